@@ -46,8 +46,9 @@ def applied(mutation):
     """Put a bug back during a block. Raises MutationError, and then changes nothing."""
     if not mutation.edits:
         raise MutationError(f"{mutation.name} has no edits: {mutation.needs}")
-    modules = dict.fromkeys(edit.module for edit in mutation.edits)
-    swaps = [swap for module in modules for swap in _compile_edits(mutation, importlib.import_module(module))]
+    swaps = []
+    for module in dict.fromkeys(edit.module for edit in mutation.edits):
+        swaps += _compile_edits(module, tuple(edit for edit in mutation.edits if edit.module == module))
     with contextlib.ExitStack() as stack:
         for function, code in swaps:
             stack.callback(setattr, function, "__code__", function.__code__)
@@ -55,15 +56,15 @@ def applied(mutation):
         yield
 
 
-def _compile_edits(mutation, module):
-    """Yield the functions of a module that a mutation changes, each with its new code."""
-    where = f"cannot apply {mutation.name} to {module.__name__}"
+@functools.cache
+def _compile_edits(name, edits):
+    """Return the functions of a module that its edits change, each with its new code."""
+    module, where = importlib.import_module(name), f"cannot edit {name}"
     source = edited = Path(module.__file__).read_text(encoding="utf-8")
-    for edit in mutation.edits:
-        if edit.module == module.__name__:
-            if (count := edited.count(edit.old)) != 1:
-                raise MutationError(f"{where}: {edit.old!r} occurs {count} times: choose a text that occurs once")
-            edited = edited.replace(edit.old, edit.new)
+    for edit in edits:
+        if (count := edited.count(edit.old)) != 1:
+            raise MutationError(f"{where}: {edit.old!r} occurs {count} times: choose a text that occurs once")
+        edited = edited.replace(edit.old, edit.new)
     old_tree, new_tree = ast.parse(source), ast.parse(edited)
     codes = dict(_walk_codes(compile(new_tree, module.__file__, "exec", dont_inherit=True)))
     changed = []
@@ -73,10 +74,12 @@ def _compile_edits(mutation, module):
             old.body, old.args.vararg = new.body, new.args.vararg
     if ast.dump(old_tree) != ast.dump(new_tree):  # a constant, a default or a decorator would keep its value
         raise MutationError(f"{where}: an edit is outside of the body of a function: edit the code that uses it")
+    swaps = []
     for path, old_line, new_line in changed:
         if (function := _find_function(module, path, old_line)) is None:
             raise MutationError(f"{where}: {'.'.join(path)} is not the function in the file: start a new process")
-        yield function, codes[path[-1], new_line]
+        swaps.append((function, codes[path[-1], new_line]))
+    return swaps
 
 
 def _walk_functions(node, path=()):

@@ -4,7 +4,7 @@ Each one brings back the original behavior, and no cruder one. Where a later fix
 that fix too. A fix that now lives in the compiled core is undone in the Python code around it.
 """
 
-from app.simulator.mutations import Edit, Mutation
+from simulator.mutations import Edit, Mutation
 
 ADMISSION = "quorate.app.workflows.admission"
 ATTEMPTS = "quorate.app.workflows.attempts"
@@ -168,7 +168,7 @@ TIME = (
     ),
     Mutation(
         "run-starts-after-deadline",
-        "A run whose deadline has passed before it begins still starts steps.",
+        "A run whose deadline has passed before it begins still executes its code.",
         "79a41030",
         (
             Edit(ADMISSION, "if options.after or _is_late(stored, now):", "if options.after:"),
@@ -181,8 +181,8 @@ TIME = (
         "resumed-run-starts-after-deadline",
         "A failed run that is resumed after its deadline starts steps.",
         "32b1ec30",
-        (Edit(ADMISSION, "elif _is_late(stored, now) and not stored.record.cancel:", "elif False:"),),
-        WORKFLOW_TESTS + "test_interruptions.py::test_run_that_is_resumed_after_its_deadline_starts_no_step",
+        (),
+        needs="an edit of core/runs/driver.pxi, which now looks at the deadline before each step",
     ),
     Mutation(
         "long-run-misses-timer-behind-limit",
@@ -217,6 +217,7 @@ DEPLOYMENTS = (
                 "for name in stored.record.known_patches if name in known",
                 "for name in stored.record.known_patches",
             ),
+            Edit(REPLAY, " and not has_gone_on", ""),
         ),
         WORKFLOW_TESTS + "test_moves.py::test_patched_code_follows_the_old_branch_that_a_rollback_has_taken",
     ),
@@ -380,7 +381,7 @@ REPAIRS = (
         "repaired-wait-times-out-at-once",
         "A run that has failed with WaitTimeout fails again at once when it is resumed at that wait.",
         "4697a188",
-        (Edit(REPAIR, "resumed=repair.at", "resumed=0.0"),),
+        (Edit(REPAIR, "resumed=resumed", "resumed=0.0"),),
         WORKFLOW_TESTS + "test_repair.py::test_wait_that_has_timed_out_gets_its_whole_time_again",
     ),
     Mutation(
@@ -498,6 +499,7 @@ REQUESTS = (
         "10ef06ee",
         (Edit(COMPONENT, "and method is execute", "and method in (start, execute)"),),
         WORKFLOW_TESTS + "test_new_ids.py::test_plain_start_and_observed_apps_always_load",
+        needs="a count of commits: the start is only slower, and breaks no law",
     ),
     Mutation(
         "error-of-wrong-guess-reaches-caller",
@@ -662,6 +664,7 @@ MESSAGES = (
         "ed27a8be",
         (Edit("quorate.app.state.scan", "(self.limit if self._ends_short else 1)", "self.limit"),),
         "tests/app/cleanup/test_expiry.py::test_round_goes_on_after_a_short_page_of_a_store",
+        needs="a store that breaks the contract of keys()",
     ),
     Mutation(
         "takeover-bypasses-wrapped-store",

@@ -1,0 +1,188 @@
+"""The components of every story. Their value is the list of their effects, each a *mark* with a token.
+
+A mark says who has asked for the effect, and the token which execution of the method has stored it.
+"""
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator
+from datetime import timedelta
+
+import quorate.app as q
+from simulator.library import Broken, Declined
+
+Effects = list[tuple[str, str]]
+
+
+def declare_accounts(
+    witness, names, app, order_class, *, slots=2, pipeline=False, passivate=600, expire=None, max_active=100,
+    has_others=False,
+):  # fmt: skip
+    """Declare ``Account``, and with ``has_others`` a singleton and a daemon. ``names`` are the program's globals."""
+
+    class Book:
+        schema = 1
+
+        async def on_activate(self):
+            self.effects = await self.state.get(Effects, default=[])
+            self.feed, self.running = q.Feed(limit=4, overflow="drop"), 0
+            self.every(7, self.tick)
+
+        async def on_deactivate(self, reason, deadline):
+            self.feed.close()
+
+        async def tick(self):
+            await self.state.get(Effects, default=[])
+
+        async def health(self):
+            pass
+
+        @contextlib.contextmanager
+        def turn(self, mark):
+            if self.running:
+                witness.overlaps.append(mark)
+            self.running += 1
+            try:
+                yield
+            finally:
+                self.running -= 1
+
+        async def store(self, mark, seconds=0.0, plan=()):
+            """Add an effect. The attribute changes first, so a dropped write has to replace the instance."""
+            token, word = witness.token("c"), witness.next_word(plan, mark)
+            witness.world.on_cue("call", f"Account/{self.key}", witness.world.current)
+            with self.turn(mark):
+                if seconds:
+                    await asyncio.sleep(seconds)
+                if word == "crash":
+                    await witness.crash()
+                if word == "decline":
+                    raise Declined(mark)
+                self.effects = [*self.effects, (mark, token)]
+                await self.state.put(self.effects)
+                if word == "fail":
+                    raise Broken(mark)
+            return token
+
+        @q.call(idempotent=True, retry=q.Retry(attempts=3, pause=0.3), timeout=20, retention=86_400)
+        async def add(
+            self, mark: str, seconds: float = 0.0, plan: tuple[str, ...] = (), order: order_class | None = None
+        ) -> str:
+            return await self.store(mark, seconds, plan)
+
+        @q.call
+        async def add_plainly(self, mark: str, seconds: float = 0.0) -> str:
+            return await self.store(mark, seconds)
+
+        @q.cast(timeout=20)
+        async def add_later(self, mark: str, seconds: float = 0.0) -> None:
+            await self.store(mark, seconds)
+
+        @q.read
+        async def newest(self) -> str:
+            return self.effects[-1][1] if self.effects else ""
+
+        @q.stream
+        async def follow(self) -> AsyncIterator[str]:
+            async for _ in self.feed.subscribe(None):
+                effects = await self.state.get(Effects, default=[])
+                yield effects[-1][1] if effects else ""
+
+        @q.call(idempotent=True)
+        async def announce(self, mark: str) -> str:
+            self.feed.publish(mark)
+            return await self.store(mark)
+
+        @q.call(idempotent=True)
+        async def nest(self, mark: str, to: str) -> str:
+            await Account.at(to).add(f"{mark} nested")
+            return await self.store(mark)
+
+        @q.call(idempotent=True)
+        async def hold(self, mark: str, seconds: float, group: str | None, timeout: float | None) -> str:
+            async with witness.hold(names.get("pool"), group, 1, timeout):
+                return await self.store(mark, seconds)
+
+        # Messages
+
+        @q.call(idempotent=True)
+        async def forward(self, mark: str, to: str, count: int, plan: tuple[str, ...]) -> str:
+            for number in range(count):
+                await self.send(Account.at(to).add, f"{mark} message {number}", plan=plan if number == 0 else ())
+            return await self.store(mark)
+
+        @q.call(idempotent=True)
+        async def send_to_run(self, mark: str, how: str, workflow: str, id: str, value: str, options: dict) -> str:
+            run = names[workflow].at(id)
+            if how == "start":
+                await self.send(run.start, order_class(token=value), **options)
+            elif how == "signal":
+                await self.send(run.signal, names[workflow].go, value)
+            else:
+                await self.send(run.cancel)
+            return await self.store(mark)
+
+        # Reminders
+
+        @q.call(idempotent=True)
+        async def set_reminder(self, mark: str, seconds: float, is_absolute: bool) -> str:
+            witness.reminders.setdefault(mark, q.now().timestamp() + seconds)
+            witness.reminders[mark] = min(witness.reminders[mark], q.now().timestamp() + seconds)
+            if is_absolute:
+                await self.remind(mark, at=q.now() + timedelta(seconds=seconds))
+            else:
+                await self.remind(mark, after=seconds)
+            return await self.store(mark)
+
+        @q.call(idempotent=True)
+        async def forget_reminders(self, mark: str) -> str:
+            for name in list(witness.reminders):
+                await self.forget(name)
+            return await self.store(mark)
+
+        async def on_reminder(self, name):
+            if witness.next_word(["fail"] if name.endswith("3]") else [], "reminder", name) == "fail":
+                raise Broken(name)
+            witness.reminded.append((name, witness.world.now, q.now().timestamp()))
+
+        # Maps and erasure
+
+        @q.call(idempotent=True)
+        async def edit_map(self, mark: str, how: str, name: str) -> str:
+            notes = self.state.map("notes", int)
+            if how == "put":
+                await notes.put(name, await notes.get(name, default=0) + 1)
+            else:
+                await (notes.delete(name) if how == "delete" else notes.clear())
+            return await self.store(mark)
+
+        @q.read
+        async def list_map(self) -> list[tuple[str, int]]:
+            notes = self.state.map("notes", int)
+            names = [name async for name in notes.keys("", after=None, reverse=False, limit=50)]
+            values = [value async for value in notes.values("", after=None, reverse=False, limit=50)]
+            items = [item async for item in notes.items(prefix="", after=None, reverse=True, limit=50)]
+            return items[::-1] if items[::-1] == list(zip(names, values, strict=True)) else [("they differ", 0)]
+
+        @q.call(idempotent=True)
+        async def close(self, mark: str, erases: bool) -> str:
+            self.effects = []
+            await (self.state.erase() if erases else self.state.delete())
+            return ""
+
+    @app.sharded(name="Account", slots=slots, pipeline=pipeline, passivate=passivate, expire=expire,
+                 max_active=max_active)  # fmt: skip
+    class Account(Book, q.Component[str]):
+        by_size = q.Index(Effects, len, version=1)
+
+    if has_others:
+        names["Bank"] = app.singleton(name="Bank")(type("Bank", (Book, *_keyless()), {}))
+        names["Branch"] = app.daemon(per="worker", name="Branch")(type("Branch", (Book, *_keyless()), {}))
+    return Account
+
+
+def _keyless():
+    class Keyless(q.Component[None]):
+        pass
+
+    return (Keyless,)

@@ -1,0 +1,236 @@
+"""What callers and operators ask of an app. Each public coroutine is the action of an event.
+
+A ``run`` or a key is named like ``A/r1``. A request is made in the caller's process, or with ``via`` in a worker.
+"""
+
+import asyncio
+import contextlib
+import dataclasses
+import math
+
+import quorate.app as q
+import quorate.testing
+from quorate.app.admin.limits import read_limit
+from quorate.app.admin.requests import Erase, Settle
+from quorate.app.admin.runs import control_runs
+from quorate.app.admin.state import address_of
+from quorate.errors import QuorateError
+from simulator.library import Declined
+from simulator.program import SHARED_ID, SHARED_INPUT
+
+OPERATOR_ACTIONS = ("end", "check", "erase", "settle", "drop_for_limits", "look_at_limit")
+
+
+@dataclasses.dataclass(eq=False)
+class Request:
+    """``token`` is its input, its signal or its mark. ``items`` are what a reader or a stream has received."""
+
+    action: str
+    options: dict
+    process: object
+    began: float
+    token: str
+    ended: float = math.inf
+    result: object = None
+    error: Exception | None = None
+    items: list = dataclasses.field(default_factory=list)
+
+    @property
+    def run(self):
+        return self.options.get("run", "")
+
+    @property
+    def has_succeeded(self):
+        return self.ended < math.inf and self.error is None
+
+    def __str__(self):
+        return f"{self.action}({', '.join(f'{name}={value!r}' for name, value in self.options.items())})"
+
+
+def submit(stage, action, via=None, **options):
+    """Begin a request, and return it."""
+    workers = [worker for worker in stage.workers if worker.is_serving]
+    process = stage.caller if via is None or not workers or action in OPERATOR_ACTIONS else workers[via % len(workers)]
+    request = Request(action, options, process, stage.world.now, stage.witness.token("k"))
+    stage.requests.append(request)
+    request.task = process.spawn(_perform(stage, request))
+    return request
+
+
+async def _perform(stage, request):
+    world = stage.world
+    world.note(f"asks for {request}")
+    try:
+        with q.headers(request=request.action):
+            request.result = await getattr(Caller(stage, request), request.action)(**request.options)
+    except (QuorateError, Declined) as error:
+        request.error = error
+    except Exception as error:
+        request.error = error
+        world.crashes.append((world.now, f"{request} has raised", error))
+    request.ended = world.now
+    outcome = repr(request.result) if request.error is None else f"{type(request.error).__name__}: {request.error}"
+    world.note(f"gets for {request.action}: {outcome[:200]}")
+    if isinstance(request.result, str):
+        stage.witness.show(f"the reply to {request}", request.result)
+
+
+class Caller:
+    def __init__(self, stage, request):
+        self._stage, self._request = stage, request
+        self._names = stage.names(request.process.version)
+
+    def _class(self, run):
+        return self._names[run.partition("/")[0]]
+
+    def _at(self, run):
+        return self._class(run).at(run.partition("/")[2], timeout=5.0, idempotency_key=None)
+
+    def _order(self, run, input):
+        """Requests with the same number as their ``input`` repeat each other."""
+        if run.endswith(f"/{SHARED_ID}"):
+            self._request.token = SHARED_INPUT
+        elif input is not None:
+            self._request.token = f"[input.{input}]"
+        return self._names["Order"](token=self._request.token)
+
+    # Runs
+
+    async def start(self, run, input=None, group=None, priority=None, after=None, deadline=None):
+        await self._at(run).start(
+            self._order(run, input), group=group, priority=priority, after=after, deadline=deadline
+        )
+
+    async def execute(self, run, input=None, timeout=None, group=None, priority=None, after=None, deadline=None):
+        return await self._at(run).execute(
+            self._order(run, input), timeout=timeout, group=group, priority=priority, after=after, deadline=deadline
+        )
+
+    async def result(self, run, timeout=None):
+        return await self._at(run).result(timeout=timeout)
+
+    async def signal(self, run, name="go", key=None):
+        if key is not None:
+            self._request.token = f"[{name}.{key}]"
+        signal = getattr(self._class(run), name)
+        await self._at(run).signal(signal, self._request.token, idempotency_key=key and f"key {key}")
+
+    async def cancel(self, run):
+        await self._at(run).cancel()
+
+    async def resume(self, run, from_step=None):
+        await self._at(run).resume(from_step=from_step)
+
+    async def status(self, run):
+        return (await self._at(run).status()).status
+
+    async def read(self, run, after=None, pace=0.0):
+        if hasattr(self._class(run), "progress"):
+            async for number, item in self._at(run).events(self._class(run).progress, after=after):
+                item = item.numbers if isinstance(item, q.Retried) else item
+                self._request.items.append((self._stage.world.now, number, item))
+                self._stage.witness.show(f"item {number} of {run}", "" if isinstance(item, tuple) else item)
+                await asyncio.sleep(pace)
+            return True
+        return False
+
+    async def list_runs(self, workflow, status=None, group=None):
+        runs = self._names["app"].runs(self._names[workflow], status=status, group=group)
+        return sorted([(run.id, run.status) async for run in runs])
+
+    # Operators
+
+    async def end(self, run):
+        await control_runs(self._stage.admin).end(*run.split("/", 1))
+
+    async def check(self, run):
+        """Replay a run against this process's code, as ``quorate app runs check`` does."""
+        journal = await control_runs(self._stage.admin).journal(*run.split("/", 1))
+        with contextlib.suppress(AssertionError):  # this version may not fit
+            await quorate.testing.replay(self._class(run), journal)
+
+    async def erase(self, run):
+        component, key = run.split("/", 1)
+        await self._stage.admin.change(Erase(address_of(self._stage.admin, component, key.encode() or None)))
+
+    async def settle(self, how="retry"):
+        """Retry or drop the messages that are set aside."""
+        admin = self._stage.admin
+        for component, key, name in self._stage.ledger.find_rows("failed"):
+            await admin.change(Settle(address_of(admin, component, key or None), name, how))
+
+    async def drop_for_limits(self):
+        """Try to drop the messages between runs and limits."""
+        admin, ledger = self._stage.admin, self._stage.ledger
+        for component, key, name in ledger.find_rows("message"):
+            data = ledger.rows[component, key].get(("message", name))
+            if data and "limit:" in component + ledger.read_message(data)[0]:
+                await admin.change(Settle(address_of(admin, component, key or None), name, "drop"))
+
+    async def look_at_limit(self, limit):
+        """Return the names of the holders."""
+        own = self._names.get(limit)
+        status = await (own.status() if own else read_limit(self._stage.admin, limit))
+        return [holder.name for holder in status.holders], status.queued_runs
+
+    async def pause_limit(self, limit, seconds=2.0):
+        if self._names.get(limit):
+            await self._names[limit].pause(seconds)
+            return True
+        return False
+
+    async def resume_limit(self, limit):
+        if self._names.get(limit):
+            await self._names[limit].resume()
+
+    # Components
+
+    def _account(self, account, key=None):
+        if account == "Bank" and "Bank" in self._names:
+            return self._names["Bank"].at(idempotency_key=key)
+        if account == "Branch" and "Branch" in self._names:
+            return self._names["Branch"].at(worker=self._stage.workers[-1].name, timeout=5.0)
+        return self._names["Account"].at(account, timeout=5.0, idempotency_key=key)
+
+    async def call(self, account="a", method="add", key=None, arguments=()):
+        """Call a method of ``accounts.py``. Its first argument is the mark, which a ``key`` makes repeatable."""
+        if "Account" not in self._names:
+            return None
+        if key is not None and method == "add" and account != "Branch":
+            self._request.token, arguments = f"[{account.lower()}.{key}]", ()
+        reference = self._account(account, f"key {key}" if key is not None and method == "add" else None)
+        return await getattr(reference, method)(self._request.token, *arguments)
+
+    async def send(self, run, how="start", account="a", group=None, priority=None, after=None, deadline=None):
+        """Have a component send a start, a signal or a cancel to a run."""
+        if "Account" in self._names:
+            options = {"group": group, "priority": priority, "after": after, "deadline": deadline}
+            options = {name: value for name, value in options.items() if value is not None}
+            token = self._order(run, None).token if how == "start" else self._request.token
+            self._request.value = token if token == SHARED_INPUT else token.replace("k", "m")
+            self._request.token = mark = self._stage.witness.token("k")
+            return await self._account(account).send_to_run(mark, how, *run.split("/", 1), self._request.value, options)
+        return None
+
+    async def look(self, account="a"):
+        return await self._account(account).newest() if "Account" in self._names else None
+
+    async def follow(self, account="a", seconds=3.0):
+        async def receive():
+            async for token in self._account(account).follow():
+                self._stage.witness.show(f"a value of the stream of {account}", token)
+
+        if "Account" in self._names:
+            with contextlib.suppress(asyncio.TimeoutError):
+                await asyncio.wait_for(receive(), seconds)
+
+    async def search(self):
+        """Return the sizes of all accounts by the index, their number, their keys, and their maps."""
+        if "Account" not in self._names:
+            return None
+        cls, app = self._names["Account"], self._names["app"]
+        found = cls.by_size.find(since=0, before=1000, reverse=False, limit=100, cursor=None)
+        sizes = {key: len(effects) async for key, effects in found}
+        keys = [key async for key in app.keys(cls, prefix="")]
+        maps = {key: dict(items) for key in keys if (items := await cls.at(key).list_map())}
+        return sizes, await cls.by_size.count(since=0, before=1000), keys, maps

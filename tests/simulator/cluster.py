@@ -1,0 +1,338 @@
+"""The coordination service: the real store of a node, behind sessions whose commands and answers take time.
+
+A session applies its commands in order, so a fence waits for an earlier commit of the same session. A read overtakes
+both. If the client has given the session up, the fence is sent in another one, and overtakes the commit too.
+"""
+
+import asyncio
+import math
+import urllib.parse
+
+from quorate.api.aio_client import Client
+from quorate.api.core import Core
+from quorate.client.flow import Pause
+from quorate.client.outcomes import checked
+from quorate.errors import ConnectionLost, NoQuorum, NotHappened, QuorateError, SessionLost
+from quorate.store import Store, commands
+from quorate.store.views import EventKind, Limit, SessionEnd
+from quorate.testing._flow_backend import RigBackend
+from quorate.testing._flow_sessions import RigSession, Sent
+
+STORE_VERSION = 4
+RETRY_SECONDS = 0.1
+"""How often a request looks again whether its process has a connection."""
+ROOM_BYTES = 1 << 32
+
+
+class Cluster:
+    """The store, and what the sessions of ``quorate.testing`` expect of their rig.
+
+    ``on_rows`` gets the changed rows of components, and the process that has sent them. ``fate_of`` returns what goes
+    wrong with a commit, or None.
+    """
+
+    def __init__(self, world, latency, commit_latency, on_rows, fate_of):
+        self.world = world
+        self.latency = latency
+        self.commit_latency = commit_latency
+        self.fate_of = fate_of
+        self.store = Store(known_version=STORE_VERSION)
+        self.index = self._sessions = 0
+        self.sender = None
+        """The process whose command is being applied, and when it has sent it."""
+        self.watchers = []
+        self.on_placement = lambda event: None
+        """Gets each change of the app's table, which is all that workers watch."""
+        self.clients = []
+        self._on_rows = on_rows
+        self._changes = self.store.watch(b"", b"", after=0)
+        self.apply(commands.set_version(STORE_VERSION))
+
+    @property
+    def now(self):
+        return self.world.now
+
+    def connect(self, process):
+        """Return the client of a process."""
+        self.clients.append(connection := Connection(self, process))
+        process.connection = connection
+        return Client(Core(Backend(connection)), waker=Runner(connection))
+
+    def next_session_id(self):
+        self._sessions += 1
+        return self._sessions
+
+    def apply(self, command):
+        self.index += 1
+        result = self.store.apply(self.index, 1, command)
+        events = self._changes.collect(1 << 20)
+        if rows := [row for event in events if (row := _decode_row(event))]:
+            self._on_rows(rows, *self.sender)
+        if placed := [event for event in events if b"/live/" in event.name]:
+            for event in placed:
+                self.on_placement(event)
+            watchers, self.watchers = self.watchers, []
+            for look_again in watchers:
+                look_again()
+        return result
+
+    def end_session(self, session, reason=SessionEnd.FORCED):
+        if not session.ended:
+            session.ended, session.ended_at = True, self.now
+            self.apply(commands.session_end(session.session, reason))
+
+    def set_full(self, is_full):
+        size = max(self.store.figures()["bytes"] - 2000, 1) if is_full else ROOM_BYTES
+        self.apply(commands.set_limits({Limit.STORE_BYTES: size}))
+
+
+def _decode_row(event):
+    """Return the component, key, kind, name and value of a row, in the layout of docs/internals/state.md."""
+    folder, component, rest = [*event.name.split(b"/", 5)[3:], b"", b""][:3]
+    value, unquote = event.value if event.kind is EventKind.PUT else None, urllib.parse.unquote_to_bytes
+    if folder == b"state":
+        return component.decode(), rest, "head", b"", value
+    if folder == b"reminders":
+        _, name, key = rest.split(b"/", 2)
+        return component.decode(), key, "reminder", unquote(name), value
+    if folder == b"timed":
+        _, kind, key, name = rest.split(b"/", 3)
+        return component.decode(), unquote(key), kind.decode(), name, value and value[8:]
+    if folder == b"entries":
+        kind, key, name = rest.split(b"/", 2)
+        return component.decode(), unquote(key), kind.decode(), name, value
+    if folder == b"search":  # a deleted row does not say where its name ends
+        return component.decode(), b"", "index", rest, value
+    return None
+
+
+class Connection:
+    """What the native threads of one client do: they keep its sessions, also while its event loop is blocked."""
+
+    def __init__(self, cluster, process):
+        self.rig = cluster
+        self.process = process
+        self.label = process.name
+        self.sessions = []
+        self.listeners = []
+        process.on_death.append(self._end_sessions)
+
+    @property
+    def dead(self):
+        return self.process.is_dead
+
+    @property
+    def cut_off(self):
+        return self.rig.now < self.process.cut_off_until
+
+    @property
+    def runs(self):
+        return not self.process.is_dead and self.rig.now >= self.process.paused_until
+
+    def lane(self, ttl, label=""):
+        self.sessions.append(session := Session(self, ttl, label or self.label))
+        return session
+
+    def lane_says(self, session, state):
+        for listened, callback in list(self.listeners):
+            if listened is session:
+                callback(state)
+
+    def _end_sessions(self, is_noticed):
+        for session in self.sessions if is_noticed else ():
+            self.rig.world.after(self.rig.latency, self.rig.end_session, session, SessionEnd.PROCESS_EXIT)
+
+
+class Command(Sent):
+    """A command that tells a function when it has its answer."""
+
+    on_answer = None
+    is_answer_lost = False
+
+    def tell(self, value=None, error=None):
+        if not self.told:
+            super().tell(value, error)
+            if self.on_answer is not None:
+                self.on_answer()
+
+
+class Session(RigSession):
+    """A session that the world's queue drives."""
+
+    def __init__(self, connection, ttl, label):
+        super().__init__(connection, ttl, label)
+        self.is_of_worker = label.startswith("worker")
+        self.is_forced = False
+        """Whether it was ended before its lease, so that its worker may take itself for alive."""
+        self.opened_at = self.rig.now
+        self.ended_at = self.lost_at = math.inf
+        self._world = self.rig.world
+        self._world.after(ttl / 10, self._renew)
+
+    def _renew(self):
+        now, client = self.rig.now, self.client
+        if client.runs and self.state == "open":
+            if now >= self.deadline or (self.ended and not client.cut_off):
+                self.lose("no renewal was acknowledged in time")
+            elif not client.cut_off:
+                self.renew()
+        if now >= self.expires:
+            self.rig.end_session(self, SessionEnd.EXPIRED)
+        if not self.ended or (self.state == "open" and not client.dead):
+            self._world.after(self.ttl / 10, self._renew)
+
+    def lose(self, why):
+        self.lost_at = min(self.lost_at, self.rig.now, self.deadline)
+        super().lose(why)
+
+    def skip(self, seconds):
+        """Stay as it is while the clock jumps ahead."""
+        self.deadline, self.expires, self.most = self.deadline + seconds, self.expires + seconds, self.most + seconds
+
+    def submit(self, command, timeout):
+        process, world = self.client.process, self._world
+        sent = Command(self, command, world.now + timeout)
+        sent.sent_at = process.wall_time()
+        fate = self.rig.fate_of(command, process) if b"/state/" in command and self.state == "open" else None
+        if process.is_dead:
+            return sent
+        if self.state != "open":
+            sent.tell(error=SessionLost(f"the session has ended: {self.loss}", outcome=NotHappened("not applied")))
+            return sent
+        seconds = process.latency(self.rig.commit_latency)
+        if fate is None or fate.kind not in ("refused", "failed", "lost"):
+            self.line.append(sent)
+            world.after(seconds + (fate.seconds if fate else 0.0), self._arrive, sent)
+            world.at(sent.until, self._time_out, sent)
+        if fate is not None and fate.kind != "slow":
+            sent.is_answer_lost = True
+            world.after(2 * seconds, self._fail, sent, fate.kind)
+        return sent
+
+    def _fail(self, sent, kind):
+        if kind == "refused":
+            sent.tell(error=NoQuorum("the cluster has no leader"))
+            return
+        sent.tell(error=ConnectionLost("the connection was lost before the answer arrived"))
+        if kind == "overtaken":
+            self.lose("the connection was lost")
+
+    def _time_out(self, sent):
+        if not sent.told:
+            self.expire()
+
+    def _arrive(self, sent):
+        if sent not in self.line:
+            return
+        sent.sent |= not (self.client.cut_off or self.client.dead)
+        if not sent.sent and not self.client.dead:
+            self._world.after(RETRY_SECONDS, self._arrive, sent)
+        sent.has_arrived = sent.sent
+        while self.line and getattr(self.line[0], "has_arrived", False):
+            self.deliver()
+            self._world.after(self.client.process.latency(self.rig.latency), self._answer)
+
+    def deliver(self):
+        self.rig.sender = self.client.process, self.line[0].sent_at
+        super().deliver()
+
+    def _answer(self):
+        if not self.applied or self.client.dead:
+            return
+        if self.client.cut_off or not self.client.runs:
+            self._world.after(RETRY_SECONDS, self._answer)
+        elif self.applied[0].is_answer_lost:
+            self.applied.popleft()
+        else:
+            self.tell()
+
+
+class Backend(RigBackend):
+    def status(self, timeout):
+        return self._read(lambda _: {"store": {"version": STORE_VERSION}}, timeout)
+
+    def copy(self):
+        return None
+
+
+class Runner:
+    """Carries out the flows of a client, in place of :class:`quorate.client.runner.AsyncRunner`."""
+
+    def __init__(self, connection):
+        self.loop = connection.process.loop
+        self._connection = connection
+        self._cluster = connection.rig
+        self._world = connection.rig.world
+
+    async def run(self, flow):
+        try:
+            step = next(flow)
+            while True:
+                future = self.loop.create_future()
+                self._wait(step, _resolve, future)
+                try:
+                    await future
+                except asyncio.CancelledError as error:
+                    step = flow.throw(error)
+                else:
+                    step = _resume(flow, step)
+        except StopIteration as end:
+            return end.value
+
+    def launch(self, flow, step=None):
+        try:
+            step = next(flow) if step is None else _resume(flow, step)
+        except StopIteration:
+            return
+        self._wait(step, self.launch, flow, step)
+
+    def start(self, flow):
+        return self.loop.create_task(self.run(flow))
+
+    async def write(self, backend, command, timeout):
+        return checked(await self.run(backend.write(command, timeout))).revision
+
+    def close(self):
+        pass
+
+    def _wait(self, step, *callback):
+        """Have the event loop call a function when a step of a flow has its answer."""
+        if isinstance(step, Pause):
+            self.loop.call_later(step.seconds, *callback)
+        elif step.told:
+            self.loop.call_soon(*callback)
+        elif isinstance(step, Command):
+            step.on_answer = lambda: self.loop.call_soon(*callback)
+        else:
+            self._world.after(self._connection.process.latency(self._cluster.latency), self._ask, step, callback)
+
+    def _ask(self, query, callback):
+        """Answer a read, or let a watch wait for the next change."""
+        world, process = self._world, self._connection.process
+        if query.told or process.is_dead:
+            return
+        if not self._connection.cut_off:
+            is_answered, value = query.look()
+            if not is_answered and world.now < query.until:
+                self._cluster.watchers.append(lambda: self._ask(query, callback))
+                return
+            query.tell(value)
+        elif world.now < query.until:
+            world.after(RETRY_SECONDS, self._ask, query, callback)
+            return
+        else:
+            query.tell(error=ConnectionLost("the connection was lost before the answer arrived"))
+        world.after(process.latency(self._cluster.latency), self.loop.call_soon, *callback)
+
+
+def _resume(flow, step):
+    try:
+        answer = None if isinstance(step, Pause) else step.wait()
+    except QuorateError as error:
+        return flow.throw(error)
+    return flow.send(answer)
+
+
+def _resolve(future):
+    if not future.done():
+        future.set_result(None)

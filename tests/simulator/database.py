@@ -1,0 +1,245 @@
+"""A ``StateStore`` that behaves as the PostgreSQL store does, without its SQL. It passes ``StateStoreSuite``.
+
+A commit that waits for a standby has been checked and holds its locks, but nobody sees it yet. Reads overtake it, while
+later commits of its key and the next owner of its slot wait for it. A commit that hangs in a proxy holds nothing, so a
+fence overtakes it too.
+"""
+
+import itertools
+
+from sortedcontainers import SortedDict
+
+from quorate.app.state.store import TIMED, Due, Match, Row
+from quorate.errors import ConnectionLost, LimitExceeded, Moved, Unreachable
+
+LOCK_POLL_SECONDS = 0.05
+TIMEOUT_SECONDS = 5.0
+
+
+class Database:
+    """The server. ``on_rows`` and ``fate_of`` are as in :class:`Cluster`."""
+
+    def __init__(self, world, latency, commit_latency, on_rows, fate_of, value_max=1 << 20):
+        self.world = world
+        self.latency = latency
+        self.commit_latency = commit_latency
+        self.on_rows = on_rows
+        self.fate_of = fate_of
+        self.value_max = value_max
+        self.entries_max = 1000 if value_max > 10_000 else 12
+        self.heads = SortedDict()
+        """The version and the bytes of each head. A deleted one keeps its version."""
+        self.entries = SortedDict()
+        """The entries by component, kind, key, slot and name."""
+        self.epochs = {}
+        self.seals = {}
+        self.locked = []
+        """The addresses of the commits that wait for a standby."""
+        self.versions = itertools.count(1)
+        self.is_full = False
+        self.down_until = self.flaky_until = 0.0
+
+    def set_full(self, is_full):
+        self.is_full = is_full
+
+    def check(self, commit):
+        address = commit.address
+        version = self.heads.get((address.component, address.key), (0, b""))[0]
+        if self.epochs.get((address.component, address.slot)) != commit.epoch or version != commit.version:
+            raise Moved("the slot has another owner, or the key has another version")
+        if self.is_full and not commit.is_deletion:
+            raise LimitExceeded("the database is full")
+        sizes = [len(commit.head or b""), *(len(entry.value or b"") for entry in commit.entries)]
+        if max(sizes) > self.value_max or len(commit.entries) > self.entries_max:
+            raise LimitExceeded("the commit is too large")
+
+    def store(self, commit, process, sent_at):
+        address, version, rows = commit.address, commit.version, []
+        if commit.head is not None:
+            version = next(self.versions)
+            self.heads[address.component, address.key] = version, commit.head
+            rows.append((address.component, address.key, "head", b"", commit.head or None))
+        for entry in commit.entries:
+            place = (*_prefix(address, entry.kind), entry.name)
+            if entry.value is None:
+                self.entries.pop(place, None)
+            else:
+                self.entries[place] = entry, address.slot
+            rows.append((address.component, address.key, entry.kind, entry.name, entry.value))
+        self.on_rows(rows, process, sent_at)
+        return version
+
+    def select(self, *prefix, start=()):
+        """Yield the place, the entry and the slot of the entries below a prefix."""
+        for place in self.entries.irange((*prefix, *start)):
+            if place[: len(prefix)] != prefix:
+                return
+            yield place, *self.entries[place]
+
+
+def _prefix(address, kind):
+    return address.component, kind, address.key, str(address.slot) if kind in TIMED else ""
+
+
+class Store:
+    """The connections of one worker."""
+
+    identity = "simulated database"
+
+    def __init__(self, database, process):
+        self.entries_max, self.value_max = database.entries_max, database.value_max
+        self._database = database
+        self._world = database.world
+        self._process = process
+
+    def _ask(self, function, is_blocked=lambda: False):
+        """Return a future for what a function returns in the server."""
+
+        def arrive():
+            if self._world.now < self._database.down_until:
+                self._answer(future, Unreachable("the database does not accept connections"))
+            elif self._world.now < self._database.flaky_until and self._process.dice.random() < 0.4:
+                self._answer(future, Unreachable("the connection was lost during a read"))
+            elif is_blocked():
+                self._world.after(LOCK_POLL_SECONDS, arrive)
+            else:
+                self._answer(future, _outcome_of(function))
+
+        future = self._process.loop.create_future()
+        self._world.after(self._process.latency(self._database.latency), arrive)
+        return future
+
+    def _answer(self, future, outcome, seconds=0.0):
+        def resolve():
+            if not future.done():
+                (future.set_exception if isinstance(outcome, Exception) else future.set_result)(outcome)
+
+        seconds += self._process.latency(self._database.latency)
+        self._world.after(seconds, self._process.loop.call_soon, resolve)
+
+    # Writing
+
+    async def take(self, slot_id, epoch):
+        def take():
+            if database.epochs.get(slot_id, 0) > epoch:
+                raise Moved("the slot has a later owner")
+            database.epochs[slot_id] = epoch
+
+        database = self._database
+        await self._ask(take, lambda: any((one.component, one.slot) == slot_id for one in database.locked))
+
+    def commit(self, commit):
+        database, process, world, address = self._database, self._process, self._world, commit.address
+        future, sent_at = process.loop.create_future(), process.wall_time()
+        fate = database.fate_of(b"/state/%b/%b" % (address.component.encode(), address.key), process)
+        kind, seconds = fate or ("", 0.0)
+
+        def arrive():
+            if address in database.locked:
+                world.after(LOCK_POLL_SECONDS, arrive)
+            elif error := _outcome_of(lambda: database.check(commit)):
+                answer(error)
+            else:
+                database.locked.append(address)
+                world.after(process.latency(database.commit_latency) + (0.0 if kind == "overtaken" else seconds), land)
+
+        def land():
+            database.locked.remove(address)
+            answer(database.store(commit, process, sent_at))
+
+        def answer(outcome):
+            if kind in ("", "slow"):
+                self._answer(future, outcome)
+
+        if process.is_dead:
+            return future
+        if kind == "refused" or world.now < database.down_until:
+            self._answer(future, Unreachable("the database does not accept connections"))
+            return future
+        if kind not in ("lost", "failed"):
+            world.after(process.latency(database.latency) + (seconds if kind == "overtaken" else 0.0), arrive)
+        lost = OSError("the driver has failed") if kind == "failed" else ConnectionLost("the connection was lost")
+        self._answer(future, lost, TIMEOUT_SECONDS if kind in ("", "slow") else database.commit_latency)
+        return future
+
+    # Reading
+
+    def _give_cue(self, address):
+        self._world.on_cue("read", f"{address.component}/{address.key.decode('latin-1')}", self._process)
+
+    def load(self, address):
+        self._give_cue(address)
+        return self._ask(lambda: self._database.heads.get((address.component, address.key), (0, b"")))
+
+    async def get(self, address, kind, name):
+        return await self._ask(lambda: self._database.entries.get((*_prefix(address, kind), name), (None,))[0])
+
+    async def scan(self, address, kind, start, end, limit):
+        def scan():
+            entries = (entry for _, entry, _ in self._database.select(*_prefix(address, kind), start=(start,)))
+            return [entry for entry in itertools.islice(entries, limit) if entry.name < end]
+
+        self._give_cue(address)
+        return await self._ask(scan)
+
+    async def due(self, slot_id, until):
+        def find():
+            rows = (row for kind in sorted(TIMED) for row in self._database.select(slot_id[0], kind))
+            found = [Due(place[2], one.kind, one.name, one.due) for place, one, slot in rows if slot == slot_id[1]]
+            later = sorted((one for one in found if one.due > until), key=lambda one: one.due)
+            return [one for one in found if one.due <= until] + later[:1]
+
+        for entry in await self._ask(find):
+            yield entry
+
+    async def keys(self, component, start, limit):
+        def find():
+            heads = self._database.heads
+            return [key for name, key in heads.irange((component, start)) if name == component and heads[name, key][1]]
+
+        return (await self._ask(find))[:limit]
+
+    async def entries(self, component, kind, of, after, limit):
+        def find():
+            prefix = (component, kind) if of is None else _prefix(of, kind)
+            last = () if after is None else (*_prefix(after, kind), after.name)
+            return [
+                Row(component, place[2], kind, slot if kind in TIMED else None, entry.name, entry.value, entry.due)
+                for place, entry, slot in self._database.select(*prefix)
+                if place > last
+            ]
+
+        return (await self._ask(find))[:limit]
+
+    # Indexes
+
+    def _matches(self, range):
+        rows = sorted((entry.name + place[2], entry.name, place[2]) for place, entry, _ in self._index(range))
+        heads, seal = self._database.heads, self._database.seals.get((range.component, range.index), b"")
+        matches = [
+            Match(name, key, heads.get((range.component, key), (0, b""))[1])
+            for position, name, key in rows
+            if range.start <= position < range.end
+        ]
+        return matches, seal
+
+    def _index(self, range):
+        return self._database.select(range.component, "index")
+
+    async def search(self, range, limit, reverse):
+        matches, seal = await self._ask(lambda: self._matches(range))
+        return (matches[::-1] if reverse else matches)[:limit], seal
+
+    async def count(self, range):
+        matches, seal = await self._ask(lambda: self._matches(range))
+        return len(matches), seal
+
+    async def seal(self, component, index, seal):
+        await self._ask(lambda: self._database.seals.update({(component, index): seal}))
+
+
+def _outcome_of(function):
+    try:
+        return function()
+    except (Moved, LimitExceeded) as error:
+        return error

@@ -1,0 +1,221 @@
+"""What happens to workers, stores, networks and clocks. Each public method is the action of an event."""
+
+import asyncio
+import collections
+
+from quorate.app.admin import operations
+from quorate.app.admin.removal import open_removal
+from quorate.errors import InvalidArgument, QuorateError
+
+Fate = collections.namedtuple("Fate", "kind seconds")
+FATES = {
+    "slow": "is acknowledged late",
+    "refused": "is refused",
+    "failed": "fails with an error of the driver, and is not stored",
+    "lost": "has an unknown outcome, and is never stored",
+    "unanswered": "has an unknown outcome; reads overtake it, and fences wait for it",
+    "overtaken": "has an unknown outcome; reads and fences overtake it",
+}
+AFTERMATH_SECONDS = 6.0
+"""How long a worker may need to notice that a fault is over, or that it has lost its session."""
+REMOVALS_MAX = 20
+"""How often an operator tries. No worker starts while a removal has not finished."""
+
+
+class Faults:
+    """``cued`` is the process whose cue has set the present event off, if there is one."""
+
+    def __init__(self, stage):
+        self._stage, self._world = stage, stage.world
+        self.cued = None
+        self.over_at = 0.0
+        """When all that has been begun will have ended."""
+        self._deployments = 0
+
+    def _choose(self, number):
+        workers = self._stage.live_workers()
+        if number == "stopping":
+            return next((one for one in self._stage.workers if not one.is_dead and one not in workers), None)
+        if number is None and self.cued in workers:
+            return self.cued
+        return workers[(number or 0) % len(workers)] if workers else None
+
+    def _begin(self, text, process, seconds):
+        """Note a trouble, and return its end."""
+        self._world.note(text, process)
+        self._stage.note_trouble(text, process, seconds + AFTERMATH_SECONDS)
+        self.over_at = max(self.over_at, self._world.now + seconds)
+        return self._world.now + seconds
+
+    # Planned changes
+
+    def join(self):
+        self._stage.start_worker()
+
+    def stop(self, worker=None, down=None):
+        """Stop a worker as SIGTERM does. After ``down`` seconds another one starts."""
+        if process := self._choose(worker):
+            self._world.note("is told to stop", process)
+            process.stop()
+            self._world.after(down or 0.0, self._stage.fill)
+
+    def drain(self, worker=None, seconds=3.0):
+        async def mark(undo):
+            try:
+                await operations.drain(admin.client, admin.table, process.name, undo=undo)
+            except QuorateError:
+                if undo:
+                    self._world.after(1.0, lambda: caller.spawn(mark(True)))
+
+        admin, caller = self._stage.admin, self._stage.caller
+        if process := self._choose(worker):
+            self._world.note(f"is drained for {seconds} s", process)
+            self.over_at = max(self.over_at, self._world.now + seconds)
+            self._stage.note_move(seconds)
+            caller.spawn(mark(False))
+            self._world.after(seconds, lambda: caller.spawn(mark(True)))
+
+    def remove(self, component):
+        """Stop all workers, remove a component as ``quorate app remove`` does, and start them again."""
+
+        async def remove():
+            while not all(worker.is_dead for worker in stage.workers):
+                for worker in stage.live_workers():
+                    worker.stop()
+                await asyncio.sleep(0.2)
+            for _ in range(REMOVALS_MAX):
+                try:
+                    async with open_removal(stage.admin, "", component, None) as removal:
+                        await removal.run()
+                    self._world.note(f"has removed {component}")
+                    break
+                except QuorateError as error:
+                    self._world.note(f"cannot remove {component}: {error}")
+                    if isinstance(error, InvalidArgument):
+                        break
+                await asyncio.sleep(2.0)
+            for _ in range(stage.story.workers):
+                stage.fill()
+
+        if (stage := self._stage).database is None:
+            self._begin("all workers are told to stop", None, stage.story.stop_seconds + 1)
+            stage.caller.spawn(remove())
+
+    def deploy(self, version=2, gap=0.5, is_canary=False):
+        """Replace the workers of other versions one at a time. A canary only adds one worker."""
+        self._world.note(f"version {version} is deployed{' to a canary' * is_canary}")
+        self._stage.version = version
+        self._deployments += 1
+        if is_canary:
+            self._stage.start_worker()
+        else:
+            self._roll(self._deployments, gap)
+
+    def _roll(self, deployment, gap):
+        stage = self._stage
+        new = [worker for worker in stage.live_workers() if worker.version == stage.version]
+        old = [worker for worker in stage.live_workers() if worker not in new]
+        if deployment != self._deployments or not old:
+            return
+        if all(worker.is_serving for worker in new):
+            if len(new) + len(old) <= stage.story.workers or not new:
+                stage.start_worker()
+            else:
+                self._world.note("is told to stop", old[0])
+                old[0].stop()
+        self._world.after(gap, self._roll, deployment, gap)
+
+    def finish_deployment(self):
+        self._deployments += 1
+        self._roll(self._deployments, 0.5)
+
+    # Processes
+
+    def kill(self, worker=None, down=1.0, is_noticed=True):
+        """Kill a worker, or without ``is_noticed`` its machine."""
+        if process := self._choose(worker):
+            process.restart_seconds = down
+            self._begin(f"is killed{'' if is_noticed else ' with its machine'}", process, down)
+            process.kill(is_noticed=is_noticed)
+
+    def pause(self, worker=None, seconds=1.0):
+        if process := self._choose(worker):
+            process.paused_until = max(
+                process.paused_until, self._begin(f"is paused for {seconds} s", process, seconds)
+            )
+
+    def block(self, worker=None, seconds=1.0):
+        if process := self._choose(worker):
+            until = self._begin(f"has its event loop blocked for {seconds} s", process, seconds)
+            process.blocked_until = max(process.blocked_until, until)
+
+    def end_session(self, worker=None):
+        """End a worker's session as an operator can. The worker goes on until it hears of that."""
+        if process := self._choose(worker):
+            self._begin("has its session ended", process, 0.0)
+            for session in [session for session in process.connection.sessions if session.is_of_worker]:
+                session.is_forced = True
+                self._stage.cluster.end_session(session)
+
+    def jump(self, worker=None, seconds=1.0):
+        """Move the wall clock of a worker. Clocks stay within the minute that the manual asks for."""
+        if process := self._choose(worker):
+            process.clock_error = min(max(process.clock_error + seconds, -25.0), 25.0)
+            self._stage.clock_errors.append(process.clock_error)
+            self._world.note(f"has its wall clock moved by {seconds} s", process)
+
+    def pass_hours(self, hours=2):
+        """Let all machines sleep for a long time, and keep their sessions. This event takes no cue."""
+        self._stage.skip(hours * 3600)
+
+    # The network
+
+    def cut_off(self, worker=None, seconds=1.0):
+        if process := self._choose(worker):
+            until = self._begin(f"is cut off from the cluster for {seconds} s", process, seconds)
+            process.cut_off_until = max(process.cut_off_until, until)
+
+    def isolate(self, worker=None, seconds=1.0):
+        if process := self._choose(worker):
+            self._stage.note_trouble("network", None, seconds + AFTERMATH_SECONDS)
+            until = self._begin(f"reaches no other process for {seconds} s", process, seconds)
+            process.isolated_until = max(process.isolated_until, until)
+
+    def reset(self, worker=None):
+        if process := self._choose(worker):
+            self._stage.note_trouble("network", None, AFTERMATH_SECONDS)
+            self._begin("loses its connections, and the frames in them", process, 0.0)
+            self._stage.network.reset(process)
+
+    def lag(self, worker=None, seconds=3.0, most=0.5):
+        if process := self._choose(worker):
+            self._stage.note_trouble("network", None, seconds + most + AFTERMATH_SECONDS)
+            process.delay = most
+            process.slow_until = self._begin(f"gets up to {most} s of delay for {seconds} s", process, seconds)
+
+    # The store
+
+    def spoil(self, fate="unanswered", seconds=1.0):
+        """Let something go wrong with the commit that is this event's cue."""
+        if self.cued is not None:
+            self._stage.fate = Fate(fate, seconds)
+            self._begin(f"sends a commit that {FATES[fate]} ({seconds} s)", self.cued, seconds)
+            if fate != "refused":  # its locks and its session hold up others
+                self._stage.note_trouble("store", None, seconds + AFTERMATH_SECONDS)
+
+    def fill_store(self, seconds=2.0):
+        store = self._stage.database or self._stage.cluster
+        self._begin(f"the store is full for {seconds} s", None, seconds)
+        store.set_full(True)
+        self._world.after(seconds, store.set_full, False)
+
+    def fail_reads(self, seconds=2.0):
+        if self._stage.database is not None:
+            self._stage.database.flaky_until = self._begin(f"some reads fail for {seconds} s", None, seconds)
+
+    def take_store_down(self, seconds=2.0):
+        until = self._begin(f"the store is down for {seconds} s", None, seconds)
+        if self._stage.database is not None:
+            self._stage.database.down_until = max(self._stage.database.down_until, until)
+        for process in self._stage.workers if self._stage.database is None else ():
+            process.cut_off_until = max(process.cut_off_until, until)

@@ -1,0 +1,107 @@
+"""All that a story may have, and the part of it that one seed keeps.
+
+A story with few features uses each of them several times, so that rare pairs meet (swarm testing).
+"""
+
+import asyncio
+import random
+
+LEAVES = {
+    "step": 6, "call": 2, "read": 0.5, "sleep": 2, "signal": 2, "child": 4, "undo": 2, "emit": 2, "log": 1.5,
+    "now": 0.5, "decline": 0.4, "bug": 1, "restart": 1,
+}  # fmt: skip
+BLOCKS = {
+    "repeat": 1, "patch": 3, "try": 2, "finally": 3, "locked": 0.5, "wait_for": 1, "gather": 3, "race": 1,
+    "background": 1, "map": 2, **({"timeout": 1.5, "group": 1.5} if hasattr(asyncio, "TaskGroup") else {}),
+}  # fmt: skip
+REQUESTS = {
+    "signal": 3, "cancel": 3, "resume": 4, "repair": 3, "end": 1, "erase": 0.7, "start": 2, "result": 1.5,
+    "status": 0.5, "read": 2, "check": 0.7, "list_runs": 0.2, "pause_limit": 1, "look_at_limit": 1,
+    "drop_for_limits": 0.5, "call": 4, "send": 2, "look": 1, "settle": 0.7,
+}  # fmt: skip
+FAULTS = {
+    "join": 2, "stop": 2, "drain": 1, "kill": 3, "pause": 1.5, "block": 0.7, "jump": 1, "cut_off": 1, "isolate": 1,
+    "reset": 1, "lag": 1, "spoil": 6, "fill_store": 1, "fail_reads": 1, "take_store_down": 1, "pass_hours": 0.7,
+    "end_session": 1,
+}  # fmt: skip
+OPTIONS = (
+    "failures", "declines", "decisions", "bad values", "crashes", "lingering", "stubborn", "timeouts", "stuck steps",
+    "concurrency", "pool", "gate", "acquire", "outputs", "accounts", "groups", "after", "deadline", "shared child",
+    "deployments", "rollbacks", "skew", "long waits", "short retention", "tenant", "decorator", "knobs", "observers",
+    "typed arguments", "pydantic", "padding", "small store", "self-cancel",
+)  # fmt: skip
+THEMES = {
+    "cancels": "cancel, deadline, finally, map, gather, try, undo, restart, bug, failures, stubborn, self-cancel",
+    "repairs": "resume, repair, failures, bug, stuck steps, gather, group, try, finally, signal, undo, log, deadline",
+    "families": "child, shared child, short retention, restart, resume, repair, failures, start, gather, repeat, sleep",
+    "time": "sleep, signal, timeout, wait_for, race, after, deadline, kill, take_store_down, repair, gate, knobs",
+    "deployments": "deployments, rollbacks, patch, bug, typed arguments, pydantic, start, call, accounts, log, check",
+    "limits": "pool, gate, groups, concurrency, pause_limit, look_at_limit, drop_for_limits, lingering, gather, knobs",
+    "outputs": "outputs, emit, read, failures, bug, finally, resume, repair, deployments, gather, restart",
+    "messages": "accounts, call, send, settle, look, spoil, signal, short retention, erase",
+    "moves": "join, stop, drain, kill, pause, cut_off, end_session, gather, log, failures, result, timeouts, crashes",
+    "requests": "start, signal, result, end, short retention, spoil, isolate, lag, padding, knobs, small store",
+}
+"""Features that belong together. A seed takes most of those of one or two themes, and a few of all others."""
+NEEDED_BY = {
+    "accounts": (["call", "read"], ["call", "send", "look", "settle"]),
+    "outputs": (["emit"], ["read"]),
+    "deployments": (["patch"], []),
+    "pool": ([], ["look_at_limit"]),
+    "gate": ([], ["drop_for_limits"]),
+}
+"""The statements and the requests that make no sense without an option."""
+LONG_SECONDS = 3000
+
+
+class Features:
+    """The choices of one seed. ``statements``, ``requests`` and ``faults`` have a weight for each kind."""
+
+    def __init__(self, seed, theme_weights):
+        self.dice = random.Random(seed)
+        self.themes = [self.pick(theme_weights) for _ in range(2)]
+        self._favored = {name for theme in self.themes for name in THEMES[theme].split(", ")}
+        self.options = set(self._some(dict.fromkeys(OPTIONS)))
+        self.statements = self._some(LEAVES | BLOCKS) | {"step": LEAVES["step"]}
+        self.requests, self.faults = self._some(REQUESTS), self._some(FAULTS)
+        for option in NEEDED_BY.keys() - self.options:
+            for kinds, names in zip((self.statements, self.requests), NEEDED_BY[option], strict=True):
+                for name in names:
+                    kinds.pop(name, None)
+        if not self.options & {"pool", "gate"}:
+            self.requests.pop("pause_limit", None)
+
+    def _some(self, weights):
+        share = self.dice.choice([0.1, 0.2, 0.4])
+        return {
+            name: weight
+            for name, weight in weights.items()
+            if self.dice.random() < (0.75 if name in self._favored else share)
+        }
+
+    def has(self, option, chance=1.0):
+        return option in self.options and self.happens(chance)
+
+    def happens(self, chance):
+        return self.dice.random() < chance
+
+    def one_of(self, *values):
+        return self.dice.choice(values)
+
+    def pick(self, weights):
+        return self.dice.choices(list(weights), list(weights.values()))[0]
+
+    def maybe(self, chance, **choices):
+        """Return some options, each with one of its values."""
+        return {name: self.dice.choice(values) for name, values in choices.items() if self.happens(chance)}
+
+    def between(self, least, most):
+        return round(self.dice.uniform(least, most), 2)
+
+    def duration(self):
+        return LONG_SECONDS if self.has("long waits", 0.2) else self.one_of(0.05, 0.3, 1, 1, 2, 4)
+
+    def start_options(self):
+        options = self.maybe(0.7, group=["x", "y"]) | self.maybe(0.3, priority=[1]) if self.has("groups") else {}
+        names = (name for name in ("after", "deadline") if self.has(name, 0.4))
+        return options | {name: self.duration() * self.happens(0.85) for name in names}

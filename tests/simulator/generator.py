@@ -1,0 +1,107 @@
+"""Draws a story from a seed.
+
+::
+
+    features.py ──▶ statements.py ──▶ the workflows ─┐
+         │               idioms.py ──▶ both          ├──▶ Story
+         └────────▶ plot.py ────────▶ the events ────┘
+"""
+
+from simulator.features import FAULTS, LONG_SECONDS, Features
+from simulator.idioms import IDIOMS, Draft
+from simulator.plot import Plot
+from simulator.program import SHARED_ID
+from simulator.statements import Statements
+from simulator.story import Node, Story
+
+KNOBS = {
+    "workflows.driver.LINGER_STEPS": 1,
+    "workflows.places.PATIENCE_SECONDS": 0.05,
+    "workflows.reading.FIRST_PAGE_ROWS": 2,
+    "workflows.component.IDLE_SECONDS": 0.2,
+    "core._core.SHORT_JOURNAL_BYTES_MAX": 100,
+    "core._core.NEW_KEYS_MIN": 0,
+    "delivery.receipts.RELEASE_SECONDS": 2.0,
+}
+IDIOM_SHARE = 0.75
+"""Of the workflows. The others are drawn statement by statement."""
+
+
+def generate(seed):
+    features = Features(seed, {theme: len(idioms) for theme, idioms in sorted(IDIOMS.items())})
+    plot = Plot(features, features.one_of(8.0, 10.0, 15.0))
+    settings = {"seed": seed, "seconds": plot.seconds} | _draw_world(features)
+    names, workflows, events = "ABC", {}, []
+    for name in names:
+        runs = [f"{name}/r{len(plot.runs) + number + 1}" for number in range(features.one_of(2, 3, 4))]
+        draft = Draft(features, Statements(features, name == names[-1]), plot, settings, name, runs)
+        workflows[name] = _draw_workflow(draft)
+        events += draft.events + [plot.start(features.between(*draft.starts), run) for run in runs]
+        plot.runs += runs
+    events += _draw_events(features, plot)
+    _complete(settings, features, workflows, events)
+    return Story(workflows, sorted(events, key=lambda event: event.at), **settings)
+
+
+def _draw_world(features):
+    settings = {"workers": features.one_of(1, 2, 2, 3)}
+    settings |= features.maybe(0.5, store=["database"], commit_latency=[0.01, 0.05, 0.15])
+    settings |= features.maybe(0.2, latency=[0.01, 0.03], stop_seconds=[0.5, 2.0], pass_seconds=[0.001, 0.003])
+    settings["knobs"] = {name: value for name, value in KNOBS.items() if features.has("knobs", 0.5)}
+    choices = {"skew": ("skew", features.one_of(0.05, 2.0)), "observers": ("is_observed", True)}
+    choices["pydantic"] = "uses_pydantic", True
+    return settings | dict(choice for option, choice in choices.items() if features.has(option))
+
+
+def _draw_workflow(draft):
+    features, statements = draft.features, draft.statements
+    flags = {"limit": "gate", "sets_tenant": "tenant", "is_decorated": "decorator", "cancels_itself": "self-cancel"}
+    draft.options |= {name: True for name, option in flags.items() if features.has(option, 0.6)}
+    draft.options["retention"] = features.one_of(0.5, 3) if features.has("short retention", 0.7) else LONG_SECONDS
+    draft.options |= features.maybe(0.6, slots=[2, 4]) | features.maybe(0.03, has_enum_name=[True])
+    if features.happens(IDIOM_SHARE):
+        middle = features.one_of(*IDIOMS[features.one_of(*features.themes)])(draft)
+        block = statements.some(features.one_of(0, 0, 0, 1)) + middle + statements.some(features.one_of(0, 0, 1, 2))
+    else:
+        draft.starts = 0.0, features.one_of(0.5, 4.0)
+        block = statements.some(features.one_of(2, 4, 7))
+    return Node("workflow", block, **draft.options)
+
+
+def _draw_events(features, plot):
+    events, parents = [], [run for run in plot.runs if run[0] == "A"]
+    for parent in parents if "child" in features.statements else ():
+        plot.runs.append(f"B/{SHARED_ID}" if features.has("shared child", 0.7) else f"B{parent[1:]}.1")
+    for _ in range(features.one_of(2, 5, 10, 25) if features.requests else 0):
+        events += plot.requests(features.pick(features.requests), features.one_of(*plot.runs))
+    for _ in range(features.one_of(0, 0, 1, 2, 5) if features.faults else 0):
+        events.append(plot.fault(features.pick(features.faults)))
+    return events + (plot.deployments() if features.has("deployments", 0.7) else [])
+
+
+def _complete(settings, features, workflows, events):
+    """Add the settings that the program needs, and take back the choices that the manual does not allow together."""
+    for name in ("pool", "gate"):
+        if features.has(name) and name not in settings:
+            settings[name] = _draw_bounds(features)
+    if features.has("accounts"):
+        options = features.maybe(0.35, pipeline=[True], passivate=[0.5], expire=[40_000], max_active=[1])
+        options |= features.maybe(0.35, has_others=[True], slots=[1, 4])
+        settings["accounts"] = options | settings.get("accounts", {})
+    nodes = [node for workflow in workflows.values() for node in workflow.walk()]
+    has_large_values = features.has("accounts") or any("padding" in node.options for node in nodes)
+    if features.has("small store") and not has_large_values:
+        settings |= {"store": "database", "value_max": 2048}
+    # A flag hides a patch from all but a worker that hands its steps over, and a call is not handed over.
+    is_planned = not any(event.action in FAULTS.keys() - {"join", "stop", "drain"} for event in events)
+    is_planned &= "stop_seconds" not in settings and "crash" not in repr((nodes, events))
+    for workflow in workflows.values():
+        if not is_planned or any(node.kind in ("call", "read", "child") for node in workflow.walk()):
+            for node in workflow.walk():
+                node.options.pop("is_behind_flag", None)
+
+
+def _draw_bounds(features):
+    bounds = features.maybe(0.45, concurrency=[1, 1, 2], per_group=[1], rate=[(1, 1.0), (2, 2.0)]) or {"concurrency": 1}
+    changes = [{"since": 2}, {"until": 2}, *[{"rate_since": 2}] * 2 * ("rate" in bounds and len(bounds) > 1)]
+    return bounds | (features.one_of(*changes) if features.has("deployments", 0.6) else {})

@@ -1,0 +1,34 @@
+"""A judge for each law of docs/internals/simulator.md. They know the public API, what user code has seen, and the rows.
+
+::
+
+    once.py   durable_first.py   same_story.py   cancel.py   time.py   permits.py   readers.py   truth.py
+                   judge the whole history, when the story is over
+    progress.py    finds the work that is due while it is calm, and the runs that are stuck without a reason
+    audit.py       sets status, listings, health and limits against the rows, for *truth* and *permits*
+    leftovers.py   looks for what stays after the last erasure
+    placement.py   follows the claims and plans on which all of this rests
+"""
+
+from simulator.laws import cancel, durable_first, once, permits, progress, readers, same_story, time, truth
+from simulator.laws.judge import Violation
+
+
+def check_history(judge):
+    laws = (same_story, progress, once, durable_first, cancel, time, permits, readers, truth)
+    violations = [violation for law in laws for violation in law.check(judge)]
+    judge.stage.placement.check_sessions()
+    violations += judge.stage.placement.violations
+    violations += [
+        Violation("progress", "Quorate's own code does not raise", f"{message}: {_describe(error)}")
+        for _, message, error in judge.world.crashes
+    ]
+    return list(dict.fromkeys(violations))
+
+
+def _describe(error):
+    places, trace = [], getattr(error, "__traceback__", None)
+    while trace is not None:
+        places.append(f"{trace.tb_frame.f_code.co_filename.rpartition('/')[2]}:{trace.tb_lineno}")
+        trace = trace.tb_next
+    return f"{error!r:.300} at {' > '.join(places[-4:])}"

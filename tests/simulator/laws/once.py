@@ -1,0 +1,146 @@
+"""A stored outcome is never produced again, a stored effect happens once, and each repeated attempt has a cause."""
+
+import collections
+import itertools
+import math
+import re
+
+from simulator.laws.judge import Violation
+
+LAW = "once"
+FAILURES = ("fail", "crash", "retry later", "pause the pool", "error")
+
+
+def check(judge):
+    yield from _check_stored_outcomes(judge)
+    yield from _check_repeated_attempts(judge)
+    yield from _check_effects(judge)
+    yield from _check_messages(judge)
+    yield from _check_signals(judge)
+
+
+def _check_stored_outcomes(judge):
+    for chapter in judge.chapters():
+        for entry in chapter.rewritten:
+            yield Violation(
+                LAW, "a stored outcome stays", f"outcome {entry.position} of {chapter.life.name} is replaced"
+            )
+        for attempt, entry in itertools.product(judge.attempts_in(chapter), chapter.outcomes()):
+            is_same = entry.kind == "step" and (entry.name, entry.arguments[0]) == (attempt.step, attempt.at)
+            if is_same and entry.stored_at < attempt.began:
+                yield Violation(LAW, "a stored outcome is not produced again", f"the {attempt} began after its outcome")
+
+
+def _check_repeated_attempts(judge):
+    by_step = collections.defaultdict(list)
+    for attempt in judge.witness.attempts:
+        by_step[attempt.life.chapter_at(attempt.began), attempt.step, attempt.at].append(attempt)
+    for attempts in by_step.values():
+        for first, second in itertools.pairwise(attempts):
+            if not (first.has_session(first.began) and second.has_session(second.began)):
+                continue
+            if first.step_id != second.step_id:
+                yield Violation(LAW, "a step keeps its id", f"the {second} has another id than the one before it")
+            if not _has_cause(judge, first, second):
+                text = f"the {second} follows one that has ended with '{first.how}'"
+                yield Violation(LAW, "a repeated attempt has a cause", text, frozenset([first.how]))
+
+
+def _has_cause(judge, first, second):
+    process = first.process
+    # If all workers stop together, none may be left to store the outcome of an attempt that has ended in time.
+    is_outage = process.has_left and first.how != "canceled" and not judge.stage.was_served(process.died_at)
+    return (
+        first.how in FAILURES
+        or judge.has_timed_out(first, second.began)
+        or is_outage
+        or (first.how == "return a huge result" and second.process is not process)
+        or not (first.has_session(second.began) or process.has_left)
+        or judge.stage.had_trouble(first.began, second.began, process)
+        or min(process.died_at, second.began) >= process.stop_began + judge.story.stop_seconds
+        or "stuck" in first.life.statuses(first.began, second.began)
+    )  # fmt: skip
+
+
+def _check_effects(judge):
+    """A call from a run may take effect again after a repair, and in each further run with the same id."""
+    for mark, count in collections.Counter(effect.mark for effect in judge.ledger.effects).items():
+        lives = judge.ledger.lives_of(mark.partition(" ")[0])
+        allowed = sum(1 + sum(chapter.repair is not None for chapter in life.chapters) for life in lives) or 1
+        if count > allowed:
+            yield Violation(LAW, "an effect is stored once", f"{mark!r} has taken effect {count} times")
+    for mark in judge.witness.overlaps:
+        yield Violation(LAW, "calls of a key do not overlap", f"{mark!r} has run beside another call")
+    for model in judge.fitting_models():
+        for ask in model.asks:
+            if ask.name == "add" and ask.entry is not None and ask.entry.stored_at >= model.chapter.since:
+                yield from _check_call(judge, model, ask)
+
+
+def _check_call(judge, model, ask):
+    """The outcome of a call says whether it has taken effect, so no compensation overtakes it."""
+    chapter, entry = model.chapter, ask.entry
+    effects = [effect for effect in judge.ledger.effects if effect.mark == ask.arguments[0]]
+    is_stored = judge.may_hide_effects or any(effect.token == entry.value for effect in effects)
+    if entry.error is None and entry.value and not is_stored:
+        yield Violation(LAW, "a call's result is that of its effect", f"{chapter.life.name}: {ask} has no effect")
+    since = next((write.at for write in chapter.writes if not write.record.is_repairing), math.inf)
+    if entry.error is not None and any(since < effect.at < chapter.until for effect in effects):
+        yield Violation(LAW, "a call that has failed has no effect", f"{chapter.life.name}: {ask} has taken effect")
+
+
+def _check_messages(judge):
+    if judge.calm_at is None or judge.may_hide_effects:
+        return
+    effects, last_sent = {effect.mark: effect for effect in judge.ledger.effects}, {}
+    order = {effect.mark: number for number, effect in enumerate(judge.ledger.effects)}
+    set_aside = b"".join(judge.ledger.set_aside)
+    sent = [request for request in judge.requests if request.token in effects]
+    for request in sorted(sent, key=lambda request: order[request.token]):
+        if request.action == "send":
+            yield from _check_message_to_run(judge, request, effects[request.token].at, set_aside)
+        if request.options.get("method") != "forward":
+            continue
+        to, count, _ = request.options["arguments"]
+        for mark in (f"{request.token} message {number}" for number in range(count)):
+            if mark.encode() in set_aside:
+                continue
+            if mark not in effects:
+                yield Violation(LAW, "a message takes effect", f"{mark!r} was sent, and has no effect")
+                continue
+            pair = effects[request.token].key, to
+            if order[mark] < order[last_sent.get(pair, mark)]:
+                yield Violation(LAW, "messages keep their order", f"{mark!r} has overtaken {last_sent[pair]!r}")
+            last_sent[pair] = mark
+    for effect in judge.ledger.effects:
+        if (sender := re.sub(r" message \d+$", "", effect.mark)) not in effects:
+            yield Violation(LAW, "a message belongs to its commit", f"{effect.mark!r} has no stored sender {sender!r}")
+
+
+def _check_message_to_run(judge, request, sent_at, set_aside):
+    how, lives = request.options.get("how", "start"), judge.ledger.lives_of(request.run, sent_at)
+    if how == "start" and not lives and request.value.encode() not in set_aside:
+        yield Violation(LAW, "a message takes effect", f"{request} has started no run")
+    for life in lives if how == "signal" else ():
+        statuses = life.statuses(sent_at, judge.calm_at)
+        is_open = life.since < sent_at and life.until > judge.calm_at and not statuses & {"completed", "canceled"}
+        if is_open and request.value not in life.signals:
+            text = f"{life.name} has not kept the signal of {request}"
+            yield Violation(LAW, "a signal that is sent as a message is kept", text, frozenset(statuses))
+
+
+def _check_signals(judge):
+    """Each signal that a run has stored is either unread or has been read once."""
+    for time, receiver, method in judge.ledger.failed_messages:
+        has_existed = any(life.since < time - 1.0 and life.until > time for life in judge.ledger.lives_of(receiver))
+        if method == "signal" and has_existed and not judge.stage.had_trouble(time - 1.0, time):
+            yield Violation(LAW, "a message to a run is taken or dropped", f"a signal for {receiver} is retried")
+    for life in judge.ledger.lives:
+        read = collections.Counter(value for values in life.last.unread.values() for value in values)
+        for chapter in life.chapters:
+            if chapter.has_restarted or chapter is life.chapters[-1]:
+                read.update(entry.value for entry in chapter.outcomes() if entry.kind == "signal" and not entry.error)
+        for value in life.signals:
+            is_from_run = not value.startswith("[")  # which a repair or a reused id lets send it again
+            if not 1 <= read[value] <= (math.inf if is_from_run else 1):
+                yield Violation(LAW, "a signal is read once", f"{life.name} has {value!r} {read[value]} times")

@@ -1,0 +1,95 @@
+"""The promises of placement, on which the laws of runs rest. They are checked as the claims and plans change."""
+
+import collections
+
+import msgspec
+
+from quorate.ring import SlotMap
+from quorate.store.views import EventKind
+from simulator.laws.judge import Violation
+
+LAW = "placement"
+FREE_SECONDS_MAX = 10.0
+"""How long a slot may have no owner while a worker runs undisturbed: sessions expire, and a write is tried again."""
+PLANS_KEPT = 3
+"""A worker may follow a plan that was replaced a moment ago."""
+
+
+class Placement:
+    """Follows the rows below ``live/`` of one app. ``owners`` has the worker of each claimed slot."""
+
+    def __init__(self, stage):
+        self.violations = []
+        self.owners = {}
+        self.plans = collections.defaultdict(lambda: collections.deque(maxlen=PLANS_KEPT))
+        self._stage = stage
+        self._free_since = {}
+        self._unwanted = set()
+        """The claimed slots that some plan has given to another worker since."""
+        self._leaving = set()
+
+    def note(self, event):
+        folder, *names = event.name.decode().partition("/live/")[2].split("/")
+        if folder == "claims" and names[1].isdigit():
+            (self._claim if event.kind is EventKind.PUT else self._release)((names[0], int(names[1])), event)
+        elif folder == "plans" and event.kind is EventKind.PUT:
+            self._plan(names[0], SlotMap.from_bytes(event.value))
+        elif folder == "workers" and event.kind is EventKind.PUT:
+            is_leaving = msgspec.json.decode(event.value).get("leaving", False)
+            (self._leaving.add if is_leaving else self._leaving.discard)(names[0])
+
+    def check_writer(self, component, key, process):
+        """In the cluster, the claim is the fence of each commit."""
+        if (definition := self._stage.names(1)["app"].definitions.get(component)) and not definition.is_daemon:
+            owner = self.owners.get((component, definition.slot_of(key)))
+            if owner != process.name:
+                self._report("only the owner writes", f"{process.name} has written {component} {key}, not {owner}")
+
+    def check_sessions(self):
+        for worker in self._stage.workers:
+            since = max(worker.stop_began, worker.ready_at) + 1
+            if any(one.is_of_worker and one.opened_at > since for one in worker.connection.sessions):
+                self._report("a stopping worker does not join again", f"{worker.name} has opened a new session")
+
+    def _report(self, rule, text):
+        self.violations.append(Violation(LAW, rule, text))
+
+    def _claim(self, slot_id, event):
+        stage, name = self._stage, event.value.decode()
+        for worker in stage.workers:
+            host = None if worker.is_dead or worker.running is None else worker.running.host
+            is_served = host and slot_id in host.owned and not host.owned[slot_id].closing and host.is_alive()
+            is_misled = any(one.is_forced and one.lost_at > stage.world.now for one in worker.connection.sessions)
+            if slot_id in self.owners or (is_served and not is_misled):
+                self._report("a slot has one owner", f"{name} has claimed {slot_id} beside another owner")
+        since = stage.world.now - FREE_SECONDS_MAX
+        is_late = self._free_since.pop(slot_id, since) < since and not slot_id[0].startswith("limit:")
+        is_disturbed = stage.had_trouble(since, stage.world.now) or stage.had_moves(since, stage.world.now)
+        if is_late and not is_disturbed:
+            self._report("a free slot gets an owner", f"{slot_id} has had none for over {FREE_SECONDS_MAX:g} s")
+        self.owners[slot_id] = name
+        is_wanted = all(plan.owner(slot_id[1]) == name for plan in self.plans[slot_id[0]])
+        (self._unwanted.discard if is_wanted else self._unwanted.add)(slot_id)
+
+    def _release(self, slot_id, event):
+        worker, now = self.owners.pop(slot_id), self._stage.world.now
+        self._free_since[slot_id] = now
+        has_reason = slot_id in self._unwanted or worker in self._leaving or self._stage.had_moves(now, now)
+        if event.kind is not EventKind.EXPIRE and not has_reason:
+            self._report("a slot moves only by a plan", f"{worker} has given {slot_id} away")
+
+    def _plan(self, component, plan):
+        if plans := self.plans[component]:
+            before, counts = plans[-1], plan.counts()
+            slots = sum(counts.values())
+            most = -(-slots // len(counts))
+            least = slots - sum(min(count, most) for name, count in before.counts().items() if name in counts)
+            moved = sum(before.owner(slot) != plan.owner(slot) for slot in range(slots))
+            if moved != least:
+                self._report("a plan moves as few slots as it can", f"{component}: {moved} instead of {least}")
+        plans.append(plan)
+        self._unwanted.update(
+            (name, slot)
+            for (name, slot), owner in self.owners.items()
+            if name == component and plan.owner(slot) != owner
+        )

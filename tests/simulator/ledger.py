@@ -1,0 +1,281 @@
+"""The rows of the store over time, read by the formats in docs/internals/state.md, and not by Quorate's own code.
+
+::
+
+    Life       one run, from its start to its erasure
+    └ Chapter  its journal between two restarts or repairs
+
+Each generated value contains a *token* such as ``[s3.17]``. A value is durable once its token has been in a row.
+"""
+
+import collections
+import dataclasses
+import math
+import re
+import types
+
+import msgspec
+
+TOKEN = re.compile(r"\[[a-z]\w*\.\d+\]")
+_TOKEN_BYTES = re.compile(TOKEN.pattern.encode())
+_decode = msgspec.msgpack.decode
+_RECORD = {
+    "ended": None, "patches": (), "cancel": "", "signals": {}, "reason": "", "line": "", "repairs": (), "group": "",
+    "is_repairing": False, "deadline": None, "begins": None, "is_queued": False, "limit": "", "admitted": 0.0,
+    "has_ignored_cancel": False, "passed": -1,
+}  # fmt: skip
+_ENTRY = {
+    "line": "", "position": 0, "ended": None, "error": None, "until": None, "resumed": 0.0, "shares_commit": False,
+    "is_compensation": False, "failures": (),
+}  # fmt: skip
+
+
+@dataclasses.dataclass
+class Write:
+    """The record of a run after a commit. ``sent_at`` is by the wall clock of the process."""
+
+    at: float
+    record: types.SimpleNamespace
+    process: object
+    sent_at: float
+    unread: dict
+    """The values of the unread signals, by name."""
+
+    @property
+    def status(self):
+        return "queued" if self.record.is_queued else self.record.status
+
+
+@dataclasses.dataclass(eq=False)
+class Chapter:
+    """``entries`` also have ``key``, ``stored_at`` and the ``write`` that has stored them."""
+
+    life: "Life"
+    since: float
+    repair: dict | None
+    until: float = math.inf
+    entries: dict = dataclasses.field(default_factory=dict)
+    writes: list = dataclasses.field(default_factory=list)
+    items: dict = dataclasses.field(default_factory=dict)
+    """The items of its output by number. A tuple stands for a ``Retried``."""
+    has_restarted: bool = False
+    rewritten: list = dataclasses.field(default_factory=list)
+    """The outcomes that a commit has replaced outside of a repair."""
+
+    @property
+    def record(self):
+        return self.writes[-1].record
+
+    def outcomes(self):
+        return sorted((entry for entry in self.entries.values() if entry.position), key=lambda entry: entry.position)
+
+
+@dataclasses.dataclass(eq=False)
+class Life:
+    workflow: str
+    id: str
+    since: float
+    until: float = math.inf
+    chapters: list = dataclasses.field(default_factory=list)
+    signals: dict = dataclasses.field(default_factory=dict)
+    """When the value of each of its signals was first stored."""
+
+    @property
+    def name(self):
+        return f"{self.workflow}/{self.id}"
+
+    @property
+    def writes(self):
+        return [write for chapter in self.chapters for write in chapter.writes]
+
+    @property
+    def last(self):
+        return self.chapters[-1].writes[-1]
+
+    @property
+    def input(self):
+        return self.chapters[0].entries["input"].value["token"]
+
+    def chapter_at(self, time):
+        return next(chapter for chapter in reversed(self.chapters) if chapter.since <= time)
+
+    def statuses(self, begin, end):
+        """Return the statuses that it had within an interval."""
+        writes = self.writes
+        ends = [*(write.at for write in writes[1:]), self.until]
+        return {write.status for write, until in zip(writes, ends, strict=True) if write.at <= end and until >= begin}
+
+
+Effect = collections.namedtuple("Effect", "at key mark token")
+
+
+class Ledger:
+    """Follows the commits of a world. ``workflows`` are the names of the components whose keys are runs."""
+
+    def __init__(self, world, workflows):
+        self.rows = collections.defaultdict(dict)
+        """For each component and key, the values by kind and name."""
+        self.durable = {}
+        """When each token was first stored."""
+        self.lives = []
+        self.effects = []
+        """What calls and messages have added to the values of components, in order."""
+        self.removed_at = {}
+        """When each reminder of a component was deleted."""
+        self.set_aside = []
+        """The values of the messages that were set aside."""
+        self.failed_messages = []
+        """The time, the receiver and the method of each stored failure of a message."""
+        self.values = {}
+        self._world = world
+        self._workflows = workflows
+        self._open = {}
+
+    def life(self, workflow, id):
+        return self._open.get((workflow, id))
+
+    def find_rows(self, wanted):
+        """Return the component, the key and the name of each row of a kind."""
+        return [(*address, name) for address, rows in self.rows.items() for kind, name in rows if kind == wanted]
+
+    def lives_of(self, name, begin=0.0, end=math.inf):
+        """Return the runs with a name such as ``A/r1`` that have existed within an interval."""
+        return [life for life in self.lives if life.name == name and life.since <= end and life.until >= begin]
+
+    def note(self, changes, process, sent_at):
+        """Take the changed rows of one transaction."""
+        world, keys = self._world, {}
+        for component, key, kind, name, value in changes:
+            keys[component, key] = rows = self.rows[component, key]
+            if value is None:
+                if rows.pop((kind, name), None) is not None and kind == "reminder":
+                    self.removed_at[name] = world.now
+                continue
+            rows[kind, name] = value
+            for token in _TOKEN_BYTES.findall(value[:5000]):
+                self.durable.setdefault(token.decode(), world.now)
+            if kind == "failed":
+                self.set_aside.append(value)
+            elif kind == "message" and (message := self.read_message(value))[2]:
+                self.failed_messages.append((world.now, *message[:2]))
+        for (component, key), rows in keys.items():
+            if component in self._workflows and key:
+                self._follow_run(component, key.decode(), rows, process, sent_at)
+            elif not component.startswith("limit:") and component not in self._workflows:
+                self._follow_value(f"{component}/{key.decode()}", rows, process)
+            world.on_cue("landed", f"{component}/{key.decode()}", process)
+
+    def _follow_value(self, name, rows, process):
+        value = _read_head(rows).value or []
+        for mark, token in value:
+            if [mark, token] not in self.values.get(name, ()):
+                self.effects.append(Effect(self._world.now, name, mark, token))
+                self._world.note(f"stores the effect {mark!r} in {name}", process)
+        self.values[name] = value
+
+    @staticmethod
+    def read_message(data):
+        """Return the receiver, the method and the number of failures of a stored message."""
+        _, component, key, _, method, _, _, _, failures, *_ = _decode(data)
+        return f"{component}/{key.decode()}", method, failures
+
+    def items(self, component, key, map):
+        """Return the present items of a map by name."""
+        rows = self.rows.get((component, key.encode()), {})
+        return _read_map(rows, _read_head(rows), map)
+
+    def _follow_run(self, workflow, id, rows, process, sent_at):
+        world, head, life = self._world, _read_head(rows), self.life(workflow, id)
+        record = head.value and types.SimpleNamespace(**_RECORD | head.value)
+        if life is not None and (not record or record.started != life.last.record.started):
+            life.until = life.chapters[-1].until = world.now
+            del self._open[workflow, id]
+            world.note(f"erases {life.name}", process)
+            world.on_cue("erased", life.name, process)
+            life = None
+        if not record:
+            return
+        write = Write(world.now, record, process, sent_at, {})
+        if life is None:
+            self.lives.append(life := Life(workflow, id, world.now))
+            self._open[workflow, id] = life
+        former = life.last if life.chapters else None
+        chapter = _continue_chapter(life, write)
+        self._follow_journal(chapter, _read_journal(rows, head, record), write)
+        for signal in _read_map(rows, head, "signals").values():
+            write.unread.setdefault(signal["name"], []).append(value := _decode(signal["value"]))
+            life.signals.setdefault(value, world.now)
+        for name, batch in _read_map(rows, head, "outputs").items():
+            for number, item in enumerate(batch[1], batch[0]) if name != "." else ():
+                chapter.items.setdefault(number, tuple(item) if isinstance(item, list) else _decode(item))
+        if former is None or former.status != write.status:
+            reason = f" at {record.line}" * bool(record.line) + f": {record.reason[:200]}" * bool(record.reason)
+            world.note(f"stores {life.name} as {write.status}{reason}", process)
+            world.on_cue(write.status, life.name, process)
+
+    def _follow_journal(self, chapter, entries, write):
+        for key, entry in entries.items():
+            known = chapter.entries.get(key)
+            if known is not None and (known.position, known.ended) == (entry.position, entry.ended):
+                entry.stored_at, entry.write = known.stored_at, known.write
+                continue
+            entry.stored_at, entry.write = write.at, write
+            if known is not None and known.position and not write.record.is_repairing:
+                chapter.rewritten.append(known)
+            if entry.position:
+                outcome = entry.error["message"] if entry.error else repr(entry.value)
+                text = f"stores outcome {entry.position} of {chapter.life.name}, {entry.name}: {outcome[:120]}"
+                self._world.note(text, write.process)
+        chapter.entries = entries
+
+
+def _continue_chapter(life, write):
+    """Return the chapter to which a write belongs. A restart or a repair that forgets outcomes begins one."""
+    record, former = write.record, life.chapters[-1] if life.chapters else None
+    if former is None:
+        life.chapters.append(Chapter(life, write.at, None))
+    elif record.incarnation != former.record.incarnation:
+        former.until, former.has_restarted = write.at, True
+        life.chapters.append(Chapter(life, write.at, None))
+    elif record.is_repairing and (not former.record.is_repairing or record.repairs != former.record.repairs):
+        former.until = write.at
+        life.chapters.append(Chapter(life, write.at, record.repairs[-1], entries=former.entries))
+    life.chapters[-1].writes.append(write)
+    return life.chapters[-1]
+
+
+def _read_head(rows):
+    data = rows.get(("head", b""), b"\x92\x00\x90")
+    fields = dict(enumerate(_decode(data[1:] if data[0] < 5 else data)))
+    return types.SimpleNamespace(
+        value=next(iter(fields[1]), None), generations=fields.get(6) or {}, incarnation=fields.get(9, 0),
+        journal=fields.get(14, ()),
+    )  # fmt: skip
+
+
+def _read_map(rows, head, map):
+    prefix = f"{map}/{head.generations.get(map, head.incarnation)}/".encode()
+    return {
+        name[len(prefix) :].decode(): _decode(value)
+        for (kind, name), value in rows.items()
+        if kind == "item" and name.startswith(prefix)
+    }
+
+
+def _read_journal(rows, head, record):
+    entries = {}
+    for key, *fields in head.journal:
+        if len(fields) == 1:
+            entries[key] = fields[0]
+        elif len(fields) == 2:
+            time = fields[0] or (record.started if key == "input" else record.ended)
+            entries[key] = {"kind": key, "name": key, "started": time, "ended": time, "value": fields[1]}
+        else:
+            position, ended, _, _, arguments, value = fields[:6]
+            entries[key] = {"kind": "step", "name": key.rpartition("#")[0], "position": position, "ended": ended}
+            entries[key] |= {"arguments": arguments, "value": value}
+    entries |= _read_map(rows, head, "journal")
+    for key, entry in entries.items():
+        decoded = {name: _decode(entry[name]) if entry.get(name) else None for name in ("arguments", "value")}
+        entries[key] = types.SimpleNamespace(**_ENTRY | entry | decoded, key=key)
+    return entries

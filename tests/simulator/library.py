@@ -1,0 +1,79 @@
+"""The ordinary functions and classes that generated programs use, in workers and in the reference model alike."""
+
+import asyncio
+import contextlib
+import dataclasses
+import decimal
+import enum
+import functools
+import os
+
+import pydantic
+
+import quorate.app as q
+
+
+class Declined(Exception):
+    """The declared error of every program."""
+
+
+class Broken(Exception):
+    """The undeclared error of steps and methods."""
+
+
+class Bug(Exception):
+    """Raised by ``run`` itself."""
+
+
+def each(at, count):
+    return [f"{at}.{number}" for number in range(count)]
+
+
+def join(results, reraises=False):
+    """Return the end of some results as one text. An error stands for its kind, or the first failure is raised."""
+    if reraises and (failures := [one for one in results if isinstance(one, (q.StepFailed, Declined))]):
+        raise failures[0]
+    kinds = (asyncio.CancelledError, q.Canceled, q.StepFailed, q.WaitTimeout, Declined, Bug, BaseException)
+    texts = (
+        one if isinstance(one, str) else next(kind for kind in kinds if isinstance(one, kind)).__name__
+        for one in results
+    )
+    return "".join(texts)[-100:]
+
+
+async def race(*coroutines):
+    """Return the result of the first coroutine to end, and cancel the others."""
+    tasks = [asyncio.create_task(coroutine) for coroutine in coroutines]
+    await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+    winner = next(task for task in tasks if task.done())
+    for task in tasks:
+        task.cancel()
+    return winner.result()
+
+
+def enum_member(name):
+    return enum.Enum("Name", {name: name}, type=str)[name]
+
+
+def random_text():
+    return os.urandom(4).hex()
+
+
+def set_precision():
+    """Give the running task a decimal context that is not the default."""
+    decimal.setcontext(decimal.Context(prec=5))
+
+
+def traced(function):
+    @functools.wraps(function)
+    async def wrapper(*arguments):
+        return await function(*arguments)
+
+    return wrapper
+
+
+NAMES = {
+    "Bug": Bug, "Declined": Declined, "asyncio": asyncio, "dataclass": dataclasses.dataclass, "each": each,
+    "join": join, "q": q, "race": race, "suppress": contextlib.suppress, "traced": traced, "Decimal": decimal.Decimal,
+    "BaseModel": pydantic.BaseModel, "Field": pydantic.Field, "random_text": random_text, "enum_member": enum_member,
+}  # fmt: skip

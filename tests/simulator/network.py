@@ -1,0 +1,160 @@
+"""TCP between simulated processes. Bytes arrive in order, or their connection breaks and loses the rest."""
+
+import asyncio
+import collections
+import functools
+
+RETRANSMIT_SECONDS = 0.2
+
+
+class Network:
+    """The listening ports and the open connections of a world."""
+
+    def __init__(self, world, latency):
+        self.world = world
+        self.latency = latency
+        self.listeners = {}
+        self.sockets = {}
+
+    def attach(self, process):
+        """Give a process the methods of an event loop that open connections."""
+        process.loop.network = self
+        process.loop.create_connection = functools.partial(self._connect, process)
+        process.loop.connect_accepted_socket = _accept
+        process.on_death.append(lambda is_noticed: is_noticed and self.reset(process))
+
+    async def _connect(self, process, new_protocol, host, port, ssl=None):
+        listener = self.listeners.get(host)
+        await asyncio.sleep(process.latency(self.latency))
+        while listener is not None and not self.is_linked(process, listener.process):
+            await asyncio.sleep(1.0)
+        if listener is None or not listener.is_open or listener.process.is_dead:
+            raise ConnectionRefusedError(f"nothing listens at {host}:{port}")
+        near, far = Socket(self, process), Socket(self, listener.process)
+        near.other, far.other = far, near
+        near.start(new_protocol())
+        listener.process.loop.call_soon(listener.accept, far)
+
+    def is_linked(self, first, second):
+        return self.world.now >= max(first.isolated_until, second.isolated_until)
+
+    def reset(self, process):
+        """Break all connections of a process. The frames on their way are lost, in both directions."""
+        for socket in [socket for socket in self.sockets if socket.process is process]:
+            socket.abort()
+
+
+async def _accept(new_protocol, socket, ssl=None):
+    socket.start(new_protocol())
+
+
+class Socket(asyncio.Transport):
+    """One end of a connection. It is also what the server's listener calls a visitor."""
+
+    is_stranger = True
+
+    def __init__(self, network, process):
+        super().__init__()
+        self.process = process
+        self.other = None
+        self.socket = self
+        self._network = network
+        self._protocol = None
+        self._incoming = collections.deque()
+        """The bytes on their way here, each with its time of arrival. None stands for the end."""
+        self._is_open = self._is_reading = True
+        network.sockets[self] = None
+
+    @property
+    def peer(self):
+        return self.other.process.name
+
+    def get_extra_info(self, name, default=None):
+        return self.peer if name == "peername" else default
+
+    def start(self, protocol):
+        self._protocol = protocol
+        protocol.connection_made(self)
+        self.process.loop.call_soon(self._read if self._is_open else functools.partial(protocol.connection_lost, None))
+
+    # Sending
+
+    def write(self, data):
+        if self._is_open and not self.process.is_dead:
+            self._send(bytes(data))
+
+    def _send(self, data):
+        other, world = self.other, self._network.world
+        arrives_at = world.now + max(end.process.latency(self._network.latency) for end in (self, other))
+        other._incoming.append((arrives_at, data))
+        world.at(arrives_at, other.process.loop.call_soon, other._read)
+
+    def get_write_buffer_size(self):
+        return 0
+
+    def close(self):
+        if self._is_open:
+            self._send(None)
+            self._end()
+
+    hang_up = close
+
+    def abort(self):
+        if self._is_open:
+            self.other._incoming.clear()
+        self.close()
+
+    def _end(self):
+        self._is_open = False
+        del self._network.sockets[self]
+        if self._protocol is not None:
+            self.process.loop.call_soon(self._protocol.connection_lost, None)
+
+    # Receiving
+
+    def pause_reading(self):
+        self._is_reading = False
+
+    def resume_reading(self):
+        self._is_reading = True
+        self.process.loop.call_soon(self._read)
+
+    def _read(self):
+        incoming, network = self._incoming, self._network
+        while incoming and self._is_open and self._is_reading and self._protocol is not None:
+            if incoming[0][0] > network.world.now:
+                return
+            if not network.is_linked(self.process, self.other.process):
+                self.process.loop.call_later(RETRANSMIT_SECONDS, self._read)
+                return
+            arrived_at, data = incoming.popleft()
+            if data is None:
+                self._end()
+                return
+            buffer = memoryview(self._protocol.get_buffer(len(data)))
+            size = min(len(buffer), len(data))
+            buffer[:size] = data[:size]
+            if size < len(data):
+                incoming.appendleft((arrived_at, data[size:]))
+            self._protocol.buffer_updated(size)
+
+
+class Listener:
+    """Takes the place of the server's listener, which accepts real sockets."""
+
+    def __init__(self, accept, log_refusal):
+        self.accept = accept
+        self.process = asyncio.get_running_loop().process
+        self.is_open = True
+
+    async def start(self, host, port):
+        self.process.loop.network.listeners[host] = self
+        return port
+
+    def close(self):
+        self.is_open = False
+
+    def admit(self, visitor):
+        pass
+
+    release = admit

@@ -1,0 +1,160 @@
+"""Draws requests and faults, in any mixture of a seed's features. ``callers.py`` and ``faults.py`` carry them out."""
+
+from simulator.faults import FATES
+from simulator.features import LONG_SECONDS
+from simulator.story import Event
+
+ANYWHERE = ("commit", "landed", "read", "attempt", "attempt ends", "returns", "stuck", "failed", "queued")
+"""The cues of a run at which a request may come."""
+
+
+class Plot:
+    """The events of one story, which end after ``seconds``. ``runs`` are the names that they may concern."""
+
+    def __init__(self, features, seconds):
+        self._features, self.seconds, self.runs = features, seconds, []
+
+    def time(self):
+        return round(self.seconds * 0.8 * self._features.dice.random() ** 1.5, 2)
+
+    def cue(self, *cues, chance=0.6):
+        """Return the options that let an event wait for one of some cues, or none."""
+        features = self._features
+        if not features.happens(chance):
+            return {}
+        cue = features.one_of(*cues)
+        is_frequent = cue in ("commit", "landed")
+        skip = features.maybe(0.7, skip=[1, 1, 2, 3, 5]) if is_frequent else features.maybe(0.2, skip=[1])
+        return {"cue": cue} | skip | features.maybe(0.4, delay=[0.004, 0.1, 0.7])
+
+    def deployments(self):
+        features, events, at = self._features, [], 0.0
+        for version in features.one_of([2], [2], [2, 3], [3]):
+            at += round(features.dice.random() ** 2 * self.seconds / 3, 2)
+            events.append(Event(at, "deploy", version=version, **features.maybe(0.3, gap=[0.1, 2.0], is_canary=[True])))
+        if features.has("rollbacks"):
+            events.append(Event(round(at + features.between(0.5, 3), 2), "deploy", version=1))
+        return events
+
+    # Requests
+
+    def start(self, at, run, **cue):
+        features = self._features
+        options = features.maybe(0.2, via=[0, 1]) | features.maybe(0.6, input=[1, 1, 1, 2])
+        options |= features.start_options() | cue
+        if features.has("accounts", 0.2):
+            options = {name: options[name] for name in options if name not in ("via", "input")}
+            return Event(at, "send", run=run, **options)
+        if features.happens(0.5):
+            return Event(at, "execute", run=run, **options, **features.maybe(0.2, timeout=[0.5, 3.0]))
+        return Event(at, "start", run=run, **options)
+
+    def repairs(self, run, from_steps=(None, None, 1, 2, 3)):
+        """Return the events of an operator who resumes a run whenever it has failed or is stuck."""
+        features, events = self._features, []
+        for cue in ("failed", "stuck"):
+            for skip in range(features.one_of(1, 2, 3)):
+                options = {"from_step": features.one_of(*from_steps), "skip": skip}
+                options |= features.maybe(0.6, delay=[0.3, 1.5, 3.0])
+                events.append(Event(0.0, "resume", run=run, cue=cue, **{k: v for k, v in options.items() if v}))
+        return events
+
+    def requests(self, kind, run):
+        """Return a request. Now and then, something goes wrong with the commit that it causes."""
+        features = self._features
+        if kind in ("resume", "repair") and features.happens(0.7):
+            return self.repairs(run) if kind == "repair" else self.repairs(run, [None])
+        event = self._request(kind, run)
+        if "spoil" not in features.faults or "cue" in event.options or not features.happens(0.2):
+            return [event]
+        subject = f"limit:{event.options['limit']}/" if "limit" in event.options else event.options.get("run")
+        return [event, self.spoil(event.at, subject or "Account/")]
+
+    def _request(self, kind, run):
+        features, maybe, one_of = self._features, self._features.maybe, self._features.one_of
+        anywhere = self.cue(*ANYWHERE)
+        at = 0.0 if anywhere and features.happens(0.6) else self.time()
+        if kind in ("resume", "repair"):
+            position = {"from_step": one_of(1, 1, 2, 2, 3, 4)} if kind == "repair" else {}
+            return Event(at, "resume", run=run, **position, **anywhere)
+        if kind == "start":
+            return self.start(at, run, **self.cue("erased", "erased", "completed", "commit", chance=0.5))
+        if kind == "call":
+            return self._account_call(self.time())
+        if kind == "pause_limit":
+            limit = one_of(*sorted(features.options & {"pool", "gate"}))
+            if features.happens(0.15):
+                return Event(self.time(), "resume_limit", limit=limit)
+            return Event(at, kind, limit=limit, seconds=one_of(2.0, 8.0, 8.0, LONG_SECONDS))
+        if kind == "erase":
+            others = ["Account/a", "Account/b"] * features.has("accounts") + ["limit:gate/"] * features.has("gate")
+            return Event(self.time(), kind, run=one_of(run, *others))
+        events = {
+            "signal": lambda: Event(at, kind, run=run, **maybe(0.35, key=[1], via=[0], name=["stop"]), **anywhere),
+            "look_at_limit": lambda: Event(0.0, kind, limit="pool", cue="stuck", delay=one_of(2.0, 3.5)),
+            "drop_for_limits": lambda: Event(at, kind, cue=one_of("queued", "completed")),
+            "send": lambda: Event(at, kind, run=run, how=one_of("signal", "signal", "cancel"), **anywhere),
+            "result": lambda: Event(at, kind, run=run, **maybe(0.3, timeout=[0.5, 3.0], via=[0])),
+            "read": lambda: Event(at, kind, run=run, **maybe(0.3, after=[0, 1], pace=[0.5])),
+            "list_runs": lambda: Event(at, kind, workflow="A", **maybe(0.5, status=["running"], group=["x"])),
+            "look": lambda: Event(at, one_of("look", "follow"), account=one_of("a", "b")),
+            "settle": lambda: Event(self.time(), kind, how=one_of("retry", "retry", "drop")),
+        }
+        return events.get(kind, lambda: Event(at, kind, run=run, **anywhere))()
+
+    def _account_call(self, at):
+        features, one_of = self._features, self._features.one_of
+        account = one_of("a", "a", "b", "b", "Bank", "Branch")
+        plan = one_of((), (), ("fail",), ("fail",) * 3, ("decline",), *[("crash",)] * features.has("crashes"))
+        plan *= account != "Branch"  # only its own worker could drop a message that is set aside
+        methods = {
+            "add": (one_of(0.0, 0.3), plan),
+            "add_plainly": (one_of(0.0, 1.0),),
+            "add_later": (0.3,),
+            "announce": (),
+            "nest": ("c",),
+            "forward": (one_of("a", "b"), one_of(1, 3), plan),
+            "hold": (0.5, one_of(None, "x"), one_of(None, 1.0)),
+            "set_reminder": (float(features.duration()), features.happens(0.3)),
+            "forget_reminders": (),
+            "edit_map": (one_of("put", "put", "delete", "clear"), one_of("x", "y")),
+            "close": (features.happens(0.7),),
+        }
+        method = one_of(*methods, "add", "forward", "forward", "set_reminder")
+        options = features.maybe(0.2, via=[0, 1]) | (features.maybe(0.4, key=[1, 2]) if method == "add" else {})
+        return Event(at, "call", account=account, method=method, arguments=methods[method], **options)
+
+    # Faults
+
+    def spoil(self, at, subject, **options):
+        one_of = self._features.one_of
+        options |= {"fate": one_of(*FATES, "unanswered"), "seconds": one_of(0.0, 0.3, 1.0, 1.0, 7.0)}
+        return Event(at, "spoil", cue="commit", of=subject, **options)
+
+    def fault(self, kind):
+        features, maybe, at = self._features, self._features.maybe, self.time()
+        subjects = [*features.dice.sample(self.runs, 3), *(run[:2] for run in features.dice.sample(self.runs, 3) * 2)]
+        subjects += [f"limit:{name}/" for name in ("pool", "gate") if features.has(name)] * 2
+        subject = features.one_of(*subjects, *["Account/"] * 3 * features.has("accounts"))
+        if kind == "pass_hours":
+            return Event(at, kind)
+        if kind == "spoil":
+            return self.spoil(at * features.happens(0.4), subject, **maybe(0.8, skip=[1, 1, 2, 3, 4, 6]))
+        if cue := self.cue("commit", "commit", "landed", "read", "attempt", "attempt ends", "returns", "call"):
+            cue["of"] = "Account/" if cue["cue"] == "call" else subject
+        is_for_all = kind in ("join", "fill_store", "fail_reads", "take_store_down")
+        options = (
+            {}
+            if cue or is_for_all
+            else {"worker": features.one_of(0, 1, 2, *["stopping"] * (kind not in ("stop", "drain")))}
+        )
+        options |= {
+            "stop": lambda: maybe(0.5, down=[1.0, 5.0]),
+            "kill": lambda: maybe(0.4, down=[0.1, 5.0], is_noticed=[False]),
+            "jump": lambda: {"seconds": features.one_of(-20.0, -2.0, 2.0, 20.0)},
+            "lag": lambda: maybe(0.5, most=[0.1, 2.0]),
+            "join": dict,
+            "reset": dict,
+            "end_session": dict,
+        }.get(kind, lambda: {"seconds": features.one_of(0.3, 2.0, 4.7, 7.0)})()
+        return Event(at * (not cue or features.happens(0.5)), kind, **options, **cue)

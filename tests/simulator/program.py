@@ -1,0 +1,309 @@
+"""Turns the workflows of a story into the Python source that workers and the reference model execute.
+
+In that source, ``last`` is the latest value that a task has received, and ``at`` tells apart the rounds of loops and
+the items of maps. Every step gets both. So each outcome shows in what follows from it, and a step is identified by its
+name and its ``at``. All versions of a program have the same line numbers.
+"""
+
+import itertools
+import linecache
+
+MODULE = "story"
+FILE = "story.py"
+SHARED_ID = "daily"
+"""The id of a child that all parents and the callers share. It always has the same input."""
+SHARED_INPUT = "[daily.0]"
+_CAUGHT = {"failures": "(Declined, q.StepFailed, q.WaitTimeout)", "cancel": "q.Canceled", "all": "Exception"}
+_POLICY = ("timeout", "concurrency", "on_exhausted")
+_SCRIPT = ("seconds", "plan", "emits", "acquires", "calls", "padding", "is_stubborn", "is_selective")
+_BOUNDS = {"concurrency", "per_group"}
+_START = ("group", "priority", "after", "deadline")
+
+
+def _keywords(options, names):
+    return "".join(f", {name}={options[name]!r}" for name in names if name in options)
+
+
+def _order(options):
+    return ", order=Order(token=last[:50])" if options.get("takes_order") else ""
+
+
+class Program:
+    """The source of a story. ``steps`` has the options of each step, and ``patches`` the version that adds each."""
+
+    def __init__(self, story):
+        self.story = story
+        self.steps, self.patches = {}, {}
+        self._lines = []
+        """Each with the versions that have it, and with what the other versions have in its place."""
+        self._numbers = itertools.count(1)
+        self._code = {}
+        self._write_module()
+
+    def source(self, version=None):
+        """Return the source of a version, or by default one that shows all versions."""
+        if version is None:
+            return "\n".join(f"{line}  # {note}" if note else line for line, _, _, note in self._lines) + "\n"
+        return "\n".join(line if version in versions else other for line, versions, other, _ in self._lines) + "\n"
+
+    def execute(self, version, names):
+        """Execute a version with some global names, and return all its names."""
+        if version not in self._code:
+            self._code[version] = compile(self.source(version), FILE, "exec")
+            linecache.cache[FILE] = 0, None, self.source().splitlines(keepends=True), FILE
+        names = names | {"__name__": MODULE}
+        exec(self._code[version], names)
+        return names
+
+    def _add(self, depth, line, *, since=1, until=99, other=""):
+        note = f"since version {since}" if since > 1 else f"before version {until}" if until < 99 else ""
+        indent = "    " * depth
+        self._lines.append((indent + line if line else "", range(since, until), other and indent + other, note))
+
+    # Declarations
+
+    def _write_module(self):
+        story = self.story
+        for name in ("pool", "gate"):
+            if (bounds := getattr(story, name)) is not None:
+                self._write_limit(name, bounds)
+        self._add(0, "")
+        for line in ["class Order(BaseModel):"] if story.uses_pydantic else ["@dataclass", "class Order:"]:
+            self._add(0, line)
+        self._add(1, "token: str")
+        self._add(1, "round: int = 0")
+        if story.uses_pydantic:
+            self._add(1, "stamp: str = Field(default_factory=random_text)")
+        self._add(1, "legacy: str = ''", until=3)
+        self._add(1, "note: str = ''", since=2)
+        if story.accounts is not None:
+            self._add(0, "")
+            self._add(0, f"Account = declare_accounts(app, Order{_keywords(story.accounts, story.accounts)})")
+        for name, workflow in reversed(story.workflows.items()):
+            self._write_workflow(name, workflow)
+
+    def _write_limit(self, name, bounds):
+        rate = ""
+        if "rate" in bounds:
+            rate = ", rate=rate"
+            line = "rate = q.Rate({}, per={})".format(*bounds["rate"])
+            self._add(
+                0, line, since=bounds.get("rate_since", 1) if len(_BOUNDS & bounds.keys()) else 1, other="rate = None"
+            )
+        line = f"{name} = app.limit({name!r}{_keywords(bounds, sorted(_BOUNDS))}{rate})"
+        self._add(0, line, since=bounds.get("since", 1), until=bounds.get("until", 99), other=f"{name} = None")
+
+    def _write_workflow(self, name, workflow):
+        options, kinds = workflow.options, {node.kind for node in workflow.walk()}
+        limit = ", limit=gate" if options.get("limit") and self.story.gate is not None else ""
+        limit += f", name=enum_member({name!r})" * bool(options.get("has_enum_name"))
+        self._name, self._methods = name, []
+        self._add(0, "")
+        self._add(0, f"@app.workflow(slots={options.get('slots', 1)}{_keywords(options, ['retention'])}{limit})")
+        self._add(0, f"class {name}(q.Workflow[Order, str]):")
+        self._add(1, "go = q.Signal(str)")
+        self._add(1, "stop = q.Signal(str)")
+        self._add(1, "extra = q.Signal(str)", since=2)
+        if "emit" in kinds or any("emits" in node.options for node in workflow.walk()):
+            self._add(1, "progress = q.Output(str)")
+        self._add(0, "")
+        if options.get("is_decorated"):
+            self._add(1, "@traced")
+        self._add(1, "async def run(self, order: Order) -> str:")
+        self._add(2, f"with watch(self{_keywords(options, ['sets_tenant', 'cancels_itself'])}):")
+        self._add(3, "at, last = str(order.round), order.token")
+        if "locked" in kinds:
+            self._add(3, "lock = asyncio.Lock()")
+        self._write_block(3, workflow.blocks[0])
+        self._add(3, "return order.token + last")
+        for step in self._methods:
+            self._write_method(step, self.steps[step])
+
+    def _write_method(self, name, options):
+        policy = _keywords(options, _POLICY)
+        if "attempts" in options:
+            policy += f", retry=q.Retry(attempts={options['attempts']}, pause=0.3, pause_max=2)"
+        if options.get("limit") and self.story.pool is not None:
+            policy += ", limit=pool"
+        self._add(0, "")
+        self._add(1, f"@q.step({policy[2:]})" if policy else "@q.step")
+        self._add(1, f"async def {name}(self, at: str, last: str = '', order: Order | None = None) -> str:")
+        self._add(2, f"return await work(self, {name!r}, at, last{_keywords(options, _SCRIPT)})")
+
+    # Statements
+
+    def _write_block(self, depth, block):
+        count = len(self._lines)
+        for node in block:
+            getattr(self, f"_write_{node.kind}")(depth, f"{next(self._numbers)}", node.options, *node.blocks)
+        if len(self._lines) == count:
+            self._add(depth, "pass")
+
+    def _define_step(self, number, options):
+        self._methods.append(f"s{number}")
+        self.steps[f"s{number}"] = options
+        return f"self.s{number}"
+
+    def _define_branches(self, depth, number, blocks):
+        """Define a function for each block, and return the calls of those."""
+        names = [f"branch{number}{letter}" for letter in "abcdef"[: len(blocks)]]
+        for name, block in zip(names, blocks, strict=True):
+            self._add(depth, f"async def {name}(at, last=last):")
+            self._write_block(depth + 1, block)
+            self._add(depth + 1, "return last")
+        return [f"{name}(at)" for name in names]
+
+    def _account_call(self, number, options):
+        """Return the method and the arguments of a call, whose mark names the run and the place."""
+        mark = f'f"{self._name}/{{self.id}} c{number} {{at}}"'
+        return f"Account.at({options.get('account', 'a')!r}).add", mark + _keywords(
+            options, ("seconds", "plan")
+        ) + _order(options)
+
+    def _child(self, options):
+        """Return the handle and the input of a child, or None if there is no further workflow."""
+        names = list(self.story.workflows)
+        if (name := next(iter(names[names.index(self._name) + 1 :]), None)) is None:
+            return None
+        if options.get("is_shared"):
+            return name, f"{name}.at({SHARED_ID!r})", f"Order(token={SHARED_INPUT!r})"
+        return name, f'{name}.at(f"{{self.id}}.{options.get("child", 1)}")', "Order(token=last[:50])"
+
+    def _write_step(self, depth, number, options):
+        self._add(depth, f"last = await {self._define_step(number, options)}(at, last{_order(options)})")
+
+    def _write_call(self, depth, number, options):
+        if self.story.accounts is not None:
+            self._add(depth, "last = await {}({})".format(*self._account_call(number, options)))
+
+    def _write_read(self, depth, number, options):
+        if self.story.accounts is not None:
+            self._add(depth, f"last += await Account.at({options.get('account', 'a')!r}).newest()")
+
+    def _write_sleep(self, depth, number, options):
+        self._add(depth, f"await {'asyncio' if options.get('is_timer') else 'self'}.sleep({options.get('seconds', 1)})")
+
+    def _write_signal(self, depth, number, options):
+        timeout = _keywords(options, ["timeout"])[2:]
+        self._add(depth, f"last = await self.{options.get('name', 'go')}.wait({timeout})")
+
+    def _write_child(self, depth, number, options):
+        if (child := self._child(options)) is None:
+            return
+        (name, handle, order), timeout = child, _keywords(options, ["timeout"])
+        value = f'f"{{self.id}} g{number} {{at}} {{last}}"'
+        line = {
+            "execute": f"last = await {handle}.execute({order}{timeout}{_keywords(options, _START)})",
+            "start": f"await {handle}.start({order}{_keywords(options, _START)})",
+            "result": f"last = await {handle}.result({timeout[2:]})",
+            "signal": f"await {handle}.signal({name}.{options.get('name', 'go')}, {value})",
+            "cancel": f"await {handle}.cancel()",
+            "status": f"await {handle}.status()",
+        }
+        self._add(depth, line[options.get("how", "execute")])
+
+    def _write_undo(self, depth, number, options):
+        how = options.get("how", "step")
+        if how == "step":
+            step = self._define_step(number, options | {"how": "step"})
+            self._add(depth, f"self.on_failure({step}, at, last)")
+        elif how == "call" and self.story.accounts is not None:
+            self._add(depth, "self.on_failure({}, {})".format(*self._account_call(number, options)))
+        elif how == "cancel" and (child := self._child(options)):
+            self._add(depth, f"self.on_failure({child[1]}.cancel)")
+
+    def _write_emit(self, depth, number, options):
+        self._add(depth, f'await self.progress.emit(f"e{number} {{at}} {{last}}")')
+
+    def _write_log(self, depth, number, options):
+        self._add(depth, f"log.info('l{number} %s %s', at, last)")
+
+    def _write_now(self, depth, number, options):
+        self._add(depth, "last += f'{q.now():%M:%S.%f} {Decimal(1) / 3}'")
+
+    def _write_decline(self, depth, number, options):
+        self._add(depth, "raise Declined(last)")
+
+    def _write_bug(self, depth, number, options):
+        self._add(depth, "raise Bug()", until=options.get("until", 99), other="pass")
+
+    def _write_restart(self, depth, number, options):
+        self._add(depth, f"if order.round < {options.get('rounds', 1)}:")
+        self._add(depth + 1, "self.restart(Order(token=order.token, round=order.round + 1))")
+
+    def _write_rounds(self, depth, number, options, first, later):
+        self._add(depth, "if order.round == 0:")
+        self._write_block(depth + 1, first)
+        self._add(depth, "else:")
+        self._write_block(depth + 1, later)
+
+    def _write_repeat(self, depth, number, options, block):
+        self._add(depth, f"for at in each(at, {options.get('count', 2)}):")
+        self._write_block(depth + 1, block)
+
+    def _write_patch(self, depth, number, options, new, old):
+        since = self.patches[f"p{number}"] = options.get("since", 2)
+        condition = f"self.patched('p{number}')"
+        if options.get("is_behind_flag"):  # the older code has the name, but does not ask for it
+            self._add(depth, f"if bool(1) and {condition}:", since=since, other=f"if bool(0) and {condition}:")
+        else:
+            self._add(depth, f"if {condition}:", since=since, other="if False:")
+        self._write_block(depth + 1, new)
+        if old:
+            self._add(depth, "else:")
+            self._write_block(depth + 1, old)
+
+    def _write_try(self, depth, number, options, block, handler):
+        self._add(depth, "try:")
+        self._write_block(depth + 1, block)
+        self._add(depth, f"except {_CAUGHT[options.get('catches', 'failures')]}:")
+        self._write_block(depth + 1, handler)
+        if options.get("raises"):
+            self._add(depth + 1, "raise")
+
+    def _write_finally(self, depth, number, options, block, clean_up):
+        self._add(depth, "try:")
+        self._write_block(depth + 1, block)
+        self._add(depth, "finally:")
+        self._write_block(depth + 1, clean_up)
+
+    def _write_locked(self, depth, number, options, block):
+        self._add(depth, "async with lock:")
+        self._write_block(depth + 1, block)
+
+    def _write_timeout(self, depth, number, options, block):
+        self._add(depth, "with suppress(TimeoutError):")
+        self._add(depth + 1, f"async with asyncio.timeout({options.get('seconds', 1)}):")
+        self._write_block(depth + 2, block)
+
+    def _write_wait_for(self, depth, number, options, block):
+        (branch,) = self._define_branches(depth, number, [block])
+        self._add(depth, "with suppress(asyncio.TimeoutError):")
+        self._add(depth + 1, f"last = await asyncio.wait_for({branch}, {options.get('seconds', 1)})")
+
+    def _write_gather(self, depth, number, options, *blocks):
+        branches = ", ".join(self._define_branches(depth, number, blocks))
+        gather = f"await asyncio.gather({branches}{_keywords(options, ['return_exceptions'])})"
+        self._add(depth, f"last = join({gather}{_keywords(options, ['reraises'])})")
+
+    def _write_group(self, depth, number, options, *blocks):
+        branches = self._define_branches(depth, number, blocks)
+        self._add(depth, "async with asyncio.TaskGroup() as group:")
+        for branch in branches:
+            self._add(depth + 1, f"group.create_task({branch})")
+
+    def _write_race(self, depth, number, options, *blocks):
+        self._add(depth, f"last = await race({', '.join(self._define_branches(depth, number, blocks))})")
+
+    def _write_background(self, depth, number, options, block):
+        self._add(depth, f"asyncio.create_task({self._define_branches(depth, number, [block])[0]})")
+
+    def _write_map(self, depth, number, options, block):
+        if [node.kind for node in block] == ["step"]:
+            function = self._define_step(number, block[0].options)
+        else:
+            function = self._define_branches(depth, number, [block])[0].removesuffix("(at)")
+        count = options.get("count", 2)
+        window = f"window={options.get('window', count)}{_keywords(options, ['return_exceptions'])}"
+        results = f"await q.map({function}, each(at, {count}), {window})"
+        self._add(depth, f"last = join({results}{_keywords(options, ['reraises'])})")

@@ -1,0 +1,72 @@
+"""The seam between Quorate and the machine, and the child process in which a world replaces the machine.
+
+The app layer takes all its times from ``time.monotonic``, ``time.time`` and ``time.perf_counter``, and all its random
+numbers and ids from ``os.urandom``. It looks them up at each use, so production pays nothing for this seam, and
+``test_seam.py`` keeps other sources out. Sockets and the watchdog's thread are replaced as whole parts.
+
+Each story runs in a child process of its own. So nothing has to be undone, no story sees the caches of another, and a
+killed worker never runs a ``finally`` block.
+"""
+
+import gc
+import os
+import pickle
+import signal
+import time
+import traceback
+import types
+
+from quorate.app.runtime import watchdog
+from quorate.app.transport import server
+from simulator.network import Listener
+from simulator.world import EPOCH
+
+PROCESSOR_SECONDS_MAX = 120
+"""Ends a story whose code never yields. Most take less than a second."""
+
+
+def install(world):
+    """Let a world take the place of the machine, for the rest of this process."""
+    outside = world.dice("entropy")
+    time.monotonic = time.perf_counter = lambda: world.now
+    time.time = lambda: world.now + EPOCH if world.current is None else world.current.wall_time()
+    os.urandom = lambda count: (outside if world.current is None else world.current.entropy).randbytes(count)
+    server.Listener = Listener
+    idle_thread = types.SimpleNamespace(start=lambda: None, join=lambda: None)
+    watchdog.threading = types.SimpleNamespace(**vars(watchdog.threading) | {"Thread": lambda **_: idle_thread})
+    gc.disable()  # the collector would run finalizers at times that depend on the parent's history
+
+
+def isolated(function, *arguments):
+    """Call a function in a child process, and return its result. Raises ChildProcessError if it raises or dies."""
+    reading, writing = os.pipe()
+    if (pid := os.fork()) == 0:
+        try:
+            os.close(reading)
+            signal.signal(signal.SIGVTALRM, _raise_timeout)
+            signal.setitimer(signal.ITIMER_VIRTUAL, PROCESSOR_SECONDS_MAX, 1.0)
+            try:
+                answer = pickle.dumps((function(*arguments), None))
+            except BaseException:
+                answer = pickle.dumps((None, traceback.format_exc()))
+            with open(writing, "wb") as pipe:
+                pipe.write(answer)
+        finally:
+            os._exit(0)
+    os.close(writing)
+    try:
+        with open(reading, "rb") as pipe:
+            answer = pipe.read()
+    except BaseException:
+        os.kill(pid, signal.SIGKILL)
+        raise
+    finally:
+        _, status = os.waitpid(pid, 0)
+    result, failure = pickle.loads(answer) if answer else (None, f"the child process has ended with status {status}")
+    if failure is not None:
+        raise ChildProcessError(failure)
+    return result
+
+
+def _raise_timeout(*_):
+    raise KeyboardInterrupt(f"the story has used {PROCESSOR_SECONDS_MAX} s of processor time")

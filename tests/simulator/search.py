@@ -1,0 +1,68 @@
+"""Plays seeds, and tells the story of one that breaks a law."""
+
+import contextlib
+
+from simulator.generator import generate
+from simulator.known_faults import fault_of, unexpected
+from simulator.laws.judge import Violation
+from simulator.play import judge
+from simulator.program import Program
+from simulator.shrinking import shrink
+
+GATE_SEEDS = range(400)
+"""The seeds of the default tests."""
+COMMAND = "tests/nightly/app_stories"
+LINES_MAX = 80
+
+
+def violations_of(story):
+    """Return all violations of a story. A story that hangs or kills its process has one too."""
+    try:
+        return judge(story).violations
+    except ChildProcessError as error:
+        return [Violation("progress", "a story comes to its end", str(error)[-2000:])]
+
+
+def first_failure(seeds):
+    """Return the first seed that breaks a law in a way that is not known, with that violation, or None."""
+    for seed in seeds:
+        if found := unexpected(violations_of(generate(seed))):
+            return seed, found[0]
+    return None
+
+
+def shorten(story, violation):
+    """Return a short story that breaks the same rule, for the same known fault or for none."""
+
+    def still_fails(candidate):
+        found = violations_of(candidate)
+        return any((one.rule, fault_of(one)) == (violation.rule, fault_of(violation)) for one in found)
+
+    return shrink(story, still_fails)
+
+
+def tell(story, command=""):
+    """Return a story for a person: its program, its events, what has happened, and the laws that it breaks."""
+    transcript = []
+    with contextlib.suppress(ChildProcessError):
+        transcript = [line for line in judge(story).transcript if line[0] >= 0 and not line[2].endswith(" s pass")]
+    happened = [f"{time:10.3f} s  {name:<6} {text[:200]}" for time, name, text in transcript]
+    if len(happened) > LINES_MAX:
+        happened[LINES_MAX:] = [f"and {len(happened) - LINES_MAX} more lines"]
+    broken = [f"{one}" + (f"\n    known: {name}" if (name := fault_of(one)) else "") for one in violations_of(story)]
+    parts = {
+        "The program": Program(story).source().strip("\n"),
+        "The world": ", ".join(f"{name}={value!r}" for name, value in story.settings.items()) or "the default",
+        "The events": "\n".join(map(str, story.events)) or "none",
+        "What happens": "\n".join(happened),
+        "The broken laws": "\n".join(broken[:5]) or "none",
+        "To repeat it": command,
+        "To keep it in test_found_faults.py": repr(story),
+    }
+    return "\n".join(f"## {title}\n\n{text}\n" for title, text in parts.items() if text)
+
+
+def tell_failure(seed, violation, mutation=""):
+    return tell(
+        shorten(generate(seed), violation), f"{COMMAND} tell {seed}" + f" --mutation {mutation}" * bool(mutation)
+    )

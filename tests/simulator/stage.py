@@ -1,0 +1,228 @@
+"""Puts a world together for a story: the stores, the workers as ``app.run()`` makes them, and a caller's process."""
+
+import asyncio
+import dataclasses
+import functools
+import importlib
+import itertools
+import logging
+import math
+
+import quorate.app as q
+from quorate.app.admin.connection import open_admin
+from quorate.errors import QuorateError
+from simulator import library, seam, shortcuts
+from simulator.accounts import declare_accounts
+from simulator.cluster import Cluster
+from simulator.database import Database, Store
+from simulator.laws.placement import Placement
+from simulator.ledger import Ledger
+from simulator.network import Network
+from simulator.program import Program
+from simulator.witness import Witness
+from simulator.world import Process, World
+
+APP = "story"
+RESTART_SECONDS = 1.0
+"""After which a supervisor replaces a worker that has died, unless the story says otherwise."""
+MOVE_SECONDS = 8.0
+"""The longest time that a planned move takes."""
+
+
+@dataclasses.dataclass(eq=False)
+class Trouble:
+    """Something unplanned. Without a ``process``, it concerns all of them."""
+
+    kind: str
+    process: object
+    since: float
+    until: float
+
+
+class Worker(Process):
+    """A process that runs one version of the program until it is told to stop."""
+
+    def __init__(self, stage, name, version):
+        super().__init__(stage.world, name)
+        self.version, self.started_at = version, stage.world.now
+        self.running = None
+        self.stopping = asyncio.Event()
+        self.ready_at = self.stop_began = math.inf
+        self.has_left = False
+        self.restart_seconds = RESTART_SECONDS
+
+    @property
+    def is_serving(self):
+        return self.running is not None and not self.is_dead and self.stop_began == math.inf
+
+    def stop(self):
+        if self.stop_began == math.inf:
+            self.stop_began = self.world.now
+            self.loop.call_soon(self.stopping.set)
+
+
+class Stage:
+    """All parts of one story while it runs. It replaces the machine, so it needs a process of its own."""
+
+    def __init__(self, story):
+        self.story, self.program = story, Program(story)
+        self.world = world = World(story.seed, story.pass_seconds)
+        seam.install(world)
+        shortcuts.take()
+        for name, value in story.knobs.items():
+            module, _, constant = name.rpartition(".")
+            module = importlib.import_module(f"quorate.app.{module}")
+            assert hasattr(module, constant), name
+            setattr(module, constant, value)
+        self.ledger = Ledger(world, story.workflows)
+        self.witness = Witness(world, self.ledger)
+        _capture_logs(self.witness)
+        self.fate = None
+        """What goes wrong with the commit whose cue is being given."""
+        timing = story.latency, story.commit_latency, self._note_rows, self._fate_of
+        self.network, self.cluster = Network(world, story.latency), Cluster(world, *timing)
+        self.database = Database(world, *timing, story.value_max) if story.store == "database" else None
+        self.version = story.version
+        """Of the workers that start from now on."""
+        self.workers, self.troubles, self.moves, self.requests = [], [], [], []
+        self.clock_errors = [0.0]
+        self._names = {}
+        self._numbers = itertools.count(1)
+        self.caller = self.admin = None
+        self.placement = Placement(self)
+        self.cluster.on_placement = self.placement.note
+
+    def _note_rows(self, rows, process, sent_at):
+        for component, key, kind, _, _ in rows if self.database is None else ():
+            if kind == "head" and process is not self.caller:  # an operator removes a component
+                self.placement.check_writer(component, key, process)
+        self.ledger.note(rows, process, sent_at)
+
+    def _fate_of(self, command, process):
+        self.fate = None
+        self.world.on_cue("commit", command, process)
+        return self.fate
+
+    def names(self, version):
+        """Return the globals of a version of the program. Its processes share them, as they share its classes."""
+        if version not in self._names:
+            app, witness = q.App(APP, version=str(version)), self.witness
+            app.error(library.Declined)
+            if self.story.is_observed:
+                app.middleware(lambda call, proceed: proceed())
+                app.statistics()
+            names = self._names[version] = {}
+            given = {
+                "app": app, "log": q.logger("story"), "watch": witness.watch,
+                "work": functools.partial(witness.work, names),
+                "declare_accounts": functools.partial(declare_accounts, witness, names),
+            }  # fmt: skip
+            names |= self.program.execute(version, library.NAMES | given)
+        return self._names[version]
+
+    # Processes
+
+    def _boot(self, process):
+        process.clock_error = self.story.skew * process.dice.uniform(-1, 1)
+        self.clock_errors.append(process.clock_error)
+        self.network.attach(process)
+        return self.cluster.connect(process)
+
+    def start_worker(self):
+        self.workers.append(worker := Worker(self, f"w{next(self._numbers)}", self.version))
+        self.world.note(f"starts with version {worker.version}", worker)
+        worker.on_death.append(lambda _: self._replace(worker))
+        worker.task = worker.spawn(self._work(worker, self._boot(worker)))
+        return worker
+
+    async def _work(self, worker, client):
+        app, store = self.names(worker.version)["app"], self.database and Store(self.database, worker)
+        library.set_precision()
+        try:
+            async with app.run(
+                client, name=worker.name, listen=f"{worker.name}:7000",
+                stop_seconds=self.story.stop_seconds, store=store or "cluster",
+            ) as worker.running:  # fmt: skip
+                worker.ready_at = self.world.now
+                if self.caller is not None:
+                    self.note_move(0.0)
+                await worker.stopping.wait()
+                self.note_move(self.story.stop_seconds)
+        except QuorateError as error:
+            self.world.note(f"exits: {error}")
+        except Exception as error:
+            self.world.crashes.append((self.world.now, "a worker has failed", error))
+        worker.has_left = worker.stopping.is_set()
+        worker.kill(is_noticed=True)
+
+    def _replace(self, worker):
+        self.world.note("has left" if worker.has_left else "is dead", worker)
+        if not worker.has_left:
+            self.note_trouble("death", worker, 6.0)
+        if worker.stop_began == math.inf:
+            self.world.after(worker.restart_seconds, self.fill)
+
+    def fill(self):
+        """Start a worker if there are fewer than the story has begun with."""
+        if len(self.live_workers()) < self.story.workers:
+            self.start_worker()
+
+    def live_workers(self):
+        return [worker for worker in self.workers if not worker.is_dead and worker.stop_began == math.inf]
+
+    def start_caller(self):
+        """Connect a process that has the first version of the program, and an operator's connection."""
+
+        async def connect(client):
+            async with self.names(caller.version)["app"].connect(client), open_admin(client, APP) as self.admin:
+                await asyncio.Future()
+
+        self.caller = caller = Process(self.world, "caller")
+        caller.version = 1
+        caller.task = caller.spawn(connect(self._boot(caller)))
+
+    # For the laws
+
+    def note_trouble(self, kind, process, seconds):
+        self.troubles.append(Trouble(kind, process, self.world.now, self.world.now + seconds))
+
+    def had_trouble(self, begin, end, process=None):
+        """Return whether something unplanned has touched a process, or any process, within an interval."""
+        return any(
+            trouble.since <= end and trouble.until >= begin and (None in (process, trouble.process) or
+            trouble.process is process)
+            for trouble in self.troubles
+        )  # fmt: skip
+
+    def had_moves(self, begin, end):
+        """Return whether slots may have moved as planned within an interval."""
+        return any(since <= end and until >= begin for since, until in self.moves)
+
+    def note_move(self, seconds):
+        self.moves.append((self.world.now, self.world.now + seconds + MOVE_SECONDS))
+
+    def was_served(self, time):
+        return any(worker.ready_at < time < min(worker.stop_began, worker.died_at) for worker in self.workers)
+
+    @property
+    def clock_spread(self):
+        """The most by which any two readings of wall clocks disagree."""
+        return max(self.clock_errors) - min(self.clock_errors) + 1e-3
+
+    def skip(self, seconds):
+        """Let a long time pass at once. All timers within it are late, but no session is lost."""
+        self.world.note(f"{seconds:,} s pass")
+        self.note_trouble("skip", None, seconds + 1)
+        for connection in self.cluster.clients:
+            for session in connection.sessions:
+                session.skip(seconds)
+        self.world.now += seconds
+
+
+def _capture_logs(witness):
+    logging.disable(logging.NOTSET)
+    for name, level in (("quorate", logging.ERROR), ("story", logging.INFO), ("asyncio", logging.CRITICAL)):
+        log = logging.getLogger(name)
+        log.handlers, log.propagate = [witness], False
+        log.setLevel(level)
+    logging.getLogger("quorate.app").setLevel(logging.NOTSET)

@@ -1,0 +1,147 @@
+"""Draws the statements of a workflow, in any mixture of a seed's features. ``program.py`` turns them into Python."""
+
+from simulator.features import BLOCKS
+from simulator.story import Node
+
+CLEAN_UP = {"step": 4, "call": 1, "sleep": 1, "emit": 2, "log": 1}
+WORDS = {
+    "declines": ["decline"],
+    "decisions": ["retry later", "give up", "pause the pool"],
+    "crashes": ["crash"],
+    "bad values": ["return a huge result", "decline with a huge error", "decline with half an emoji"],
+    "lingering": ["linger"],
+}
+"""What an option may add to the plan of a step."""
+
+
+class Statements:
+    """The statements of one workflow. The last workflow of a story has no children."""
+
+    def __init__(self, features, is_last):
+        self._features, self.is_last, self._budget = features, is_last, 0
+
+    def some(self, count):
+        """Return statements for the task of ``run``. With the inner ones, they are about ``count``."""
+        self._budget, block = count, []
+        while self._budget > 0:
+            block += self._block(0, frozenset())
+        return block
+
+    def _block(self, depth, within):
+        return [node for _ in range(self._features.one_of(1, 2)) for node in self._statement(depth, within)]
+
+    def _statement(self, depth, within):
+        """``within`` has "branch" outside of the task of run(), and "lock" while the lock is held."""
+        features = self._features
+        self._budget -= 1
+        excluded = {"restart"} if "branch" in within else set()
+        excluded |= {"locked"} if "lock" in within else set()
+        excluded |= {"child"} if self.is_last else set()
+        excluded |= BLOCKS.keys() if depth >= 2 or self._budget < -2 else set()
+        kind = features.pick({kind: weight for kind, weight in features.statements.items() if kind not in excluded})
+        if kind in BLOCKS:
+            return [self._compound(kind, depth + 1, within)]
+        if kind == "restart":  # a run must await something first
+            return [self.step(), Node("restart", **features.maybe(0.3, rounds=[2]))]
+        return self._children(within) if kind == "child" else [self.leaf(kind)]
+
+    def _compound(self, kind, depth, within):
+        def branches(count):
+            blocks = [self._block(depth, within | {"branch"}) for _ in range(count)]
+            chance = 0.4 * ("finally" in features.statements)
+            return [[Node("finally", one, self.clean_up())] if features.happens(chance) else one for one in blocks]
+
+        features, maybe = self._features, self._features.maybe
+        errors = {"return_exceptions": True} | maybe(0.4, reraises=[True]) if features.happens(0.3) else {}
+        if kind in ("gather", "group", "race"):
+            return Node(kind, *branches(features.one_of(2, 2, 3)), **errors if kind == "gather" else {})
+        if kind == "map":
+            return Node(kind, *branches(1), **maybe(0.6, count=[0, 3, 4, 5], window=[1, 2, 2, 3]), **errors)
+        if kind in ("background", "wait_for"):
+            return Node(kind, *branches(1), **{"seconds": features.duration()} if kind == "wait_for" else {})
+        block = self._block(depth, within | {"lock"} if kind == "locked" else within)
+        if kind == "patch":
+            if "signal" in features.statements and features.happens(0.4):  # a signal that older code does not have
+                block.append(Node("signal", name="extra", timeout=2))
+            if not self.is_last and features.happens(0.3):
+                block += [Node("child", how="start"), Node("child", how="signal", name="extra")]
+            old = self._block(depth, within) if features.happens(0.4) else []
+            return Node(kind, block, old, **maybe(0.2, since=[3]))
+        if kind == "finally":
+            return Node(kind, block, self.clean_up())
+        if kind == "try":
+            catches = features.one_of("failures", "failures", "cancel", "all")
+            raises = features.happens(0.3) or ("branch" in within and catches != "failures")
+            return Node(kind, block, self.clean_up(), catches=catches, **{"raises": True} if raises else {})
+        options = {"timeout": {"seconds": features.duration()}, "repeat": maybe(0.3, count=[3])}
+        return Node(kind, block, **options.get(kind, {}))
+
+    def clean_up(self):
+        features = self._features
+        kinds = {kind: weight for kind, weight in CLEAN_UP.items() if kind in features.statements}
+        return [self.leaf(features.pick(kinds)) for _ in range(features.one_of(1, 1, 2))]
+
+    def leaf(self, kind):
+        features, maybe = self._features, self._features.maybe
+        if kind == "step":
+            return self.step()
+        if kind == "undo":
+            how = features.one_of("step", "step", "call", "cancel")
+            options = self.step().options if how == "step" else self._call() if how == "call" else {}
+            return Node(kind, how=how, **{name: options[name] for name in options if name != "timeout"})
+        options = {
+            "call": self._call,
+            "read": lambda: maybe(0.5, account=["b"]),
+            "sleep": lambda: {"seconds": features.duration()} | maybe(0.4, is_timer=[True]),
+            "signal": lambda: maybe(0.6, timeout=[features.duration()]) | maybe(0.15, name=["stop"]),
+            "bug": lambda: {"until": 2} if features.has("deployments", 0.8) else {},
+        }
+        return Node(kind, **options.get(kind, dict)())
+
+    def step(self):
+        features, options, plan = self._features, self._features.maybe(0.6, seconds=[0.05, 0.3, 1, 1, 3]), []
+        if features.has("failures", 0.5):
+            options["attempts"] = attempts = features.one_of(1, 1, 2, 3)
+            plan += ["fail"] * features.one_of(1, attempts, attempts)
+            options |= {"on_exhausted": "stuck"} if features.has("stuck steps", 0.5) else {}
+        plan += [features.one_of(*words) for option, words in WORDS.items() if features.has(option, 0.15)]
+        if plan:
+            options |= {"plan": tuple(plan)} | features.maybe(0.4, is_selective=[True])
+        if features.has("timeouts", 0.3):
+            options |= {"timeout": features.one_of(0.5, 2), "attempts": options.get("attempts", 2)}
+        extras = {
+            "concurrency": {"concurrency": features.one_of(1, 2)}, "stubborn": {"is_stubborn": True},
+            "pool": {"limit": True}, "outputs": {"emits": features.one_of(1, 3)}, "padding": {"padding": 1500},
+        }  # fmt: skip
+        for option, extra in extras.items():
+            options |= extra if features.has(option, 0.5) else {}
+        if features.has("acquire", 0.3) and "limit" not in options:
+            options["acquires"] = True
+        return Node("step", **options, **self._order(), **features.maybe(0.07, calls=[True]))
+
+    def _order(self):
+        return {"takes_order": True} if self._features.has("typed arguments", 0.7) else {}
+
+    def _call(self):
+        features = self._features
+        plan = {"plan": ("fail",) * features.one_of(1, 3)} if features.has("failures", 0.3) else {}
+        plan = {"plan": ("decline",)} if features.has("declines", 0.2) else plan
+        return plan | features.maybe(0.4, account=["b"], seconds=[0.3, 1.0]) | self._order()
+
+    def _children(self, within):
+        features, one_of = self._features, self._features.one_of
+        child = {"is_shared": True} if features.has("shared child", 0.7) else features.maybe(0.3, child=[2])
+        timeout = features.maybe(0.2, timeout=[features.duration()])
+        if (choice := features.dice.random()) < 0.45:
+            return [Node("child", **child, **timeout, **features.start_options())]
+        if choice < 0.55 and "restart" in features.statements and "branch" not in within:
+            first = [Node("child", how="start", **child), Node("step"), Node("restart")]
+            return [Node("rounds", first, [Node("child", how="result", **child)])]
+        if choice < 0.65:
+            return [Node("child", how=one_of("result", "result", "signal", "cancel", "status"), **child)]
+        between = [Node("child", how=one_of("signal", "cancel", "status"), **child), self.leaf("sleep")]
+        return [
+            Node("child", how="start", **child, **features.start_options()),
+            *features.dice.sample(between, one_of(0, 1, 1)),
+            *[Node("child", how="result", **child, **timeout)] * one_of(0, 1, 1),
+        ]

@@ -1,0 +1,28 @@
+"""The simulated database keeps the contract that the real stores are tested against."""
+
+import inspect
+
+import pytest
+
+from quorate.testing import StateStoreSuite
+from simulator import seam
+from simulator.database import Database, Store
+from simulator.world import Process, World
+
+
+def run_check(name):
+    world = World(0)
+    seam.install(world)
+    process, suite = Process(world, "worker"), StateStoreSuite()
+    suite.store = Store(Database(world, 0.001, 0.002, lambda *_: None, lambda *_: None), process)
+    suite._epochs = {}
+    task = process.spawn(
+        getattr(StateStoreSuite, name).__closure__[0].cell_contents.__closure__[0].cell_contents(suite)
+    )
+    assert world.run_until(task.done, 600.0)
+    task.result()
+
+
+@pytest.mark.parametrize("name", [name for name, _ in inspect.getmembers(StateStoreSuite) if name.startswith("test_")])
+def test_database_is_a_state_store(name):
+    seam.isolated(run_check, name)

@@ -1,0 +1,102 @@
+"""Every public method and option of components, limits and workflows is generated, or is listed here with a reason."""
+
+import ast
+import inspect
+from pathlib import Path
+
+import quorate.app as q
+from quorate.app.model.index import BoundIndex
+from quorate.app.model.state import State, StateMap
+from simulator import callers, faults, search
+from simulator.generator import generate
+from simulator.program import Program
+
+WRITTEN_ONCE = ("accounts.py", "callers.py", "stage.py", "witness.py")
+"""The parts of every program that are not generated text."""
+NOT_GENERATED = {
+    "needs a thread": "wait App.connect_sync",
+    "needs a real socket, a signal or TLS": (
+        "App(encrypt) App.replace_certificate App.run(advertise) Running.wait_for_signal"
+    ),
+    "is about HTTP, which has its own tests over sockets": "Allow HttpCall App.error(status)",
+    "is a job or a broadcast, which no law speaks of; tests/app/jobs has their faults": (
+        "App.cron App.every App.trigger App.record App.pause App.resume App.on App.broadcast Running.broadcast"
+    ),
+    "only decides or says where a slot is": (
+        "App.run(node) App.run(zone) App.run(weight) App.run(labels) App.sharded(where) App.workflow(where) "
+        "Component.at(node)"
+    ),
+    "only supplies or converts values": "App.codec App.settings App.lifespan App.run(provide) Component.upgrade",
+    "exports to another library what statistics() and middleware, which are generated, also get": (
+        "App.enable_metrics App.enable_tracing"
+    ),
+    "stores nothing": "App.sharded(state) Running.health",
+    "is fixed, because the laws' bounds follow from it": "App.run(ttl)",
+}
+SAME_NAME_AS_ANOTHER = ("App.every", "App.pause", "App.resume", "App.record", "Running.health", "wait")
+"""Stories use these names, but for a method of another class."""
+INTERNAL = {"WorkflowStatus": ("of", "for_any_caller"), "Retry": ("pause_after",), "Running": ("provide",)}
+"""Quorate calls these itself."""
+
+
+def public_api():
+    """Yield the functions and methods with their qualified names, and the names by which they are called."""
+    classes = [State, StateMap, BoundIndex]
+    for name in q.__all__:
+        member = getattr(q, name)
+        if inspect.isfunction(member):
+            yield name, name, member
+        elif inspect.isclass(member) and member is not q.Listing and not getattr(member, "_is_protocol", False):
+            classes.append(member)
+    for cls in classes:
+        is_made_by_users = cls.__name__ in ("App", "Allow", "Feed", "Index", "Output", "Rate", "Retry", "Signal")
+        if is_made_by_users or cls is q.HttpCall:
+            yield cls.__name__, cls.__name__, cls
+        for name, member in vars(cls).items():
+            member = getattr(member, "__func__", member)
+            if inspect.isfunction(member) and not name.startswith("_") and name not in INTERNAL.get(cls.__name__, ()):
+                yield f"{cls.__name__}.{name}", name, member
+
+
+def options_of(function):
+    parameters = inspect.signature(function).parameters.values()
+    return [one.name for one in parameters if one.kind is one.KEYWORD_ONLY]
+
+
+def used_features():
+    """Return the names that stories call or define, and each pair of such a name and a keyword."""
+    sources = [(Path(__file__).parent / name).read_text(encoding="utf-8") for name in WRITTEN_ONCE]
+    sources += [Program(generate(seed)).source() for seed in search.GATE_SEEDS]
+    used = set()
+    for node in (node for source in sources for node in ast.walk(ast.parse(source))):
+        if isinstance(node, ast.Call):
+            name = ast.unparse(node.func).rpartition(".")[2]
+            used.update((name, keyword.arg) for keyword in node.keywords)
+        elif isinstance(node, ast.Attribute):
+            used.add(node.attr)
+        elif isinstance(node, (ast.FunctionDef, ast.AsyncFunctionDef)) and node.name.startswith(
+            ("on_", "run", "health")
+        ):
+            used.add(node.name)
+    return used
+
+
+def test_each_feature_is_generated_or_has_a_reason():
+    used, listed = used_features(), {name for names in NOT_GENERATED.values() for name in names.split()}
+    missing = set()
+    for qualified, name, function in public_api():
+        options = [] if qualified in listed else options_of(function)
+        missing |= {f"{qualified}({option})" for option in options if (name, option) not in used}
+        if name not in used or qualified in SAME_NAME_AS_ANOTHER:
+            missing.add(qualified)
+    assert sorted(missing - listed) == [], "generate these, or list them in NOT_GENERATED"
+    assert sorted(listed - missing) == [], "remove these from NOT_GENERATED"
+
+
+def test_each_request_and_each_fault_is_generated():
+    actions = {name for cls in (callers.Caller, faults.Faults) for name in vars(cls) if not name.startswith("_")}
+    stories = [generate(seed) for seed in search.GATE_SEEDS]
+    assert actions - {event.action for story in stories for event in story.events} == {"search", "finish_deployment"}
+    kinds = {name.removeprefix("_write_") for name in vars(Program) if name.startswith("_write_")}
+    unused = kinds - {node.kind for story in stories for node in story.nodes()}
+    assert unused - {"timeout", "group"} == {"module", "limit", "method", "block"}  # Python 3.10 lacks those two

@@ -1,0 +1,87 @@
+"""The shrunk story of each fault that the simulator has found, and that is mended."""
+
+import pytest
+
+from simulator import search
+from simulator.play import judge
+from simulator.story import Event, Node, Story
+
+START = Event(0, "start", run="A/r1")
+
+
+def workflow(*statements, **options):
+    return {"A": Node("workflow", list(statements), **options)}
+
+
+STORIES = {
+    "a late commit keeps the place of a run that has ended": Story(
+        workflow(Node("step", seconds=1), limit=True),
+        [START, Event(0.1, "start", run="A/r2"), Event(0.5, "spoil", cue="commit", of="A/r1")],
+        gate={"concurrency": 1}, store="database",
+    ),
+    "a patch before a step that is handed over makes the run stuck": Story(
+        workflow(Node("patch", [Node("step")], [], is_behind_flag=True), Node("step", seconds=3)),
+        [START, Event(0.1, "deploy")],
+    ),
+    "workers that stop together interrupt an attempt that is handed over": Story(
+        workflow(Node("step"), Node("step", seconds=3)),
+        [Event(0, "stop", cue="commit", skip=3), Event(1, "deploy"), Event(1, "execute", run="A/r4")],
+        seed=280,
+    ),
+    "an attempt that ends while its new owner loads the run is repeated": Story(
+        workflow(Node("map", [Node("step", seconds=1)]), slots=4),
+        [Event(1.21, "execute", run="A/r10"), Event(1.91, "deploy")],
+        seed=913, workers=3, store="database", commit_latency=0.15, value_max=2048,
+    ),
+    "an erasure that is refused interrupts a step": Story(
+        workflow(Node("step", plan=("linger",))), [START, Event(1, "erase", run="A/r1")]
+    ),
+    "a stuck run completes in spite of its cancel": Story(
+        workflow(Node("bug", until=2)), [START, Event(1, "cancel", run="A/r1"), Event(2, "deploy")]
+    ),
+    "a stuck run completes in spite of its deadline": Story(
+        workflow(Node("bug", until=2)), [Event(0, "start", run="A/r1", deadline=1), Event(2, "deploy")]
+    ),
+    "a run completes after its deadline, because the reminder is late": Story(
+        workflow(), [Event(0, "start", run="A/r1", after=0.05, deadline=1), Event(0.01, "lag")], seed=145, workers=2
+    ),
+    "a wait of a repaired run counts the time in the queue": Story(
+        workflow(Node("signal", timeout=2), limit=True),
+        [START, Event(0.5, "start", run="A/r2"), Event(2.2, "resume", run="A/r1", from_step=1)],
+        gate={"concurrency": 1},
+    ),
+    "a repaired step stays in the list of what fails": Story(
+        workflow(Node("step", attempts=2, on_exhausted="stuck", plan=("fail", "fail"))),
+        [START, Event(0, "resume", run="A/r1", from_step=1, cue="stuck")],
+    ),
+    "a step that fails after the end of its run stays in the list of what fails": Story(
+        workflow(Node("step", seconds=2, plan=("fail",), is_stubborn=True)),
+        [START, Event(1, "cancel", run="A/r1"), Event(1, "end", run="A/r1")],
+    ),
+    "a repair overtakes the entry of a compensation that has given up": Story(
+        workflow(Node("step"), Node("undo", plan=("give up",)), Node("decline")),
+        [START, Event(0, "resume", run="A/r1", cue="attempt ends", skip=1, from_step=2)],
+        commit_latency=0.05,
+    ),
+    "a limit admits all runs when the session of its only worker is ended": Story(
+        workflow(Node("sleep", seconds=5), limit=True),
+        [START, Event(0.5, "start", run="A/r2"), Event(2, "end_session")],
+        gate={"concurrency": 1}, store="database",
+    ),
+    "a failure whose commit is lost stays in the list of what fails": Story(
+        workflow(Node("child")) | {"B": Node("workflow", [])},
+        [Event(0, "start", run="A/r7"), Event(0.07, "fill_store")],
+        seed=680, latency=0.01,
+    ),
+    "a map of no items needs a window": Story(workflow(Node("map", [Node("step")], count=0)), [START]),
+    "a decorator hides the patches of run()": Story(
+        workflow(Node("patch", [Node("step")], []), is_decorated=True),
+        [Event(0, "deploy"), Event(4, "start", run="A/r1", after=0.5)],
+    ),
+}  # fmt: skip
+
+
+@pytest.mark.parametrize("name", STORIES)
+def test_story_keeps_the_laws(name):
+    if judge(STORIES[name]).violations:
+        pytest.fail(search.tell(STORIES[name], f"pytest {__file__} -k {name!r}"), pytrace=False)

@@ -1,0 +1,135 @@
+"""Each law's judge sees a bug that is put in, and a failure is told as a short story."""
+
+import pytest
+
+from quorate import op
+from quorate.app.cleanup import sweeps
+from quorate.app.stores import cluster
+from quorate.app.workflows.attempts import Attempt
+from quorate.app.workflows.driver import Driver
+from simulator import hunt, search
+from simulator.generator import generate
+from simulator.mutations import applied
+from simulator.old_bugs import OLD_BUGS
+from simulator.play import judge
+from simulator.story import Event, Node, Story
+
+MUTATIONS = {mutation.name: mutation for mutation in OLD_BUGS}
+START = Event(0, "start", run="A/r1")
+
+
+def story(statements, *events, options=None, **settings):
+    return Story({"A": Node("workflow", statements, **options or {})}, list(events), **settings)
+
+
+FAILING = Node("step", attempts=2, plan=("fail",) * 2, on_exhausted="stuck")
+OLD_BUG_OF_EACH_LAW = {
+    "once": ("stop-repeats-step", story([Node("step", seconds=5)], START, Event(1, "stop"))),
+    "same story": ("run-rounds-unlike-step", story([Node("now"), Node("step")], START)),
+    "progress": (
+        "changed-type-makes-run-stuck",
+        story([Node("step", takes_order=True), Node("sleep", seconds=4)], START, Event(1, "deploy")),
+    ),
+    "cancel": ("run-starts-after-deadline", story([Node("step")], Event(0, "start", run="A/r1", deadline=0))),
+    "time": (
+        "repaired-wait-times-out-at-once",
+        story([Node("signal", timeout=1)], START, Event(3, "resume", run="A/r1", from_step=1)),
+    ),
+    "permits": (
+        "operator-erases-limit",
+        story(
+            [Node("sleep", seconds=3)], START, Event(0.1, "start", run="A/r2"), Event(1, "erase", run="limit:gate/"),
+            options={"limit": True}, gate={"concurrency": 1},
+        ),
+    ),
+    "readers": (
+        "item-of-bug-replaces-right-one",
+        story([Node("finally", [Node("bug", until=2), Node("emit")], [Node("emit")])], START, Event(1, "deploy")),
+    ),
+    "truth": ("ended-run-stays-among-problems", story([FAILING], START, Event(1, "end", run="A/r1"))),
+    "nothing stays": ("ended-run-stays-among-problems", story([FAILING], START)),
+}  # fmt: skip
+
+
+def broken_laws(story):
+    return {violation.law for violation in judge(story).violations}
+
+
+@pytest.mark.parametrize("law", OLD_BUG_OF_EACH_LAW)
+def test_judge_sees_an_old_bug(law):
+    name, story = OLD_BUG_OF_EACH_LAW[law]
+    assert broken_laws(story) == set()
+    with applied(MUTATIONS[name]):
+        assert law in broken_laws(story)
+
+
+def go_on_before_the_commit(driver):
+    driver._storing = driver._add_attempt(changes := driver._stored.state.edit())
+    driver._stored.state._submit(changes)
+    return driver._follow_stored()
+
+
+async def leave_call_open(attempt, error):
+    attempt.entry.until = None
+
+
+async def hold_nothing(state, name):
+    return None
+
+
+NEW_BUGS = {
+    "a step follows an outcome that is not stored": (
+        (Driver, "_store_one", go_on_before_the_commit), "durable first", story([Node("step"), Node("step")], START),
+    ),
+    "a call that is given up is not settled": (
+        (Attempt, "_skip", leave_call_open),
+        "once",
+        story([Node("call", seconds=1.0)], START, Event(0.5, "cancel", run="A/r1"), accounts={}),
+    ),
+    "the result of an open call expires": (
+        (sweeps, "hold_result", hold_nothing),
+        "once",
+        story(
+            [Node("call", seconds=1.0)], START, Event(0.5, "spoil", cue="commit", of="A/r1", fate="refused"),
+            Event(1.05, "pass_hours", hours=30), accounts={},
+        ),
+    ),
+    "a commit has no fence": (
+        (cluster, "_fence", lambda prefix, *claim: op.missing("nothing").encoded(prefix)),
+        "placement",
+        story(
+            [], Event(0, "spoil", cue="commit", fate="slow", seconds=7.0), Event(0, "pause", cue="commit", seconds=9.0),
+            Event(1, "call", method="add_plainly"), Event(2, "join"), accounts={},
+        ),
+    ),
+}  # fmt: skip
+
+
+@pytest.mark.parametrize("name", NEW_BUGS)
+def test_judge_sees_a_new_bug(name, monkeypatch):
+    patch, law, story = NEW_BUGS[name]
+    assert broken_laws(story) == set()
+    monkeypatch.setattr(*patch)
+    assert law in broken_laws(story)
+
+
+@pytest.mark.parametrize("name", [mutation.name for mutation in OLD_BUGS if mutation.edits])
+def test_old_bug_can_be_put_back(name):
+    with applied(MUTATIONS[name]):
+        pass
+
+
+@pytest.mark.timeout(1800)
+def test_failure_is_found_and_told_as_a_short_story():
+    mutations = [MUTATIONS["map-fails-with-eager-tasks"], MUTATIONS["run-rounds-unlike-step"]]
+    seeds = (seed for seed in search.GATE_SEEDS if any(node.kind == "now" for node in generate(seed).nodes()))
+    seed, caught = next((seed, caught) for seed in seeds if (caught := hunt.caught_by(mutations, seed)))
+    assert list(caught) == ["run-rounds-unlike-step"]
+    with applied(mutations[1]):
+        text = search.tell_failure(seed, caught[mutations[1].name], mutations[1].name)
+        parts = dict(part.split("\n\n", 1) for part in text.split("## ")[1:])
+        short = eval(parts["To keep it in test_found_faults.py"])
+        assert broken_laws(short) == {"same story"}
+    assert (len(short.events), sum(len(one.blocks[0]) for one in short.workflows.values())) <= (1, 2)
+    assert "Decimal(1) / 3" in parts["The program"]
+    assert parts["To repeat it"].strip() == f"{search.COMMAND} tell {seed} --mutation run-rounds-unlike-step"

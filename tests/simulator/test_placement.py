@@ -1,0 +1,95 @@
+"""Workers join and hand slots over while something goes wrong at each moment of it."""
+
+import collections
+import gc
+
+import pytest
+
+from quorate.app.runtime.slot import OwnedSlot
+from simulator import seam
+from simulator.play import judge
+from simulator.stage import Stage
+from simulator.story import Event, Node, Story
+
+IDLE = {"A": Node("workflow", [])}
+TROUBLES = [
+    {"action": "kill", "worker": 0},
+    {"action": "kill", "worker": 1, "is_noticed": False},
+    {"action": "cut_off", "worker": 1, "seconds": 6.0},
+    {"action": "pause", "worker": 1, "seconds": 6.0},
+    {"action": "reset", "worker": 1},
+    {"action": "stop", "worker": 0},
+]
+
+
+def disturb_join(trouble, milliseconds):
+    """A join and its hand-over take about 60 ms."""
+    calls = [Event(1 + number / 200, "call", account="abcd"[number % 4]) for number in range(20)]
+    events = [Event(1, "join"), Event(1 + milliseconds / 1000, **trouble), *calls]
+    verdict = judge(Story(IDLE, events, accounts={"slots": 8}, seconds=2.0, seed=milliseconds))
+    assert not verdict.violations
+    assert verdict.counts["effects"] > 5
+
+
+@pytest.mark.parametrize("trouble", TROUBLES)
+def test_join_may_be_disturbed(trouble):
+    for milliseconds in (20, 40, 50):
+        disturb_join(trouble, milliseconds)
+
+
+@pytest.mark.long
+@pytest.mark.timeout(3600)
+@pytest.mark.parametrize("trouble", TROUBLES)
+def test_join_may_be_disturbed_at_any_moment(trouble):
+    for milliseconds in range(100):
+        disturb_join(trouble, milliseconds)
+
+
+def count_slots_in_memory():
+    gc.collect()
+    return sum(isinstance(one, OwnedSlot) and one.slot_id[0] == "Account" for one in gc.get_objects())
+
+
+def count_slots_of_two_workers(slots):
+    before, stage = count_slots_in_memory(), Stage(Story({}, [], accounts={"slots": slots}))
+    for _ in range(2):
+        stage.start_worker()
+        stage.world.run(30.0)
+    return count_slots_in_memory() - before
+
+
+def test_worker_frees_the_slots_that_it_has_released():
+    assert seam.isolated(count_slots_of_two_workers, 8) == 8
+
+
+def replace_dead_workers(count, slots):
+    stage = Stage(Story({}, [], accounts={"slots": slots}))
+
+    def share():
+        names, plans = {worker.name for worker in stage.live_workers()}, stage.placement.plans["Account"]
+
+        def is_shared():
+            owners = stage.placement.owners
+            is_planned = plans and {member.name for member in plans[-1].members} == names
+            return is_planned and owners == {("Account", slot): plans[-1].owner(slot) for slot in range(slots)}
+
+        assert stage.world.run_until(is_shared, 60.0)
+        return dict(stage.placement.owners)
+
+    for _ in range(count):
+        stage.start_worker()
+    before = share()
+    assert max(collections.Counter(before.values()).values()) <= -(-slots // count)
+    dead = stage.workers[7 : 8 + count // 50]
+    for worker in dead:
+        worker.kill(is_noticed=True)
+    after, names = share(), {worker.name for worker in dead}
+    assert {slot for slot in before if before[slot] != after[slot]} == {one for one in before if before[one] in names}
+    assert not stage.placement.violations
+
+
+@pytest.mark.timeout(3600)
+@pytest.mark.parametrize(("count", "slots"), [(20, 64), pytest.param(500, 1024, marks=pytest.mark.long)])
+def test_many_workers_share_the_slots_and_replace_those_that_die(count, slots, monkeypatch):
+    monkeypatch.setattr(seam, "PROCESSOR_SECONDS_MAX", 3000)
+    seam.isolated(replace_dead_workers, count, slots)

@@ -1,0 +1,49 @@
+"""The seeds of the gate keep all laws. ``tests/nightly/app_stories`` plays many more."""
+
+import collections
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from simulator import search
+from simulator.generator import generate
+from simulator.play import judge
+
+SEEDS_PER_TEST = 20
+TESTS = Path(__file__).parents[1]
+
+
+@pytest.mark.timeout(1800)  # shrinking a failure plays hundreds of stories
+@pytest.mark.parametrize("first", search.GATE_SEEDS[::SEEDS_PER_TEST])
+def test_stories_keep_the_laws(first):
+    if failure := search.first_failure(range(first, first + SEEDS_PER_TEST)):
+        pytest.fail(search.tell_failure(*failure), pytrace=False)
+
+
+def test_stories_come_to_every_end():
+    counts = collections.Counter()
+    for seed in range(10):
+        counts.update(judge(generate(seed)).counts)
+    assert min(counts[name] for name in ("completed", "failed", "canceled", "attempts", "effects", "troubles")) >= 5
+
+
+def digests_in_new_process(seeds, hash_seed):
+    program = (
+        "from simulator.generator import generate; from simulator.play import judge\n"
+        f"print(*(judge(generate(seed)).digest for seed in {seeds}))"
+    )
+    environment = os.environ | {"PYTHONHASHSEED": str(hash_seed)}
+    environment["PYTHONPATH"] = os.pathsep.join(filter(None, [str(TESTS), os.environ.get("PYTHONPATH")]))
+    return subprocess.check_output([sys.executable, "-c", program], env=environment, text=True).split()
+
+
+@pytest.mark.parametrize("seeds", [range(8), pytest.param(range(8, 500), marks=pytest.mark.long)])
+@pytest.mark.timeout(3600)
+def test_seed_gives_the_same_transcript_in_another_process(seeds):
+    digests = [judge(generate(seed)).digest for seed in seeds]
+    assert len(set(digests)) == len(seeds)
+    for hash_seed in (1, 2):
+        assert digests_in_new_process(seeds, hash_seed) == digests

@@ -1,0 +1,233 @@
+"""What the user's code sees: the bodies of generated steps, and notes on each attempt, replay and line of the log."""
+
+import asyncio
+import collections
+import contextlib
+import dataclasses
+import itertools
+import logging
+import math
+import zlib
+
+import quorate.app as q
+from quorate.errors import QuorateError
+from simulator.library import Broken, Bug, Declined
+
+LONG_SECONDS = 400
+"""An attempt that takes this long is still running when the laws are checked."""
+HUGE_BYTES = 1_500_000
+RETRY_AFTER_SECONDS = 1.5
+_OWN_ERRORS = (Broken, Bug, Declined, q.GiveUp, TimeoutError)
+
+
+@dataclasses.dataclass(eq=False)
+class Work:
+    """Code that has run in a process. ``session`` is the one that its worker had when it began."""
+
+    process: object
+    session: object
+    began: float
+    ended: float = math.inf
+
+    @property
+    def until(self):
+        return min(self.ended, self.process.died_at)
+
+    def has_session(self, time):
+        return self.session is not None and time < min(self.session.ended_at, self.session.lost_at)
+
+
+@dataclasses.dataclass(eq=False)
+class Attempt(Work):
+    """``how`` is the word of the step's plan that it has followed to its end, or "canceled"."""
+
+    life: object = None
+    step: str = ""
+    at: str = ""
+    last: str = ""
+    step_id: str = ""
+    number: int = 0
+    token: str = ""
+    how: str = ""
+    is_long: bool = False
+    items: list = dataclasses.field(default_factory=list)
+    has_acquired: bool = False
+    lost_tenant: bool = False
+
+    def __str__(self):
+        return f"attempt {self.token} at {self.step}({self.at!r}) of {self.life.name}"
+
+
+@dataclasses.dataclass(eq=False)
+class Execution(Work):
+    """One execution of ``run``, live or replayed. ``how`` is empty unless it has ended by itself."""
+
+    life: object = None
+    is_replay: bool = False
+    wall_time: float = 0.0
+    """When it has ended, by the clock of its process."""
+    how: str = ""
+
+
+@dataclasses.dataclass(eq=False)
+class Block(Work):
+    """A block of ``acquire()``."""
+
+    group: str = ""
+
+
+class Witness(logging.Handler):
+    """The notes of one story. As a handler of the log, it takes the lines of ``run`` and Quorate's own errors."""
+
+    def __init__(self, world, ledger):
+        super().__init__()
+        self.world, self.ledger = world, ledger
+        self.attempts, self.executions, self.blocks = [], [], []
+        self.shown = []
+        """The time, the place and the text of each value that has left Quorate, and must be durable."""
+        self.reminders, self.reminded = {}, []
+        """The due time of each reminder by name, and the name, time and wall time of each one that was handled."""
+        self.lines = []
+        """The time, the process, the run and the text of each line that ``run`` has logged."""
+        self.overlaps = []
+        self._visits = collections.Counter()
+        self._tokens = itertools.count(1)
+
+    def token(self, label):
+        return f"[{label}.{next(self._tokens)}]"
+
+    def begin(self, kind, **fields):
+        process = self.world.current
+        sessions = [session for session in process.connection.sessions if session.is_of_worker]
+        return kind(process, sessions[-1] if sessions else None, self.world.now, **fields)
+
+    def show(self, place, text):
+        if not self.world.current.is_dead:
+            self.shown.append((self.world.now, place, text))
+
+    def next_word(self, plan, *subject):
+        """Return what a step or method does this time. Its plan has a word for each of its first visits."""
+        self._visits[subject] += 1
+        return plan[self._visits[subject] - 1] if self._visits[subject] <= len(plan) else "succeed"
+
+    async def crash(self):
+        self.world.note("is killed by its own code")
+        self.world.current.kill(is_noticed=True)
+        await asyncio.Future()
+
+    def emit(self, record):
+        error = record.exc_info and record.exc_info[1]
+        if record.name == "story":
+            self.show("a line of the log", record.getMessage())
+            self.lines.append(
+                (self.world.now, self.world.current, f"{record.workflow}/{record.run_id}", record.getMessage())
+            )
+        elif error and not (isinstance(error, _OWN_ERRORS) or self.world.current.is_dead):
+            self.world.crashes.append((self.world.now, record.getMessage()[:200], error))
+
+    @contextlib.contextmanager
+    def watch(self, run, sets_tenant=False, cancels_itself=False):
+        """Note an execution of ``run``."""
+        world, life = self.world, self.ledger.life(type(run).__name__, run.id)
+        execution = self.begin(Execution, life=life, is_replay=q.is_replaying())
+        self.executions.append(execution)
+        run.tenant, how = "set", "returns"
+        try:
+            yield
+        except BaseException as error:
+            how = "has a bug" if "Bug" in repr(error) else "raises"
+            if not isinstance(error, Exception):
+                how = "restarts" if "restart" in str(error) else "raises"
+            raise
+        finally:
+            if sets_tenant:
+                run.tenant = None
+            if cancels_itself and how == "raises" and asyncio._get_running_loop() and asyncio.current_task():
+                asyncio.current_task().cancel()
+            if not q.is_replaying() and world.current is execution.process and not world.current.is_dead:
+                execution.ended, execution.wall_time, execution.how = world.now, world.current.wall_time(), how
+                world.note(f"run() of {type(run).__name__}/{run.id} {how}")
+                world.on_cue("returns", f"{type(run).__name__}/{run.id}", world.current)
+
+    @contextlib.asynccontextmanager
+    async def hold(self, limit, group=None, priority=0, timeout=None):
+        """Hold a place of a limit, if this version of the program has it."""
+        async with (
+            limit.acquire(group=group, priority=priority, timeout=timeout) if limit else contextlib.nullcontext()
+        ):
+            block = self.begin(Block, group=group or "")
+            self.blocks += [block] if limit else []
+            try:
+                yield
+            finally:
+                block.ended = self.world.now
+
+    async def work(self, names, run, step, at, last, *, seconds=0, plan=(), emits=0, padding=0, **extras):
+        """The body of every step. ``names`` are the globals of the program.
+
+        With ``is_selective``, only half of the runs and items follow the ``plan``.
+        """
+        world, name, process = self.world, f"{type(run).__name__}/{run.id}", self.world.current
+        lives = self.ledger.lives_of(name)
+        if process.is_dead or not lives:
+            self.show(f"the step {step} of {name}, whose start", "[unstored.0]")
+            await asyncio.Future()
+        attempt = self.begin(
+            Attempt, life=lives[-1], step=step, at=at, last=last, step_id=q.step_id(), number=q.attempt(),
+            token=self.token(step),
+        )  # fmt: skip
+        if extras.pop("is_selective", False) and zlib.crc32(f"{name} {step} {at}".encode()) % 7 < 3:
+            plan = ()
+        word, attempt.how = self.next_word(plan, name, step, at), "canceled"
+        # The items of a map take different times.
+        seconds = LONG_SECONDS if word == "linger" else seconds * (1 + 0.3 * (int(at[-1]) % 3))
+        attempt.is_long = seconds == LONG_SECONDS
+        self.attempts.append(attempt)
+        self.show(f"the {attempt}", last)
+        world.note(f"begins the {attempt}")
+        world.on_cue("attempt", name, process)
+        try:
+            for number in range(emits):
+                attempt.items.append(f"{attempt.token} {number}")
+                await run.progress.emit(attempt.items[-1])
+            await self._spend(names, attempt, seconds, **extras)
+            attempt.lost_tenant = run.tenant is None
+            attempt.how = word
+            return await self._end(names, attempt.token, word) + " " * padding
+        except QuorateError:
+            attempt.how = "error"
+            raise
+        finally:
+            if not process.is_dead:
+                attempt.ended = world.now
+                world.note(f"ends the {attempt}: {attempt.how}")
+                world.on_cue("attempt ends", name, process)
+
+    async def _spend(self, names, attempt, seconds, *, acquires=False, calls=False, is_stubborn=False):
+        if calls and "Account" in names:
+            await names["Account"].at("a", idempotency_key=q.step_id()).add(f"{attempt.step_id} from a step")
+        async with self.hold(names.get("pool") if acquires else None):
+            attempt.has_acquired = True
+            try:
+                if seconds:
+                    await asyncio.sleep(seconds)
+            except asyncio.CancelledError:
+                if not is_stubborn:
+                    raise
+                await asyncio.sleep(1.0)
+
+    async def _end(self, names, token, word):
+        if word == "crash":
+            await self.crash()
+        if word == "pause the pool" and names.get("pool"):
+            await names["pool"].pause(RETRY_AFTER_SECONDS)
+        errors = {
+            "fail": Broken(token), "decline": Declined(token), "give up": q.GiveUp(token),
+            "retry later": q.RetryAfter(RETRY_AFTER_SECONDS), "pause the pool": q.RetryAfter(RETRY_AFTER_SECONDS),
+            "decline with half an emoji": Declined(token + "\ud83d"),
+        }  # fmt: skip
+        if word in errors:
+            raise errors[word]
+        if word == "decline with a huge error":
+            raise Declined(token + " " * HUGE_BYTES)
+        return token + " " * HUGE_BYTES if word == "return a huge result" else token

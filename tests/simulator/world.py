@@ -1,0 +1,211 @@
+"""Simulated time, and processes that each run an asyncio event loop in it.
+
+All that happens is an entry in one queue, ordered by time. So only the seed decides what comes first. This file knows
+nothing about Quorate: ``network.py``, ``cluster.py`` and ``database.py`` connect the processes.
+"""
+
+import asyncio
+import collections
+import contextvars
+import heapq
+import itertools
+import math
+import random
+import sys
+
+BOOT = 1000.0
+"""The monotonic time at which each world begins."""
+EPOCH = 1_800_000_000.0
+"""What a correct wall clock shows at the monotonic time 0."""
+PASSES_MAX = 300_000
+"""Ends a story whose processes never come to rest. Most need a few thousand."""
+
+
+class World:
+    """The clock, the processes, and the transcript of what has happened.
+
+    A pass of an event loop takes ``pass_seconds``, so code that polls the clock sees it move.
+    """
+
+    def __init__(self, seed, pass_seconds=20e-6):
+        self.seed = seed
+        self.pass_seconds = pass_seconds
+        self.now = BOOT
+        self.current = None
+        """The process whose code is running."""
+        self.processes = []
+        self.transcript = []
+        self.crashes = []
+        """The exceptions that reached the handler of an event loop."""
+        self.passes = 0
+        self.on_cue = lambda cue, subject, process: None
+        """Is told of the moments at which a story may place its events, such as a commit or the start of an attempt."""
+        self._queue = []
+        self._order = itertools.count()
+
+    def dice(self, purpose):
+        """Return random numbers for one purpose. A story that loses an event keeps those of its other parts."""
+        return random.Random(f"{self.seed}/{purpose}")
+
+    def note(self, text, process=None):
+        self.transcript.append((self.now, (process or self.current or self).name, text))
+
+    name = "world"
+
+    def at(self, when, function, *arguments):
+        heapq.heappush(self._queue, (when, next(self._order), function, arguments))
+
+    def after(self, seconds, function, *arguments):
+        heapq.heappush(self._queue, (self.now + seconds, next(self._order), function, arguments))
+
+    def run(self, seconds):
+        """Let time pass."""
+        end, queue = self.now + seconds, self._queue
+        while queue and queue[0][0] <= end:
+            when, _, function, arguments = heapq.heappop(queue)
+            if when > self.now:
+                self.now = when
+            function(*arguments)
+        self.now = end
+
+    def run_until(self, condition, seconds, step=0.1):
+        """Let time pass until a condition holds, and return whether it does."""
+        end = self.now + seconds
+        while not condition():
+            if self.now >= end:
+                return False
+            self.run(step)
+        return True
+
+
+class Process:
+    """An operating system's process on a machine of its own. Each fault lasts until a time."""
+
+    def __init__(self, world, name):
+        self.world = world
+        self.name = name
+        self.dice = world.dice(f"delays of {name}")
+        self.entropy = world.dice(f"entropy of {name}")
+        self.loop = Loop(self)
+        self.clock_error = 0.0
+        self.died_at = math.inf
+        self.is_dead = False
+        self.paused_until = 0.0
+        """No thread runs, as after SIGSTOP."""
+        self.blocked_until = 0.0
+        """The event loop does not run, but native threads do."""
+        self.cut_off_until = 0.0
+        """It does not reach the coordination service."""
+        self.isolated_until = 0.0
+        """It does not reach other processes."""
+        self.slow_until = self.delay = 0.0
+        """Its frames are late by up to ``delay``."""
+        self.on_death = []
+        """Functions that are told whether the machine has closed the sockets of the process."""
+        world.processes.append(self)
+
+    def wall_time(self):
+        return self.world.now + EPOCH + self.clock_error
+
+    def latency(self, usual):
+        """Return the seconds of one trip. A few take much longer than usual."""
+        seconds = usual * (0.5 + self.dice.random())
+        if self.dice.random() < 0.03:
+            seconds *= 6
+        return seconds + self.dice.random() * self.delay if self.world.now < self.slow_until else seconds
+
+    def kill(self, *, is_noticed):
+        """End the process. None of its code runs again, not even a ``finally`` block."""
+        if not self.is_dead:
+            self.is_dead, self.died_at = True, self.world.now
+            for function in self.on_death:
+                function(is_noticed)
+
+    def heal(self):
+        now = self.world.now
+        self.cut_off_until, self.isolated_until = min(self.cut_off_until, now), min(self.isolated_until, now)
+        self.slow_until = 0.0
+
+    def spawn(self, coroutine):
+        return contextvars.Context().run(self.loop.create_task, coroutine)
+
+
+class Loop(asyncio.BaseEventLoop):
+    """An event loop without a selector. The world runs its passes and its timers."""
+
+    def __init__(self, process):
+        super().__init__()
+        self.process = process
+        self._world = process.world
+        self._ready = collections.deque()
+        self._is_due = False
+
+    def time(self):
+        return self._world.now
+
+    def is_running(self):
+        return True
+
+    def set_debug(self, enabled):
+        self._debug = False
+
+    def call_soon(self, callback, *arguments, context=None):
+        handle = asyncio.Handle(callback, arguments, self, context)
+        self._add(handle)
+        return handle
+
+    call_soon_threadsafe = call_soon
+
+    def call_at(self, when, callback, *arguments, context=None):
+        timer = asyncio.TimerHandle(when, callback, arguments, self, context)
+        self._world.at(when, self._add, timer)
+        return timer
+
+    def _timer_handle_cancelled(self, handle):
+        pass
+
+    def _add(self, handle):
+        if not handle._cancelled:
+            self._ready.append(handle)
+            if not self._is_due:
+                self._is_due = True
+                self._world.after(self._world.pass_seconds, self._run_pass)
+
+    def _run_pass(self):
+        process, world, ready = self.process, self._world, self._ready
+        if process.is_dead:
+            return
+        if (resumes_at := max(process.paused_until, process.blocked_until)) > world.now:
+            world.at(resumes_at, self._run_pass)
+            return
+        if world.passes == PASSES_MAX:
+            raise RuntimeError(f"the event loops are still busy after {PASSES_MAX:,} passes")
+        world.current, world.passes = process, world.passes + 1
+        asyncio._set_running_loop(self)
+        sys.set_asyncgen_hooks(None, self._close_generator)
+        try:
+            for _ in range(len(ready)):
+                handle = ready.popleft()
+                if not handle._cancelled:
+                    handle._run()
+                    if process.is_dead or process.paused_until > world.now or process.blocked_until > world.now:
+                        break
+        finally:
+            asyncio._set_running_loop(None)
+            world.current = None
+        self._is_due = bool(ready)
+        if ready:
+            world.after(world.pass_seconds, self._run_pass)
+
+    def _close_generator(self, generator):
+        self.call_soon(lambda: self.create_task(generator.aclose()))
+
+    def call_exception_handler(self, context):
+        if not self.process.is_dead:
+            self._world.crashes.append((self._world.now, context["message"], context.get("exception")))
+
+    def run_in_executor(self, executor, function, *arguments):
+        raise NotImplementedError("threads are not simulated")
+
+    def __del__(self):
+        pass
