@@ -217,7 +217,7 @@ DEPLOYMENTS = (
                 "for name in stored.record.known_patches if name in known",
                 "for name in stored.record.known_patches",
             ),
-            Edit(REPLAY, " and not has_gone_on", ""),
+            Edit(REPLAY, "self.position <= self._stored and not self.steps.keys() >= self._open_steps", "False"),
         ),
         WORKFLOW_TESTS + "test_moves.py::test_patched_code_follows_the_old_branch_that_a_rollback_has_taken",
     ),

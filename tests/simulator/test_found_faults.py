@@ -1,5 +1,7 @@
 """The shrunk story of each fault that the simulator has found, and that is mended."""
 
+import shlex
+
 import pytest
 
 from simulator import search
@@ -7,6 +9,7 @@ from simulator.play import judge
 from simulator.story import Event, Node, Story
 
 START = Event(0, "start", run="A/r1")
+SLOW_CLEAN_UP = Node("finally", [Node("step", seconds=100)], [Node("step", seconds=4)])
 
 
 def workflow(*statements, **options):
@@ -41,6 +44,14 @@ STORIES = {
     ),
     "a stuck run completes in spite of its deadline": Story(
         workflow(Node("bug", until=2)), [Event(0, "start", run="A/r1", deadline=1), Event(2, "deploy")]
+    ),
+    "a move cancels a run that has returned before its deadline": Story(
+        workflow(Node("undo"), Node("background", [SLOW_CLEAN_UP]), Node("step", seconds=0.5)),
+        [Event(0, "start", run="A/r1", deadline=1.5), Event(2, "stop")],
+    ),
+    "a move cancels a run that has returned before its cancel": Story(
+        workflow(Node("undo"), Node("background", [SLOW_CLEAN_UP]), Node("step", seconds=0.5)),
+        [START, Event(1.5, "cancel", run="A/r1"), Event(2, "stop")],
     ),
     "a run completes after its deadline, because the reminder is late": Story(
         workflow(), [Event(0, "start", run="A/r1", after=0.05, deadline=1), Event(0.01, "lag")], seed=145, workers=2
@@ -82,6 +93,6 @@ STORIES = {
 
 
 @pytest.mark.parametrize("name", STORIES)
-def test_story_keeps_the_laws(name):
+def test_story_keeps_the_laws(name, request):
     if judge(STORIES[name]).violations:
-        pytest.fail(search.tell(STORIES[name], f"pytest {__file__} -k {name!r}"), pytrace=False)
+        pytest.fail(search.tell(STORIES[name], f"pytest {shlex.quote(request.node.nodeid)}"), pytrace=False)

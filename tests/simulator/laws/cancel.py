@@ -24,6 +24,7 @@ def check(judge):
         requested_at = next((write.at for write in life.writes if write.record.cancel), math.inf)
         yield from _check_cause(judge, life, requested_at)
         yield from _check_bugs(judge, life)
+        yield from _check_early_return(judge, life, requested_at)
         record = next((write.record for write in life.writes if write.status == "running"), None)
         if record and not record.repairs and (record.deadline or math.inf) <= max(record.started, record.admitted):
             yield Violation(LAW, "a deadline ends a run that has not begun", f"{life.name} has begun after it")
@@ -68,6 +69,17 @@ def _check_bugs(judge, life):
             has_bug = write.status == "stuck" and "Bug" in write.record.reason
             if goes_on and has_bug and before.record.cancel == "requested":
                 yield Violation(LAW, "a cancel ends a bug", f"{life.name} is stuck in spite of its cancel")
+
+
+def _check_early_return(judge, life, requested_at):
+    """A run that has returned in time completes, even if it moves while its other tasks clean up."""
+    chapter = life.chapters[0]
+    first = next((one for one in judge.witness.executions if one.life is life and one.how), None)
+    if "cancel" in chapter.entries and first and first.how == "returns" and first.ended < chapter.until:
+        time = min(requested_at - first.ended, (chapter.record.deadline or math.inf) - first.wall_time)
+        is_in_time = time > judge.stage.clock_spread + 20 * (judge.story.commit_latency + judge.story.latency)
+        if is_in_time and not judge.stage.had_trouble(first.ended, chapter.entries["cancel"].stored_at):
+            yield Violation(LAW, "a run that has returned in time completes", f"{life.name} was canceled afterwards")
 
 
 def _check_effect(judge, life, acknowledged_at):

@@ -372,8 +372,8 @@ class Replay(BaseReplay):
         await self._end(ending)
 
     async def _end(self, ending: Ending) -> None:
-        has_returned = ending.error is None and self._restart is None
-        has_missed_cancel = has_returned and self.must_not_complete is not None and self.must_not_complete()
+        is_first_return = ending.error is None and self._restart is None and not self._has_gone_on()
+        has_missed_cancel = is_first_return and self.must_not_complete is not None and self.must_not_complete()
         self.is_ending = True
         if self.is_canceled and (ending.error is None or self._restart is not None):
             self._warn_of_going_on("restarts" if self._restart else "returns", self.program.first_line)
@@ -394,6 +394,12 @@ class Replay(BaseReplay):
         for step in reversed(self._compensations) if ending.error is not None else ():
             await self._await(self._number(step))
         self.ending = ending
+
+    def _has_gone_on(self) -> bool:
+        """Return whether the store shows that the run has passed the present point of its code before."""
+        if self.position < self._last_commit or self.position <= self._record.passed:
+            return True
+        return self.position <= self._stored and not self.steps.keys() >= self._open_steps  # one of them lies ahead
 
     async def _settle(self) -> None:
         """End the other tasks, and wait until each step that has begun has an outcome."""
@@ -598,12 +604,9 @@ class Replay(BaseReplay):
         if name not in patches.answers:
             if not isinstance(name, str) or len(name) > 100 or len(patches.answers) >= PATCHES_MAX:
                 self.stop(f"invalid patch {name!r}: use up to {PATCHES_MAX} names of at most 100 characters")
-            if self.position < self._last_commit or self.position <= self._record.passed:
-                is_new = False
-            else:  # after the last commit, the old code may have passed this point without storing anything
-                # A new branch is stored before any step starts, so an open step that lies ahead has begun without it.
-                has_gone_on = not self.steps.keys() >= self._open_steps
-                is_new = self.position > self._stored or (name in self._record.known_patches and not has_gone_on)
+            # A new branch is stored before any step starts, so a run that has gone on has done so without it. Right
+            # after the last commit, old code may also have passed this point without storing anything.
+            is_new = not self._has_gone_on() and (self.position > self._stored or name in self._record.known_patches)
             if self.is_unloaded:
                 return is_new
             patches.decide(name, is_new, self.position)
