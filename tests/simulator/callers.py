@@ -129,6 +129,7 @@ class Caller:
             async for number, item in self._at(run).events(self._class(run).progress, after=after):
                 item = item.numbers if isinstance(item, q.Retried) else item
                 self._request.items.append((self._stage.world.now, number, item))
+                self._stage.world.note(f"reads item {number} of {run}: {item!r:.60}")
                 self._stage.witness.show(f"item {number} of {run}", "" if isinstance(item, tuple) else item)
                 await asyncio.sleep(pace)
             return True

@@ -52,6 +52,8 @@ class Ask:
     is_compensation: bool = False
     start: "Ask | None" = None
     """For a child's result: the start of that child in this journal."""
+    options: dict = dataclasses.field(default_factory=dict)
+    """Those of a start."""
     entry: object = None
     error: Exception | None = None
     """What it has raised in the program."""
@@ -321,12 +323,12 @@ class Model:
 
     # For the program
 
-    def create(self, kind, name, *arguments, target="", seconds=None):
+    def create(self, kind, name, *arguments, target="", seconds=None, **options):
         frame = sys._getframe()
         while frame is not None and frame.f_globals["__name__"] != MODULE:
             frame = frame.f_back
         number = next(self._numbers[kind, name, target])
-        return Ask(kind, name, frame.f_lineno if frame else 0, arguments, target, seconds, number)
+        return Ask(kind, name, frame.f_lineno if frame else 0, arguments, target, seconds, number, options=options)
 
     def open(self, ask, resolve):
         ask.position, ask.since, ask.resolve, ask.task = self.position, self.now, resolve, asyncio.current_task()
@@ -503,8 +505,9 @@ class _Interface:
     def _handle(self, target):
         asking = functools.partial(self._asking, target=target)
 
-        def start(order, **_):
-            return asking("call", "start", order.token)
+        def start(order, **options):
+            inherited = {"group": self._model.chapter.record.group}
+            return asking("call", "start", order.token, **inherited | options)
 
         def result(timeout=None):
             return asking("child", "result", seconds=timeout)
@@ -517,7 +520,7 @@ class _Interface:
         return types.SimpleNamespace(
             start=start,
             result=result,
-            execute=lambda order, timeout=None, **_: one_after_another(start(order), result(timeout)),
+            execute=lambda order, timeout=None, **options: one_after_another(start(order, **options), result(timeout)),
             signal=lambda signal, value: asking("call", "signal", value, signal.name),
             cancel=lambda: asking("call", "cancel"),
             status=lambda: asking("read", "status"),

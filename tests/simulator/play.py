@@ -14,7 +14,7 @@ import hashlib
 import sys
 import warnings
 
-from simulator import callers, laws, seam, shortcuts
+from simulator import callers, laws, seam, shortcuts, spelling
 from simulator.faults import Faults
 from simulator.laws import audit, leftovers, progress
 from simulator.laws.judge import Judge, Violation
@@ -32,6 +32,8 @@ SKIPS = (60, 600, 3600, 3600, 6 * 3600, 18 * 3600, *[86_400] * 10)
 class Verdict:
     violations: list
     transcript: list
+    missed: list
+    """The events that have not happened, because they are too late or their cue has not come."""
     counts: dict
     """How often the things have happened that a story is made for."""
 
@@ -42,6 +44,7 @@ class Verdict:
 
 def judge(story):
     """Play a story in a child process."""
+    spelling.check(story)
     shortcuts.warm_up()
     return seam.isolated(play, story)
 
@@ -56,7 +59,7 @@ def play(story):
     counts = collections.Counter(write.status for life in stage.ledger.lives for write in life.writes[-1:])
     counts |= {"attempts": len(stage.witness.attempts), "effects": len(stage.ledger.effects)}
     counts |= {"troubles": len(stage.troubles), "passes": stage.world.passes}
-    return Verdict(violations, transcript, dict(counts))
+    return Verdict(violations, transcript, director.missed, dict(counts))
 
 
 class Director:
@@ -64,6 +67,7 @@ class Director:
         self.story, self.stage = story, Stage(story)
         self.world, self.faults, self.judge = self.stage.world, Faults(self.stage), Judge(self.stage)
         self.began = self._last_event_at = BOOT
+        self.missed = []
         self._armed = []
         """The events that wait for their cues, each with the number of cues that it still lets pass."""
         self.world.on_cue = self._give_cue
@@ -96,7 +100,10 @@ class Director:
                 self.world.run(event.at - elapsed)
                 elapsed = event.at
                 self._arm(event)
+            else:
+                self.missed.append(event)
         self.world.run(self.story.seconds - elapsed)
+        self.missed += [event for event, _ in self._armed]
         self._armed.clear()
 
     def _arm(self, event):
@@ -121,7 +128,7 @@ class Director:
                         self._perform(armed[0], process)
 
     def _perform(self, event, cued):
-        options = {name: value for name, value in event.options.items() if name not in ("cue", "of", "skip", "delay")}
+        options = {name: value for name, value in event.options.items() if name not in spelling.TIMING}
         if hasattr(Faults, event.action):
             self.faults.cued = cued
             getattr(self.faults, event.action)(**options)

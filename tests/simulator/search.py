@@ -43,9 +43,11 @@ def shorten(story, violation):
 
 def tell(story, command=""):
     """Return a story for a person: its program, its events, what has happened, and the laws that it breaks."""
-    transcript = []
+    transcript, missed = [], []
     with contextlib.suppress(ChildProcessError):
-        transcript = [line for line in judge(story).transcript if line[0] >= 0 and not line[2].endswith(" s pass")]
+        verdict = judge(story)
+        transcript = [line for line in verdict.transcript if line[0] >= 0 and not line[2].endswith(" s pass")]
+        missed = verdict.missed
     happened = [f"{time:10.3f} s  {name:<6} {text[:200]}" for time, name, text in transcript]
     if len(happened) > LINES_MAX:
         happened[LINES_MAX:] = [f"and {len(happened) - LINES_MAX} more lines"]
@@ -54,6 +56,7 @@ def tell(story, command=""):
         "The program": Program(story).source().strip("\n"),
         "The world": ", ".join(f"{name}={value!r}" for name, value in story.settings.items()) or "the default",
         "The events": "\n".join(map(str, story.events)) or "none",
+        "The events that are too late, or whose cue does not come": "\n".join(map(str, missed)),
         "What happens": "\n".join(happened),
         "The broken laws": "\n".join(broken[:5]) or "none",
         "To repeat it": command,

@@ -71,7 +71,8 @@ class Story:
     """``workflows`` maps a name to a node of the kind "workflow". A workflow starts only those behind it."""
 
     def __init__(self, workflows, events, **settings):
-        assert settings.keys() <= SETTINGS.keys(), settings.keys() - SETTINGS.keys()
+        if unknown := settings.keys() - SETTINGS.keys():
+            raise ValueError(f"unknown setting: {min(unknown)!r}; use one of: {', '.join(SETTINGS)}")
         self.workflows, self.events, self.settings = workflows, events, settings
         vars(self).update(SETTINGS | settings)
 

@@ -5,8 +5,10 @@ import pytest
 from quorate import op
 from quorate.app.cleanup import sweeps
 from quorate.app.stores import cluster
+from quorate.app.workflows import admission
 from quorate.app.workflows.attempts import Attempt
 from quorate.app.workflows.driver import Driver
+from quorate.app.workflows.output_log import OutputLog
 from simulator import hunt, search
 from simulator.generator import generate
 from simulator.mutations import applied
@@ -77,6 +79,10 @@ async def hold_nothing(state, name):
     return None
 
 
+async def ignore_options(stored, program, options):
+    return None
+
+
 NEW_BUGS = {
     "a step follows an outcome that is not stored": (
         (Driver, "_store_one", go_on_before_the_commit), "durable first", story([Node("step"), Node("step")], START),
@@ -93,6 +99,19 @@ NEW_BUGS = {
             [Node("call", seconds=1.0)], START, Event(0.5, "spoil", cue="commit", of="A/r1", fate="refused"),
             Event(1.05, "pass_hours", hours=30), accounts={},
         ),
+    ),
+    "a start loses its deadline": (
+        (admission, "apply_options", ignore_options), "truth", story([], Event(0, "start", run="A/r1", deadline=1)),
+    ),
+    "a child does not wait for after=": (
+        (admission, "apply_options", ignore_options),
+        "time",
+        Story({"A": Node("workflow", [Node("child", after=5)]), "B": Node("workflow", [])}, [START]),
+    ),
+    "the items of a failed attempt stay": (
+        (OutputLog, "has_items_of", lambda log, key: False),
+        "readers",
+        story([Node("step", emits=2, plan=("fail", "fail"), attempts=2)], START),
     ),
     "a commit has no fence": (
         (cluster, "_fence", lambda prefix, *claim: op.missing("nothing").encoded(prefix)),
@@ -133,3 +152,28 @@ def test_failure_is_found_and_told_as_a_short_story():
     assert (len(short.events), sum(len(one.blocks[0]) for one in short.workflows.values())) <= (1, 2)
     assert "Decimal(1) / 3" in parts["The program"]
     assert parts["To repeat it"].strip() == f"{search.COMMAND} tell {seed} --mutation run-rounds-unlike-step"
+
+
+@pytest.mark.parametrize(
+    ("wrong", "message"),
+    [
+        (story([Node("stp")]), "kind of node: 'stp'"),
+        (story([Node("step", second=5)]), "option of a step: 'second'"),
+        (story([Node("step", plan=["fails"])]), "word of a plan: 'fails'"),
+        (story([], Event(0, "kil")), "action: 'kil'"),
+        (story([], Event(0, "start", run="A/r1", dedline=1)), "option of start: 'dedline'"),
+        (story([], Event(0, "start", run="r1")), "beginning of a run's name: 'r1'"),
+        (story([], Event(0, "kill", cue="atempt")), "cue: 'atempt'"),
+        (story([], Event(0, "spoil")), "cue of spoil: None"),
+        (story([], store="postgres"), "store: 'postgres'"),
+        (story([], gate={"concurency": 1}), "bound of a limit: 'concurency'"),
+    ],
+)
+def test_story_with_an_unknown_name_is_refused(wrong, message):
+    with pytest.raises(ValueError, match=f"unknown {message}; use one of: "):
+        judge(wrong)
+
+
+def test_events_that_do_not_happen_are_listed():
+    late, uncued = Event(12, "kill"), Event(0, "kill", cue="stuck")
+    assert list(map(str, judge(story([], START, late, uncued)).missed)) == [str(late), str(uncued)]

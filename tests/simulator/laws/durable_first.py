@@ -18,4 +18,5 @@ def check(judge):
         for attempt in judge.attempts_in(model.chapter):
             if attempt.began < begins[attempt.step, attempt.at]:
                 text = f"the {attempt} has begun before the outcome that leads to it was durable"
-                yield Violation(LAW, "a step follows durable outcomes", text, judge.signs(model))
+                signs = frozenset(["clean-up"] * model.has_loose_clean_up)  # the model then begins it at another place
+                yield Violation(LAW, "a step follows durable outcomes", text, signs)

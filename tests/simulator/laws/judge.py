@@ -129,6 +129,21 @@ class Judge:
         stored = [entry.stored_at for entry in chapter.outcomes() if entry.position == ask.position]
         return stored[0] if stored else chapter.entries["input"].stored_at
 
+    def starts_of(self, life):
+        """Return the time and the options of each start that may have created a run, by a caller or by a parent."""
+        starts = [
+            (one.began, one.options)
+            for one in self.requests
+            if one.run == life.name and getattr(one, "value", one.token) == life.input
+        ]
+        models = (self.model_of(chapter, version) for chapter in self.chapters() for version in self._versions(chapter))
+        return starts + [
+            (self.began_at(model, ask), ask.options)
+            for model in (models if life.workflow != next(iter(self.story.workflows)) else ())
+            for ask in model.asks
+            if (ask.target, ask.name, *ask.arguments) == (life.name, "start", life.input)
+        ]
+
     def declares(self, process, limit):
         bounds = getattr(self.story, limit)
         return bounds is not None and bounds.get("since", 1) <= process.version < bounds.get("until", 99)
@@ -166,7 +181,10 @@ class Judge:
                 for limit in ("pool", "gate")
                 for first in [next((worker for worker in workers if self.declares(worker, limit)), None)]
             ),
-            "clean-up": model and model.has_loose_clean_up,
-            "repair": model and any(chapter.repair for chapter in model.chapter.life.chapters),
+            "clean-up": model and model.has_loose_clean_up and any(map(_is_unfinished_clean_up, model.asks)),
         }  # fmt: skip
         return frozenset(name for name, holds in signs.items() if holds)
+
+
+def _is_unfinished_clean_up(ask):
+    return ask.is_clean_up and (ask.entry is None or (ask.entry.error or {}).get("kind") == "Canceled")

@@ -122,7 +122,8 @@ def _due_rows(judge):
                 elif name[:PAIR_BYTES] not in refused:
                     text = f"{component}/{key.decode()} still has a message for {receiver}.{method}, after {failures} "
                     text += f"failures and {len(judge.ledger.effects)} effects"
-                    yield Violation(LAW, "a stored message is delivered", text, judge.signs(None))
+                    signs = judge.signs(None) if "limit:" in component + receiver else frozenset()
+                    yield Violation(LAW, "a stored message is delivered", text, signs)
             elif component == "Branch":  # a daemon's reminders wait for its own worker
                 continue
             elif kind == "reminder" and judge.witness.reminders.get(name.decode(), math.inf) < wall_time + SOON_SECONDS:

@@ -71,9 +71,10 @@ def _check_items(judge, model):
             if one.life is life and (one.step, one.at) == (ask.name, ask.arguments[0])
         ]
         for attempt in attempts:
+            is_disturbed = judge.stage.had_trouble(attempt.began, ask.entry.stored_at)
             if attempt.token in f"{ask.entry.value}{ask.entry.error}" and attempt.how != "canceled":
                 needed.update(attempt.items)
-            elif ask.entry.error is not None and (ask.is_abandoned or attempt is attempts[-1] or judge.stage.troubles):
+            elif ask.entry.error is not None and (ask.is_abandoned or attempt is attempts[-1] or is_disturbed):
                 allowed.update(attempt.items)
     if missing := needed - valid:
         yield Violation(LAW, "no item is lost", f"{life.name} lacks {sorted(missing)}", judge.signs(model))

@@ -21,6 +21,7 @@ def check(judge):
         yield from _check_signals_win(judge, model)
         yield from _check_repair(judge, model)
         yield from _check_log(judge, model)
+    yield from _check_calls(judge)
     yield from _check_attributes(judge)
 
 
@@ -67,7 +68,9 @@ def _check_repair(judge, model):
         for entry in chapter.outcomes():
             if entry.position == end.error["position"] and entry.stored_at < chapter.since and entry.kind != "child":
                 text = f"{chapter.life.name} was resumed, and has failed again with outcome {entry.position}"
-                yield Violation(LAW, "one resume() is enough", text)
+                nodes = judge.story.workflows[chapter.life.workflow].walk()
+                signs = frozenset(node.kind for node in nodes if node.kind in ("finally", "try", "map"))
+                yield Violation(LAW, "one resume() is enough", text, signs)
 
 
 def _check_log(judge, model):
@@ -96,6 +99,16 @@ def _check_log(judge, model):
         is_over = "end" in chapter.entries and not judge.was_cut_short(chapter) and chapter.repair is None
         if is_over and not counts[text] and not chapter.has_restarted:
             yield Violation(LAW, "a line of the log is not lost", f"{name} has not logged {text!r}", judge.signs(model))
+
+
+def _check_calls(judge):
+    """A call has no attempt that a witness sees, but its effect has a mark that begins with the name of its run."""
+    for effect in judge.ledger.effects:
+        chapters = [one for life in judge.ledger.lives_of(effect.mark.split()[0]) for one in life.chapters]
+        models = list(map(judge.model, chapters))
+        is_known = models and all(model and judge.difference(model) is None for model in models)
+        if is_known and not any(ask.arguments == (effect.mark,) for model in models for ask in model.asks):
+            yield Violation(LAW, "a run makes only the calls of the model", f"{effect.key} has got {effect.mark!r}")
 
 
 def _check_attributes(judge):

@@ -54,11 +54,8 @@ def _check_wait(judge, model, ask):
 
 def _check_delays(judge):
     for life in judge.ledger.lives:
-        starts = [
-            one for one in judge.requests if getattr(one, "value", one.token) == life.input and one.run == life.name
-        ]
         executions = [one.began for one in judge.witness.executions if one.life is life and not one.is_replay]
-        earliest = min((one.began + (one.options.get("after") or 0.0) for one in starts), default=0.0)
+        earliest = min((time + (options.get("after") or 0.0) for time, options in judge.starts_of(life)), default=0.0)
         if executions and not life.id.endswith("daily") and executions[0] < earliest - judge.stage.clock_spread:
             yield Violation(LAW, "after= does not end early", f"{life.name} has begun before its time")
 

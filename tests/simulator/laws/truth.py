@@ -31,6 +31,7 @@ def check(judge):
             if lie := find_lie(judge, request):
                 answer = repr(request.result) if request.error is None else repr(request.error)
                 yield Violation(LAW, lie, f"{request} has ended with {answer[:200]}")
+    yield from _check_options(judge)
     for model in judge.fitting_models():
         for ask in model.asks:
             if ask.entry is not None and ask.entry.stored_at >= model.chapter.since and not ask.is_abandoned:
@@ -41,13 +42,24 @@ def check(judge):
                     yield Violation(LAW, lie, text, judge.signs(model) | _signs_of(judge, model, ask))
 
 
+def _check_options(judge):
+    """The other judges take a run's group and deadline from its record."""
+    for life in judge.ledger.lives:
+        record = life.writes[0].record
+        stored = record.group, None if record.deadline is None else round(record.deadline - record.started, 3)
+        asked = [(options.get("group") or "", options.get("deadline")) for _, options in judge.starts_of(life)]
+        if asked and stored not in asked:
+            text = f"{life.name} has the group and the deadline {stored}, and not {asked[0]}"
+            yield Violation(LAW, "a run has the options of its start", text)
+
+
 def _signs_of(judge, model, ask):
     awaited = [one.target for one in model.asks[: model.asks.index(ask)] if one.kind == "child"]
     children = judge.ledger.lives_of(ask.target, model.chapter.since, ask.entry.stored_at) if ask.target else []
     signs = {
         "id used again": len(children) > 1,
         "new signal": ask.arguments[-1:] == ("extra",),
-        "same child again": ask.target in awaited or model.chapter.repair,
+        "same child again": ask.target in awaited or "from_step" in (model.chapter.repair or ()),
     }
     return {name for name, holds in signs.items() if holds}
 

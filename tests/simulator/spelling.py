@@ -1,0 +1,83 @@
+"""Refuses a story with a name that means nothing. Such a story would pass without testing what its author meant."""
+
+import inspect
+
+from simulator.accounts import declare_accounts
+from simulator.callers import Caller
+from simulator.faults import FATES, Faults
+
+_STEP = (
+    "attempts timeout concurrency on_exhausted limit "  # of @q.step
+    "seconds plan is_selective is_stubborn emits acquires calls padding takes_order"  # of what its body does
+)
+OPTIONS = {
+    "workflow": "slots retention limit is_decorated has_enum_name sets_tenant cancels_itself",
+    "step": _STEP,
+    "undo": f"how account child is_shared {_STEP}",
+    "call": "account seconds plan takes_order",
+    "read": "account",
+    "child": "how child is_shared name timeout group priority after deadline",
+    "sleep": "seconds is_timer",
+    "signal": "name timeout",
+    "bug": "until",
+    "restart": "rounds",
+    "repeat": "count",
+    "patch": "since is_behind_flag",
+    "try": "catches raises",
+    "timeout": "seconds",
+    "wait_for": "seconds",
+    "gather": "return_exceptions reraises",
+    "map": "count window return_exceptions reraises",
+    **dict.fromkeys(
+        ("emit", "log", "now", "decline", "rounds", "finally", "locked", "group", "race", "background"), ""
+    ),
+}
+"""For each kind of node."""
+PLAN_WORDS = (
+    "succeed", "fail", "decline", "give up", "retry later", "pause the pool", "linger", "crash",
+    "return a huge result", "decline with a huge error", "decline with half an emoji",
+)  # fmt: skip
+"""What an attempt does. The ``plan`` of a step has a word for each of its first attempts."""
+CUES = (
+    "commit", "landed", "read", "attempt", "attempt ends", "call", "returns", "erased",
+    "queued", "running", "stuck", "completed", "failed", "canceled",
+)  # fmt: skip
+BOUNDS = ("concurrency", "per_group", "rate", "since", "until", "rate_since")
+TIMING = ("cue", "of", "skip", "delay")
+
+
+def check(story):
+    """Raise ValueError for the first name that is unknown."""
+    _expect("store", [story.store], ("cluster", "database"))
+    _expect("bound of a limit", [*(story.pool or ()), *(story.gate or ())], BOUNDS)
+    _expect("option of the accounts", story.accounts or (), inspect.getfullargspec(declare_accounts).kwonlyargs)
+    for node in story.nodes():
+        _expect("kind of node", [node.kind], OPTIONS)
+        _expect(f"option of a {node.kind}", node.options, OPTIONS[node.kind].split())
+        _expect("word of a plan", node.options.get("plan", ()), PLAN_WORDS)
+    for event in story.events:
+        _check_event(story, event)
+
+
+def _check_event(story, event):
+    actions = {name: one for cls in (Caller, Faults) for name, one in vars(cls).items() if not name.startswith("_")}
+    _expect("action", [event.action], actions)
+    options, names = event.options, inspect.getfullargspec(actions[event.action]).args[1:]
+    _expect(f"option of {event.action}", options, [*names, *TIMING, *["via"] * hasattr(Caller, event.action)])
+    if "cue" in options:
+        _expect("cue", [options["cue"]], CUES)
+    if event.action == "spoil":
+        _expect("cue of spoil", [options.get("cue")], ["commit"])
+        _expect("fate", [options.get("fate", "unanswered")], FATES)
+    if "run" in options and event.action != "erase":
+        _expect(
+            "beginning of a run's name",
+            ["".join(options["run"].partition("/")[:2])],
+            [f"{name}/" for name in story.workflows],
+        )
+
+
+def _expect(what, names, known):
+    for name in names:
+        if name not in known:
+            raise ValueError(f"unknown {what}: {name!r}; use one of: {', '.join(known) or 'none'}")
