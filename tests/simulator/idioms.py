@@ -29,6 +29,8 @@ class Draft:
     def __init__(self, features, statements, plot, settings, name, runs):
         self.features, self.statements, self.plot, self.settings = features, statements, plot, settings
         self.name, self.runs = name, runs
+        self.child = chr(ord(name) + 1)
+        """The name of the next workflow."""
         self.one_of, self.maybe, self.between = features.one_of, features.maybe, features.between
         self.options, self.events = {}, []
         self.starts = 0.0, 1.0
@@ -38,6 +40,10 @@ class Draft:
         """Switch options on, and give settings a value. The bounds of a limit are one of these."""
         self.features.options.update(options, settings.keys() & {"pool", "gate"})
         self.settings.update(settings | {"knobs": self.settings["knobs"] | settings.get("knobs", {})})
+
+    def keep_calm(self):
+        """Draw no further faults, because the laws judge delays only while nothing is wrong."""
+        self.features.faults = {}
 
     def add(self, at, action, **options):
         self.events.append(Event(at, action, **options))
@@ -94,6 +100,7 @@ def bug_beside_other_work(draft):
 
 @idiom("cancels", "repairs")
 def last_attempt_that_is_slow_to_stop(draft):
+    draft.keep_calm()
     draft.ask(draft.one_of("cancel", "cancel", "end"), cue="attempt", delay=[0.3, 1.0])
     draft.repair(None, 1)
     return [draft.step(2, attempts=1, plan=("fail",), on_exhausted="stuck", is_stubborn=True)]
@@ -153,13 +160,16 @@ def approval_that_times_out(draft):
 @idiom("families", "repairs")
 def child_beside_a_failure(draft):
     draft.repair(None, None, 2)
+    for run in () if draft.statements.is_last else draft.runs:
+        child = f"{draft.child}{run[1:]}.1"
+        draft.add(0.0, draft.one_of("end", "cancel", "signal"), run=child, cue="failed", of=run)
     return [Node("child", how="start"), draft.failing(), Node("log"), Node("child", how="result")]
 
 
 @idiom("families", "requests")
 def child_that_callers_share(draft):
     draft.needs(store="database", commit_latency=draft.one_of(0.01, 0.05))
-    child, draft.starts = f"{chr(ord(draft.name) + 1)}/{SHARED_ID}", (0.0, 0.3)
+    child, draft.starts = f"{draft.child}/{SHARED_ID}", (0.0, 0.3)
     if not draft.statements.is_last:
         draft.add(0.0, "execute", run=child)
         draft.add(draft.between(0.3, 0.9), draft.one_of("end", "end", "cancel"), run=child)
@@ -341,6 +351,7 @@ def starts_that_are_repeated(draft):
 
 @idiom("limits", "time")
 def wait_beside_a_full_pool(draft):
+    draft.keep_calm()
     knobs = {"workflows.driver.LINGER_STEPS": 1} | draft.maybe(0.5, **{"workflows.places.PATIENCE_SECONDS": [0.05]})
     draft.needs(pool={"concurrency": 1}, knobs=knobs)
     slow = draft.step(3, 5, limit=True)
