@@ -48,7 +48,7 @@ KNOWN_FAULTS = [
     ),
     KnownFault("a failure overtakes a cancel in a move", ("a cancel reaches the code",), ("fails after a move",)),
     KnownFault("the key of a signal outlives its run", ("a request for a run is not refused for an earlier run",)),
-    KnownFault("a resumed run fails again with an old failure", ("one resume() is enough",), ("finally",)),
+    KnownFault("a resumed run fails again with an old failure", ("one resume() is enough",), ("handler",)),
     KnownFault("an older worker refuses a new signal", ("a request for an open child does not fail",), ("new signal",)),
     KnownFault(
         "a step holds one permit while it waits for the other",

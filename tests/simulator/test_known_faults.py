@@ -85,7 +85,10 @@ STORIES = {
             Event(5, "signal", run="A/r1", key=1),
         ],
     ),
-    "a resumed run fails again with an old failure": Story(
+    "a resumed run fails again with an old failure: its handler has failed too": Story(
+        {"A": Node("workflow", [Node("try", [FAILS], [FAILS], raises=True)])}, [START, Event(1, "resume", run="A/r1")]
+    ),
+    "a resumed run fails again with an old failure: q.map": Story(
         {
             "A": Node(
                 "workflow",

@@ -187,4 +187,6 @@ class Judge:
 
 
 def _is_unfinished_clean_up(ask):
-    return ask.is_clean_up and (ask.entry is None or (ask.entry.error or {}).get("kind") == "Canceled")
+    """If its outcome shares a commit, the engine may have gone on after the outcome before it."""
+    entry = ask.entry
+    return ask.is_clean_up and (entry is None or entry.shares_commit or (entry.error or {}).get("kind") == "Canceled")

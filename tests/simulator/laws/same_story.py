@@ -69,7 +69,7 @@ def _check_repair(judge, model):
             if entry.position == end.error["position"] and entry.stored_at < chapter.since and entry.kind != "child":
                 text = f"{chapter.life.name} was resumed, and has failed again with outcome {entry.position}"
                 nodes = judge.story.workflows[chapter.life.workflow].walk()
-                signs = frozenset(node.kind for node in nodes if node.kind in ("finally", "try", "map"))
+                signs = frozenset("handler" for node in nodes if node.kind in ("finally", "try"))
                 yield Violation(LAW, "one resume() is enough", text, signs)
 
 
