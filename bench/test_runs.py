@@ -19,9 +19,9 @@ from quorate.app.core._core import digest_of_scalars, entry_row, pack_step
 from quorate.app.core.records.runs import INPUT, JournalEntry, RunRecord
 from quorate.app.state.indexer import Indexer
 from quorate.app.state.store import Address
-from quorate.app.workflows.checking import offline_runtime
-from quorate.app.workflows.loop import RunLoop
-from quorate.app.workflows.replay import Replay
+from quorate.app.workflows.operations.checking import offline_runtime
+from quorate.app.workflows.replay.loop import RunLoop
+from quorate.app.workflows.replay.replay import Replay
 
 STEPS = 1000
 

@@ -11,7 +11,7 @@ from app.admin.test_run_commands import start
 from console.test_browser import page
 from console.test_pages import MARKUP, target, visit, words
 from console.test_run_pages import at
-from quorate.app.workflows.control import AttemptReport, RepairReport, RunControl, StepReport
+from quorate.app.workflows.operations.control import AttemptReport, RepairReport, RunControl, StepReport
 from quorate.console import runs
 from quorate.console.folding import fold, is_troubled, tally
 

@@ -11,7 +11,7 @@ import quorate.app as q
 from cli.running import PATIENCE, until
 from console.test_pages import MARKUP, act, target, visit, words
 from quorate.app.sync import SyncRunning
-from quorate.app.workflows.control import RunControl
+from quorate.app.workflows.operations.control import RunControl
 from quorate.console import runs
 from quorate.errors import RequestTimeout
 

@@ -9,7 +9,7 @@ from app.support.apps import admin_workflow_app
 from cli.running import until
 from console.test_browser import page
 from console.test_pages import MARKUP, act, target, visit, words
-from quorate.app.workflows.control import AttemptReport, StepReport
+from quorate.app.workflows.operations.control import AttemptReport, StepReport
 from quorate.console import runs
 from quorate.console.timeline import lay_out
 

@@ -6,21 +6,21 @@ that fix too. A fix that now lives in the compiled core is undone in the Python 
 
 from simulator.mutations import Edit, Mutation
 
-ADMISSION = "quorate.app.workflows.admission"
-ATTEMPTS = "quorate.app.workflows.attempts"
-COMPONENT = "quorate.app.workflows.component"
-DRIVER = "quorate.app.workflows.driver"
+ADMISSION = "quorate.app.workflows.machine.admission"
+ATTEMPTS = "quorate.app.workflows.attempts.attempt"
+COMPONENT = "quorate.app.workflows.operations.component"
+DRIVER = "quorate.app.workflows.machine.driver"
 HANDLE = "quorate.app.workflows.handle"
 HANDLER = "quorate.app.admin.handler"
 KEEPER = "quorate.app.limits.keeper"
 MAPPING = "quorate.app.workflows.mapping"
-OUTPUT_LOG = "quorate.app.workflows.output_log"
+OUTPUT_LOG = "quorate.app.workflows.journal.output_log"
 POISON = "quorate.app.delivery.poison"
-PROGRAM = "quorate.app.workflows.program"
-REPAIR = "quorate.app.workflows.repair"
-REPLAY = "quorate.app.workflows.replay"
-STORED = "quorate.app.workflows.stored"
-WAITS = "quorate.app.workflows.waits"
+PROGRAM = "quorate.app.workflows.replay.program"
+REPAIR = "quorate.app.workflows.machine.repair"
+REPLAY = "quorate.app.workflows.replay.replay"
+STORED = "quorate.app.workflows.journal.stored"
+WAITS = "quorate.app.workflows.machine.waits"
 
 WORKFLOW_TESTS = "tests/app/workflows/"
 LIMIT_TESTS = "tests/app/limits/"
@@ -276,7 +276,7 @@ MOVES = (
         "stop-repeats-step",
         "A stopping worker does not wait for its steps within stop_seconds, so they are repeated.",
         "9c7db4d6",
-        (Edit("quorate.app.workflows.engine", "while self.waits_for_attempts and", "while False and"),),
+        (Edit("quorate.app.workflows.attempts.engine", "while self.waits_for_attempts and", "while False and"),),
     ),
     Mutation(
         "outage-counts-as-attempt",
@@ -395,7 +395,7 @@ REPAIRS = (
         "resume-misses-earlier-failure-of-group",
         "A run that an exception group has ended fails again after resume() if the first error is not the oldest.",
         "83f9c3f3",
-        (Edit("quorate.app.workflows.journal", "position=earliest", "position=errors[0].position"),),
+        (Edit("quorate.app.workflows.journal.records", "position=earliest", "position=errors[0].position"),),
     ),
     Mutation(
         "repair-runs-code-of-queued-run",
@@ -708,7 +708,7 @@ OTHERS = (
         "erasure-is-reported-overdue",
         "Health reports overdue reminders while ended runs wait for the next batch of their erasure.",
         "4fd0be31",
-        (Edit("quorate.app.workflows.retention", "LATE_SHARE, LATE_SECONDS_MAX)", "LATE_SHARE, 60.0)"),),
+        (Edit("quorate.app.workflows.journal.retention", "LATE_SHARE, LATE_SECONDS_MAX)", "LATE_SHARE, 60.0)"),),
     ),
     Mutation(
         "run-rounds-unlike-step",
@@ -750,7 +750,7 @@ OTHERS = (
         "check-writes-log",
         "The check of a deployment writes the lines of q.logger that lie behind a run's last outcome.",
         "d5ada1c4",
-        (Edit("quorate.app.workflows.checking", "journal.entries, seen=sys.maxsize)", "journal.entries)"),),
+        (Edit("quorate.app.workflows.operations.checking", "journal.entries, seen=sys.maxsize)", "journal.entries)"),),
     ),
     Mutation(
         "log-of-step-lacks-run-id",
@@ -777,12 +777,12 @@ OTHERS = (
         "f5225562",
         (
             Edit(
-                "quorate.app.workflows.bugs",
+                "quorate.app.workflows.replay.bugs",
                 "while members := members_of(error):",
                 'while members := "ExceptionGroup" in type(error).__name__ and error.exceptions:',
             ),
             Edit(
-                "quorate.app.workflows.bugs",
+                "quorate.app.workflows.replay.bugs",
                 "type(error) is RuntimeError and _is_from_asyncio(error)",
                 'isinstance(error, RuntimeError) and "different" in reason and "loop" in reason',
             ),

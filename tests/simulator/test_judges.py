@@ -5,10 +5,10 @@ import pytest
 from quorate import op
 from quorate.app.cleanup import sweeps
 from quorate.app.stores import cluster
-from quorate.app.workflows import admission
-from quorate.app.workflows.attempts import Attempt
-from quorate.app.workflows.driver import Driver
-from quorate.app.workflows.output_log import OutputLog
+from quorate.app.workflows.attempts.attempt import Attempt
+from quorate.app.workflows.journal.output_log import OutputLog
+from quorate.app.workflows.machine import admission
+from quorate.app.workflows.machine.driver import Driver
 from simulator import hunt, search
 from simulator.generator import generate
 from simulator.mutations import applied

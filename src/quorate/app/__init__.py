@@ -42,7 +42,7 @@ from quorate.app.model.search import IndexNotReady
 from quorate.app.running import Running
 from quorate.app.state.store import IndexStore, StateStore
 from quorate.app.workflows.handle import Signal, WorkflowHandle
-from quorate.app.workflows.journal import WorkflowStatus
+from quorate.app.workflows.journal.records import WorkflowStatus
 from quorate.app.workflows.logs import is_replaying, logger
 from quorate.app.workflows.mapping import map
 from quorate.app.workflows.outputs import Output, Retried

@@ -37,8 +37,8 @@ from quorate.app.placement.table import Worker
 from quorate.app.running import Running, Target, WorkerOptions, check_labels
 from quorate.app.state.store import StateStore
 from quorate.app.sync import SyncRunning
-from quorate.app.workflows.component import define_workflow, find_runs
-from quorate.app.workflows.journal import WorkflowStatus
+from quorate.app.workflows.journal.records import WorkflowStatus
+from quorate.app.workflows.operations.component import define_workflow, find_runs
 from quorate.app.workflows.workflow import Workflow
 from quorate.errors import ConfigError, InvalidArgument
 from quorate.limits import SLOTS_MAX

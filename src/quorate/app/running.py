@@ -68,9 +68,9 @@ from quorate.app.stores.cluster import ClusterStore
 from quorate.app.transport.addresses import advertised_address, choose_addresses
 from quorate.app.transport.peers import Peer, Peers
 from quorate.app.transport.server import Server
-from quorate.app.workflows.deployment import DeploymentCheck
-from quorate.app.workflows.engine import Engine, programs_of
-from quorate.app.workflows.stuck import count_stuck_runs
+from quorate.app.workflows.attempts.engine import Engine, programs_of
+from quorate.app.workflows.operations.deployment import DeploymentCheck
+from quorate.app.workflows.operations.stuck import count_stuck_runs
 from quorate.errors import ConfigError
 
 __all__ = ["Running", "Target", "WorkerOptions"]

@@ -12,7 +12,7 @@ from quorate.app.admin.limits import pause_limit
 from quorate.app.admin.runs import RESUMABLE, Resumption, RunFilter, control_runs, find_runs, read_signal, resume_runs
 from quorate.app.admin.state import Document, address_of
 from quorate.app.values.json import parse_word
-from quorate.app.workflows.control import RunControl
+from quorate.app.workflows.operations.control import RunControl
 from quorate.console.apps import Apps
 from quorate.console.coordination import inside
 from quorate.console.display import link, text

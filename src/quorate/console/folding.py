@@ -7,7 +7,7 @@ import itertools
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final, NamedTuple
 
-from quorate.app.workflows.control import RepairReport, StepReport
+from quorate.app.workflows.operations.control import RepairReport, StepReport
 
 __all__ = ["Row", "Tally", "fold", "is_troubled", "place_repairs", "tally", "unfolded"]
 

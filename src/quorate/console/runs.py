@@ -11,7 +11,7 @@ from typing import Final, final
 from quorate.app.admin.connection import Admin
 from quorate.app.admin.runs import RESUMABLE, STATUSES, control_runs, count_by_status, list_runs
 from quorate.app.admin.state import Document
-from quorate.app.workflows.control import RepairReport, RunReport, workflows_of
+from quorate.app.workflows.operations.control import RepairReport, RunReport, workflows_of
 from quorate.app.workflows.outputs import Retried
 from quorate.console.folding import Row, fold, is_troubled, place_repairs, unfolded
 from quorate.console.query import Query

@@ -11,7 +11,7 @@ import statistics
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final, NamedTuple, final
 
-from quorate.app.workflows.control import StepReport
+from quorate.app.workflows.operations.control import StepReport
 
 __all__ = ["Bar", "Timeline", "lay_out"]
 

@@ -15,8 +15,8 @@ from quorate.app.model.context import Context
 from quorate.app.placement.plan import next_plan
 from quorate.app.state.store import StateStore
 from quorate.app.stores.binding import CLUSTER
-from quorate.app.workflows.engine import Engine
-from quorate.app.workflows.program import StepContext
+from quorate.app.workflows.attempts.engine import Engine
+from quorate.app.workflows.replay.program import StepContext
 from quorate.errors import QuorateError
 
 __all__ = ["empty_store", "find_work", "flush_connections", "is_placed", "kill_worker"]

@@ -27,7 +27,7 @@ from quorate.app.model.resources import Provided
 from quorate.app.runtime.activation import Activation
 from quorate.app.runtime.host import Host
 from quorate.app.state.store import StateStore
-from quorate.app.workflows.control import export_journal
+from quorate.app.workflows.operations.control import export_journal
 from quorate.client.urls import is_postgres
 from quorate.errors import ConfigError, InvalidArgument, RequestTimeout, Unreachable
 from quorate.testing._app_workers import empty_store, find_work, flush_connections, is_placed, kill_worker

@@ -10,8 +10,8 @@ from typing import Any
 
 from quorate.app import Workflow
 from quorate.app.core.records.runs import INPUT, VERSION
-from quorate.app.workflows.checking import Checker, offline_runtime
-from quorate.app.workflows.journal import Journal
+from quorate.app.workflows.journal.records import Journal
+from quorate.app.workflows.operations.checking import Checker, offline_runtime
 from quorate.errors import ConfigError, InvalidArgument
 
 __all__ = ["replay"]

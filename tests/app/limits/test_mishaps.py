@@ -12,7 +12,7 @@ from quorate.app.admin.readers import WorkerReader
 from quorate.app.admin.requests import Erase
 from quorate.app.admin.state import Inspector, address_of
 from quorate.app.limits.keeper import Keeper
-from quorate.app.workflows.output_log import OutputLog
+from quorate.app.workflows.journal.output_log import OutputLog
 from quorate.errors import InvalidArgument, Rejected
 from quorate.testing import apps, run_app
 

@@ -9,7 +9,7 @@ from quorate.app.calling.reference import reference_class
 from quorate.app.core.records.runs import INPUT, Error, JournalEntry, RunRecord
 from quorate.app.model.clock import Clock
 from quorate.app.model.context import Runtime
-from quorate.app.workflows.replay import Replay, runtime_for_runs
+from quorate.app.workflows.replay.replay import Replay, runtime_for_runs
 
 START = 1000.0
 FAILED = Error("StepFailed", "it has failed")

@@ -11,7 +11,7 @@ from app.support.event_loop import in_event_loop
 from app.support.fault_rig import PATIENCE, until
 from quorate import Rejected
 from quorate.app.core.records.wire import Call
-from quorate.app.workflows import answers
+from quorate.app.workflows.operations import answers
 
 pytestmark = pytest.mark.portable
 

@@ -18,7 +18,8 @@ from app.support.paths import APPS
 from cli.running import Command
 from quorate import CallFailed, ConfigError, InvalidArgument, LimitExceeded, Overloaded, QuorateError, Unreachable
 from quorate.app.health import checks
-from quorate.app.workflows import replay, stored
+from quorate.app.workflows.journal import stored
+from quorate.app.workflows.replay import replay
 from quorate.testing import run_app
 
 LARGE = bytes(5 << 20)

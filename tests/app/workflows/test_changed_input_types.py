@@ -16,7 +16,7 @@ from quorate import InvalidArgument
 from quorate.app.core.records.call_id import CallId
 from quorate.app.core.records.head import Result
 from quorate.app.core.records.runs import JournalEntry, RunRecord
-from quorate.app.workflows.program import STORED_BYTES_MAX
+from quorate.app.workflows.replay.program import STORED_BYTES_MAX
 from quorate.testing import run_app
 
 

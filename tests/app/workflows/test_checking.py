@@ -10,8 +10,8 @@ import quorate.app as q
 from app.support.apps.health_app import PATIENCE, eventually, health_with, speed_up_monitor
 from app.support.event_loop import in_event_loop
 from quorate.app.state.store import Address
-from quorate.app.workflows import deployment
-from quorate.app.workflows.checking import Checker, offline_runtime
+from quorate.app.workflows.operations import deployment
+from quorate.app.workflows.operations.checking import Checker, offline_runtime
 from quorate.testing import run_app
 
 

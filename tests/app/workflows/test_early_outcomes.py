@@ -6,7 +6,7 @@ import quorate.app as q
 from app.support.apps.scripted_workflow_app import in_world
 from app.support.fault_rig import PATIENCE, TappedStore
 from quorate import Indeterminate, RequestTimeout
-from quorate.app.workflows.driver import Driver
+from quorate.app.workflows.machine.driver import Driver
 
 pytestmark = pytest.mark.portable
 

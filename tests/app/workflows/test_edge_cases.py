@@ -12,8 +12,8 @@ from app.support.fault_rig import PATIENCE, until
 from quorate import InvalidArgument, Rejected
 from quorate.app.admin.handler import erase_key
 from quorate.app.delivery import poison
-from quorate.app.workflows import stored
-from quorate.app.workflows.driver import Driver
+from quorate.app.workflows.journal import stored
+from quorate.app.workflows.machine.driver import Driver
 
 pytestmark = pytest.mark.portable
 

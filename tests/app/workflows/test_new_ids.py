@@ -9,7 +9,7 @@ from app.support.fault_rig import PATIENCE, Gate, until
 from quorate import Indeterminate, InvalidArgument, LimitExceeded
 from quorate.app.core import _core
 from quorate.app.model.extensions import Observer
-from quorate.app.workflows.stored import StoredRun
+from quorate.app.workflows.journal.stored import StoredRun
 
 NEW_KEYS = 2
 

@@ -13,8 +13,8 @@ from quorate import InvalidArgument
 from quorate.app.admin.connection import open_admin
 from quorate.app.admin.runs import control_runs, count_runs, list_runs
 from quorate.app.health.backlog import BacklogCounter
-from quorate.app.workflows import component
-from quorate.app.workflows.control import workflows_of
+from quorate.app.workflows.operations import component
+from quorate.app.workflows.operations.control import workflows_of
 
 
 @in_world

@@ -9,7 +9,8 @@ from app.support.apps.streaming_app import Event, Streaming, scenario
 from app.support.fault_rig import PATIENCE, until
 from quorate import Compacted, ConfigError, InvalidArgument, Unreachable
 from quorate.app.placement import plan
-from quorate.app.workflows import output_log, outputs
+from quorate.app.workflows import outputs
+from quorate.app.workflows.journal import output_log
 
 pytestmark = pytest.mark.portable
 

@@ -8,7 +8,7 @@ import quorate.app as q
 from app.support.apps.scripted_workflow_app import DAY, Declined, Payment, in_world
 from app.support.fault_rig import PATIENCE, until
 from quorate import InvalidArgument
-from quorate.app.workflows import driver, repair
+from quorate.app.workflows.machine import driver, repair
 from quorate.errors import NoSuchRun, RunEnded
 
 pytestmark = pytest.mark.portable

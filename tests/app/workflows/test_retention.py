@@ -16,7 +16,7 @@ from quorate.app.core.records.head import decode_head
 from quorate.app.core.records.runs import RunRecord, is_erasure
 from quorate.app.health import status
 from quorate.app.placement.formats import FormatGuard
-from quorate.app.workflows import retention
+from quorate.app.workflows.journal import retention
 
 __all__ = ["database", "store"]
 

@@ -139,7 +139,7 @@ async def test_call_of_a_former_owner_is_refused(world):
 
 @in_world
 async def test_nested_result_outlasts_a_retry_pause_of_its_call(world, monkeypatch):
-    monkeypatch.setattr("quorate.app.workflows.attempts.RETRY", q.Retry(pause=5 * DAY))
+    monkeypatch.setattr("quorate.app.workflows.attempts.attempt.RETRY", q.Retry(pause=5 * DAY))
     world.failures["a"] = 1
     run = await world.run(lambda self, input: world.Stock.at("x").pass_on("y", "a"))
     await world.rig.clock.advance(5 * DAY)

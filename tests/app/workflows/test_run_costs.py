@@ -14,7 +14,8 @@ from app.support.fault_rig import PATIENCE, until
 from quorate import CallFailed, InvalidArgument, RequestTimeout
 from quorate.app.core import _core
 from quorate.app.core.records.wire import Call
-from quorate.app.workflows import answers, reading, retention
+from quorate.app.workflows.journal import reading, retention
+from quorate.app.workflows.operations import answers
 from quorate.testing import replay
 
 pytestmark = pytest.mark.portable
@@ -69,8 +70,8 @@ async def test_usual_run_needs_none_of_the_driver_in_python(world, patient_answe
         assert await world.Flow.at("run", timeout=PATIENCE).execute(None) == ["A", "B", "C"]
     finally:
         sys.setprofile(None)
-    parts = ["component", "driver", "open_steps", "attempts", "waits", "patches"]
-    assert [part for part in parts if f"quorate.app.workflows.{part}" in modules] == ["component"]
+    parts = ["operations.component", "machine.driver", "attempts.attempt", "machine.waits", "replay.patches"]
+    assert [part for part in parts if f"quorate.app.workflows.{part}" in modules] == ["operations.component"]
 
 
 @in_world

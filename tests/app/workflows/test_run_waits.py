@@ -11,7 +11,7 @@ import quorate.app as q
 from app.support.apps.scripted_workflow_app import DAY, Declined, Payment, in_world, wait_for_payment
 from app.support.fault_rig import PATIENCE, until
 from quorate import InvalidArgument, RequestTimeout
-from quorate.app.workflows import driver
+from quorate.app.workflows.machine import driver
 
 pytestmark = pytest.mark.portable
 
@@ -299,7 +299,7 @@ async def test_status_advises_a_restart_while_there_is_time(world, monkeypatch, 
         for _ in range(6):
             await self.sleep(60)
 
-    monkeypatch.setattr("quorate.app.workflows.driver.STEPS_MAX", 8)
+    monkeypatch.setattr("quorate.app.workflows.machine.driver.STEPS_MAX", 8)
     run = await world.run(script)
     await world.rig.clock.advance(3 * 60)
     assert not (await run.status()).reason

@@ -12,7 +12,7 @@ from app.support.apps.scripted_workflow_app import DAY, Declined, World, count_r
 from app.support.event_loop import in_event_loop
 from app.support.fault_rig import PATIENCE, Gate, until
 from quorate import InvalidArgument, NoQuorum, RequestTimeout, Unsupported
-from quorate.app.workflows import engine
+from quorate.app.workflows.attempts import engine
 
 pytestmark = pytest.mark.portable
 
@@ -110,7 +110,7 @@ async def test_run_continues_on_another_worker_without_being_asked(world):
 
 @in_world(workers=1)
 async def test_move_lets_a_running_step_finish(world, monkeypatch):
-    monkeypatch.setattr("quorate.app.workflows.driver.FINISH_SECONDS", PATIENCE)
+    monkeypatch.setattr("quorate.app.workflows.machine.driver.FINISH_SECONDS", PATIENCE)
     monkeypatch.setattr("quorate.app.placement.membership.HANDOVER_SECONDS", PATIENCE)
 
     async def script(self, input):

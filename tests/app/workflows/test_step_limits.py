@@ -9,9 +9,9 @@ import quorate.app as q
 from app.support.apps.limited_app import Declined, limited, results
 from app.support.fault_rig import PATIENCE, until
 from cli.alerts import check_alerts, needs_promtool, value
-from quorate.app.workflows import places
-from quorate.app.workflows.control import RunControl
-from quorate.app.workflows.driver import LINGER_STEPS, Driver
+from quorate.app.workflows.attempts import permits as places
+from quorate.app.workflows.machine.driver import LINGER_STEPS, Driver
+from quorate.app.workflows.operations.control import RunControl
 
 pytestmark = pytest.mark.portable
 

@@ -13,7 +13,7 @@ from app.support.apps.scripted_workflow_app import DAY, in_world
 from app.support.event_loop import in_event_loop
 from app.support.fault_rig import PATIENCE
 from app.support.manual_run import START, ManualRun
-from quorate.app.workflows import replay
+from quorate.app.workflows.replay import replay
 
 
 async def wait_for(self):

@@ -38,8 +38,8 @@ from quorate.app.state.store import Address, Entry
 from quorate.app.state.view import StateView
 from quorate.app.stats.traffic import Meter, Traffic
 from quorate.app.transport.waiting import gather_all
-from quorate.app.workflows.detached import Collect, DetachedAttempts, Forget
-from quorate.app.workflows.engine import Engine
+from quorate.app.workflows.attempts.detached import Collect, DetachedAttempts, Forget
+from quorate.app.workflows.attempts.engine import Engine
 from quorate.errors import Indeterminate, InvalidArgument, Moved, QuorateError, Rejected, Unsupported
 
 __all__ = ["RequestHandler", "erase_key", "parse_key"]

@@ -12,7 +12,7 @@ import msgspec
 
 from quorate.app.indexes.requests import IndexRequest
 from quorate.app.state.store import Address, Kind, Listed, Row
-from quorate.app.workflows.detached import Collect, Forget
+from quorate.app.workflows.attempts.detached import Collect, Forget
 
 __all__ = [
     "Change", "Entries", "Erase", "Examine", "Keys", "Load", "Measure", "ParseKey", "ParseSignal", "Read",

@@ -14,8 +14,8 @@ from quorate.app.core._core import slot_of
 from quorate.app.model.resources import resource_names
 from quorate.app.state.scan import scan_keys
 from quorate.app.state.store import Address
-from quorate.app.workflows.checking import BATCH_RUNS, Checker, Verdict, offline_runtime, read_head
-from quorate.app.workflows.program import Program
+from quorate.app.workflows.operations.checking import BATCH_RUNS, Checker, Verdict, offline_runtime, read_head
+from quorate.app.workflows.replay.program import Program
 
 __all__ = ["CheckReport", "RunCheck", "RunGroup"]
 

@@ -1,4 +1,4 @@
-"""Lists, counts and resumes workflow runs for operators. ``workflows/control.py`` reads and changes a single run."""
+"""Lists, counts and resumes runs for operators. ``workflows/operations/control.py`` handles a single run."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ from quorate.app.core.records.runs import Status
 from quorate.app.limits.records import check_group
 from quorate.app.placement.table import RUNS_FORMAT
 from quorate.app.values.json import from_json, parse_word
-from quorate.app.workflows.control import RunControl, RunReport, workflows_of
-from quorate.app.workflows.journal import WorkflowStatus, describe_queue, to_datetime
+from quorate.app.workflows.journal.records import WorkflowStatus, describe_queue, to_datetime
+from quorate.app.workflows.operations.control import RunControl, RunReport, workflows_of
 from quorate.errors import Indeterminate, InvalidArgument, NotHappened, QuorateError, Unsupported
 
 __all__ = [

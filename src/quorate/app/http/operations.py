@@ -18,7 +18,7 @@ from quorate.app.values.annotations import Field
 from quorate.app.values.codec import Codec
 from quorate.app.workflows.handle import Signal
 from quorate.app.workflows.outputs import Output
-from quorate.app.workflows.program import Program
+from quorate.app.workflows.replay.program import Program
 from quorate.errors import ConfigError
 
 __all__ = ["Operation", "RunStatus", "find_operations"]

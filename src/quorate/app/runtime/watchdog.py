@@ -111,7 +111,7 @@ class Watchdog:
         own = [(code, line) for code, line in places if "site-packages" not in code.co_filename]
         code, line = (methods or own or places)[0]
         advice = "a plain `def` method or to asyncio.to_thread()"
-        if any(frame.f_globals.get("__name__") == "quorate.app.workflows.replay" for frame, _ in frames):
+        if any(frame.f_globals.get("__name__") == "quorate.app.workflows.replay.replay" for frame, _ in frames):
             advice = "a plain `def` @q.step"  # run() may not use a thread
         _log.warning(
             "%s has blocked the event loop for %.1f s at %s:%s, so its worker serves nothing and will lose its slots; "

@@ -27,11 +27,11 @@ from quorate.app.model.listing import Listing
 from quorate.app.model.methods import Method, read
 from quorate.app.state.view import StateView
 from quorate.app.values.codec import Codec
-from quorate.app.workflows.answers import HOLD_SECONDS
-from quorate.app.workflows.journal import StartOptions, WorkflowStatus, restore_error
+from quorate.app.workflows.journal.records import StartOptions, WorkflowStatus, restore_error
+from quorate.app.workflows.operations.answers import HOLD_SECONDS
 from quorate.app.workflows.outputs import Output, Retried, page_method, read_events
-from quorate.app.workflows.program import Program, StepContext
-from quorate.app.workflows.replay import Replay, RunContext
+from quorate.app.workflows.replay.program import Program, StepContext
+from quorate.app.workflows.replay.replay import Replay, RunContext
 from quorate.errors import (
     ConfigError,
     ConnectionLost,

@@ -10,8 +10,8 @@ from collections.abc import Callable
 
 from quorate.app.model.context import current
 from quorate.app.values.fidelity import SCALARS
-from quorate.app.workflows.program import StepContext
-from quorate.app.workflows.replay import Replay, RunContext
+from quorate.app.workflows.replay.program import StepContext
+from quorate.app.workflows.replay.replay import Replay, RunContext
 
 __all__ = ["is_replaying", "logger"]
 

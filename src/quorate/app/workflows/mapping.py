@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from typing import Any, Literal, TypeVar, overload
 
 from quorate.app.model.context import current
-from quorate.app.workflows.replay import RunContext
+from quorate.app.workflows.replay.replay import RunContext
 from quorate.errors import InvalidArgument
 
 __all__ = ["map"]

@@ -15,9 +15,9 @@ import msgspec
 from quorate.app.model.context import current
 from quorate.app.model.methods import Method, read
 from quorate.app.values.codec import Codec
-from quorate.app.workflows.output_log import ITEM_BYTES_MAX, ITEMS_MAX, TOO_MANY, OutputPage
-from quorate.app.workflows.program import Program, StepContext
-from quorate.app.workflows.replay import Replay, RunContext
+from quorate.app.workflows.journal.output_log import ITEM_BYTES_MAX, ITEMS_MAX, TOO_MANY, OutputPage
+from quorate.app.workflows.replay.program import Program, StepContext
+from quorate.app.workflows.replay.replay import Replay, RunContext
 from quorate.errors import (
     Compacted,
     ConfigError,

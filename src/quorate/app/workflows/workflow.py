@@ -13,8 +13,8 @@ from quorate.app.model.context import current
 from quorate.app.model.methods import Decorator, call
 from quorate.app.model.retry import Retry
 from quorate.app.workflows.handle import WorkflowHandle, current_replay, seconds_to_wait
-from quorate.app.workflows.program import POLICY, StepContext, StepPolicy
-from quorate.app.workflows.replay import RunContext
+from quorate.app.workflows.replay.program import POLICY, StepContext, StepPolicy
+from quorate.app.workflows.replay.replay import RunContext
 from quorate.errors import ConfigError, InvalidArgument
 
 __all__ = ["ID_BYTES_MAX", "Workflow", "attempt", "step", "step_id"]

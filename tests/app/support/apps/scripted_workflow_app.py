@@ -14,7 +14,7 @@ import msgspec
 import quorate.app as q
 from app.support.event_loop import LONGEST_WAIT
 from app.support.fault_rig import PATIENCE, Gate, row_keys
-from quorate.app.workflows.control import RunControl
+from quorate.app.workflows.operations.control import RunControl
 from quorate.testing import run_app
 
 DAY = 86_400.0

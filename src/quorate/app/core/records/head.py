@@ -96,7 +96,7 @@ class Head(msgspec.Struct, array_like=True, frozen=True, gc=False, omit_defaults
     indexed: tuple[bytes, ...] = ()
     """The names of the key's index rows."""
     journal: tuple[msgspec.Raw, ...] = ()
-    """The first entries of a workflow's run; see ``workflows/short_journal.py``."""
+    """The first entries of a workflow's run; see ``workflows/journal/short_journal.py``."""
 
     def generation(self, map: str) -> int:
         """Return the generation of a map's current items."""

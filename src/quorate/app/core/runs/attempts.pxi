@@ -1,4 +1,4 @@
-# The first attempt at a step that needs nothing but its code, up to its success. workflows/attempts.py has all others.
+# The first attempt at a step that needs nothing but its code, up to its success. workflows/attempts/attempt.py has all others.
 
 STORED_BYTES_MAX = 2048  # the journal must keep arguments of up to this size, because they may have no shape
 

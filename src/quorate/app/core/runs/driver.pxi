@@ -1,4 +1,4 @@
-# The driver of a run while its steps succeed one after the other. workflows/driver.py describes its states, and has
+# The driver of a run while its steps succeed one after the other. workflows/machine/driver.py describes its states, and has
 # the actions that wait, retry, replay or need a transaction.
 #
 # An action returns work for a task, "wait" if a commit or a wake-up advances the driver, or None to go on.

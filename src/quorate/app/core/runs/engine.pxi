@@ -1,4 +1,4 @@
-# What the runs of a worker share, and what the parts of one run share. workflows/engine.py has the rest.
+# What the runs of a worker share, and what the parts of one run share. workflows/attempts/engine.py has the rest.
 
 
 cdef class BaseEngine:

@@ -1,4 +1,4 @@
-# The short forms of the entries in a head. workflows/short_journal.py describes them, and reads them.
+# The short forms of the entries in a head. workflows/journal/short_journal.py describes them, and reads them.
 
 cdef Py_ssize_t ENTRY_FIELDS = len(JournalEntry.__struct_fields__)
 cdef JournalEntry USUAL_STEP = JournalEntry("step", ..., ..., ..., ..., ..., position=..., ended=..., value=..., attempts=1)

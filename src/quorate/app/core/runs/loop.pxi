@@ -1,4 +1,4 @@
-# The part of a run's event loop that each outcome passes through. workflows/loop.py has the rest.
+# The part of a run's event loop that each outcome passes through. workflows/replay/loop.py has the rest.
 
 cdef extern from *:
     """

@@ -1,4 +1,4 @@
-# Starts the steps that the code of a run has begun. workflows/open_steps.py has pauses, limits and moves.
+# Starts the steps that the code of a run has begun. workflows/attempts/open_steps.py has pauses, limits and moves.
 
 
 @cython.nonecheck(True)

@@ -1,4 +1,4 @@
-# From the call of a step in run() to the delivery of its outcome. workflows/replay.py has all that is unusual.
+# From the call of a step in run() to the delivery of its outcome. workflows/replay/replay.py has all that is unusual.
 
 cdef object NEW_HASH = hashlib.blake2b(digest_size=8).copy
 cdef object GET_DECIMALS = decimal.getcontext, SET_DECIMALS = decimal.setcontext, NEW_OBJECT = object.__new__

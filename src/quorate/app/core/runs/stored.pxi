@@ -1,4 +1,4 @@
-# The writes of the usual run: its start, its outcomes and its end. workflows/stored.py has those that may wait.
+# The writes of the usual run: its start, its outcomes and its end. workflows/journal/stored.py has those that may wait.
 
 cdef enum:
     RUN_OVERHEAD_BYTES = 64 << 10  # of a commit, besides its largest value

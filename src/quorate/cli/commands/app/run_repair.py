@@ -20,7 +20,7 @@ from quorate.errors import InvalidArgument
 
 if TYPE_CHECKING:  # the framework has optional dependencies
     from quorate.app.admin.runs import Resumption, RunFilter
-    from quorate.app.workflows.control import RunReport, StepReport
+    from quorate.app.workflows.operations.control import RunReport, StepReport
 
 __all__ = ["resume"]
 

@@ -24,7 +24,7 @@ from quorate.cli.output.tables import console, fitted
 from quorate.errors import InvalidArgument
 
 if TYPE_CHECKING:  # the framework has optional dependencies
-    from quorate.app.workflows.control import RunControl, RunReport, StepReport
+    from quorate.app.workflows.operations.control import RunControl, RunReport, StepReport
 
 __all__ = ["runs"]
 
@@ -62,7 +62,7 @@ async def list_command(
     Without WORKFLOW, the command counts the runs of all workflows by status.
     """
     from quorate.app.admin.runs import STATUSES, count_by_status, describe_status, list_runs, to_document
-    from quorate.app.workflows.control import workflows_of
+    from quorate.app.workflows.operations.control import workflows_of
 
     if workflow is None and (reverse or after is not None or group is not None):
         raise InvalidArgument("these options belong to a list of runs: add the name of a workflow")

@@ -19,11 +19,11 @@ import msgspec
 from quorate.app.core._core import BaseOpenSteps
 from quorate.app.core.records.runs import JournalEntry
 from quorate.app.limits.desk import Ticket
-from quorate.app.workflows.attempts import Attempt, Site
-from quorate.app.workflows.handover import RemoteAttempt
-from quorate.app.workflows.journal import KEPT
-from quorate.app.workflows.places import Places
-from quorate.app.workflows.replay import Replay, Step, is_workflow
+from quorate.app.workflows.attempts.attempt import Attempt, Site
+from quorate.app.workflows.attempts.handover import RemoteAttempt
+from quorate.app.workflows.attempts.permits import Places
+from quorate.app.workflows.journal.records import KEPT
+from quorate.app.workflows.replay.replay import Replay, Step, is_workflow
 from quorate.errors import QuorateError
 
 __all__ = ["AnyAttempt", "OpenSteps"]

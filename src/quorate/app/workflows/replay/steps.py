@@ -10,7 +10,7 @@ from quorate.app.core.records.call_id import fingerprint
 from quorate.app.core.records.runs import JournalEntry
 from quorate.app.core.records.slots import place_of
 from quorate.app.model.methods import Method
-from quorate.app.workflows.program import Program
+from quorate.app.workflows.replay.program import Program
 
 __all__ = [
     "WAITS", "Ending", "Fault", "Step", "address_of", "different_arguments", "different_step",

@@ -10,10 +10,10 @@ from typing import Final
 import msgspec
 
 from quorate.app.values.exceptions import members_of
-from quorate.app.workflows.journal import shorten, store_error
-from quorate.app.workflows.loop import RunLoop, is_cancellation
-from quorate.app.workflows.program import Program
-from quorate.app.workflows.steps import Fault
+from quorate.app.workflows.journal.records import shorten, store_error
+from quorate.app.workflows.replay.loop import RunLoop, is_cancellation
+from quorate.app.workflows.replay.program import Program
+from quorate.app.workflows.replay.steps import Fault
 
 __all__ = ["CanceledBug", "describe_bug", "report_unawaited", "waiting_line"]
 

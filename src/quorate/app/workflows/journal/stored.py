@@ -24,11 +24,11 @@ from quorate.app.limits.records import PREFIX, name_run
 from quorate.app.model.clock import Clock
 from quorate.app.state.store import Entry as Row
 from quorate.app.state.view import StateView
-from quorate.app.workflows import short_journal
-from quorate.app.workflows.journal import Parent
-from quorate.app.workflows.output_log import OutputLog
-from quorate.app.workflows.program import Program
-from quorate.app.workflows.reading import JournalReader, ReadingBudget, has_rows
+from quorate.app.workflows.journal import short_journal
+from quorate.app.workflows.journal.output_log import OutputLog
+from quorate.app.workflows.journal.reading import JournalReader, ReadingBudget, has_rows
+from quorate.app.workflows.journal.records import Parent
+from quorate.app.workflows.replay.program import Program
 from quorate.errors import Overloaded, QuorateError, Unsupported
 
 __all__ = ["DEADLINE", "START", "StoredRun"]

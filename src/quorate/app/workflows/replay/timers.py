@@ -10,8 +10,8 @@ import asyncio
 import math
 from typing import Any, Final, final
 
-from quorate.app.workflows.loop import RunLoop
-from quorate.app.workflows.steps import Step
+from quorate.app.workflows.replay.loop import RunLoop
+from quorate.app.workflows.replay.steps import Step
 
 __all__ = ["TIMER", "Timers"]
 

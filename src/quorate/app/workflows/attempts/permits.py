@@ -22,8 +22,8 @@ from quorate.app.model.clock import Alarm
 from quorate.app.runtime.host import Host
 from quorate.app.runtime.invocation import InternalCall
 from quorate.app.runtime.slot import OwnedSlot
-from quorate.app.workflows.program import StepPolicy
-from quorate.app.workflows.steps import Step
+from quorate.app.workflows.replay.program import StepPolicy
+from quorate.app.workflows.replay.steps import Step
 from quorate.errors import QuorateError
 
 __all__ = ["Parking", "Places"]

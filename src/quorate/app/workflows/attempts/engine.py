@@ -23,14 +23,14 @@ from quorate.app.placement.table import RUNS_FORMAT
 from quorate.app.placement.watcher import TableWatcher
 from quorate.app.runtime.environment import Environment
 from quorate.app.runtime.host import Host
-from quorate.app.workflows.deadlock import DeadlockFinder
-from quorate.app.workflows.detached import DetachedAttempts, LocalAttempt
-from quorate.app.workflows.failing import Failures
-from quorate.app.workflows.places import Parking
-from quorate.app.workflows.program import Program
-from quorate.app.workflows.reading import ReadingBudget
-from quorate.app.workflows.replay import runtime_for_runs
-from quorate.app.workflows.retention import Retention
+from quorate.app.workflows.attempts.detached import DetachedAttempts, LocalAttempt
+from quorate.app.workflows.attempts.failing import Failures
+from quorate.app.workflows.attempts.permits import Parking
+from quorate.app.workflows.journal.reading import ReadingBudget
+from quorate.app.workflows.journal.retention import Retention
+from quorate.app.workflows.operations.deadlock import DeadlockFinder
+from quorate.app.workflows.replay.program import Program
+from quorate.app.workflows.replay.replay import runtime_for_runs
 
 __all__ = ["Engine", "programs_of"]
 

@@ -30,12 +30,12 @@ from quorate.app.model.functions import resolve
 from quorate.app.model.retry import GiveUp, Retry, RetryAfter, backoff
 from quorate.app.runtime.activation import Activation
 from quorate.app.state.runs import HOLD_SECONDS, caller_of
-from quorate.app.workflows.emitter import Emitter
-from quorate.app.workflows.engine import Engine
-from quorate.app.workflows.journal import shorten
-from quorate.app.workflows.program import Program, StepContext
-from quorate.app.workflows.replay import Fault, different_arguments, is_workflow
-from quorate.app.workflows.stored import StoredRun
+from quorate.app.workflows.attempts.emitter import Emitter
+from quorate.app.workflows.attempts.engine import Engine
+from quorate.app.workflows.journal.records import shorten
+from quorate.app.workflows.journal.stored import StoredRun
+from quorate.app.workflows.replay.program import Program, StepContext
+from quorate.app.workflows.replay.replay import Fault, different_arguments, is_workflow
 from quorate.errors import CallFailed, InvalidArgument, QuorateError, Unreachable
 
 __all__ = ["Attempt", "Site"]

@@ -15,7 +15,7 @@ from types import MethodType
 from typing import Any, Final, final
 
 from quorate import errors
-from quorate.app.workflows.loop import RunLoop, is_cancellation
+from quorate.app.workflows.replay.loop import RunLoop, is_cancellation
 
 __all__ = ["Cancellation", "cancel_awaits"]
 

@@ -31,13 +31,13 @@ from quorate.app.core.records.runs import Error, JournalEntry, Kind
 from quorate.app.model.clock import Clock
 from quorate.app.model.context import Context, Runtime, current
 from quorate.app.model.methods import Method
-from quorate.app.workflows.bugs import CanceledBug, describe_bug, report_unawaited, waiting_line
-from quorate.app.workflows.cancellation import Cancellation, cancel_awaits
-from quorate.app.workflows.journal import STEPS_MAX, Parent, StartOptions, restore_error, shorten, store_error
-from quorate.app.workflows.loop import RunLoop
-from quorate.app.workflows.patches import PATCHES_MAX, Patches
-from quorate.app.workflows.program import POLICY, Program
-from quorate.app.workflows.steps import (
+from quorate.app.workflows.journal.records import STEPS_MAX, Parent, StartOptions, restore_error, shorten, store_error
+from quorate.app.workflows.replay.bugs import CanceledBug, describe_bug, report_unawaited, waiting_line
+from quorate.app.workflows.replay.cancellation import Cancellation, cancel_awaits
+from quorate.app.workflows.replay.loop import RunLoop
+from quorate.app.workflows.replay.patches import PATCHES_MAX, Patches
+from quorate.app.workflows.replay.program import POLICY, Program
+from quorate.app.workflows.replay.steps import (
     WAITS,
     Ending,
     Fault,
@@ -48,7 +48,7 @@ from quorate.app.workflows.steps import (
     is_workflow,
     why_not_a_step,
 )
-from quorate.app.workflows.timers import Timers
+from quorate.app.workflows.replay.timers import Timers
 from quorate.errors import CallFailed, QuorateError, RequestTimeout, WaitTimeout
 
 __all__ = ["Ending", "Fault", "Replay", "RunContext", "Step", "different_arguments", "is_workflow", "runtime_for_runs"]

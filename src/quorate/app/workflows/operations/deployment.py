@@ -35,8 +35,8 @@ from quorate.app.runtime.slot import OwnedSlot
 from quorate.app.state.scan import scan_keys
 from quorate.app.state.store import Address
 from quorate.app.stats.problems import first_line
-from quorate.app.workflows.checking import BATCH_RUNS, Checker, read_head
-from quorate.app.workflows.engine import Engine
+from quorate.app.workflows.attempts.engine import Engine
+from quorate.app.workflows.operations.checking import BATCH_RUNS, Checker, read_head
 from quorate.errors import QuorateError, SessionLost
 
 __all__ = ["DeploymentCheck"]

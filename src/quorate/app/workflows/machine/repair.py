@@ -14,9 +14,9 @@ from typing import Final, NamedTuple, TypeAlias
 import msgspec
 
 from quorate.app.core.records.runs import END, INPUT, JournalEntry
-from quorate.app.workflows.journal import KEPT, shorten
-from quorate.app.workflows.replay import Replay
-from quorate.app.workflows.stored import StoredRun
+from quorate.app.workflows.journal.records import KEPT, shorten
+from quorate.app.workflows.journal.stored import StoredRun
+from quorate.app.workflows.replay.replay import Replay
 from quorate.errors import InvalidArgument
 
 __all__ = ["apply_repair", "find_position"]

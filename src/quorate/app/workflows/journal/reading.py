@@ -10,7 +10,7 @@ import msgspec
 from quorate.app.core.records.head import Head
 from quorate.app.core.records.runs import JOURNAL, JournalEntry, RunRecord
 from quorate.app.state.store import Entry, Kind
-from quorate.app.workflows import short_journal
+from quorate.app.workflows.journal import short_journal
 
 __all__ = ["JournalReader", "ReadingBudget", "has_rows"]
 

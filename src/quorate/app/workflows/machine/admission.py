@@ -14,9 +14,9 @@ from typing import Any, Final
 from quorate.app.core.entropy import random_id
 from quorate.app.core.records.runs import Error
 from quorate.app.limits.limit import Limit
-from quorate.app.workflows.journal import StartOptions
-from quorate.app.workflows.program import Program
-from quorate.app.workflows.stored import DEADLINE, START, StoredRun
+from quorate.app.workflows.journal.records import StartOptions
+from quorate.app.workflows.journal.stored import DEADLINE, START, StoredRun
+from quorate.app.workflows.replay.program import Program
 from quorate.errors import ConfigError
 
 __all__ = [

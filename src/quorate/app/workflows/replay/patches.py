@@ -12,9 +12,9 @@ from collections.abc import Mapping
 from typing import Any, Final, final
 
 from quorate.app.core.records.runs import JournalEntry, PatchMark, RunRecord
-from quorate.app.workflows.loop import RunLoop, creator_of
-from quorate.app.workflows.steps import WAITS, Step
-from quorate.app.workflows.timers import TIMER
+from quorate.app.workflows.replay.loop import RunLoop, creator_of
+from quorate.app.workflows.replay.steps import WAITS, Step
+from quorate.app.workflows.replay.timers import TIMER
 
 __all__ = ["PATCHES_MAX", "Patches"]
 

@@ -9,7 +9,7 @@ from quorate.app.model.context import Runtime
 from quorate.app.model.search import Count, Find, Page, Query
 from quorate.app.placement.table import Table
 from quorate.app.values.terms import encode_part
-from quorate.app.workflows.control import workflows_of
+from quorate.app.workflows.operations.control import workflows_of
 from quorate.errors import QuorateError
 
 __all__ = ["count_stuck_runs"]

@@ -24,7 +24,7 @@ import msgspec
 from quorate.app.core._core import Changes, Deadlines
 from quorate.app.state.store import Entry
 from quorate.app.state.view import StateView
-from quorate.app.workflows.replay import Replay
+from quorate.app.workflows.replay.replay import Replay
 from quorate.errors import InvalidArgument, Unsupported
 
 __all__ = ["BATCH_BYTES", "ITEMS_MAX", "ITEM_BYTES_MAX", "TOO_MANY", "OutputLog", "OutputPage", "take_batch"]

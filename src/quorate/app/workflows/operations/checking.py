@@ -22,10 +22,10 @@ from quorate.app.model.context import Runtime
 from quorate.app.model.definition import Definition
 from quorate.app.model.extensions import Extensions
 from quorate.app.state.store import Address, Entry, Kind, scan_page
-from quorate.app.workflows.journal import Journal
-from quorate.app.workflows.program import Program
-from quorate.app.workflows.reading import JournalReader
-from quorate.app.workflows.replay import Fault, Replay, runtime_for_runs
+from quorate.app.workflows.journal.reading import JournalReader
+from quorate.app.workflows.journal.records import Journal
+from quorate.app.workflows.replay.program import Program
+from quorate.app.workflows.replay.replay import Fault, Replay, runtime_for_runs
 
 __all__ = ["BATCH_RUNS", "Checker", "RunReader", "Verdict", "offline_runtime", "read_head"]
 

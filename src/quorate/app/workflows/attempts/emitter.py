@@ -7,11 +7,11 @@ from collections.abc import Awaitable, Callable
 from typing import Any, Final, final
 
 from quorate.app.core.entropy import random_id
-from quorate.app.workflows.engine import Engine
-from quorate.app.workflows.output_log import BATCH_BYTES, TOO_MANY, OutputLog, take_batch
-from quorate.app.workflows.program import StepContext
-from quorate.app.workflows.steps import Step
-from quorate.app.workflows.stored import StoredRun
+from quorate.app.workflows.attempts.engine import Engine
+from quorate.app.workflows.journal.output_log import BATCH_BYTES, TOO_MANY, OutputLog, take_batch
+from quorate.app.workflows.journal.stored import StoredRun
+from quorate.app.workflows.replay.program import StepContext
+from quorate.app.workflows.replay.steps import Step
 from quorate.errors import ConfigError, InvalidArgument, LimitExceeded, QuorateError
 
 __all__ = ["Emitter"]

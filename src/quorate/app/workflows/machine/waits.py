@@ -12,9 +12,9 @@ from typing import Any, Final, final
 import msgspec
 
 from quorate.app.core.records.runs import Error, JournalEntry
-from quorate.app.workflows.journal import CHILD
-from quorate.app.workflows.replay import Replay, Step
-from quorate.app.workflows.stored import StoredRun
+from quorate.app.workflows.journal.records import CHILD
+from quorate.app.workflows.journal.stored import StoredRun
+from quorate.app.workflows.replay.replay import Replay, Step
 
 __all__ = ["Waits", "entry_of"]
 

@@ -15,9 +15,9 @@ from quorate.app.core.records.slots import Declaration
 from quorate.app.model.definition import Declarer, Definition
 from quorate.app.model.extensions import Extensions
 from quorate.app.placement.table import Table
-from quorate.app.workflows.component import JournalPage, Runs
-from quorate.app.workflows.journal import Journal, Parent, WorkflowStatus, to_datetime
-from quorate.app.workflows.output_log import OutputPage
+from quorate.app.workflows.journal.output_log import OutputPage
+from quorate.app.workflows.journal.records import Journal, Parent, WorkflowStatus, to_datetime
+from quorate.app.workflows.operations.component import JournalPage, Runs
 from quorate.app.workflows.outputs import Retried
 from quorate.errors import InvalidArgument, Unsupported
 

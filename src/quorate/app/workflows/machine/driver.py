@@ -39,16 +39,16 @@ from typing import Any, Final, Literal, TypeAlias, final
 from quorate.app.core._core import BaseDriver
 from quorate.app.core.records.runs import INPUT, RUNNING, TIMER, JournalEntry
 from quorate.app.runtime.activation import Activation
-from quorate.app.workflows.attempts import Attempt
-from quorate.app.workflows.engine import Engine
-from quorate.app.workflows.journal import STEPS_MAX
-from quorate.app.workflows.open_steps import AnyAttempt, OpenSteps
-from quorate.app.workflows.program import Program
-from quorate.app.workflows.reading import JournalReader
-from quorate.app.workflows.repair import apply_repair
-from quorate.app.workflows.replay import Fault, Replay
-from quorate.app.workflows.stored import DEADLINE, StoredRun
-from quorate.app.workflows.waits import Waits, entry_of
+from quorate.app.workflows.attempts.attempt import Attempt
+from quorate.app.workflows.attempts.engine import Engine
+from quorate.app.workflows.attempts.open_steps import AnyAttempt, OpenSteps
+from quorate.app.workflows.journal.reading import JournalReader
+from quorate.app.workflows.journal.records import STEPS_MAX
+from quorate.app.workflows.journal.stored import DEADLINE, StoredRun
+from quorate.app.workflows.machine.repair import apply_repair
+from quorate.app.workflows.machine.waits import Waits, entry_of
+from quorate.app.workflows.replay.program import Program
+from quorate.app.workflows.replay.replay import Fault, Replay
 from quorate.errors import Indeterminate, Moved, QuorateError
 
 __all__ = ["Driver"]

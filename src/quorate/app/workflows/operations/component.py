@@ -26,17 +26,17 @@ from quorate.app.model.retry import Retry
 from quorate.app.runtime.activation import Activation
 from quorate.app.runtime.incoming import Incoming
 from quorate.app.runtime.invocation import Invocation, Refused
-from quorate.app.workflows import admission
-from quorate.app.workflows.answers import HeldAnswer
-from quorate.app.workflows.driver import Driver
-from quorate.app.workflows.engine import Engine
+from quorate.app.workflows.attempts.engine import Engine
 from quorate.app.workflows.handle import Signal, WorkflowHandle
-from quorate.app.workflows.journal import CHILD, Parent, StartOptions, WorkflowStatus
-from quorate.app.workflows.output_log import OutputPage
+from quorate.app.workflows.journal.output_log import OutputPage
+from quorate.app.workflows.journal.records import CHILD, Parent, StartOptions, WorkflowStatus
+from quorate.app.workflows.journal.stored import DEADLINE, StoredRun
+from quorate.app.workflows.machine import admission
+from quorate.app.workflows.machine.driver import Driver
+from quorate.app.workflows.machine.repair import find_position
+from quorate.app.workflows.operations.answers import HeldAnswer
 from quorate.app.workflows.outputs import Output
-from quorate.app.workflows.program import POLICY, Program
-from quorate.app.workflows.repair import find_position
-from quorate.app.workflows.stored import DEADLINE, StoredRun
+from quorate.app.workflows.replay.program import POLICY, Program
 from quorate.app.workflows.workflow import Workflow
 from quorate.errors import (
     ConfigError,

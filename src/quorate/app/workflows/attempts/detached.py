@@ -11,7 +11,7 @@ import msgspec
 from quorate.app.core._core import Deadlines
 from quorate.app.core.entropy import random_id
 from quorate.app.core.records.runs import JournalEntry
-from quorate.app.workflows.replay import Fault
+from quorate.app.workflows.replay.replay import Fault
 
 __all__ = ["Collect", "Collected", "DetachedAttempts", "Forget"]
 

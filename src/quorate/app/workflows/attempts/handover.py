@@ -15,9 +15,9 @@ import msgspec
 
 from quorate.app.core.records.runs import JournalEntry
 from quorate.app.core.records.wire import ADMIN, Call, Reply
-from quorate.app.workflows.detached import Collect, Collected, Forget
-from quorate.app.workflows.engine import Engine
-from quorate.app.workflows.replay import Fault
+from quorate.app.workflows.attempts.detached import Collect, Collected, Forget
+from quorate.app.workflows.attempts.engine import Engine
+from quorate.app.workflows.replay.replay import Fault
 from quorate.errors import QuorateError
 
 __all__ = ["RemoteAttempt"]

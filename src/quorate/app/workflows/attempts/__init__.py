@@ -1,0 +1,1 @@
+"""Runs steps and calls, and holds their permits."""

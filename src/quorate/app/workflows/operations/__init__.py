@@ -1,0 +1,1 @@
+"""What callers, limits and operators ask of runs."""
