@@ -143,6 +143,15 @@ class FormatGuard:
 
     # Finalizing
 
+    @property
+    def has_newest_forms(self) -> bool:
+        """Whether the app may store what only this release can read."""
+        return self.is_finalized
+
+    async def require_newest_forms(self, feature: str) -> None:
+        """Return if the app may store what only this release can read, and otherwise raise Unsupported."""
+        await self.require_finalized(feature)
+
     async def require_finalized(self, feature: str) -> None:
         """See :class:`Formats`."""
         if self.is_finalized:

@@ -75,6 +75,13 @@ class Formats(Protocol):
     async def require(self, feature: str, format: int = 2) -> None:
         """Enable a feature that workers of a lower format would misread, or raise Unsupported."""
 
+    @property
+    def has_newest_forms(self) -> bool:
+        """Whether the app may store what only this release can read."""
+
+    async def require_newest_forms(self, feature: str) -> None:
+        """Return if the app may store what only this release can read, and otherwise raise Unsupported."""
+
     async def require_finalized(self, feature: str) -> None:
         """Return if the app is finalized, and otherwise raise Unsupported with the command that finalizes it."""
 

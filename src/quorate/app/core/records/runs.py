@@ -209,6 +209,8 @@ class RunRecord(RunHead, frozen=True, omit_defaults=True, kw_only=True):
     """When a run that was queued has begun. Its code sees that time first."""
     has_results: bool = False
     """Whether a call has left its result in a row, which the erasure has to hide."""
+    waits_for_clean_up: bool = False
+    """Whether the run waits for all clean-up of its tasks when it ends. Otherwise it ends as in Quorate 0.4."""
 
 
 def is_for_next_owner(name: bytes, due: float | None) -> bool:

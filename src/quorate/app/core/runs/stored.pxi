@@ -135,7 +135,7 @@ cdef class BaseStoredRun:
         self.record = RunRecord(
             os.urandom(12).hex(), version=VERSION if is_finalized else 1, status="running", started=now, digest=digest,
             epoch=self.state.key.slot.epoch, headers=headers, known_patches=self._program.patches, shape=shape,
-            has_results=leaves_result_row(),
+            has_results=leaves_result_row(), waits_for_clean_up=self.state.key.slot.storage.formats.has_newest_forms,
         )
         self.add_record(changes, self.record)
         changes.add(reminder(TIMER, NEXT_OWNER) if is_finalized else reminder(RUNNING_REMINDER, now))

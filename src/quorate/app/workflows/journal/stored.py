@@ -183,6 +183,7 @@ class StoredRun(BaseStoredRun):
             known_patches=self._program.patches, cancel="requested" if self.record.cancel == "requested" else "",
             timer=None, waits=(), reason="", line="", patch_marks={}, generation=0, repairs=(),
             has_ignored_cancel=self.record.has_ignored_cancel or self.record.cancel == "raised",
+            waits_for_clean_up=self.state.key.slot.storage.formats.has_newest_forms,
         )  # fmt: skip
         await self.write(INPUT, entry := JournalEntry("input", INPUT, self._clock.now(), value=input))
         return entry

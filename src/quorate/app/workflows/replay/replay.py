@@ -31,9 +31,10 @@ from quorate.app.core.records.runs import Error, JournalEntry, Kind
 from quorate.app.model.clock import Clock
 from quorate.app.model.context import Context, Runtime, current
 from quorate.app.model.methods import Method
-from quorate.app.workflows.journal.records import STEPS_MAX, Parent, StartOptions, restore_error, shorten, store_error
+from quorate.app.workflows.journal.records import STEPS_MAX, StartOptions, restore_error, shorten, store_error
 from quorate.app.workflows.replay.bugs import CanceledBug, describe_bug, report_unawaited, waiting_line
 from quorate.app.workflows.replay.cancellation import Cancellation, cancel_awaits
+from quorate.app.workflows.replay.children import Children, StepMaker
 from quorate.app.workflows.replay.loop import RunLoop
 from quorate.app.workflows.replay.patches import PATCHES_MAX, Patches
 from quorate.app.workflows.replay.program import POLICY, Program
@@ -146,8 +147,13 @@ class Replay(BaseReplay):
     _unloaded_tasks: Sequence[asyncio.Task[Any]] = ()
 
     @functools.cached_property
-    def _children(self) -> dict[str, str]:
+    def _followed(self) -> dict[str, str]:
         return {}
+
+    @property
+    def _children(self) -> Children:  # not kept, because it refers to this replay
+        steps = StepMaker(self.line, self._number, self._await, self._wait)
+        return Children(self.program.name, self.id, self._record, steps, self._followed)
 
     def _load_patches(self) -> Patches:
         if self._patches is None:
@@ -471,37 +477,12 @@ class Replay(BaseReplay):
         """Return the coroutine for a call of a component or of another run. ``options`` are those of a ``start``."""
         step = self._number(self._prepare_call(reference, method, arguments, named))
         if method.name == "start" and is_workflow(reference):
-            return self._follow(step, options)
+            return self._children.follow(step, options)
         return self._await(step)
-
-    async def _follow(self, step: Step, options: StartOptions | None = None) -> None:
-        """Start a child, or ask one for its outcome. Subscribing now keeps the outcome past the child's retention."""
-        step.decode = msgspec.msgpack.decode
-        if self._record.group or self._record.priority:
-            options = (options or StartOptions()).for_child_of(self._record.group, self._record.priority)
-        parent = Parent(self.program.name, self.id.encode(), self._record.incarnation, step.key, options)
-        step.method = step.reference.definition.methods["follow"]
-        step.arguments = msgspec.msgpack.encode((parent, step.arguments))
-        if await self._await(step) is not False:  # None: the child has been erased since
-            self._children[f"{step.method.component}@{address_of(step.reference)}"] = step.key
 
     def result(self, reference: Reference, seconds: float | None, decode: Callable[[bytes], Any]) -> Any:
         """Return the coroutine that waits for the outcome of another run."""
-        name, child = reference.definition.name, f"{reference.definition.name}@{address_of(reference)}"
-        wait = Step("child", f"{reference!r}.result", self.line(), decode)
-        wait.target = f"{name}.result@{address_of(reference)}"
-        follow = Step("call", f"{reference!r}.follow", wait.line, bytes)
-        follow.reference, follow.target = reference, f"{name}.follow@{address_of(reference)}"
-        follow.method = reference.definition.methods["follow"]
-
-        async def result() -> Any:
-            if child not in self._children:
-                await self._follow(self._number(follow))
-            wait.source = self._children[child]
-            return await self._wait(wait, seconds)
-
-        self._number(wait)
-        return result()
+        return self._children.result(reference, seconds, decode)
 
     def sleep(self, seconds: float) -> Coroutine[Any, Any, Any]:
         """Return the coroutine that waits for a time."""

@@ -1,0 +1,66 @@
+"""The steps with which a run starts other runs, and waits for their outcomes."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import Any, NamedTuple, final
+
+import msgspec
+
+from quorate.app.calling.reference import Reference
+from quorate.app.core.records.runs import RunRecord
+from quorate.app.workflows.journal.records import Parent, StartOptions
+from quorate.app.workflows.replay.steps import Step, address_of
+
+__all__ = ["Children", "StepMaker"]
+
+
+class StepMaker(NamedTuple):
+    """The functions of a replay that find the running line, give a step its key, and await a call or a wait."""
+
+    line: Callable[[], str]
+    number: Callable[[Step], Step]
+    call: Callable[[Step], Awaitable[Any]]
+    wait: Callable[[Step, float | None], Awaitable[Any]]
+
+
+@final
+class Children:
+    """The runs that one replay follows."""
+
+    def __init__(self, workflow: str, id: str, record: RunRecord, steps: StepMaker, followed: dict[str, str]) -> None:
+        self._workflow = workflow
+        self._id = id
+        self._record = record
+        self._steps = steps
+        self._followed = followed
+        """For each child, the key of the step that has asked for its outcome."""
+
+    async def follow(self, step: Step, options: StartOptions | None = None) -> None:
+        """Start a child, or ask one for its outcome. Subscribing now keeps the outcome past the child's retention."""
+        step.decode = msgspec.msgpack.decode
+        if self._record.group or self._record.priority:
+            options = (options or StartOptions()).for_child_of(self._record.group, self._record.priority)
+        parent = Parent(self._workflow, self._id.encode(), self._record.incarnation, step.key, options)
+        step.method = step.reference.definition.methods["follow"]
+        step.arguments = msgspec.msgpack.encode((parent, step.arguments))
+        if await self._steps.call(step) is not False:  # None: the child has been erased since
+            self._followed[f"{step.method.component}@{address_of(step.reference)}"] = step.key
+
+    def result(self, reference: Reference, seconds: float | None, decode: Callable[[bytes], Any]) -> Any:
+        """Return the coroutine that waits for the outcome of another run."""
+        name, child = reference.definition.name, f"{reference.definition.name}@{address_of(reference)}"
+        wait = Step("child", f"{reference!r}.result", self._steps.line(), decode)
+        wait.target = f"{name}.result@{address_of(reference)}"
+        follow = Step("call", f"{reference!r}.follow", wait.line, bytes)
+        follow.reference, follow.target = reference, f"{name}.follow@{address_of(reference)}"
+        follow.method = reference.definition.methods["follow"]
+
+        async def result() -> Any:
+            if child not in self._followed:
+                await self.follow(self._steps.number(follow))
+            wait.source = self._followed[child]
+            return await self._steps.wait(wait, seconds)
+
+        self._steps.number(wait)
+        return result()
