@@ -15,10 +15,10 @@ from simulator.statements import Statements
 from simulator.story import Node, Story
 
 KNOBS = {
-    "workflows.driver.LINGER_STEPS": 1,
-    "workflows.places.PATIENCE_SECONDS": 0.05,
-    "workflows.reading.FIRST_PAGE_ROWS": 2,
-    "workflows.component.IDLE_SECONDS": 0.2,
+    "workflows.machine.driver.LINGER_STEPS": 1,
+    "workflows.attempts.permits.PATIENCE_SECONDS": 0.05,
+    "workflows.journal.reading.FIRST_PAGE_ROWS": 2,
+    "workflows.operations.component.IDLE_SECONDS": 0.2,
     "core._core.SHORT_JOURNAL_BYTES_MAX": 100,
     "core._core.NEW_KEYS_MIN": 0,
     "delivery.receipts.RELEASE_SECONDS": 2.0,

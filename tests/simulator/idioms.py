@@ -295,7 +295,7 @@ def items_that_are_repaired(draft):
 
 @idiom("outputs")
 def many_items(draft):
-    draft.needs(knobs={"workflows.output_log.ITEMS_MAX": 40})
+    draft.needs(knobs={"workflows.journal.output_log.ITEMS_MAX": 40})
     draft.repair(1, 1, 2)
     return [draft.step(0, emits=draft.one_of(15, 30)), Node("emit"), draft.failing(2)]
 
@@ -324,7 +324,7 @@ def callers_that_wait(draft):
 
 @idiom("requests")
 def large_result_that_is_read_again(draft):
-    draft.needs(store="database", knobs={"workflows.component.IDLE_SECONDS": 0.2})
+    draft.needs(store="database", knobs={"workflows.operations.component.IDLE_SECONDS": 0.2})
     draft.add(3.0, "fail_reads", seconds=4.0)
     for _ in range(3):
         draft.ask("result", 3, 6)
@@ -333,7 +333,7 @@ def large_result_that_is_read_again(draft):
 
 @idiom("requests")
 def starts_that_are_repeated(draft):
-    draft.needs(knobs={"core._core.NEW_KEYS_MIN": 0, "workflows.component.IDLE_SECONDS": 0.2})
+    draft.needs(knobs={"core._core.NEW_KEYS_MIN": 0, "workflows.operations.component.IDLE_SECONDS": 0.2})
     draft.ask(draft.one_of("start", "execute"), input=1)
     if draft.features.happens(0.5):
         draft.options["retention"] = 0.5
@@ -352,7 +352,9 @@ def starts_that_are_repeated(draft):
 @idiom("limits", "time")
 def wait_beside_a_full_pool(draft):
     draft.keep_calm()
-    knobs = {"workflows.driver.LINGER_STEPS": 1} | draft.maybe(0.5, **{"workflows.places.PATIENCE_SECONDS": [0.05]})
+    knobs = {"workflows.machine.driver.LINGER_STEPS": 1} | draft.maybe(
+        0.5, **{"workflows.attempts.permits.PATIENCE_SECONDS": [0.05]}
+    )
     draft.needs(pool={"concurrency": 1}, knobs=knobs)
     slow = draft.step(3, 5, limit=True)
     if draft.features.happens(0.5):

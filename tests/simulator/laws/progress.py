@@ -55,7 +55,7 @@ def _has_reason(judge, chapter, write):
             judge.model_of(one, version).bug_at is not None for one in life.chapters
         )
     if "emits at most" in reason:
-        return _count_items(judge, chapter) >= judge.story.knobs["workflows.output_log.ITEMS_MAX"]
+        return _count_items(judge, chapter) >= judge.story.knobs["workflows.journal.output_log.ITEMS_MAX"]
     if "erased" in reason:
         return any(one.options.get("method") == "close" or one.action == "erase" for one in judge.requests)
     if "compensation" in reason and "raised" in reason:
