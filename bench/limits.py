@@ -199,24 +199,24 @@ async def tokens(options: argparse.Namespace) -> None:
 async def fill_queue(url: str, store: str, count: int) -> None:
     """Only the first thousand are whole runs. The others are rows of the limit, which is all that a worker reads."""
     async with app.connect(url):
-        keeper = jobs.definition.reference(None, PATIENCE)
+        server = jobs.definition.reference(None, PATIENCE)
         with worker(url, store):
-            await keeper.pause(3600)
+            await server.pause(3600)
             await for_each(lambda id: Queued.at(str(id), timeout=PATIENCE).start(None, group="tenant"), range(FEW))
             await wait_for_status(jobs, lambda status: status.queued_runs == FEW)
             names = (name_run("Queued", new_id()[:8], f"run {number}") for number in range(FEW, count))
-            await for_each(lambda name: keeper.enqueue(name, "tenant", 0, time.time()), names)
+            await for_each(lambda name: server.enqueue(name, "tenant", 0, time.time()), names)
 
 
 async def measure_queue(url: str, store: str) -> tuple[float, float]:
     """Return the megabytes of a new worker, and the median milliseconds between the steps of two runs."""
     async with app.connect(url):
-        keeper = jobs.definition.reference(None, PATIENCE)
+        server = jobs.definition.reference(None, PATIENCE)
         with worker(url, store) as process:
-            queued, began = (await keeper.look()).queued_runs, time.monotonic()
-            await keeper.pause(None)
+            queued, began = (await server.look()).queued_runs, time.monotonic()
+            await server.pause(None)
             await wait_for_status(jobs, lambda status: status.queued_runs < queued - 60)
-            await keeper.pause(3600)
+            await server.pause(3600)
             status = Path(f"/proc/{process.pid}/status").read_text()
             ended = await when_ready(list_completed)
             times = sorted([await Queued.at(id, timeout=PATIENCE).result() for id in ended])

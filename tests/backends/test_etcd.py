@@ -80,7 +80,7 @@ def test_refused_login_is_not_repeated_for_each_call(deployments, monkeypatch):
         for call in [lambda: client.get("key"), lambda: client.put("key", b"")] * 5:
             with pytest.raises(AccessDenied):
                 call()
-        assert client._core.backend.service._keeper.members not in logins
+        assert client._core.backend.service._renewer.members not in logins
 
 
 def test_status_that_only_root_may_read_is_not_needed(deployments, monkeypatch):

@@ -228,7 +228,7 @@ def test_reasons_for_holders_that_never_read_them_do_not_pile_up(postgres, alone
             operator.lock("x").force_release(f"host {number} is off")
             assert postgres.sql(reasons) == f"host {number} is off"
             service = operator._core.backend.service
-            service._thread.ask(service._keeper._end, session, None).wait(PATIENCE)
+            service._thread.ask(service._supervisor._end, session, None).wait(PATIENCE)
 
 
 def test_cancellation_at_any_step_of_connecting_logs_nothing(alone, caplog):

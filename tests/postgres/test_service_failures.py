@@ -64,9 +64,11 @@ def test_sighting_from_before_a_restart_ends_no_session(postgres, alone):
         dead.put("owned", b"", session=dead.session(ttl=2))
         vanish(dead)
         assert observer.get("owned")
-        until(lambda: observer._core.backend.service._keeper._sightings)
+        until(lambda: observer._core.backend.service._supervisor._sightings)
         postgres.stop()
-        is_left = time.monotonic() < min(s.expires for s in observer._core.backend.service._keeper._sightings.values())
+        is_left = time.monotonic() < min(
+            s.expires for s in observer._core.backend.service._supervisor._sightings.values()
+        )
         restarted = time.monotonic()
         postgres.restart()
         until(lambda: observer.get("owned") is None)

@@ -16,7 +16,7 @@ from simulator.story import Node, Story
 
 KNOBS = {
     "workflows.machine.driver.LINGER_STEPS": 1,
-    "workflows.attempts.permits.PATIENCE_SECONDS": 0.05,
+    "workflows.attempts.permits.UNLOAD_SECONDS": 0.05,
     "workflows.journal.reading.FIRST_PAGE_ROWS": 2,
     "workflows.operations.component.IDLE_SECONDS": 0.2,
     "core._core.SHORT_JOURNAL_BYTES_MAX": 100,

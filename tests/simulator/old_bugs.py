@@ -12,7 +12,7 @@ COMPONENT = "quorate.app.workflows.operations.component"
 DRIVER = "quorate.app.workflows.machine.driver"
 HANDLE = "quorate.app.workflows.handle"
 HANDLER = "quorate.app.admin.handler"
-KEEPER = "quorate.app.limits.keeper"
+LIMIT_SERVER = "quorate.app.limits.server"
 MAPPING = "quorate.app.workflows.mapping"
 OUTPUT_LOG = "quorate.app.workflows.journal.output_log"
 POISON = "quorate.app.delivery.poison"
@@ -191,7 +191,7 @@ TIME = (
         (
             Edit(
                 DRIVER,
-                "if self._steps.places and (timer := self._stored.record.timer) is not None:",
+                "if self._steps.permits and (timer := self._stored.record.timer) is not None:",
                 "if timer := None:",
             ),
         ),
@@ -548,14 +548,14 @@ LIMITS = (
         "removed-limit-stays-paused",
         "Runs stay queued for a paused limit that no worker declares any more.",
         "f9ea979a",
-        (Edit(KEEPER, "0.0 if is_retired else self._record.paused_until", "self._record.paused_until"),),
+        (Edit(LIMIT_SERVER, "0.0 if is_retired else self._record.paused_until", "self._record.paused_until"),),
         LIMIT_TESTS + "test_mishaps.py::test_pause_ends_when_no_worker_declares_the_limit",
     ),
     Mutation(
         "removed-workflow-keeps-places",
         "A limit loses the places of a workflow for good if that is removed while no worker runs, and declared again.",
         "f9ea979a",
-        (Edit(KEEPER, "self._forget_removed_runs(runs)", "self._forget_removed_runs([])"),),
+        (Edit(LIMIT_SERVER, "self._forget_removed_runs(runs)", "self._forget_removed_runs([])"),),
         "tests/app/admin/test_limit_commands.py::test_places_of_a_workflow_that_was_removed_and_is_declared_again_are_returned",
     ),
     Mutation(
@@ -589,11 +589,11 @@ LIMITS = (
     ),
     Mutation(
         "pause-is-answered-before-commit",
-        "A limit grants places although pause() has returned, because its keeper has died before the commit.",
+        "A limit grants permits although pause() has returned, because its server has died before the commit.",
         "91603a12",
         (
-            Edit(KEEPER, "raise Refused(self._activation.state.key.discarded())", "pass"),
-            Edit(KEEPER, "await batch.wait()", "pass"),
+            Edit(LIMIT_SERVER, "raise Refused(self._activation.state.key.discarded())", "pass"),
+            Edit(LIMIT_SERVER, "await batch.wait()", "pass"),
         ),
         LIMIT_TESTS + "test_limit.py::test_pause_and_resume_return_only_when_they_are_durable",
     ),
@@ -601,7 +601,7 @@ LIMITS = (
         "holders-use-up-new-rate",
         "After a deployment has added a rate, steps wait for it as long as the holders from before run.",
         "91603a12",
-        (Edit("quorate.app.limits.desk", "if self._has_rate and self._starts:", "if False:"),),
+        (Edit("quorate.app.limits.client", "if self._has_rate and self._starts:", "if False:"),),
         LIMIT_TESTS + "test_limit.py::test_holder_from_before_a_new_rate_does_not_use_it_up",
     ),
     Mutation(
@@ -612,13 +612,13 @@ LIMITS = (
         WORKFLOW_TESTS + "test_step_limits.py::test_parked_run_that_a_signal_makes_stuck_takes_no_place",
     ),
     Mutation(
-        "keeper-is-closed-before-it-is-ready",
+        "limit-server-is-closed-before-it-is-ready",
         "The activation of a limit fails with AttributeError if its slot moves away while it reads its runs.",
         "a8e488cd",
         (
-            Edit(KEEPER, "self._hold = self._activation.hold(self)", "pass"),
+            Edit(LIMIT_SERVER, "self._hold = self._activation.hold(self)", "pass"),
             Edit(
-                KEEPER,
+                LIMIT_SERVER,
                 "self._checking = environment",
                 "self._hold = self._activation.hold(self); self._checking = environment",
             ),

@@ -39,8 +39,8 @@ from quorate.app.indexes.client import IndexClient
 from quorate.app.indexes.writer import IndexWriter
 from quorate.app.jobs.job import Job
 from quorate.app.jobs.scheduler import JobScheduler
-from quorate.app.limits.desk import Desks
-from quorate.app.limits.limit import Limit, open_desks, retired_limits
+from quorate.app.limits.client import LimitClients
+from quorate.app.limits.limit import Limit, open_clients, retired_limits
 from quorate.app.model.clock import Clock
 from quorate.app.model.component import Component
 from quorate.app.model.context import Runtime
@@ -132,7 +132,7 @@ class Running:
         self.monitor: HealthMonitor | None = None
         self.indexes: IndexWriter | None = None
         self.membership: Membership | None = None
-        self.desks: Desks | None = None
+        self.limit_clients: LimitClients | None = None
         """Asks for the places of limits; None if the app has none."""
         self.engine: Engine | None = None
         """Serves the runs of this worker; None if the app has no workflow."""
@@ -240,12 +240,19 @@ class Running:
             stack.callback(self.scheduler.close)
             self.resources.add({JobScheduler: self.scheduler})
         if self.app.limits or retired:
-            self.desks = Desks(host, self.caller, self.watcher, lambda: self.name)
-            stack.enter_context(open_desks(self.desks, self.app.limits))
-            self.resources.add({Desks: self.desks})
+            self.limit_clients = LimitClients(host, self.caller, self.watcher, lambda: self.name)
+            stack.enter_context(open_clients(self.limit_clients, self.app.limits))
+            self.resources.add({LimitClients: self.limit_clients})
         if programs := programs_of(definitions):
             self.engine = Engine(
-                host, dispatcher, self.caller, self.watcher, programs, self.resources, lambda: self.name, self.desks
+                host,
+                dispatcher,
+                self.caller,
+                self.watcher,
+                programs,
+                self.resources,
+                lambda: self.name,
+                self.limit_clients,
             )
             self.engine.app_version = options.worker.version
             self.resources.add({Engine: self.engine})
@@ -254,8 +261,8 @@ class Running:
             self._attributes[definition] = self.resources.for_component(definition.cls)
         runtime = host.environment.runtime
         self.monitor = monitor = HealthMonitor(host, self.watcher, lambda: count_stuck_runs(table, runtime))
-        if self.desks is not None:
-            monitor.limits = self.desks.loads
+        if self.limit_clients is not None:
+            monitor.limits = self.limit_clients.loads
         if self.engine is not None:
             monitor.recent_failures, monitor.find_deadlocks = self.engine.recent_failures, self.engine.find_deadlocks
         if self.engine is not None and options.worker.version:
@@ -309,9 +316,9 @@ class Running:
         here.channel = endpoint = Endpoint(recipients, here.receive)
         stack.callback(endpoint.leave)
         stack.push_async_callback(host.stop)
-        if self.desks is not None:
-            self.desks.start()
-            stack.callback(self.desks.close)
+        if self.limit_clients is not None:
+            self.limit_clients.start()
+            stack.callback(self.limit_clients.close)
         publish = functools.partial(problems.publish, functools.partial(self.membership.publish, PROBLEMS))
         tasks.repeat(publish, after=math.inf, wake=problems.changed)
         stack.push_async_callback(self.membership.stop, options.stop_seconds)

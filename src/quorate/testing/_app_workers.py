@@ -58,7 +58,7 @@ def find_work(running: Running) -> str:
         return "a job"
     if running.engine is not None and not _all_steps_wait_for_limits(running, running.engine):
         return "a step of a workflow"
-    if running.desks is not None and running.desks.is_busy:
+    if running.limit_clients is not None and running.limit_clients.is_busy:
         return "a limit"
     if not running.topics.is_idle:
         return "a subscription"
@@ -71,14 +71,16 @@ def find_work(running: Running) -> str:
 
 def _all_steps_wait_for_limits(running: Running, engine: Engine) -> bool:
     """Return whether the running steps wait in ``acquire()``, which may need the clock to advance."""
-    contexts = running.desks.waiting_contexts if running.desks else ()
+    contexts = running.limit_clients.waiting_contexts if running.limit_clients else ()
     waiting = {one.step_id for one in contexts if isinstance(one, StepContext)}
     return all(run.waits_only_for(waiting) for run in engine.busy)
 
 
 def _all_jobs_wait_for_limits(running: Running, scheduler: JobScheduler) -> bool:
     """Return whether the running jobs wait in ``acquire()``, which may need the clock to advance."""
-    waiting = {one for one in running.desks.waiting_contexts if type(one) is Context} if running.desks else ()
+    waiting = (
+        {one for one in running.limit_clients.waiting_contexts if type(one) is Context} if running.limit_clients else ()
+    )
     is_stepping = scheduler._stepping or scheduler._changed.is_set() or not scheduler._next_steps.is_idle
     return not is_stepping and len(waiting) == sum(len(runner.tasks) for runner in scheduler.runners.values())
 

@@ -165,7 +165,9 @@ class AppRig:
             await asyncio.sleep(0.001 if work and turn > BUSY_TURNS else 0)
 
     def _waits_for_limit(self, invocation: object) -> bool:
-        return any(worker.desks and invocation in worker.desks.waiting_contexts for worker in self.workers)
+        return any(
+            worker.limit_clients and invocation in worker.limit_clients.waiting_contexts for worker in self.workers
+        )
 
     def _find_work(self) -> object:
         for activation in [one for one in self._limited if not any(map(self._waits_for_limit, one._running))]:

@@ -23,12 +23,12 @@ def quick_joins(monkeypatch):
     monkeypatch.setattr(plan, "JOIN_PAUSE_SECONDS", 0.005)
 
 
-def keeper_of(world):
-    return world.model._keeper()
+def server_of(world):
+    return world.model._server()
 
 
 @limited({"concurrency": 1}, workers=2)
-async def test_calls_share_the_places_and_a_wait_may_time_out(world):
+async def test_calls_share_the_permits_and_a_wait_may_time_out(world):
     holder = asyncio.ensure_future(world.Desk.at("a", timeout=PATIENCE).ask("gate"))
     await world.gates["gate"].reached()
     with pytest.raises(Exception, match="WaitTimeout: the limit model had no free place within 0 s"):
@@ -46,7 +46,7 @@ async def test_calls_share_the_places_and_a_wait_may_time_out(world):
 
 
 @limited({"concurrency": 1})
-async def test_place_is_returned_after_an_error_and_a_canceled_wait(world):
+async def test_permit_is_returned_after_an_error_and_a_canceled_wait(world):
     async def use():
         async with world.model.acquire():
             raise KeyError
@@ -59,19 +59,19 @@ async def test_place_is_returned_after_an_error_and_a_canceled_wait(world):
     with pytest.raises(KeyError):
         await use()
     await world.expect(world.model, running_steps=0)
-    assert world.rig.running.desks.waiting_contexts == []
+    assert world.rig.running.limit_clients.waiting_contexts == []
 
 
 @limited({"rate": q.Rate(3, per=timedelta(minutes=1))}, workers=2)
-async def test_no_window_has_more_starts_also_when_the_keeper_dies(world):
+async def test_no_window_has_more_starts_also_when_the_server_dies(world):
     began = q.now().timestamp()
     runs = [await world.start(world.Flow, "first")]
     await world.rig.clock.advance(30)
     runs += [await world.start(world.Flow, f"run {number}") for number in range(7)]
     await world.rig.clock.advance(10)
-    await world.rig.kill(world.rig.worker_of(keeper_of(world)))
+    await world.rig.kill(world.rig.worker_of(server_of(world)))
     await world.rig.clock.advance(25)
-    await world.rig.crash(keeper_of(world))
+    await world.rig.crash(server_of(world))
     await world.rig.clock.advance(200)
     await results(runs)
     assert [time - began for time in world.times] == [0, 30, 30, 60, 90, 90, 120, 150]
@@ -112,7 +112,7 @@ async def test_pause_holds_back_new_starts_and_survives_a_move(world):
     await world.model.pause(100)
     await world.model.pause(10)
     run = await world.start(world.Flow, "held")
-    await world.rig.kill(world.rig.worker_of(keeper_of(world)))
+    await world.rig.kill(world.rig.worker_of(server_of(world)))
     await world.rig.clock.advance(99)
     assert (world.log, (await world.model.status()).paused_seconds) == ([], 1)
     await world.rig.clock.advance(1)
@@ -128,27 +128,27 @@ async def test_pause_holds_back_new_starts_and_survives_a_move(world):
 @limited({"concurrency": 5})
 async def test_pause_and_resume_return_only_when_they_are_durable(world, action):
     await world.model.pause(10)
-    [keeper] = world.rig.running.desks.keepers
+    [server] = world.rig.running.limit_clients.servers
     await (world.model.pause(100) if action == "pause" else world.model.resume())
-    assert not keeper._activation.state.key.queue
+    assert not server._activation.state.key.queue
 
 
-@pytest.mark.parametrize("fault", ["kill keeper", "kill holder", "lose session", "crash keeper", "stop", "join"])
+@pytest.mark.parametrize("fault", ["kill server", "kill holder", "lose session", "crash server", "stop", "join"])
 @limited({"concurrency": 3}, workers=3)
 async def test_limit_holds_through_a_fault_and_is_used_whole_afterwards(world, fault):
     rig, gate = world.rig, world.gates["gate"]
     runs = [await world.start(world.Flow, f"run {number}", "gate") for number in range(12)]
     await world.expect(world.model, running_steps=3, waiting_steps=9)
     await gate.reached(3)
-    keeper, names = rig.worker_of(keeper_of(world)), {holder.worker for holder in (await world.model.status()).holders}
+    server, names = rig.worker_of(server_of(world)), {holder.worker for holder in (await world.model.status()).holders}
     holder, stopping = next(worker for worker in rig.workers if worker.name in names), None
     if fault.startswith("kill"):
-        await rig.kill(keeper if fault == "kill keeper" else holder)
+        await rig.kill(server if fault == "kill server" else holder)
     elif fault == "lose session":
         await end_session(holder)
         await until(lambda: gate.cancellations > 0)
-    elif fault == "crash keeper":
-        await rig.crash(keeper_of(world))
+    elif fault == "crash server":
+        await rig.crash(server_of(world))
     elif fault == "join":
         await rig.start_worker()
     else:
@@ -157,7 +157,7 @@ async def test_limit_holds_through_a_fault_and_is_used_whole_afterwards(world, f
         await until(lambda: not holder.host.owned)
     await world.expect(world.model, running_steps=3, waiting_steps=9)
     await until(lambda: world.inside[""], 3)
-    if fault in ("crash keeper", "stop", "join"):
+    if fault in ("crash server", "stop", "join"):
         assert (gate.arrivals, gate.cancellations) == (3, 0)
     gate.open()
     assert await results(runs) == ["gate"] * 12
@@ -198,7 +198,7 @@ def test_limits_and_outputs_work_over_any_service(url):
     assert (len(world.log), world.most[""] <= 2) == (80, True)
 
 
-def test_sync_program_pauses_a_limit_but_holds_no_place(url):
+def test_sync_program_pauses_a_limit_but_holds_no_permit(url):
     world = Limited({"concurrency": 1})
 
     def use():
@@ -240,7 +240,7 @@ def test_bad_rate_is_refused(arguments):
         q.Rate(*arguments)
 
 
-def test_workflow_cannot_use_a_foreign_limit_or_share_places_with_its_step():
+def test_workflow_cannot_use_a_foreign_limit_or_share_permits_with_its_step():
     def declare(app, of_workflow, of_step):
         @app.workflow(limit=of_workflow)
         class Flow(q.Workflow[None, None]):
@@ -250,11 +250,11 @@ def test_workflow_cannot_use_a_foreign_limit_or_share_places_with_its_step():
             async def work(self) -> None: ...
 
     app, foreign = q.App("own"), q.App("other").limit("foreign", concurrency=1)
-    places, groups = app.limit("places", concurrency=2), app.limit("groups", per_group=2)
+    permits, groups = app.limit("permits", concurrency=2), app.limit("groups", per_group=2)
     for of_workflow, of_step, text in [
         (foreign, None, "limit foreign of another app"), (None, foreign, "limit foreign of another app"),
-        (places, places, "share the limit places"), (groups, groups, "share the limit groups"),
-        (5, None, "invalid limit=5"), (None, "places", "invalid limit='places'"),
+        (permits, permits, "share the limit permits"), (groups, groups, "share the limit groups"),
+        (5, None, "invalid limit=5"), (None, "permits", "invalid limit='permits'"),
     ]:  # fmt: skip
         with pytest.raises(ConfigError, match=text):
             declare(app, of_workflow, of_step)
@@ -264,7 +264,7 @@ def test_workflow_cannot_use_a_foreign_limit_or_share_places_with_its_step():
 @pytest.mark.own_store
 @in_event_loop
 async def test_holder_from_before_a_new_rate_does_not_use_it_up(monkeypatch):
-    monkeypatch.setattr("quorate.app.limits.keeper.HEARTBEAT_SECONDS", 0.05)
+    monkeypatch.setattr("quorate.app.limits.server.HEARTBEAT_SECONDS", 0.05)
     old, new = Limited({"concurrency": 5}), Limited({"concurrency": 5, "rate": q.Rate(1, per=0.1)})
     async with quorate.aio.local() as client, old.app.run(client, name="old", ttl=PATIENCE), old.model.acquire():
         assert (await old.model.status()).running_steps == 1

@@ -1,4 +1,4 @@
-"""Limits beside operators, deployments and delays that could cost a place or crowd a window."""
+"""Limits beside operators, deployments and delays that could cost a permit or crowd a window."""
 
 import asyncio
 
@@ -11,7 +11,7 @@ from quorate.app.admin.connection import open_admin
 from quorate.app.admin.readers import WorkerReader
 from quorate.app.admin.requests import Erase
 from quorate.app.admin.state import Inspector, address_of
-from quorate.app.limits.keeper import Keeper
+from quorate.app.limits.server import LimitServer
 from quorate.app.workflows.journal.output_log import OutputLog
 from quorate.errors import InvalidArgument, Rejected
 from quorate.testing import apps, run_app
@@ -92,7 +92,7 @@ def test_rate_counts_a_step_from_the_start_of_its_code(delay, monkeypatch):
             await Campaign.at("delayed").start(None)
             await rig.clock.advance(59)
             with monkeypatch.context() as patch:  # time passes while the step is held up
-                patch.setattr(apps, "find_work", lambda running: "a limit" * running.desks.is_busy)
+                patch.setattr(apps, "find_work", lambda running: "a limit" * running.limit_clients.is_busy)
                 await rig.clock.advance(1)
                 await gate.reached()
                 await rig.clock.advance(60)
@@ -135,7 +135,7 @@ async def test_operator_can_neither_drop_the_messages_of_a_limit_nor_erase_it(wo
     async with open_admin(world.rig.client, "limited") as admin:
         state = Inspector(admin, WorkerReader(admin))
         with monkeypatch.context() as patch:
-            patch.setattr(Keeper, "_remove_run", refuse)
+            patch.setattr(LimitServer, "_remove_run", refuse)
             await holder.signal(world.Job.go, None)
             await world.rig.settle()
             (message,) = (await state.messages("Job", None, 10))["messages"]

@@ -16,7 +16,7 @@ RUNS, ITEMS, RATE = 6, 4, 5
 
 
 @pytest.mark.parametrize("seed", range(2))
-def test_no_place_or_item_is_lost_or_doubled_when_commits_fail(seed):
+def test_no_permit_or_item_is_lost_or_doubled_when_commits_fail(seed):
     app, times, throws, dice = q.App("mail"), [], [], random.Random(seed)
     smtp = app.limit("smtp", concurrency=2, rate=q.Rate(RATE, per=10))
     campaigns = app.limit("campaigns", concurrency=2)

@@ -8,5 +8,5 @@ from app.support.limit_proof import FAULTS, prove
 
 
 @pytest.mark.slow
-def test_provider_never_sees_more_than_the_limit_and_all_places_are_used_again():
+def test_provider_never_sees_more_than_the_limit_and_all_permits_are_used_again():
     asyncio.run(prove(FAULTS))

@@ -29,7 +29,7 @@ def test_waiters_whose_turn_is_near_are_named_once():
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_bounds_hold_and_no_place_stays_free(seed):
+def test_bounds_hold_and_no_permit_stays_free(seed):
     rng, queue, waiters = random.Random(seed), WaitQueue(Bounds(4, 2)), []
     for number in range(600):
         if rng.random() < 0.02:

@@ -10,7 +10,7 @@ from app.support.paths import APPS
 from cli.running import Command
 from quorate.testing import ProcessCluster
 
-FAULTS = ("kill a holder", "kill the keeper", "kill the leader", "stop the keeper")
+FAULTS = ("kill a holder", "kill the server", "kill the leader", "stop the server")
 
 
 async def prove(faults, store="cluster"):
@@ -31,8 +31,8 @@ async def prove(faults, store="cluster"):
             else:
                 await asyncio.sleep(0.01)
 
-    async def fill_all_places():
-        """The provider holds its answers until the whole limit is in use, so no place can have leaked."""
+    async def fill_all_permits():
+        """The provider holds its answers until the whole limit is in use, so no permit can have leaked."""
         provider.seconds = None
         await until(provider.count_open, AT_ONCE)
 
@@ -52,7 +52,7 @@ async def prove(faults, store="cluster"):
                     await let_run()
                     await asyncio.to_thread(cluster.restart, leader)
                 else:
-                    await fill_all_places()
+                    await fill_all_permits()
                     await until(lambda: running.watcher.table.claim("limit:model", 0) is not None)
                     name = running.watcher.table.claim("limit:model", 0).worker
                     if fault == "kill a holder":
@@ -62,7 +62,7 @@ async def prove(faults, store="cluster"):
                     process.terminate() if fault.startswith("stop") else process.kill()
                     await asyncio.gather(start_worker(), asyncio.to_thread(process.wait, PATIENCE))
                 await let_run()
-                await fill_all_places()
+                await fill_all_permits()
             load.cancel()
             provider.seconds = 0.0
             await runs[-1].start(port, group="last")  # its start may have been interrupted

@@ -56,7 +56,7 @@ async def test_runs_are_admitted_by_priority_and_in_turns_also_after_a_move(worl
     assert await ids(world, group="b") == await ids(world, group="b", status="queued") == ["b1", "b2"]
     with pytest.raises(RequestTimeout, match="it is still queued"):
         await runs[1].result(timeout=0)
-    await world.rig.kill(world.rig.worker_of(world.jobs._keeper()))
+    await world.rig.kill(world.rig.worker_of(world.jobs._server()))
     await world.expect(world.jobs, admitted_runs=1, queued_runs=7, oldest_seconds=7)
     await holder.signal(world.Job.go, None)
     await results(runs)
@@ -66,7 +66,7 @@ async def test_runs_are_admitted_by_priority_and_in_turns_also_after_a_move(worl
 
 @pytest.mark.parametrize("end", ["completed", "failed", "canceled", "deadline", "operator"])
 @limited(None, {"per_group": 1})
-async def test_place_is_held_while_a_run_sleeps_restarts_or_is_stuck_and_returned_by_any_end(world, end):
+async def test_permit_is_held_while_a_run_sleeps_restarts_or_is_stuck_and_returned_by_any_end(world, end):
     async def script(self, input):
         await self.sleep(10)
         if input != "again":
@@ -168,7 +168,7 @@ async def test_rate_of_a_workflow_bounds_its_admissions(world):
     began = q.now().timestamp()
     runs = [await world.start(world.Job, f"run {number}") for number in range(5)]
     await world.rig.clock.advance(70)
-    await world.rig.crash(world.jobs._keeper())
+    await world.rig.crash(world.jobs._server())
     await world.rig.clock.advance(100)
     await results(runs)
     assert [time - began for time in world.times] == [0, 0, 60, 60, 120]

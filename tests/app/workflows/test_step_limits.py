@@ -1,4 +1,4 @@
-"""An attempt holds a place in its step's limit, and a run that waits for places is unloaded."""
+"""An attempt holds a permit of its step's limit, and a run that waits for permits is unloaded."""
 
 import asyncio
 
@@ -9,7 +9,7 @@ import quorate.app as q
 from app.support.apps.limited_app import Declined, limited, results
 from app.support.fault_rig import PATIENCE, until
 from cli.alerts import check_alerts, needs_promtool, value
-from quorate.app.workflows.attempts import permits as places
+from quorate.app.workflows.attempts import permits
 from quorate.app.workflows.machine.driver import LINGER_STEPS, Driver
 from quorate.app.workflows.operations.control import RunControl
 
@@ -38,8 +38,8 @@ async def test_priorities_go_first_and_groups_take_turns_while_the_runs_are_unlo
         runs.append(await world.start(world.Flow, names, names.split(), script, group=names[0], priority=priority))
         await until(lambda: count_parked(world), number)
     assert len(world.rig.running.engine.busy) == 1
-    place = "the limit model" if step == "ask" else "its worker"
-    assert (await runs[-1].status()).waits == (f"{step}: a place in {place}",)
+    where = "the limit model" if step == "ask" else "its worker"
+    assert (await runs[-1].status()).waits == (f"{step}: a place in {where}",)
     if step == "alone":
         world.gates["gate"].open()
     else:
@@ -73,7 +73,7 @@ async def test_bounds_hold_for_all_workers_and_children_inherit_the_group(world)
 
 
 @limited({"concurrency": 1})
-async def test_pause_of_a_retry_holds_no_place_and_the_wait_is_no_part_of_the_timeout(world):
+async def test_pause_of_a_retry_holds_no_permit_and_the_wait_is_no_part_of_the_timeout(world):
     async def flaky():
         if world.log.count("flaky") == 1:
             raise ConnectionError
@@ -118,7 +118,7 @@ async def test_parked_run_still_gets_its_timers_signals_and_cancel(world):
 
 @pytest.mark.parametrize("end", ["operator", "changed code", "crash"])
 @limited({"concurrency": 1})
-async def test_parked_run_that_cannot_use_its_place_returns_it(world, end):
+async def test_parked_run_that_cannot_use_its_permit_returns_it(world, end):
     async def script(self, input):
         await self.do("first")
         await self.ask("second")
@@ -165,8 +165,8 @@ async def test_run_starts_no_step_and_leaves_no_ticket_right_after_its_slot_is_l
 
 
 @limited({"concurrency": 1})
-async def test_place_is_not_kept_for_a_run_that_takes_long_to_load(world, monkeypatch):
-    monkeypatch.setattr(places, "CLAIM_SECONDS", 0.01)
+async def test_permit_is_not_kept_for_a_run_that_takes_long_to_load(world, monkeypatch):
+    monkeypatch.setattr(permits, "CLAIM_SECONDS", 0.01)
     engine = world.rig.running.engine
     async with world.model.acquire():
         run = await world.start(world.Flow, "slow")
@@ -284,7 +284,7 @@ async def test_calls_of_many_runs_to_a_busy_key_wait_in_order(world):
 
 
 @limited({"concurrency": 1})
-async def test_parked_run_that_a_signal_makes_stuck_takes_no_place(world):
+async def test_parked_run_that_a_signal_makes_stuck_takes_no_permit(world):
     async def script(self, input):
         waiting = asyncio.ensure_future(self.ask("never"))
         1 / await self.go.wait()
@@ -302,7 +302,7 @@ async def test_parked_run_that_a_signal_makes_stuck_takes_no_place(world):
 
 @pytest.mark.parametrize("steps", [LINGER_STEPS - 1, LINGER_STEPS])
 @limited({"concurrency": 1})
-async def test_timer_of_a_long_run_fires_while_a_step_waits_for_a_place(world, steps):
+async def test_timer_of_a_long_run_fires_while_a_step_waits_for_a_permit(world, steps):
     async def script(self, input):
         await q.map(self.do, ["x"] * steps, window=1)
         try:

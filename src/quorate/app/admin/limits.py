@@ -8,7 +8,7 @@ from typing import Any, NoReturn
 
 from quorate.app.admin.connection import Admin, listed
 from quorate.app.core.durations import FOREVER_SECONDS, to_seconds
-from quorate.app.limits.limit import define_keeper
+from quorate.app.limits.limit import define_server
 from quorate.app.limits.records import PREFIX, Bounds, LimitStatus
 from quorate.app.model.definition import Declarer, Definition
 from quorate.app.model.extensions import Extensions
@@ -21,7 +21,7 @@ def _names(admin: Admin) -> list[str]:
     return sorted(name.removeprefix(PREFIX) for name in admin.table.declarations if name.startswith(PREFIX))
 
 
-def _keeper(admin: Admin, name: str) -> Any:
+def _server(admin: Admin, name: str) -> Any:
     if name not in (known := _names(admin)):
         raise InvalidArgument(f"the app {admin.name} has no limit {name!r}: expected one of {listed(known)}")
     return admin.caller().reference(_definition(admin.name, name), b"", 0, admin.timeout)
@@ -32,12 +32,12 @@ def _definition(app: str, name: str) -> Definition:
     def no_runtime() -> NoReturn:
         raise AssertionError("references to limits are made by their caller")
 
-    return define_keeper(Declarer(app, Extensions(), no_runtime), name)
+    return define_server(Declarer(app, Extensions(), no_runtime), name)
 
 
 async def read_limit(admin: Admin, name: str) -> LimitStatus:
     """Return the status of a limit. Raises InvalidArgument, and the errors of a call."""
-    status: LimitStatus = await _keeper(admin, name).look()
+    status: LimitStatus = await _server(admin, name).look()
     return status
 
 
@@ -50,7 +50,7 @@ async def read_limits(admin: Admin) -> list[LimitStatus]:
 async def pause_limit(admin: Admin, name: str, seconds: float | None) -> None:
     """Hold back the new starts of a limit for some seconds, which may be infinite, or end its pause for None."""
     await admin.check_may_write()
-    await _keeper(admin, name).pause(None if seconds is None else to_seconds(seconds, "duration", may_be_infinite=True))
+    await _server(admin, name).pause(None if seconds is None else to_seconds(seconds, "duration", may_be_infinite=True))
 
 
 def describe_limit(status: LimitStatus) -> str:

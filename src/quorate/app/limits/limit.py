@@ -12,19 +12,19 @@ from typing import Any, Final, final
 
 from quorate.app.core.durations import Duration, to_seconds
 from quorate.app.core.records.slots import Declaration
-from quorate.app.limits.desk import Desks, Ticket
-from quorate.app.limits.keeper import Keeper
+from quorate.app.limits.client import LimitClients, Ticket
 from quorate.app.limits.records import PREFIX, Bounds, LimitStatus, check_group, check_priority
+from quorate.app.limits.server import LimitServer
 from quorate.app.model.context import current
 from quorate.app.model.definition import Declarer, Definition
 from quorate.app.model.functions import wait
 from quorate.errors import ConfigError, InvalidArgument, WaitTimeout
 
-__all__ = ["Limit", "LimitBlock", "Rate", "define_keeper", "open_desks", "retired_limits"]
+__all__ = ["Limit", "LimitBlock", "Rate", "define_server", "open_clients", "retired_limits"]
 
 COUNT_MAX: Final = 1_000_000_000
 TIMEOUT_SECONDS_MIN: Final = 0.25
-"""Even a free place takes a request to the keeper."""
+"""Even a free permit takes a request to the server."""
 
 
 @final
@@ -71,8 +71,8 @@ class Limit:
             raise ConfigError(f"the limit {name} has no bound: pass concurrency=, per_group= or rate=")
         self.name: Final = name
         self.bounds: Final = Bounds(concurrency, per_group, () if rate is None else ((rate.count, rate.per),))
-        self.definition: Final = define_keeper(app, name)
-        self.desks: Final[dict[object, Desks]] = {}
+        self.definition: Final = define_server(app, name)
+        self.clients: Final[dict[object, LimitClients]] = {}
         """Those of the workers in this process, by the threads of their runtime, which its copies share."""
 
     def acquire(self, *, group: str | None = None, priority: int = 0, timeout: Duration | None = None) -> LimitBlock:
@@ -90,18 +90,18 @@ class Limit:
 
         Raises InvalidArgument, and the errors of a call.
         """
-        await self._keeper().pause(to_seconds(duration, "duration", may_be_infinite=True))
+        await self._server().pause(to_seconds(duration, "duration", may_be_infinite=True))
 
     async def resume(self) -> None:
         """End a pause. Raises the errors of a call."""
-        await self._keeper().pause(None)
+        await self._server().pause(None)
 
     async def status(self) -> LimitStatus:
         """Return the holders and the waiters. Raises the errors of a call."""
-        status: LimitStatus = await self._keeper().look()
+        status: LimitStatus = await self._server().look()
         return status
 
-    def _keeper(self) -> Any:
+    def _server(self) -> Any:
         return self.definition.reference(None, 5.0)
 
     def __repr__(self) -> str:
@@ -123,8 +123,8 @@ class LimitBlock:
         runtime = limit.definition.runtime()
         if context is not None and context.barrier is not None:  # this makes a run stuck, which must use limit=
             await context.barrier()
-        desks = limit.desks.get(runtime.threads)
-        if desks is None or runtime.loop is not asyncio.get_running_loop():
+        clients = limit.clients.get(runtime.threads)
+        if clients is None or runtime.loop is not asyncio.get_running_loop():
             raise ConfigError(
                 f"a place of the limit {limit.name} belongs to a worker's session: use acquire() in a call, a job or "
                 "the event loop of `async with app.run(...)`"
@@ -136,19 +136,19 @@ class LimitBlock:
         def notify() -> None:
             if ticket.is_granted and not granted.done():
                 granted.set_result(None)
-                desks.waiting_contexts.remove(context)
+                clients.waiting_contexts.remove(context)
 
         name = "acquire()" if context is None else ": ".join([*context.chain[-1:], context.name])
-        ticket = desks.by_component[limit.definition.name].ask(name, *self._order, runtime.clock.now(), notify)
+        ticket = clients.by_component[limit.definition.name].ask(name, *self._order, runtime.clock.now(), notify)
         self._ticket = ticket
-        desks.waiting_contexts.append(context)
+        clients.waiting_contexts.append(context)
         try:
             seconds = None if self._seconds == math.inf else max(self._seconds, TIMEOUT_SECONDS_MIN)
             if not (await asyncio.wait([granted], timeout=seconds))[0] and not granted.done():
                 raise WaitTimeout(f"the limit {limit.name} had no free place within {self._seconds:g} s")
         except BaseException:
             if not granted.done():
-                desks.waiting_contexts.remove(context)
+                clients.waiting_contexts.remove(context)
             self._release()
             raise
         ticket.start()
@@ -168,9 +168,9 @@ class LimitBlock:
         wait(self.__aexit__())
 
 
-def define_keeper(app: Declarer, name: str) -> Definition:
+def define_server(app: Declarer, name: str) -> Definition:
     """Return the hidden component of a limit."""
-    cls = type(PREFIX + name, (Keeper,), {})
+    cls = type(PREFIX + name, (LimitServer,), {})
     return Definition(app, cls, Declaration("singleton"), pipeline=True, is_internal=True)
 
 
@@ -179,21 +179,21 @@ def retired_limits(
 ) -> dict[str, Definition]:
     """Return the limits that only other versions of the program declare. Workers host them, to let their runs go."""
     names = [name for name, one in declarations.items() if name.startswith(PREFIX) and one.kind == "singleton"]
-    return {name: define_keeper(app, name.removeprefix(PREFIX)) for name in names if name not in definitions}
+    return {name: define_server(app, name.removeprefix(PREFIX)) for name in names if name not in definitions}
 
 
 @contextlib.contextmanager
-def open_desks(desks: Desks, limits: Mapping[str, Limit]) -> Iterator[None]:
-    """Add a desk for each limit that a worker hosts, and let ``acquire()`` find them during a block."""
-    threads = desks.host.environment.runtime.threads
-    for name, definition in desks.host.definitions.items():
+def open_clients(clients: LimitClients, limits: Mapping[str, Limit]) -> Iterator[None]:
+    """Add a client for each limit that a worker hosts, and let ``acquire()`` find them during a block."""
+    threads = clients.host.environment.runtime.threads
+    for name, definition in clients.host.definitions.items():
         if name.startswith(PREFIX):
             limit = limits.get(name.removeprefix(PREFIX))
-            desks.add(definition, Bounds() if limit is None else limit.bounds)
+            clients.add(definition, Bounds() if limit is None else limit.bounds)
     for limit in limits.values():
-        limit.desks[threads] = desks
+        limit.clients[threads] = clients
     try:
         yield
     finally:
         for limit in limits.values():
-            del limit.desks[threads]
+            del limit.clients[threads]

@@ -58,20 +58,20 @@ class WaitQueue:
         """The lanes of each priority, in the order of their turns."""
         self._priorities: list[int] = []
         self._full: dict[str, dict[int, _Lane]] = {}
-        """The lanes that have left their turns, because their group has all its places."""
+        """The lanes that have left their turns, because their group has all its permits."""
         self._pace = Starts()
         self._told: set[Waiter] = set()
         self._told_at = -math.inf
 
     def set_bounds(self, bounds: Bounds) -> None:
-        """Change the bounds. Holders beyond the new ones keep their places."""
+        """Change the bounds. Holders beyond the new ones keep their permits."""
         if bounds != self.bounds:
             self.bounds = bounds
             for group in list(self._full):
                 self._reopen(group)
 
     def add(self, waiter: Waiter) -> None:
-        """Add a waiter, or a holder if it has a place already."""
+        """Add a waiter, or a holder if it has a permit already."""
         if waiter.state != WAITING:
             self._hold(waiter)
             return
@@ -95,7 +95,7 @@ class WaitQueue:
             self._reopen(waiter.group)
 
     def grant(self, room: int, now: float) -> list[Waiter]:
-        """Give the free places to the next waiters, at most ``room``. ``now`` is a monotonic time."""
+        """Give the free permits to the next waiters, at most ``room``. ``now`` is a monotonic time."""
         granted: list[Waiter] = []
         if self.bounds.concurrency is not None:
             room = min(room, self.bounds.concurrency - len(self.holders))
@@ -116,7 +116,7 @@ class WaitQueue:
         return granted
 
     def is_full(self, group: str) -> bool:
-        """Return whether a group has all the places that ``per_group`` allows."""
+        """Return whether a group has all the permits that ``per_group`` allows."""
         return self._held.get(group, 0) >= (self.bounds.per_group or math.inf)
 
     def pace(self, now: float) -> float:

@@ -1,4 +1,4 @@
-"""What a limit stores, and what its keeper and the workers tell each other. Pure.
+"""What a limit stores, and what its server and the workers tell each other. Pure.
 
 Times are in seconds since 1970, by the app's clock.
 """
@@ -43,7 +43,7 @@ WAITING: Final = 0
 GRANTED: Final = 1
 STARTED: Final = 2
 RELEASED: Final = 3
-"""The states of a waiter, in their order. A granted one has its place, and a started one has begun its work."""
+"""The states of a waiter, in their order. A granted one has its permit, and a started one has begun its work."""
 
 
 def check_group(group: str | None) -> str:
@@ -111,7 +111,7 @@ class Bounds(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Waiter(msgspec.Struct, array_like=True, gc=False, eq=False):
-    """A request for a place: the ticket of a worker, or a run. A run is stored in this form, under its ``name``."""
+    """A request for a permit: the ticket of a worker, or a run. A run is stored in this form, under its ``name``."""
 
     name: str
     """What an operator sees of a ticket. For a run, see :func:`name_run`."""
@@ -126,12 +126,12 @@ class Waiter(msgspec.Struct, array_like=True, gc=False, eq=False):
 
 
 class Turns(msgspec.Struct, array_like=True):
-    """The numbers of a worker's tickets that have a place now, and of those that will have one in a moment."""
+    """The numbers of a worker's tickets that have a permit now, and of those that will have one in a moment."""
 
     granted: list[int] = []
     soon: list[int] = []
     has_rate: bool = False
-    """Whether the keeper needs to hear of each start at once."""
+    """Whether the server needs to hear of each start at once."""
 
 
 class LimitRecord(msgspec.Struct, omit_defaults=True):
@@ -141,11 +141,11 @@ class LimitRecord(msgspec.Struct, omit_defaults=True):
     paused_until: float = 0.0
     starts: list[tuple[float, int]] = []
     unstarted: int = 0
-    """For a rate: the recent starts, and the tickets that had a place but had not reported their start."""
+    """For a rate: the recent starts, and the tickets that had a permit but had not reported their start."""
 
 
 class LimitHolder(msgspec.Struct, frozen=True):
-    """A step, a block of ``acquire()`` or a run that has a place. ``worker`` is empty for a run."""
+    """A step, a block of ``acquire()`` or a run that has a permit. ``worker`` is empty for a run."""
 
     name: str
     group: str

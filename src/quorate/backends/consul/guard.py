@@ -20,7 +20,7 @@ import math
 from collections.abc import Sequence
 from typing import Any, Final, final
 
-from quorate.backends.consul.leases import Keeper, Lease, create_session
+from quorate.backends.consul.leases import Lease, SessionRenewer, create_session
 from quorate.backends.consul.names import name_of
 from quorate.backends.consul.reader import KeyReader
 from quorate.backends.consul.wire import Agents
@@ -50,9 +50,11 @@ def _operation(verb: str, key: bytes, value: bytes = b"", **more: Any) -> dict[s
 class Guard:
     """The reservations of one session."""
 
-    def __init__(self, lease: Lease, keeper: Keeper, agents: Agents, reader: KeyReader, layout: Layout) -> None:
+    def __init__(
+        self, lease: Lease, renewer: SessionRenewer, agents: Agents, reader: KeyReader, layout: Layout
+    ) -> None:
         self._lease = lease
-        self._keeper = keeper
+        self._renewer = renewer
         self._agents = agents
         self._reader = reader
         self._layout = layout
@@ -102,7 +104,9 @@ class Guard:
         lease = self._lease
         if self._companion is None or self._companion.opened.error:
             label = f"guard of {lease.label}"
-            self._companion = self._keeper.grant(lease.ttl, label, self._handle_event, lock_delay=lock_delay(lease.ttl))
+            self._companion = self._renewer.grant(
+                lease.ttl, label, self._handle_event, lock_delay=lock_delay(lease.ttl)
+            )
         if lease.is_over:
             self._close_companion()
         yield self._companion.opened

@@ -1,4 +1,4 @@
-"""The lifetime of Consul's sessions, and the *keeper*, a thread that renews them.
+"""The lifetime of Consul's sessions, and the *renewer*, a thread that renews them.
 
 Sessions have no health checks, because a check may end the session of a healthy client (patroni#522). Consul ends a
 session after one to two times its time to live without a renewal, or earlier; `guard.py` deals with that.
@@ -22,7 +22,7 @@ from quorate.client.flow import Flow
 from quorate.engine.slot import Slot
 from quorate.errors import AccessDenied, Indeterminate, NoQuorum, Overloaded, Rejected, SessionLost
 
-__all__ = ["Keeper", "Lease", "create_session"]
+__all__ = ["Lease", "SessionRenewer", "create_session"]
 
 RENEW_SHARE: Final = 1 / 5
 """The time between two renewals, as a share of the time to live."""
@@ -60,14 +60,14 @@ def create_session(agents: Agents, label: str, ttl: float, delay: float) -> Repl
 
 @final
 class Lease:
-    """A session in Consul, which the keeper creates, renews and destroys.
+    """A session in Consul, which the renewer creates, renews and destroys.
 
     With a ``probe``, no session is created and ``id`` stays 0. The lease is open once the probe has succeeded.
     """
 
     def __init__(
         self,
-        keeper: Keeper,
+        renewer: SessionRenewer,
         agents: Agents,
         ttl: float,
         label: str,
@@ -88,7 +88,7 @@ class Lease:
         # Runs before the session is destroyed. A lost session releases nothing: the program may still rely on its
         # deadline.
         self.release: Callable[[], Flow[None]] | None = None
-        self._keeper = keeper
+        self._renewer = renewer
         self._agents = agents
         self._probe = probe
         self._confirmed = 0.0  # when the last acknowledged renewal was sent
@@ -134,20 +134,20 @@ class Lease:
             self._asking.put(True)
             return
         if answered.error is not None:
-            self._keeper.min_ttl = _min_ttl(str(answered.error)) or self._keeper.min_ttl
+            self._renewer.min_ttl = _min_ttl(str(answered.error)) or self._renewer.min_ttl
             self.opened.fail(answered.error)
             self.close()
             return
         answer = answered.wait()
         if answer.status == 404:
-            self.opened.fail(not_consul(self._keeper.shown))
+            self.opened.fail(not_consul(self._renewer.shown))
             self.close()
             return
         self.name = answer.body["ID"]
         self.id, self._confirmed = id_of(self.name), sent
         self._asking.put(True)
         if self.is_over:
-            self._keeper.destroy(self, Reply())
+            self._renewer.destroy(self, Reply())
         self.opened.set(None)
 
     def _renewed(self, answered: Reply[Answer], sent: float) -> None:
@@ -173,12 +173,12 @@ class Lease:
             self._closed = Reply()
             self.opened.fail(SessionLost("the Consul session has ended"))
             self.ended.set(None)
-            self._keeper.destroy(self, self._closed)
+            self._renewer.destroy(self, self._closed)
         return self._closed
 
 
 @final
-class Keeper:
+class SessionRenewer:
     """Keeps the leases of one client alive, in a thread that the first lease starts."""
 
     def __init__(self, agents: Agents, shown: str) -> None:
@@ -207,7 +207,7 @@ class Keeper:
         self._leases[lease] = None
         self._signals.put(None)
         if self._starts.take():
-            threading.Thread(target=self._keep, name="quorate-consul-keeper", daemon=True).start()
+            threading.Thread(target=self._keep, name="quorate-consul-renewer", daemon=True).start()
         return lease
 
     def report(self, event: str) -> None:

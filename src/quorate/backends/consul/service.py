@@ -10,7 +10,7 @@ from collections.abc import Callable
 from typing import Any, Final, final
 
 from quorate.backends.consul.guard import Guard, lock_delay
-from quorate.backends.consul.leases import Keeper
+from quorate.backends.consul.leases import SessionRenewer
 from quorate.backends.consul.reader import KeyReader
 from quorate.backends.consul.session import ConsulSession
 from quorate.backends.consul.wire import Agents
@@ -53,18 +53,18 @@ class Consul:
         self._url = url
         self._layout = Layout(url.namespace.encode())
         self._reader = KeyReader(self.agents, self._layout.absent, url.shown)
-        self._keeper = Keeper(self.agents, url.shown)
+        self._renewer = SessionRenewer(self.agents, url.shown)
         self._sessions: set[ConsulSession] = set()
         self._is_suspended = False
 
     @property
     def over(self) -> bool:
         """Whether the service is closed."""
-        return self._keeper.is_closed
+        return self._renewer.is_closed
 
     @property
     def min_ttl(self) -> float:
-        return self._keeper.min_ttl
+        return self._renewer.min_ttl
 
     @property
     def trouble(self) -> str:
@@ -76,9 +76,9 @@ class Consul:
     def _open(self, ttl: float, label: str, report: Callable[[str], None], use: Use) -> Flow[Session]:
         delay = lock_delay(ttl) if use is Use.PRIVATE else 0.0
         probe = self._probe if use is Use.READING else None
-        lease = self._keeper.grant(ttl, label, report, lock_delay=delay, probe=probe)
+        lease = self._renewer.grant(ttl, label, report, lock_delay=delay, probe=probe)
         yield lease.opened
-        guard = Guard(lease, self._keeper, self.agents, self._reader, self._layout)
+        guard = Guard(lease, self._renewer, self.agents, self._reader, self._layout)
         session = ConsulSession(lease, guard, self.agents, self._reader)
         self._sessions.add(session)
         lease.ended.then(lambda _: self._sessions.discard(session))
@@ -97,13 +97,13 @@ class Consul:
                 watch.interrupt()
         if self.agents.failures >= len(self._url.hosts) and not self._is_suspended:
             self._is_suspended = True
-            self._keeper.report("suspended")
+            self._renewer.report("suspended")
 
     def _handle_recovery(self) -> None:
         """Handle an answer after failures."""
         if self._is_suspended:
             self._is_suspended = False
-            self._keeper.report("connected")
+            self._renewer.report("connected")
 
     def status(self) -> Reply[dict[str, Any]]:
         return carry(self._status(), no_pause)
@@ -123,7 +123,7 @@ class Consul:
         }
 
     def close(self) -> None:
-        self._keeper.close()
+        self._renewer.close()
         for session in list(self._sessions):  # left if the client was collected without close()
             for watch in list(session.watches):
                 watch.stop()

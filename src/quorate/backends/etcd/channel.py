@@ -1,4 +1,4 @@
-"""The connection that all sessions of a client share. The keeper (`leases.py`) replaces it when it fails."""
+"""The connection that all sessions of a client share. The renewer (`leases.py`) replaces it when it fails."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from quorate.backends.etcd.wire import MemberConnection
 from quorate.backends.reply import Reply, failed
 from quorate.errors import NoQuorum
 
-__all__ = ["Channel"]
+__all__ = ["MemberChannel"]
 
 
 @final
-class Channel:
+class MemberChannel:
     """Sends requests to the member that is in use. Methods may be called from any thread."""
 
     def __init__(self, shown: str) -> None:

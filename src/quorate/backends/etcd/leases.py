@@ -1,6 +1,6 @@
-"""Leases, which are the sessions of etcd, and the *keeper*, a thread that renews them.
+"""Leases, which are the sessions of etcd, and the *renewer*, a thread that renews them.
 
-If the member in use does not answer or has no leader, the keeper connects to another one.
+If the member in use does not answer or has no leader, the renewer connects to another one.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ import time
 from collections.abc import Callable
 from typing import Any, Final, final
 
-from quorate.backends.etcd.channel import Channel
+from quorate.backends.etcd.channel import MemberChannel
 from quorate.backends.etcd.members import Members
 from quorate.backends.etcd.watch import WatchSet, WatchStream
 from quorate.backends.etcd.wire import PROXY_ADVICE, MemberConnection, message
@@ -23,7 +23,7 @@ from quorate.backends.service import Use
 from quorate.engine.slot import Slot
 from quorate.errors import Indeterminate, LimitExceeded, NoQuorum, QuorateError
 
-__all__ = ["Keeper", "Lease"]
+__all__ = ["Lease", "LeaseRenewer"]
 
 RENEW_SHARE: Final = 1 / 5
 """The time between two renewals, as a share of the time to live."""
@@ -47,14 +47,14 @@ _log = logging.getLogger("quorate.backends")
 class Lease:
     """The lifetime of a session. For ``Use.READING``, etcd is not asked for a lease, and ``id`` stays 0."""
 
-    def __init__(self, keeper: Keeper, ttl: float, report: Callable[[str], None], use: Use) -> None:
+    def __init__(self, renewer: LeaseRenewer, ttl: float, report: Callable[[str], None], use: Use) -> None:
         self.opened: Final[Reply[None]] = Reply()
         self.ended: Final[Reply[None]] = Reply()  # when the client stops using it
         self.is_over = False
         self.id = 0
         self.ttl = ttl
         self.report: Final = report
-        self._keeper = keeper
+        self._renewer = renewer
         self._confirmed = 0.0  # when the last acknowledged renewal was sent
         self._use = use
         self._sent: float | None = None  # when the unanswered renewal was sent
@@ -75,18 +75,18 @@ class Lease:
         if (sent := self._sent) is not None:
             if now - sent > max(self.ttl * SILENCE_SHARE, PROXY_SECONDS):
                 if self._witness is not None and self._witness.done and self._witness.error is None:
-                    self._keeper.warn_of_proxy(connection)
+                    self._renewer.warn_of_proxy(connection)
                 connection.fail(f"etcd at {connection.address} has not answered for {now - sent:.1f} s")
         elif self._use is Use.READING:
             # Without a lease, only a read shows whether the member still answers.
-            if not self.opened.set(None) and not self._keeper.has_leases:
+            if not self.opened.set(None) and not self._renewer.has_leases:
                 self._sent = now
-                self._keeper.members.probe(connection).then(self._probed)
+                self._renewer.members.probe(connection).then(self._probed)
         elif self.id:
             self._sent = now
             connection.renew(self.id).then(lambda reply: self._renewed(reply, now))
-            is_in_doubt = connection.has_user and self._keeper.checks_renewals
-            self._witness = self._keeper.members.probe(connection) if is_in_doubt else None
+            is_in_doubt = connection.has_user and self._renewer.checks_renewals
+            self._witness = self._renewer.members.probe(connection) if is_in_doubt else None
         else:
             lease_id = random.getrandbits(62) | 1
             request = message["LeaseGrantRequest"](TTL=max(math.ceil(self.ttl), 1), ID=lease_id)
@@ -113,7 +113,7 @@ class Lease:
             return  # a late answer
         self.id, self._confirmed = grant.ID, sent
         if self.ttl < 1 or math.ceil(self.ttl) < grant.TTL:
-            self._keeper.min_ttl = float(grant.TTL)
+            self._renewer.min_ttl = float(grant.TTL)
             self.opened.fail(
                 LimitExceeded(
                     f"etcd keeps leases for {grant.TTL} s at least, but {self.ttl:g} s was requested; choose a longer "
@@ -131,8 +131,8 @@ class Lease:
     def _renewed(self, reply: Reply[int], sent: float) -> None:
         self._sent = None
         if reply.error is not None:
-            return  # the keeper connects again
-        self._keeper.checks_renewals = False
+            return  # the renewer connects again
+        self._renewer.checks_renewals = False
         remaining = reply.wait()
         if remaining <= 0:
             self.lose()
@@ -150,16 +150,16 @@ class Lease:
         if self._closed is None:
             self.is_over = True
             self._closed = Reply()
-            self._keeper.revoke(self, self._closed)
+            self._renewer.revoke(self, self._closed)
             self.ended.set(None)
         return self._closed
 
 
 @final
-class Keeper:
+class LeaseRenewer:
     """Keeps the channel connected and the leases alive, in a thread that the first lease starts."""
 
-    def __init__(self, channel: Channel, members: Members, watches: WatchSet) -> None:
+    def __init__(self, channel: MemberChannel, members: Members, watches: WatchSet) -> None:
         self.members: Final = members
         self.min_ttl = 0.0  # see `Service.min_ttl`
         self.checks_renewals = True  # until it is known whether the servers answer renewals
@@ -228,7 +228,7 @@ class Keeper:
         self._is_closed = True
         self._wake()
 
-    # In the thread of the keeper
+    # In the thread of the renewer
 
     def _wake(self) -> None:
         self._signals.put(None)

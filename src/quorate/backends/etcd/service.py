@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Final, final
 
-from quorate.backends.etcd.channel import Channel
-from quorate.backends.etcd.leases import Keeper
+from quorate.backends.etcd.channel import MemberChannel
+from quorate.backends.etcd.leases import LeaseRenewer
 from quorate.backends.etcd.members import Members
 from quorate.backends.etcd.session import WRITES_MAX, EtcdSession
 from quorate.backends.etcd.watch import WatchSet
@@ -41,13 +41,13 @@ class Etcd:
     def __init__(self, url: ServiceUrl) -> None:
         self._url = url
         self._layout = Layout(url.namespace.encode())
-        self._channel = Channel(url.shown)
+        self._channel = MemberChannel(url.shown)
         self._watches = WatchSet()
-        self._keeper = Keeper(self._channel, Members(url, self._layout.absent), self._watches)
+        self._renewer = LeaseRenewer(self._channel, Members(url, self._layout.absent), self._watches)
 
     @property
     def min_ttl(self) -> float:
-        return self._keeper.min_ttl
+        return self._renewer.min_ttl
 
     @property
     def trouble(self) -> str:
@@ -57,7 +57,7 @@ class Etcd:
         return carry(self._open(ttl, report, use), no_pause)
 
     def _open(self, ttl: float, report: Callable[[str], None], use: Use) -> Flow[Session]:
-        lease = self._keeper.grant(ttl, report, use)
+        lease = self._renewer.grant(ttl, report, use)
         yield lease.opened
         return EtcdSession(lease, self._channel, self._watches, self._layout)
 
@@ -73,4 +73,4 @@ class Etcd:
         )
 
     def close(self) -> None:
-        self._keeper.close()
+        self._renewer.close()

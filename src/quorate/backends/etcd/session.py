@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final, final
 
-from quorate.backends.etcd.channel import Channel
+from quorate.backends.etcd.channel import MemberChannel
 from quorate.backends.etcd.leases import Lease
 from quorate.backends.etcd.watch import EtcdWatch, WatchSet
 from quorate.backends.etcd.wire import CREATE, MOD, message, range_request, row_of
@@ -26,7 +26,7 @@ WRITES_MAX: Final = 127
 class EtcdSession:
     """See :class:`~quorate.backends.service.Session`. The session has the id of its lease."""
 
-    def __init__(self, lease: Lease, channel: Channel, watches: WatchSet, layout: Layout) -> None:
+    def __init__(self, lease: Lease, channel: MemberChannel, watches: WatchSet, layout: Layout) -> None:
         self.id: Final = lease.id
         self.ttl: Final = lease.ttl
         self.soon: Final = channel.soon

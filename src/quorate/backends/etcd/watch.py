@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable
 from typing import Any, Final, final
 
-from quorate.backends.etcd.channel import Channel
+from quorate.backends.etcd.channel import MemberChannel
 from quorate.backends.etcd.wire import DELETED, PROXY_ADVICE, MemberConnection, message, range_request, row_of
 from quorate.backends.reply import Reply
 from quorate.backends.service import Feed, KeyRow
@@ -24,7 +24,9 @@ CREATE_SECONDS: Final = 5.0
 class EtcdWatch:
     """Reads a range once, and then receives every change, even after the client has connected again."""
 
-    def __init__(self, channel: Channel, watches: WatchSet, start: bytes, end: bytes, after: int, feed: Feed) -> None:
+    def __init__(
+        self, channel: MemberChannel, watches: WatchSet, start: bytes, end: bytes, after: int, feed: Feed
+    ) -> None:
         self.alive: Final = Slot(True)  # taken by the call that ends it
         self.was_ignored = False  # whether a working server has left its latest request unconfirmed
         self._channel = channel
@@ -37,7 +39,7 @@ class EtcdWatch:
         self._asking = Slot(True)  # taken while the state is read
 
     def begin(self) -> None:
-        """Start or continue the watch on the current connection. The keeper calls it again after it has connected."""
+        """Start or continue the watch on the current connection. The renewer calls it again after it has connected."""
         if not self.alive:
             return
         if self._has_state:

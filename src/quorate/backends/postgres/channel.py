@@ -25,7 +25,7 @@ from quorate.errors import AccessDenied, ConfigError, Indeterminate, QuorateErro
 from quorate.postgres.database import Database, ServerChanged
 from quorate.postgres.url import DatabaseUrl
 
-__all__ = ["Channel", "Head"]
+__all__ = ["Head", "StatementChannel"]
 
 CONNECTIONS: Final = 3
 """The most connections for statements. Requests leave one of them to the renewal of sessions."""
@@ -57,7 +57,7 @@ class Head(NamedTuple):
 
 
 @final
-class Channel:
+class StatementChannel:
     """The statements of one client. ``follow`` is called with each new run, before any statement uses it.
 
     Its argument says whether the database has lost a revision that this client has seen.

@@ -1,4 +1,4 @@
-"""Leases, which are the sessions of PostgreSQL, and the *keeper*, which renews its own and ends those of dead clients.
+"""Leases, which are the sessions of PostgreSQL, and the *supervisor*, which renews its own and ends expired ones.
 
 No server process ends a session, and no wall clock does. A session's row counts its renewals. Every client looks at
 all rows, and ends a session whose count has stood still for a whole lease, on that client's monotonic clock and in one
@@ -21,12 +21,12 @@ import time
 from collections.abc import Callable, Collection, Iterable
 from typing import Final, NamedTuple, final
 
-from quorate.backends.postgres.channel import Channel
+from quorate.backends.postgres.channel import StatementChannel
 from quorate.backends.postgres.thread import LoopThread, wait_until_set
 from quorate.backends.service import KeyRow
 from quorate.errors import AccessDenied, LimitExceeded, QuorateError, Unreachable
 
-__all__ = ["PAUSE_SECONDS", "TTL_MIN", "Keeper", "Lease"]
+__all__ = ["PAUSE_SECONDS", "TTL_MIN", "Lease", "LeaseSupervisor"]
 
 TTL_MIN: Final = 0.5
 RENEW_SHARE: Final = 1 / 5
@@ -86,11 +86,11 @@ class _Sighting(NamedTuple):
 
 
 @final
-class Keeper:
+class LeaseSupervisor:
     """Keeps the leases of one client. ``looked`` is called after each contact, ``ended`` with each ended lease."""
 
     def __init__(
-        self, thread: LoopThread, channel: Channel, looked: Callable[[], None], ended: Callable[[Lease], None]
+        self, thread: LoopThread, channel: StatementChannel, looked: Callable[[], None], ended: Callable[[Lease], None]
     ) -> None:
         self.is_connected = False
         self._thread = thread
@@ -183,7 +183,7 @@ class Keeper:
         self._sightings.pop(session, None)
         self._looked()
 
-    # The keeper's round
+    # The supervisor's round
 
     async def _keep(self) -> None:
         while True:

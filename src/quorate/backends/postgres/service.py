@@ -12,8 +12,8 @@ from collections.abc import Callable, Iterable
 from typing import Any, Final, final
 
 from quorate.backends.layout import Layout
-from quorate.backends.postgres.channel import Channel
-from quorate.backends.postgres.leases import TTL_MIN, Keeper
+from quorate.backends.postgres.channel import StatementChannel
+from quorate.backends.postgres.leases import TTL_MIN, LeaseSupervisor
 from quorate.backends.postgres.session import VALUE_BYTES_MAX, PostgresSession
 from quorate.backends.postgres.thread import LoopThread
 from quorate.backends.postgres.watch import Watcher
@@ -45,10 +45,10 @@ class Postgres:
         self._addresses = url.addresses
         self._layout = Layout(url.namespace.encode())
         self._thread = thread = LoopThread(self._finish)
-        self._channel = channel = Channel(database, self._follow)
+        self._channel = channel = StatementChannel(database, self._follow)
         self._watcher = watcher = Watcher(thread, channel)
-        self._keeper = Keeper(thread, channel, watcher.catch_up, watcher.end_all)
-        self.doubts: Final = self._keeper.doubts
+        self._supervisor = LeaseSupervisor(thread, channel, watcher.catch_up, watcher.end_all)
+        self.doubts: Final = self._supervisor.doubts
 
     @property
     def trouble(self) -> str:
@@ -63,20 +63,20 @@ class Postgres:
         head = self._channel.head
         assert head is not None, "the client has attached"
         self.capabilities = dataclasses.replace(self.capabilities, ttl_range=(TTL_MIN, head.max_lease_ms / 1000))
-        self._keeper.follow(has_lost)
+        self._supervisor.follow(has_lost)
         self._watcher.follow()
 
     def open(self, ttl: float, label: str, report: Callable[[str], None], use: Use = Use.SHARED) -> Reply[Session]:
         return self._thread.ask(self._open, ttl, label, report, use)
 
     async def _open(self, ttl: float, label: str, report: Callable[[str], None], use: Use) -> Session:
-        lease = await self._keeper.open(ttl, label, report, has_row=use is not Use.READING)
+        lease = await self._supervisor.open(ttl, label, report, has_row=use is not Use.READING)
         mark = self._layout.mark(lease.id)
-        return PostgresSession(lease, use, mark, self._thread, self._channel, self._keeper, self._watcher)
+        return PostgresSession(lease, use, mark, self._thread, self._channel, self._supervisor, self._watcher)
 
     def outlast(self, sessions: Iterable[int]) -> Reply[None]:
         """Stay until sessions have proved to be alive, or have been ended. There may be no other client to end them."""
-        return self._thread.ask(self._keeper.outlast, list(sessions))
+        return self._thread.ask(self._supervisor.outlast, list(sessions))
 
     def status(self) -> Reply[dict[str, Any]]:
         head = self._channel.head
@@ -85,7 +85,7 @@ class Postgres:
                 "service": "postgresql",
                 "version": "" if head is None else head.server_version.partition(" ")[0],
                 "servers": self._addresses or [self.database.shown],
-                "connected": self._keeper.is_connected,
+                "connected": self._supervisor.is_connected,
                 "withheld_seconds": round(self.withheld_seconds, 1),
             }
         )

@@ -7,8 +7,8 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Final, final
 
-from quorate.backends.postgres.channel import Channel
-from quorate.backends.postgres.leases import PAUSE_SECONDS, Keeper, Lease
+from quorate.backends.postgres.channel import StatementChannel
+from quorate.backends.postgres.leases import PAUSE_SECONDS, Lease, LeaseSupervisor
 from quorate.backends.postgres.thread import LoopThread
 from quorate.backends.postgres.watch import NO_END, Watch, Watcher, hint_of, row_of
 from quorate.backends.reply import Reply
@@ -40,20 +40,20 @@ class PostgresSession:
         use: Use,
         mark: bytes,
         thread: LoopThread,
-        channel: Channel,
-        keeper: Keeper,
+        channel: StatementChannel,
+        supervisor: LeaseSupervisor,
         watcher: Watcher,
     ) -> None:
         self.id: Final = lease.id
         self.ttl: Final = lease.ttl
         self.soon: Final = thread.soon
-        self.doubts: Final = keeper.doubts
+        self.doubts: Final = supervisor.doubts
         self._lease = lease
         self._use = use
         self._mark = mark
         self._thread = thread
         self._channel = channel
-        self._keeper = keeper
+        self._supervisor = supervisor
         self._watcher = watcher
         self._closed: Reply[None] | None = None
 
@@ -78,10 +78,10 @@ class PostgresSession:
         while is_pause_overdue and self.withholds_grants():
             self._check_alive()
             await asyncio.sleep(PAUSE_SECONDS)
-        if not await self._keeper.overdue():
+        if not await self._supervisor.overdue():
             return is_pause_overdue
         owners = {row.session for row in (await self._range(start, end, 0, True)).rows}
-        return not owners or await self._keeper.outlast_overdue(owners) or is_pause_overdue
+        return not owners or await self._supervisor.outlast_overdue(owners) or is_pause_overdue
 
     def _check_alive(self) -> None:
         if self._lease.is_over:
@@ -91,7 +91,7 @@ class PostgresSession:
         if self._closed is None:
             self._lease.is_over = True
             closed = self._closed = Reply()
-            self._thread.ask(self._keeper.close, self._lease).then(lambda _: closed.set(None))
+            self._thread.ask(self._supervisor.close, self._lease).then(lambda _: closed.set(None))
         return self._closed
 
     # Reading

@@ -1,7 +1,7 @@
 """The watches of a client. One task reads the history for all of them, so they miss nothing.
 
 A notification only says when to read. It has a revision, and the lowest and the highest key that changed. Until one
-has arrived, as behind PgBouncer, the task polls. The keeper's rounds wake it too, in case notifications stop.
+has arrived, as behind PgBouncer, the task polls. The supervisor's rounds wake it too, in case notifications stop.
 
 Only the thread of the client's loop uses this file.
 """
@@ -17,7 +17,7 @@ from collections.abc import Sequence
 from typing import Any, Final, final
 
 from quorate.backends.history import Change
-from quorate.backends.postgres.channel import Channel
+from quorate.backends.postgres.channel import StatementChannel
 from quorate.backends.postgres.thread import LoopThread, wait_until_set
 from quorate.backends.service import Feed, KeyRow
 from quorate.client.waiting import wait_for
@@ -72,7 +72,7 @@ class Watch:
 class Watcher:
     """Passes states and changes to the feeds of one client."""
 
-    def __init__(self, thread: LoopThread, channel: Channel) -> None:
+    def __init__(self, thread: LoopThread, channel: StatementChannel) -> None:
         self._thread = thread
         self._channel = channel
         self._watches: dict[Watch, None] = {}

@@ -23,7 +23,7 @@ from quorate.app.core.records.wire import STEP, Call, Extra
 from quorate.app.delivery.outbox import RETRY
 from quorate.app.delivery.poison import Trial, TrialMark, worker_lost
 from quorate.app.delivery.step_calls import DIFFERENT, ERASED, SKIPPED, verdict_of
-from quorate.app.limits.desk import Ticket
+from quorate.app.limits.client import Ticket
 from quorate.app.model.context import current
 from quorate.app.model.extensions import CallInfo, Finish
 from quorate.app.model.functions import resolve

@@ -14,7 +14,7 @@ from quorate.app.core.records.runs import AttemptToken
 from quorate.app.delivery.dispatcher import Dispatcher
 from quorate.app.delivery.poison import PoisonDetector
 from quorate.app.delivery.scheduler import RETRY_SECONDS, RETRY_SECONDS_MAX
-from quorate.app.limits.desk import Desks
+from quorate.app.limits.client import LimitClients
 from quorate.app.limits.records import PREFIX
 from quorate.app.model.clock import Clock
 from quorate.app.model.definition import Definition
@@ -69,7 +69,7 @@ class Engine(BaseEngine):
 
     def __init__(
         self, host: Host, dispatcher: Dispatcher, caller: Caller, watcher: TableWatcher, programs: Sequence[Program],
-        resources: Resources, worker_name: Callable[[], str], desks: Desks | None,
+        resources: Resources, worker_name: Callable[[], str], limit_clients: LimitClients | None,
     ) -> None:  # fmt: skip
         super().__init__(host.environment)
         self.dispatcher: Final = dispatcher
@@ -88,7 +88,7 @@ class Engine(BaseEngine):
         """The messages that tell other workers that the results of their attempts are stored."""
         self.waits_for_attempts = True
         """Whether a stopping worker waits for its attempts. A test may clear it."""
-        self.parking: Final = Parking(host, dispatcher, desks)
+        self.parking: Final = Parking(host, dispatcher, limit_clients)
         self.threads: Final = {program: asyncio.Semaphore(THREADS) for program in programs}
         self.step_failures = {program: Failures() for program in programs}
         self.run_failures = {program: Failures() for program in programs}

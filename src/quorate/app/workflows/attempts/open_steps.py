@@ -18,10 +18,10 @@ import msgspec
 
 from quorate.app.core._core import BaseOpenSteps
 from quorate.app.core.records.runs import JournalEntry
-from quorate.app.limits.desk import Ticket
+from quorate.app.limits.client import Ticket
 from quorate.app.workflows.attempts.attempt import Attempt, Site
 from quorate.app.workflows.attempts.handover import RemoteAttempt
-from quorate.app.workflows.attempts.permits import Places
+from quorate.app.workflows.attempts.permits import RunPermits
 from quorate.app.workflows.journal.records import KEPT
 from quorate.app.workflows.replay.replay import Replay, Step, is_workflow
 from quorate.errors import QuorateError
@@ -40,7 +40,7 @@ class OpenSteps(BaseOpenSteps):
     site: Site
     running: dict[str, AnyAttempt]
     finished: list[AnyAttempt]
-    places: Places | None
+    permits: RunPermits | None = BaseOpenSteps.places  # type: ignore[attr-defined]  # its name in core/runs/
     _attempt_class = Attempt
 
     def restore(self, entries: Mapping[str, JournalEntry], replay: Replay, *, is_inherited: bool) -> None:
@@ -106,7 +106,7 @@ class OpenSteps(BaseOpenSteps):
     def _launch_any(self, step: Step, instance: object) -> None:
         site, key = self.site, step.key
         is_limited = step.kind == "step" and (step.policy.limit is not None or step.policy.concurrency)
-        if (tickets := self._take_places(step) if is_limited else ()) is None:
+        if (tickets := self._take_permits(step) if is_limited else ()) is None:
             return
         attempt = Attempt(site, instance, step, self.paused.pop(key, None), key in self._inherited)
         attempt.tickets = tickets
@@ -118,18 +118,18 @@ class OpenSteps(BaseOpenSteps):
         if (task := site.engine.environment.tasks.start_eagerly(self.follow(attempt, site))) is not None:
             attempt.task = task
 
-    def _take_places(self, step: Step) -> Sequence[Ticket] | None:
+    def _take_permits(self, step: Step) -> Sequence[Ticket] | None:
         """Return the tickets for an attempt, or None while the step has to wait."""
-        if self.places is None:
+        if self.permits is None:
             parking, owned, key = self.site.engine.parking, self.site.activation.owned, self.site.activation.key
-            self.places = parking.find(owned, key) or Places(parking, owned, key)
-            self.places.adopt(self._on_turn)
-            self._inherited |= self.places.inherited
+            self.permits = parking.find(owned, key) or RunPermits(parking, owned, key)
+            self.permits.adopt(self._on_turn)
+            self._inherited |= self.permits.inherited
         if step.is_abandoned:
-            self.places.release(step.key)
+            self.permits.release(step.key)
             return ()
         entry = self.paused.get(step.key)
-        return self.places.take(step, self.site.stored.record, (entry and entry.until) or step.since)
+        return self.permits.take(step, self.site.stored.record, (entry and entry.until) or step.since)
 
     def _on_turn(self, key: str) -> None:
         if key:
@@ -138,10 +138,10 @@ class OpenSteps(BaseOpenSteps):
 
     def park(self) -> bool:
         """Leave the tickets to the worker, because the run is unloaded. Returns whether there are any."""
-        if not self.places:
+        if not self.permits:
             return False
-        self.places.park(self._inherited, self.site.stored.record.timer)
-        self.places = None
+        self.permits.park(self._inherited, self.site.stored.record.timer)
+        self.permits = None
         return True
 
     async def follow(self, attempt: AnyAttempt, site: Site) -> None:
@@ -177,10 +177,10 @@ class OpenSteps(BaseOpenSteps):
             problems.remove(*subject)
 
     def stop(self, is_chosen: Callable[[AnyAttempt], bool] | None = None) -> None:
-        """End attempts without a result, by default all of them. No step waits for a place afterwards."""
-        if self.places is not None:
-            self.places.release_all()
-            self.places = None
+        """End attempts without a result, by default all of them. No step waits for a permit afterwards."""
+        if self.permits is not None:
+            self.permits.release_all()
+            self.permits = None
         for attempt in filter(is_chosen, self.running.values()):
             attempt.stop()
 

@@ -1,6 +1,6 @@
 """The tickets of the steps of one run that wait for a limit, or for their own ``concurrency=``.
 
-A step that has no place has no attempt either. When a run has only such steps for a while, it is *parked*: its driver
+A step that has no permit has no attempt either. When a run has only such steps for a while, it is *parked*: its driver
 ends, and only the tickets stay. Nothing about them is stored. The run keeps its reminder for the next owner of
 its slot, which replays it and asks again, with the same times and therefore at the same positions in the queue.
 """
@@ -17,7 +17,7 @@ from quorate.app.core.records.runs import RUNNING, TIMER, JournalEntry, RunRecor
 from quorate.app.core.records.slots import SlotId
 from quorate.app.delivery.dispatcher import Dispatcher
 from quorate.app.delivery.reminders import LIMIT_SECONDS
-from quorate.app.limits.desk import Desk, Desks, LocalDesk, Ticket
+from quorate.app.limits.client import LimitClients, LocalClient, PermitClient, Ticket
 from quorate.app.model.clock import Alarm
 from quorate.app.runtime.host import Host
 from quorate.app.runtime.invocation import InternalCall
@@ -26,51 +26,51 @@ from quorate.app.workflows.replay.program import StepPolicy
 from quorate.app.workflows.replay.steps import Step
 from quorate.errors import QuorateError
 
-__all__ = ["Parking", "Places"]
+__all__ = ["Parking", "RunPermits"]
 
-PATIENCE_SECONDS: Final = 1.0
-"""How long a run stays loaded when it only waits for places."""
-TEST_PATIENCE_SECONDS: Final = 0.005
+UNLOAD_SECONDS: Final = 1.0
+"""How long a run stays loaded when it only waits for permits."""
+TEST_UNLOAD_SECONDS: Final = 0.005
 CLAIM_SECONDS: Final = 5.0
-"""How long a place is kept for a parked run. One that takes longer to load asks again."""
+"""How long a permit is kept for a parked run. One that takes longer to load asks again."""
 
 OnTurn: TypeAlias = Callable[[str], None]
 
 
 @final
 class Parking:
-    """The desks of one worker's steps, and the tickets of its parked runs."""
+    """The clients of one worker's steps, and the tickets of its parked runs."""
 
-    def __init__(self, host: Host, dispatcher: Dispatcher, desks: Desks | None) -> None:
-        self.parked: Final[dict[SlotId, dict[bytes, Places]]] = {}
+    def __init__(self, host: Host, dispatcher: Dispatcher, clients: LimitClients | None) -> None:
+        self.parked: Final[dict[SlotId, dict[bytes, RunPermits]]] = {}
         self.deadlines: Final = host.environment.deadlines
-        self.patience: Final = TEST_PATIENCE_SECONDS if host.storage.clock.is_manual else PATIENCE_SECONDS
+        self.unload_seconds: Final = TEST_UNLOAD_SECONDS if host.storage.clock.is_manual else UNLOAD_SECONDS
         self.clock: Final = host.environment.runtime.clock
         self._host = host
         self._dispatcher = dispatcher
         self._waking: set[tuple[OwnedSlot, bytes]] = set()
-        self._desks = desks
-        self._by_step: dict[object, list[Desk]] = {}
+        self._clients = clients
+        self._by_step: dict[object, list[PermitClient]] = {}
         host.listen(self._forget_slot)
 
-    def desks_of(self, policy: StepPolicy) -> list[Desk]:
-        """Return the desks that a step asks, one after another. The places of the app are not held for a local wait."""
-        desks = self._by_step.get(policy.function)
-        if desks is None:
-            desks = self._by_step[policy.function] = [LocalDesk(policy.concurrency)] if policy.concurrency else []
+    def clients_of(self, policy: StepPolicy) -> list[PermitClient]:
+        """Return the clients that a step asks, one after another: that of its ``concurrency=`` first."""
+        clients = self._by_step.get(policy.function)
+        if clients is None:
+            clients = self._by_step[policy.function] = [LocalClient(policy.concurrency)] if policy.concurrency else []
             if policy.limit is not None:
-                assert self._desks is not None, "the app has declared the limit"
-                desks.append(self._desks.by_component[policy.limit.definition.name])
-        return desks
+                assert self._clients is not None, "the app has declared the limit"
+                clients.append(self._clients.by_component[policy.limit.definition.name])
+        return clients
 
-    def find(self, owned: OwnedSlot, key: bytes) -> Places | None:
+    def find(self, owned: OwnedSlot, key: bytes) -> RunPermits | None:
         """Return the tickets of a parked run."""
         return self.parked.get(owned.slot_id, {}).get(key)
 
     def release(self, owned: OwnedSlot, key: bytes, kept: Container[str] = ()) -> None:
         """End the waits of all steps but some, if their run is parked."""
-        if self.parked and (places := self.find(owned, key)):
-            places.release_all(kept)
+        if self.parked and (permits := self.find(owned, key)):
+            permits.release_all(kept)
 
     def wake(self, owned: OwnedSlot, key: bytes) -> None:
         """Have a run loaded. If that fails, its reminder keeps trying."""
@@ -91,19 +91,19 @@ class Parking:
                 check(None)
 
     def _forget_slot(self, slot_id: SlotId) -> None:
-        for places in list(self.parked.get(slot_id, {}).values()):
-            places.release_all()
+        for permits in list(self.parked.get(slot_id, {}).values()):
+            permits.release_all()
 
 
 @final
-class Places:
+class RunPermits:
     """The waiting steps of one run. While it is loaded, ``on_turn`` gets the key of each that may go on."""
 
-    __slots__ = ("_alarm", "_key", "_on_turn", "_owned", "_parking", "_tickets", "inherited", "is_patient")
+    __slots__ = ("_alarm", "_key", "_on_turn", "_owned", "_parking", "_tickets", "expects_grant", "inherited")
 
     def __init__(self, parking: Parking, owned: OwnedSlot, key: bytes) -> None:
-        self.is_patient = False
-        """Whether the run should stay loaded, because a place may come soon."""
+        self.expects_grant = False
+        """Whether the run should stay loaded, because a permit may come soon."""
         self.inherited: set[str] = set()
         """While the run is parked: its steps that may have been running when a worker died."""
         self._parking = parking
@@ -116,13 +116,18 @@ class Places:
     def __bool__(self) -> bool:
         return bool(self._tickets)
 
+    @property
+    def is_patient(self) -> bool:
+        """The name by which ``core/runs/open_steps.pxi`` reads :attr:`expects_grant`."""
+        return self.expects_grant
+
     def adopt(self, on_turn: OnTurn) -> None:
         """Give the tickets to the driver of their run."""
         self._unpark()
         self._on_turn = on_turn
 
     def park(self, inherited: set[str], timer: float | None) -> None:
-        """Keep the tickets, none of which may have its place, without a driver. The run wakes at its ``timer``."""
+        """Keep the tickets, none of which may have its permit, without a driver. The run wakes at its ``timer``."""
         self._parking.deadlines.remove(self)
         if timer is not None:  # the run's only reminder is the one for the next owner
             self._alarm = self._parking.clock.call_later(min(timer - self._parking.clock.now(), 86_400.0), self._wake)
@@ -141,23 +146,23 @@ class Places:
                 del self._parking.parked[self._owned.slot_id]
 
     def take(self, step: Step, record: RunRecord, since: float) -> list[Ticket] | None:
-        """Return the tickets of a step if all have their places, and otherwise let it wait."""
-        tickets, desks = self._tickets.setdefault(step.key, []), self._parking.desks_of(step.policy)
+        """Return the tickets of a step if all have their permits, and otherwise let it wait."""
+        tickets, clients = self._tickets.setdefault(step.key, []), self._parking.clients_of(step.policy)
         while not tickets or tickets[-1].is_granted:
-            if len(tickets) == len(desks):
+            if len(tickets) == len(clients):
                 del self._tickets[step.key]
-                self.is_patient &= bool(self._tickets)
+                self.expects_grant &= bool(self._tickets)
                 return tickets
             name, notify = f"{self._owned.describe(self._key)}: {step.name}", functools.partial(self._notify, step.key)
-            tickets.append(desks[len(tickets)].ask(name, record.group, record.priority, since, notify))
-        self._be_patient()
+            tickets.append(clients[len(tickets)].ask(name, record.group, record.priority, since, notify))
+        self._expect_grant()
         return None
 
     def release(self, key: str) -> None:
         """End the wait of a step, if it has one."""
         for ticket in self._tickets.pop(key, ()):
             ticket.release()
-        self.is_patient &= bool(self._tickets)
+        self.expects_grant &= bool(self._tickets)
 
     def release_all(self, kept: Container[str] = ()) -> None:
         """End the waits of all steps but some."""
@@ -171,19 +176,19 @@ class Places:
         for key, tickets in self._tickets.items():
             step, limit = steps[key], steps[key].policy.limit
             is_local = limit is None or (step.policy.concurrency and len(tickets) == 1)
-            place = "a place in its worker" if is_local or limit is None else f"a place in the limit {limit.name}"
-            yield key, JournalEntry("sleep", f"{step.name}: {place}", tickets[0].waiter.since, step.line)
+            what = "a place in its worker" if is_local or limit is None else f"a place in the limit {limit.name}"
+            yield key, JournalEntry("sleep", f"{step.name}: {what}", tickets[0].waiter.since, step.line)
 
-    def _be_patient(self) -> None:
-        self.is_patient = True
-        self._set_timer(self._parking.patience, Places._lose_patience)
+    def _expect_grant(self) -> None:
+        self.expects_grant = True
+        self._set_timer(self._parking.unload_seconds, RunPermits._stop_expecting)
 
-    def _set_timer(self, seconds: float, function: Callable[[Places], None]) -> None:
+    def _set_timer(self, seconds: float, function: Callable[[RunPermits], None]) -> None:
         self._parking.deadlines.remove(self)
         self._parking.deadlines.add(time.monotonic() + seconds, function, self)
 
-    def _lose_patience(self) -> None:
-        self.is_patient = False
+    def _stop_expecting(self) -> None:
+        self.expects_grant = False
         if self._on_turn is not None:
             self._on_turn("")
 
@@ -191,12 +196,12 @@ class Places:
         is_granted = self._tickets[key][-1].is_granted
         if self._on_turn is None:
             if is_granted:
-                self._set_timer(CLAIM_SECONDS, Places._give_up)
+                self._set_timer(CLAIM_SECONDS, RunPermits._give_up)
             self._wake()
         elif is_granted:
             self._on_turn(key)
         else:
-            self._be_patient()
+            self._expect_grant()
             self._on_turn("")
 
     def _give_up(self) -> None:

@@ -209,7 +209,7 @@ class StoredRun(BaseStoredRun):
         return {"is_queued": False, "limit": "", "token": "", "queued_at": 0.0}
 
     async def tell_limit(self, method: str, *arguments: Any) -> None:
-        """Send a message about this run to the keeper of its limit."""
+        """Send a message about this run to the server of its limit."""
         record, address = self.record, self.state.key.address
         data = _encode((name_run(address.component, record.token, address.key.decode()), *arguments))
         await self.state.send(

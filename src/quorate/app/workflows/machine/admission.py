@@ -4,7 +4,7 @@
 
     start ──▶ queued for after= ──▶ queued for its limit ──▶ running ──▶ ended ──▶ resume(): queued for its limit
 
-A queued run is a waiting run without a timer, so nothing loads its code. ``limits/keeper.py`` has the messages.
+A queued run is a waiting run without a timer, so nothing loads its code. ``limits/server.py`` has the messages.
 """
 
 from __future__ import annotations

@@ -118,7 +118,7 @@ class Driver(BaseDriver):
         yield from ((key, attempt.entry) for key, attempt in self._steps.running.items())
         if self.is_loaded:
             yield from ((key, entry_of(step)) for key, step in self.replay.waits.items())
-            yield from self._steps.places.entries(self.replay.steps) if self._steps.places else ()
+            yield from self._steps.permits.entries(self.replay.steps) if self._steps.permits else ()
 
     @property
     def steps(self) -> int:
@@ -133,7 +133,7 @@ class Driver(BaseDriver):
     def waits_only_for(self, step_ids: Container[str]) -> bool:
         """Return whether the run has nothing to do until one of these steps ends."""
         steps = self._steps
-        if not (self._is_asleep and steps.running) or (steps.places is not None and steps.places.is_patient):
+        if not (self._is_asleep and steps.running) or (steps.permits is not None and steps.permits.expects_grant):
             return False
         return all(isinstance(one, Attempt) and one.step_id in step_ids for one in steps.running.values())
 
@@ -215,19 +215,19 @@ class Driver(BaseDriver):
             return self._stop_resting()
         del self._engine.busy[self]
         self._next = Driver._stop_resting
-        if self._steps.places and (timer := self._stored.record.timer) is not None:  # no reminder has that time
+        if self._steps.permits and (timer := self._stored.record.timer) is not None:  # no reminder has that time
             return self._sleep(min(LINGER_SECONDS, timer - self._engine.clock.now()))
         return self._sleep(LINGER_SECONDS)
 
     def _stop_resting(self) -> Work:
         if self.state != "resting":
             return None
-        if self._steps.places is not None and self._steps.has_work():  # a step has got its place meanwhile
+        if self._steps.permits is not None and self._steps.has_work():  # a step has got its permit meanwhile
             self.state = "resuming"
             return None
         if (fault := self.unload()) is not None:
             return self._in_turn(lambda: self._become_stuck(fault))
-        self.state, self._is_parked = "stopped", self._steps.places is not None and self._steps.park()
+        self.state, self._is_parked = "stopped", self._steps.permits is not None and self._steps.park()
         return None
 
     def _settle(self) -> Work:
@@ -420,8 +420,8 @@ class Driver(BaseDriver):
         fields.update(status="running", is_waiting=is_waiting, waits=(), timer=None)
         if is_waiting:
             shown = itertools.chain(steps.paused.values(), map(entry_of, replay.waits.values()))
-            if steps.places:  # the next owner has to load the run, to ask for them again
-                shown = itertools.chain((entry for _, entry in steps.places.entries(replay.steps)), shown)
+            if steps.permits:  # the next owner has to load the run, to ask for them again
+                shown = itertools.chain((entry for _, entry in steps.permits.entries(replay.steps)), shown)
                 fields["is_waiting"] = False
             timer = min(self._waits.next_time, steps.next_time)
             fields.update(

@@ -1,7 +1,7 @@
-"""The tickets of one worker. A ticket lives in memory only: its place ends with the worker's session.
+"""The tickets of one worker. A ticket lives in memory only: its permit ends with the worker's session.
 
-A :class:`RemoteDesk` keeps a stream from the limit's keeper open, which brings the grants. It opens that stream with
-all its tickets, and then sends their changes in numbered updates. After any break it begins again, so the keeper always
+A :class:`RemoteClient` keeps a stream from the limit's server open, which brings the grants. It opens that stream with
+all its tickets, and then sends their changes in numbered updates. After any break it begins again, so the server always
 learns the whole truth, and no grant of an earlier stream is accepted.
 """
 
@@ -26,10 +26,10 @@ from quorate.app.placement.watcher import TableWatcher
 from quorate.app.runtime.host import Host
 from quorate.errors import QuorateError
 
-__all__ = ["HEARTBEAT_SECONDS", "Desk", "Desks", "LocalDesk", "RemoteDesk", "Ticket"]
+__all__ = ["HEARTBEAT_SECONDS", "LimitClients", "LocalClient", "PermitClient", "RemoteClient", "Ticket"]
 
 HEARTBEAT_SECONDS: Final = 10.0
-"""The keeper sends a value at least this often, so that a stream that has gone silent is noticed."""
+"""The server sends a value at least this often, so that a stream that has gone silent is noticed."""
 UPDATE_SECONDS: Final = 5.0
 RETRY_SECONDS: Final = 0.05
 RETRY_SECONDS_MAX: Final = 1.0
@@ -39,41 +39,41 @@ ASKS_MAX: Final = 1000
 
 @final
 class Ticket:
-    """A request for a place. ``notify`` is called when it has one, and may be called a moment before that."""
+    """A request for a permit. ``notify`` is called when it has one, and may be called a moment before that."""
 
-    __slots__ = ("_desk", "notify", "waiter")
+    __slots__ = ("_client", "notify", "waiter")
 
-    def __init__(self, desk: Desk, waiter: Waiter, notify: Callable[[], None]) -> None:
+    def __init__(self, client: PermitClient, waiter: Waiter, notify: Callable[[], None]) -> None:
         self.waiter = waiter
         self.notify = notify
-        self._desk = desk
+        self._client = client
 
     @property
     def is_granted(self) -> bool:
-        """Whether it has a place."""
+        """Whether it has a permit."""
         return self.waiter.state in (GRANTED, STARTED)
 
     def start(self) -> None:
         """Say that the work begins now. A rate counts from here."""
         if self.waiter.state == GRANTED:
             self.waiter.state = STARTED
-            self._desk.note_start(self.waiter)
+            self._client.note_start(self.waiter)
 
     def release(self) -> None:
-        """Give up the place or the wait. This may be repeated."""
-        if self._desk.tickets.pop(self.waiter.number, None) is not None:
-            self._desk.note_release(self.waiter)
+        """Give up the permit or the wait. This may be repeated."""
+        if self._client.tickets.pop(self.waiter.number, None) is not None:
+            self._client.note_release(self.waiter)
 
 
-class Desk:
-    """Base class of the desks."""
+class PermitClient:
+    """Base class of the clients."""
 
     def __init__(self) -> None:
         self.tickets: Final[dict[int, Ticket]] = {}
         self._numbers = itertools.count(1)
 
     def ask(self, name: str, group: str, priority: int, since: float, notify: Callable[[], None]) -> Ticket:
-        """Return a new ticket. If it has its place at once, ``notify`` is not called."""
+        """Return a new ticket. If it has its permit at once, ``notify`` is not called."""
         waiter = Waiter(name, group, priority, since, next(self._numbers))
         ticket = self.tickets[waiter.number] = Ticket(self, waiter, _ignore)
         self.note_ask(waiter)
@@ -97,22 +97,22 @@ def _ignore() -> None:
 
 
 @final
-class LocalDesk(Desk):
-    """A number of places in this worker."""
+class LocalClient(PermitClient):
+    """A number of permits in this worker."""
 
     def __init__(self, concurrency: int) -> None:
         super().__init__()
         self._queue = WaitQueue(Bounds(concurrency))
 
     def note_ask(self, waiter: Waiter) -> None:
-        """See :class:`Desk`."""
+        """See :class:`PermitClient`."""
         has_others = bool(self._queue.lanes)
         self._queue.add(waiter)
-        if not has_others:  # otherwise no place is free, or the next pass of the event loop grants it
+        if not has_others:  # otherwise no permit is free, or the next pass of the event loop grants it
             self._grant()
 
     def note_release(self, waiter: Waiter) -> None:
-        """See :class:`Desk`. A run may release many tickets in a row, which must not get each other's places."""
+        """Grant later, because a run may release many tickets in a row, which must not get each other's permits."""
         self._queue.remove(waiter)
         if self._queue.lanes:
             asyncio.get_running_loop().call_soon(self._grant)
@@ -126,12 +126,12 @@ class LocalDesk(Desk):
 
 
 @final
-class RemoteDesk(Desk):
-    """The places of an app's limit, for which this worker declares the ``bounds``."""
+class RemoteClient(PermitClient):
+    """The permits of an app's limit, for which this worker declares the ``bounds``."""
 
-    def __init__(self, desks: Desks, definition: Definition, bounds: Bounds) -> None:
+    def __init__(self, clients: LimitClients, definition: Definition, bounds: Bounds) -> None:
         super().__init__()
-        self._desks = desks
+        self._clients = clients
         self._definition = definition
         self._bounds = bounds
         self._asks: dict[int, Waiter] = {}
@@ -143,35 +143,35 @@ class RemoteDesk(Desk):
         self._links = itertools.count(1)
         self._received = 0
         self._is_open = self._is_sending = self._has_rate = False
-        desks.watcher.listen(self._check_link)
+        clients.watcher.listen(self._check_link)
 
     @property
     def is_busy(self) -> bool:
-        """Whether the keeper does not know all tickets yet. A test waits for that."""
+        """Whether the server does not know all tickets yet. A test waits for that."""
         return not self._is_open or self._is_sending or self._has_news.is_set()
 
     def note_ask(self, waiter: Waiter) -> None:
-        """See :class:`Desk`."""
+        """See :class:`PermitClient`."""
         self._asks[waiter.number] = waiter
         self._has_news.set()
 
     def note_start(self, waiter: Waiter) -> None:
-        """See :class:`Desk`. Without a rate, the news can wait for the next update."""
+        """See :class:`PermitClient`. Without a rate, the news can wait for the next update."""
         self._starts.append(waiter.number)
         if self._has_rate:
             self._has_news.set()
 
     def note_release(self, waiter: Waiter) -> None:
-        """See :class:`Desk`."""
+        """See :class:`PermitClient`."""
         waiter.state = RELEASED
         if self._asks.pop(waiter.number, None) is None:
             self._releases.append(waiter.number)
             self._has_news.set()
 
     def _parties(self) -> tuple[int, object]:
-        """Return this worker's session, or 0, and the claim of the keeper."""
-        table = self._desks.watcher.table
-        worker = table.workers.get(self._desks.worker_name())
+        """Return this worker's session, or 0, and the claim of the server."""
+        table = self._clients.watcher.table
+        worker = table.workers.get(self._clients.worker_name())
         return 0 if worker is None else worker.session, table.claim(self._definition.name, 0)
 
     def _check_link(self) -> None:
@@ -179,8 +179,8 @@ class RemoteDesk(Desk):
             self._must_reopen.set()
 
     async def run(self) -> None:
-        """Keep the stream from the keeper open, until this is canceled."""
-        tasks, pause = self._desks.host.environment.tasks, RETRY_SECONDS
+        """Keep the stream from the server open, until this is canceled."""
+        tasks, pause = self._clients.host.environment.tasks, RETRY_SECONDS
         while True:
             self._must_reopen.clear()
             session, _ = self._opened_for = self._parties()
@@ -195,20 +195,20 @@ class RemoteDesk(Desk):
             self._is_open = False
 
     def _arguments(self, method: str, seconds: float, *arguments: Any) -> Any:
-        reference = self._desks.caller.reference(self._definition, b"", 0, seconds)
+        reference = self._clients.caller.reference(self._definition, b"", 0, seconds)
         return reference, self._definition.methods[method], arguments, {}
 
     async def _listen(self, session: int, link: int, pause: float) -> None:
-        host, waiters = self._desks.host, [ticket.waiter for ticket in self.tickets.values()]
+        host, waiters = self._clients.host, [ticket.waiter for ticket in self.tickets.values()]
         waiters.sort(key=lambda waiter: (waiter.state == WAITING, -waiter.priority, waiter.since))
         first = sum(waiter.state != WAITING for waiter in waiters) + ASKS_MAX
         self._asks = {waiter.number: waiter for waiter in waiters[first:]}
         self._starts, self._releases, self._received = [], [], 0
         arguments = self._arguments("attend", 3 * HEARTBEAT_SECONDS, session, link, self._bounds, waiters[:first])
         with contextlib.suppress(QuorateError), contextlib.ExitStack() as stack:
-            async with contextlib.aclosing(self._desks.caller.stream(*arguments)) as stream:  # type: ignore[type-var]
+            async with contextlib.aclosing(self._clients.caller.stream(*arguments)) as stream:  # type: ignore[type-var]
                 async for turns in stream:
-                    if not host.is_alive():  # the keeper may have given these places to others
+                    if not host.is_alive():  # the server may have given these permits to others
                         break
                     if not self._is_open:
                         self._is_open = True
@@ -230,7 +230,7 @@ class RemoteDesk(Desk):
         for number in turns.soon:
             if (ticket := self.tickets.get(number)) is not None:
                 ticket.notify()
-        if self._desks.host.environment.runtime.clock.is_manual:  # a test waits until each value has arrived
+        if self._clients.host.environment.runtime.clock.is_manual:  # a test waits until each value has arrived
             self._has_news.set()
 
     async def _send_updates(self, session: int, link: int) -> None:
@@ -247,7 +247,7 @@ class RemoteDesk(Desk):
             while is_known is None:
                 try:
                     arguments = self._arguments("update", UPDATE_SECONDS, session, link, sequence, *news)
-                    is_known = await self._desks.caller.call(*arguments)
+                    is_known = await self._clients.caller.call(*arguments)
                 except QuorateError:  # noqa: PERF203
                     await asyncio.sleep(RETRY_SECONDS)
             if not is_known:
@@ -255,8 +255,8 @@ class RemoteDesk(Desk):
                 return
 
 
-class LocalKeeper(Protocol):
-    """The parts of a keeper that its worker uses."""
+class HostedServer(Protocol):
+    """The parts of a server that its worker uses."""
 
     @property
     def is_busy(self) -> bool: ...
@@ -265,45 +265,45 @@ class LocalKeeper(Protocol):
 
 
 @final
-class Desks:
-    """One worker's desks for the limits of its app, by component, and the keepers that it hosts."""
+class LimitClients:
+    """One worker's clients for the limits of its app, by component, and the servers that it hosts."""
 
     def __init__(self, host: Host, caller: Caller, watcher: TableWatcher, worker_name: Callable[[], str]) -> None:
         self.host: Final = host
         self.caller: Final = caller
         self.watcher: Final = watcher
         self.worker_name: Final = worker_name
-        self.by_component: Final[dict[str, RemoteDesk]] = {}
-        self.keepers: Final[dict[LocalKeeper, None]] = {}
+        self.by_component: Final[dict[str, RemoteClient]] = {}
+        self.servers: Final[dict[HostedServer, None]] = {}
         self.waiting_contexts: Final[list[object]] = []
         """The invocations that wait in ``acquire()``. A test's clock may advance meanwhile."""
         self._tasks: list[asyncio.Task[None]] = []
-        watcher.listen(self._tell_keepers)
+        watcher.listen(self._tell_servers)
 
-    def add(self, definition: Definition, bounds: Bounds) -> RemoteDesk:
-        """Add the desk of a limit."""
-        desk = self.by_component[definition.name] = RemoteDesk(self, definition, bounds)
-        return desk
+    def add(self, definition: Definition, bounds: Bounds) -> RemoteClient:
+        """Add the client of a limit."""
+        client = self.by_component[definition.name] = RemoteClient(self, definition, bounds)
+        return client
 
     def start(self) -> None:
-        """Connect the desks, when the worker has joined."""
-        self._tasks = [self.host.environment.tasks.start(desk.run()) for desk in self.by_component.values()]
+        """Connect the clients, when the worker has joined."""
+        self._tasks = [self.host.environment.tasks.start(client.run()) for client in self.by_component.values()]
 
     def close(self) -> None:
-        """Disconnect the desks."""
+        """Disconnect the clients."""
         for task in self._tasks:
             task.cancel()
 
     @property
     def is_busy(self) -> bool:
-        """Whether news are on their way between a desk and a keeper."""
-        return any(part.is_busy for part in (*self.by_component.values(), *self.keepers))  # type: ignore[attr-defined]
+        """Whether news are on their way between a client and a server."""
+        return any(part.is_busy for part in (*self.by_component.values(), *self.servers))  # type: ignore[attr-defined]
 
     def loads(self) -> dict[str, LimitLoad]:
-        """Return the numbers of the limits whose keepers are here."""
-        statuses = [keeper.summary() for keeper in self.keepers]
+        """Return the numbers of the limits whose servers are here."""
+        statuses = [server.summary() for server in self.servers]
         return {one.name: msgspec.convert(one, LimitLoad, from_attributes=True) for one in statuses}
 
-    def _tell_keepers(self) -> None:
-        for keeper in list(self.keepers):
-            keeper.check_table()
+    def _tell_servers(self) -> None:
+        for server in list(self.servers):
+            server.check_table()

@@ -1,14 +1,14 @@
-"""The component of a limit. Its one instance decides who has a place.
+"""The component of a limit. Its one instance decides who has a permit.
 
-The tickets of workers are not stored. A new keeper grants nothing until every worker that hosts the limit has opened
-its stream and named its holders; a worker that has done so ignores the former keeper. The places of a worker end with
+The tickets of workers are not stored. A new server grants nothing until every worker that hosts the limit has opened
+its stream and named its holders; a worker that has done so ignores the former server. The permits of a worker end with
 its session.
 
 Runs are stored in the map ``runs``, and talk by messages: ``enqueue``, then ``admit`` from here, then ``confirm`` if
-there is a rate, and ``leave`` with the run's last commit. A keeper writes outside of transactions, so that a grant need
+there is a rate, and ``leave`` with the run's last commit. A server writes outside of transactions, so that a grant need
 not wait for one. The receipt of a message is queued behind its write, and each handler may be repeated.
 
-A rate counts a start from its grant until a whole window after the keeper has heard that it took place. So no delay on
+A rate counts a start from its grant until a whole window after the server has heard that it took place. So no delay on
 the way can bring two starts closer together. Its record is durable before a grant is sent.
 """
 
@@ -30,7 +30,7 @@ import msgspec
 
 from quorate.app.core._core import Batch, Changes, new_message_id
 from quorate.app.core.records.messages import StoredMessage
-from quorate.app.limits.desk import HEARTBEAT_SECONDS, Desks
+from quorate.app.limits.client import HEARTBEAT_SECONDS, LimitClients
 from quorate.app.limits.queue import WaitQueue
 from quorate.app.limits.records import (
     GRANTED,
@@ -57,10 +57,10 @@ from quorate.app.runtime.invocation import Refused
 from quorate.app.state.store import Entry
 from quorate.errors import Moved, Overloaded, QuorateError, Unsupported
 
-__all__ = ["Keeper"]
+__all__ = ["LimitServer"]
 
 GRANTS_MAX: Final = 200
-"""How many places are granted in one pass of the event loop."""
+"""How many permits are granted in one pass of the event loop."""
 SHOWN_MAX: Final = 100
 RIVALS_MAX: Final = 1000
 ASK_SECONDS: Final = 2.0
@@ -85,12 +85,12 @@ class _Link:
     received: int = 0
 
 
-class Keeper(Component[None]):
+class LimitServer(Component[None]):
     """The instance of a limit's component."""
 
     schema = VERSION
 
-    desks: Desks
+    clients: LimitClients
     _activation: Activation = None  # type: ignore[assignment]
 
     async def on_activate(self) -> None:
@@ -98,7 +98,7 @@ class Keeper(Component[None]):
         state, environment = self._activation.state, self._activation.environment
         self._name, self._table, self._clock = (
             state.definition.name,
-            self.desks.watcher.table,
+            self.clients.watcher.table,
             environment.runtime.clock,
         )
         self._queue = WaitQueue(Bounds())
@@ -125,16 +125,16 @@ class Keeper(Component[None]):
             self._add_run(run)
         self._last = runs[-1] if runs else None
         self._checking = environment.tasks.start(self._forget_removed_runs(runs))
-        self.desks.keepers[self] = None
+        self.clients.servers[self] = None
         self._hold = self._activation.hold(self)  # last, because it may call close() at once
         self.check_table()
 
     async def _forget_removed_runs(self, runs: list[Waiter]) -> None:
-        """Free the places of runs that were removed with their workflow while no keeper ran.
+        """Free the permits of runs that were removed with their workflow while no server ran.
 
         They are older than all others of a workflow with that name, so the first run that exists ends the search.
         """
-        unchecked = self._workflows.keys() & self.desks.host.definitions.keys()
+        unchecked = self._workflows.keys() & self.clients.host.definitions.keys()
         for run in runs:
             if not unchecked:
                 return
@@ -150,11 +150,11 @@ class Keeper(Component[None]):
 
     async def _exists(self, run: Waiter) -> bool:
         workflow, token, id = split_run(run.name)
-        definition, key = self.desks.host.definitions[workflow], id.encode()
-        reference = self.desks.caller.reference(definition, key, definition.slot_of(key), ASK_SECONDS)
+        definition, key = self.clients.host.definitions[workflow], id.encode()
+        reference = self.clients.caller.reference(definition, key, definition.slot_of(key), ASK_SECONDS)
         while run.name in self._runs:
             try:
-                return bool(await self.desks.caller.call(reference, definition.methods["has_token"], (token,), {}))
+                return bool(await self.clients.caller.call(reference, definition.methods["has_token"], (token,), {}))
             except QuorateError:  # noqa: PERF203
                 await asyncio.sleep(ASK_SECONDS)
         return False
@@ -163,7 +163,7 @@ class Keeper(Component[None]):
 
     def close(self) -> None:
         """Grant nothing more, because the instance is being deactivated."""
-        self.desks.keepers.pop(self, None)
+        self.clients.servers.pop(self, None)
         self._checking.cancel()
         if self._alarm is not None:
             self._alarm[1].cancel()
@@ -180,7 +180,7 @@ class Keeper(Component[None]):
         return self._is_pass_due or is_sending or bool(self._activation.state.key.queue)
 
     def check_table(self) -> None:
-        """Free the places of the sessions that have ended, and of the workflows that were removed."""
+        """Free the permits of the sessions that have ended, and of the workflows that were removed."""
         table = self._table
         if self._checked_changes == table.placement_changes or self._activation.ending is not None:
             return
@@ -274,7 +274,7 @@ class Keeper(Component[None]):
 
     @call(idempotent=True, retry=_FOREVER)
     async def enqueue(self, name: str, group: str, priority: int, since: float) -> None:
-        """Let a run wait for its place."""
+        """Let a run wait for its permit."""
         if name not in self._runs:
             number = self._last.number + 1 if self._last is not None and self._last.since == since else 0
             run = self._last = Waiter(name, group, priority, since, number)
@@ -292,7 +292,7 @@ class Keeper(Component[None]):
 
     @call(idempotent=True, retry=_FOREVER)
     async def leave(self, name: str) -> None:
-        """Free the place of a run, or end its wait."""
+        """Free the permit of a run, or end its wait."""
         if name in self._runs:
             self._remove_run(name)
             self._grant_soon()
@@ -351,7 +351,7 @@ class Keeper(Component[None]):
 
     @read
     async def rivals(self, group: str | None) -> list[tuple[str, list[str]]]:
-        """Return the groups of some queued runs, or one group, each with the runs that hold all the places for it."""
+        """Return the groups of some queued runs, or one group, each with the runs that hold all the permits for it."""
         queue = self._queue
         groups = (
             [group] if group is not None else (lane.group for lane in queue.lanes.values() if not lane.oldest.session)
@@ -461,8 +461,8 @@ class Keeper(Component[None]):
 
     def _may_act(self) -> bool:
         # The table may show the end of this worker's session first, and then has nobody who declares the limit.
-        is_member = self.desks.worker_name() in self._table.workers
-        return self._activation.ending is None and self.desks.host.is_alive() and is_member
+        is_member = self.clients.worker_name() in self._table.workers
+        return self._activation.ending is None and self.clients.host.is_alive() and is_member
 
     def _changes(self, run: Waiter) -> Changes:
         head = self._activation.state.key.latest
