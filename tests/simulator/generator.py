@@ -15,7 +15,7 @@ from simulator.statements import Statements
 from simulator.story import Node, Story
 
 KNOBS = {
-    "workflows.machine.driver.LINGER_STEPS": 1,
+    "workflows.machine.commits.LINGER_STEPS": 1,
     "workflows.attempts.permits.UNLOAD_SECONDS": 0.05,
     "workflows.journal.reading.FIRST_PAGE_ROWS": 2,
     "workflows.operations.component.IDLE_SECONDS": 0.2,

@@ -352,7 +352,7 @@ def starts_that_are_repeated(draft):
 @idiom("limits", "time")
 def wait_beside_a_full_pool(draft):
     draft.keep_calm()
-    knobs = {"workflows.machine.driver.LINGER_STEPS": 1} | draft.maybe(
+    knobs = {"workflows.machine.commits.LINGER_STEPS": 1} | draft.maybe(
         0.5, **{"workflows.attempts.permits.UNLOAD_SECONDS": [0.05]}
     )
     draft.needs(pool={"concurrency": 1}, knobs=knobs)

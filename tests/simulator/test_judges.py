@@ -8,7 +8,7 @@ from quorate.app.stores import cluster
 from quorate.app.workflows.attempts.attempt import Attempt
 from quorate.app.workflows.journal.output_log import OutputLog
 from quorate.app.workflows.machine import admission
-from quorate.app.workflows.machine.driver import Driver
+from quorate.app.workflows.operations.driver import Driver
 from simulator import hunt, search
 from simulator.generator import generate
 from simulator.mutations import applied

@@ -18,7 +18,7 @@ from app.support.paths import APPS
 from cli.running import Command
 from quorate import CallFailed, ConfigError, InvalidArgument, LimitExceeded, Overloaded, QuorateError, Unreachable
 from quorate.app.health import checks
-from quorate.app.workflows.journal import stored
+from quorate.app.workflows.machine import requests
 from quorate.app.workflows.replay import replay
 from quorate.testing import run_app
 
@@ -118,7 +118,7 @@ async def test_too_many_steps_leave_the_run_stuck(world, monkeypatch):
 
 @in_world
 async def test_too_many_unread_signals_are_refused(world, monkeypatch):
-    monkeypatch.setattr(stored, "UNREAD_MAX", 3)
+    monkeypatch.setattr(requests, "UNREAD_MAX", 3)
     run = await world.start(lambda self, input: self.paid.wait())
     for number in range(3):
         await run.signal(world.Flow.go, number)

@@ -6,7 +6,7 @@ import quorate.app as q
 from app.support.apps.scripted_workflow_app import in_world
 from app.support.fault_rig import PATIENCE, TappedStore
 from quorate import Indeterminate, RequestTimeout
-from quorate.app.workflows.machine.driver import Driver
+from quorate.app.workflows.operations.driver import Driver
 
 pytestmark = pytest.mark.portable
 
@@ -93,9 +93,9 @@ async def test_outcome_is_stored_if_the_key_is_deactivated_just_before_the_end(w
     def deactivate_first(self):
         monkeypatch.undo()
         world.rig.running.host._deactivate(self._activation, "idle")
-        return self._commit()
+        self._engine.schedule(self)
 
-    monkeypatch.setattr(Driver, "_commit", deactivate_first)
+    monkeypatch.setattr(Driver, "_take_turn", deactivate_first)
     run = await world.run(lambda self, input: self.do("only"))
     await world.rig.clock.advance(60)
     assert (await run.result(timeout=PATIENCE), world.log) == ("ONLY", ["only"])

@@ -12,8 +12,8 @@ from app.support.fault_rig import PATIENCE, until
 from quorate import InvalidArgument, Rejected
 from quorate.app.admin.handler import erase_key
 from quorate.app.delivery import poison
-from quorate.app.workflows.journal import stored
-from quorate.app.workflows.machine.driver import Driver
+from quorate.app.workflows.machine import requests
+from quorate.app.workflows.operations.driver import Driver
 
 pytestmark = pytest.mark.portable
 
@@ -56,7 +56,7 @@ async def test_any_number_of_runs_may_start_one_that_exists(world, monkeypatch):
         await world.Flow.at("meter").start(None)
         return await world.Flow.at("meter").result() if asks else "started"
 
-    monkeypatch.setattr(stored, "PARENTS_MAX", 1)
+    monkeypatch.setattr(requests, "PARENTS_MAX", 1)
     meter = await world.run(lambda self, input: self.go.wait(), "meter")
     users = [await world.run(user, f"user {number}", number == 3) for number in range(4)]
     assert [await run.result(timeout=0) for run in users[:3]] == ["started"] * 3
@@ -107,15 +107,15 @@ async def test_run_that_knows_a_patch_keeps_it_between_two_outcomes_of_one_commi
         answers.append(self.patched("new"))
         return answers[-1]
 
-    async def hold_patch(self, *arguments):
-        if self.replay.has_new_patches() and not held:
-            held.append(self)
-            await asyncio.Event().wait()
-        await transact(self, *arguments)
+    def hold_patch(self):
+        if held or not self.run.code.has_new_patches():
+            return take_turn(self)
+        self._wants_turn = False
+        return held.append(self)
 
-    answers, held, transact = [], [], Driver._transact
+    answers, held, take_turn = [], [], Driver._take_turn
     monkeypatch.setattr(world.Flow.__quorate__.cls.__quorate_program__, "patches", ("new",))
-    monkeypatch.setattr(Driver, "_transact", hold_patch)
+    monkeypatch.setattr(Driver, "_take_turn", hold_patch)
     run = await world.start(lambda self, input: asyncio.gather(one(self, "a"), one(self, "b")))
     await until(lambda: (len(answers), len(held)), (2, 1))  # or the next worker would be held instead
     await world.rig.crash(run)

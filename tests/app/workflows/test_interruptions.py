@@ -9,7 +9,7 @@ from app.support.apps.limited_app import limited, wait_for_go
 from app.support.fault_rig import until
 from quorate import AccessDenied, CallFailed, NotHappened, RequestTimeout, Unreachable
 from quorate.app.workflows import handle
-from quorate.app.workflows.journal.stored import DEADLINE
+from quorate.app.workflows.journal.commit import DEADLINE
 from quorate.app.workflows.operations.control import RunControl
 
 pytestmark = pytest.mark.portable

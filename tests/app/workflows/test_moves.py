@@ -213,7 +213,7 @@ async def test_operator_interrupts_an_attempt_in_the_former_owner(world, action)
 
 @in_world(workers=2)
 async def test_step_is_repeated_beside_a_worker_that_would_not_wait_for_it(world, monkeypatch):
-    monkeypatch.setattr("quorate.app.workflows.machine.driver.FINISH_SECONDS", 0.0)
+    monkeypatch.setattr("quorate.app.workflows.operations.driver.FINISH_SECONDS", 0.0)
     run = await world.start(lambda self, input: self.do("gate"))
     await world.gates["gate"].reached()
     owner = world.rig.worker_of(run)

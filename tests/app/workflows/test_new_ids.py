@@ -138,8 +138,8 @@ async def test_start_that_pauses_is_repeated_with_a_load(world, monkeypatch, id)
         await asyncio.sleep(0)
         return await store_start(*arguments)
 
-    loads, store_start = await prepare(world), StoredRun.start
-    monkeypatch.setattr(StoredRun, "start", pause_first)
+    loads, store_start = await prepare(world), StoredRun.write
+    monkeypatch.setattr(StoredRun, "write", pause_first)
     run = await start(world, id)
     assert id in loads
     assert (await run.result(timeout=PATIENCE), world.log) == (id.upper(), ["new"] * (id == "new"))

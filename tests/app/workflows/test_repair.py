@@ -8,7 +8,7 @@ import quorate.app as q
 from app.support.apps.scripted_workflow_app import DAY, Declined, Payment, in_world
 from app.support.fault_rig import PATIENCE, until
 from quorate import InvalidArgument
-from quorate.app.workflows.machine import driver, repair
+from quorate.app.workflows.operations.driver import Driver
 from quorate.errors import NoSuchRun, RunEnded
 
 pytestmark = pytest.mark.portable
@@ -201,15 +201,16 @@ async def test_repair_of_a_long_journal_goes_on_after_a_crash(world, commits, mo
         await asyncio.gather(*(self.do("step", number) for number in range(40)))
         return values if is_mended else {}["bug"]
 
-    async def rewrite(stored, *arguments):
-        if len(rewrites) == commits:
-            rewrites.append("held")
-            await asyncio.Event().wait()
-        rewrites.append("done")
-        await real_rewrite(stored, *arguments)
+    def take_turn(driver):
+        if driver.run.phase == "repairing" and "held" not in rewrites:
+            rewrites.append("held" if len(rewrites) == commits else "done")
+            if "held" in rewrites:
+                driver._wants_turn = False
+                return None
+        return real_take_turn(driver)
 
-    is_mended, rewrites, real_rewrite = False, [], repair._rewrite
-    monkeypatch.setattr(repair, "_rewrite", rewrite)
+    is_mended, rewrites, real_take_turn = False, [], Driver._take_turn
+    monkeypatch.setattr(Driver, "_take_turn", take_turn)
     monkeypatch.setattr("quorate.app.core._core.OTHER_ENTRIES", world.rig.running.store.entries_max - 40)
     run = await world.run(script)
     for number in range(20):
@@ -286,12 +287,17 @@ async def test_repair_is_carried_out_if_a_new_owner_has_just_loaded_the_stuck_ru
 
     async def commit_later(self):
         await world.gates["commit"].wait()
-        await driver.Driver._commit_in_turn(self)
+        await self._queue_for_turn()
+
+    def take_turn_later(self):
+        monkeypatch.undo()
+        self._wants_turn = False
+        self._start(commit_later(self))
 
     results = {2: "repaired"}
     run = await world.run(script)
     await world.assert_stuck(run, "KeyError")
-    monkeypatch.setattr(driver.Driver, "_resume", commit_later)
+    monkeypatch.setattr(Driver, "_take_turn", take_turn_later)
     await world.rig.kill(world.rig.running)
     starting = asyncio.ensure_future(world.rig.start_worker())
     await world.gates["commit"].reached()

@@ -16,6 +16,7 @@ from quorate.app.core import _core
 from quorate.app.core.records.wire import Call
 from quorate.app.workflows.journal import reading, retention
 from quorate.app.workflows.operations import answers
+from quorate.app.workflows.operations.driver import Driver
 from quorate.testing import replay
 
 pytestmark = pytest.mark.portable
@@ -62,16 +63,12 @@ async def test_execute_takes_one_request_and_one_commit_more_than_its_steps(worl
 
 
 @in_world
-async def test_usual_run_needs_none_of_the_driver_in_python(world, patient_answers):
+async def test_usual_run_starts_no_task(world, patient_answers, monkeypatch):
     await world.run(three_steps, "first")
-    modules, world.scripts["run"] = set(), three_steps
-    sys.setprofile(lambda frame, *_: modules.add(frame.f_globals.get("__name__")))
-    try:
-        assert await world.Flow.at("run", timeout=PATIENCE).execute(None) == ["A", "B", "C"]
-    finally:
-        sys.setprofile(None)
-    parts = ["operations.component", "machine.driver", "attempts.attempt", "machine.waits", "replay.patches"]
-    assert [part for part in parts if f"quorate.app.workflows.{part}" in modules] == ["operations.component"]
+    started, world.scripts["run"] = [], three_steps
+    monkeypatch.setattr(Driver, "_start", lambda driver, work: started.append(work))
+    assert await world.Flow.at("run", timeout=PATIENCE).execute(None) == ["A", "B", "C"]
+    assert not started
 
 
 @in_world

@@ -11,7 +11,7 @@ import quorate.app as q
 from app.support.apps.scripted_workflow_app import DAY, Declined, Payment, in_world, wait_for_payment
 from app.support.fault_rig import PATIENCE, until
 from quorate import InvalidArgument, RequestTimeout
-from quorate.app.workflows.machine import driver
+from quorate.app.workflows.machine import commits
 
 pytestmark = pytest.mark.portable
 
@@ -167,7 +167,7 @@ async def test_run_with_a_long_journal_is_not_replayed_for_each_signal(world):
 
     async def script(self, input):
         passes.append(1)
-        for _ in range(driver.LINGER_STEPS):
+        for _ in range(commits.LINGER_STEPS):
             await self.do("a")
         while await self.go.wait():
             pass
@@ -299,7 +299,7 @@ async def test_status_advises_a_restart_while_there_is_time(world, monkeypatch, 
         for _ in range(6):
             await self.sleep(60)
 
-    monkeypatch.setattr("quorate.app.workflows.machine.driver.STEPS_MAX", 8)
+    monkeypatch.setattr("quorate.app.workflows.machine.commits.STEPS_MAX", 8)
     run = await world.run(script)
     await world.rig.clock.advance(3 * 60)
     assert not (await run.status()).reason

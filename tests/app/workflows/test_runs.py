@@ -110,7 +110,7 @@ async def test_run_continues_on_another_worker_without_being_asked(world):
 
 @in_world(workers=1)
 async def test_move_lets_a_running_step_finish(world, monkeypatch):
-    monkeypatch.setattr("quorate.app.workflows.machine.driver.FINISH_SECONDS", PATIENCE)
+    monkeypatch.setattr("quorate.app.workflows.operations.driver.FINISH_SECONDS", PATIENCE)
     monkeypatch.setattr("quorate.app.placement.membership.HANDOVER_SECONDS", PATIENCE)
 
     async def script(self, input):

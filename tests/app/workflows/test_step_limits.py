@@ -10,8 +10,9 @@ from app.support.apps.limited_app import Declined, limited, results
 from app.support.fault_rig import PATIENCE, until
 from cli.alerts import check_alerts, needs_promtool, value
 from quorate.app.workflows.attempts import permits
-from quorate.app.workflows.machine.driver import LINGER_STEPS, Driver
+from quorate.app.workflows.machine.commits import LINGER_STEPS
 from quorate.app.workflows.operations.control import RunControl
+from quorate.app.workflows.operations.driver import Driver
 
 pytestmark = pytest.mark.portable
 
@@ -146,7 +147,7 @@ async def test_run_starts_no_step_and_leaves_no_ticket_right_after_its_slot_is_l
         return await self.ask("third")
 
     def lose_slots_and_advance(driver):
-        if left_behind or not (driver.state == "resting" if moment == "resting" else driver._storing):
+        if left_behind or not (driver.run.phase == "resting" if moment == "resting" else driver.run.storing):
             return advance(driver)
         steps = len(world.log)
         worker.membership.rejoin()

@@ -28,7 +28,7 @@ async def checkout(world, self, input):
 
 async def interrupt(world, client, store, monkeypatch):
     """Stop a worker during a step, with a signal that the run has not read."""
-    monkeypatch.setattr("quorate.app.workflows.machine.driver.FINISH_SECONDS", 0.0)
+    monkeypatch.setattr("quorate.app.workflows.operations.driver.FINISH_SECONDS", 0.0)
     world.scripts["child"] = lambda self, input: self.go.wait()
     async with world.app.run(client, store=store) as worker:
         worker.engine.waits_for_attempts = False

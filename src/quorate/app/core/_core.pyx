@@ -84,7 +84,7 @@ from quorate.app.core.flood import FLOOD_SHARE, Flood
 from quorate.app.core.records.failures import ENCODING_ERRORS, RecentCalls, encode_error
 from quorate.app.core.records.messages import PAIR_BYTES, pair_name
 from quorate.app.core.records.rows import BUNDLE, SWEEP_ERASED, SWEEP_HEAD, TIMED
-from quorate.app.core.records.runs import END, INPUT, JOURNAL, NEXT_OWNER, SCHEMA, TIMER, VERSION, erasure_name
+from quorate.app.core.records.runs import END, INPUT, JOURNAL, NEXT_OWNER, SCHEMA, TIMER, erasure_name
 from quorate.app.core.records.runs import RUNNING as RUNNING_REMINDER
 from quorate.app.core.records.wire import decode_messages, encode_message
 from quorate.app.core.variables import current, current_headers
@@ -137,7 +137,3 @@ include "runs/loop.pxi"
 include "runs/replay.pxi"
 include "runs/journal.pxi"
 include "runs/stored.pxi"
-include "runs/engine.pxi"
-include "runs/attempts.pxi"
-include "runs/open_steps.pxi"
-include "runs/driver.pxi"

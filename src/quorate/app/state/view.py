@@ -183,6 +183,13 @@ class StateView(BaseStateView, State):
         if not (key.is_loaded and key.slot.storage.formats.is_ready_for_messages):
             await self.prepare("self.send()", is_message=True)
         changes = self.edit()
+        self.add_message(changes, message)
+        if changes is not self._changes:
+            await self.save(changes)
+
+    def add_message(self, changes: Changes, message: StoredMessage) -> None:
+        """Add a message to the result of :meth:`edit`, once the key is prepared for one. Raises Overloaded."""
+        key = self.key
         waiting = key.latest.unsent + len(changes.messages)
         if waiting >= OUTBOX_MAX and (waiting >= HANDLER_OUTBOX_MAX or not _is_handling_message()):
             raise Overloaded(
@@ -190,8 +197,6 @@ class StateView(BaseStateView, State):
                 "`quorate app status` for receivers that fail"
             )
         changes.messages.append(message)
-        if changes is not self._changes:
-            await self.save(changes)
 
     # Reading in the current context
 

@@ -15,8 +15,8 @@ import logging
 import math
 import time
 from collections import defaultdict
-from collections.abc import Awaitable, Callable
-from typing import Final, Protocol, TypeAlias, final
+from collections.abc import Awaitable, Callable, Mapping
+from typing import Final, NamedTuple, Protocol, TypeAlias, final
 
 import msgspec
 
@@ -26,7 +26,16 @@ from quorate.app.model.definition import Definition
 from quorate.app.stats.traffic import Outcomes
 from quorate.errors import CallFailed, Moved, QuorateError
 
-__all__ = ["PROBLEMS", "UNREACHABLE", "Problem", "Problems", "describe_error", "first_line", "read_problems"]
+__all__ = [
+    "PROBLEMS",
+    "UNREACHABLE",
+    "FailingStep",
+    "Problem",
+    "Problems",
+    "describe_error",
+    "first_line",
+    "read_problems",
+]
 
 PROBLEMS: Final = "problems/"
 UNREACHABLE: Final = "ping"
@@ -58,6 +67,14 @@ class Problem(msgspec.Struct, frozen=True, omit_defaults=True):
     """None for an activation: the next call starts it, or a singleton or daemon is activated again after a second."""
 
 
+class FailingStep(NamedTuple):
+    """A step of a run that has failed, and has no outcome yet."""
+
+    error: str
+    failures: int
+    retry_at: float | None
+
+
 class ProblemSlot(Protocol):
     """An owned slot, as far as its problems depend on it."""
 
@@ -69,7 +86,8 @@ class ProblemSlot(Protocol):
 
 
 ProblemId: TypeAlias = tuple[SlotId, bytes, str]
-"""The slot, the key and the action."""
+"""The slot, the key and the action. That of a step begins with ``_STEP``."""
+_STEP: Final = "step:"
 
 
 @final
@@ -112,7 +130,8 @@ class Problems:
             failures = 1 if previous is None else previous.failures + 1
         failed_at = time.time() if failed_at is None else failed_at
         subject = owned.describe(key)
-        problem = problems[id] = Problem(component, subject, action, first_line(error), failures, failed_at, retry_at)
+        name = action.removeprefix(_STEP)
+        problem = problems[id] = Problem(component, subject, name, first_line(error), failures, failed_at, retry_at)
         if action in ("__init__", "on_activate"):  # a singleton or a reminder has no call that would fail with it
             self.outcomes[component].add_failure(f"{subject} could not be activated: {problem.error}")
             owned.definition.extensions.count("activation_failed", component)
@@ -172,6 +191,19 @@ class Problems:
         component = owned.slot_id[0]
         if problems := self._problems.get(component):
             self._discard(component, [id for id in problems if id[:2] == (owned.slot_id, key)])
+
+    def set_steps(self, owned: ProblemSlot, key: bytes, steps: Mapping[str, FailingStep]) -> None:
+        """List these steps of a run, by name, and no others."""
+        component = owned.slot_id[0]
+        listed = {
+            id[2].removeprefix(_STEP): (problem.failures, problem.retry_at)
+            for id, problem in self._problems.get(component, {}).items()
+            if id[:2] == (owned.slot_id, key) and id[2].startswith(_STEP)
+        }
+        self._discard(component, [(owned.slot_id, key, _STEP + name) for name in listed if name not in steps])
+        for name, (error, failures, retry_at) in steps.items():
+            if listed.get(name) != (failures, retry_at):
+                self.add(owned, key, _STEP + name, error, failures=failures, retry_at=retry_at)
 
     def disown(self, slot_id: SlotId) -> None:
         """Remove the problems of a slot that this worker does not own any more."""

@@ -174,15 +174,20 @@ class Exceptions:
         """Return the text of an exception, even if its ``__str__`` raises."""
         return _text_of(error)
 
+    def is_declared(self, error: BaseException) -> bool:
+        """Return whether the class of an exception, or one of its bases, is declared."""
+        return any(self._classes.get(cls.__name__) is cls for cls in type(error).__mro__)
+
     def encode(self, error: BaseException) -> bytes:
-        """Return the bytes of a declared exception, or empty bytes for any other."""
+        """Return the bytes of a declared exception, or empty bytes for any other. Lone surrogates become escapes."""
         names = [cls.__name__ for cls in type(error).__mro__ if self._classes.get(cls.__name__) is cls]
         if not names:
             return b""
-        attributes = self.attributes_of(error)
+        args = tuple(map(_escaped, error.args))
+        attributes = {name: _escaped(value) for name, value in self.attributes_of(error).items()}
         try:
-            hints = self._find_hints(self._classes[names[0]], error.args, attributes)
-            data = self._codec.encode(([*names, *hints], error.args, attributes))
+            hints = self._find_hints(self._classes[names[0]], args, attributes)
+            data = self._codec.encode(([*names, *hints], args, attributes))
         except ENCODING_ERRORS as problem:
             _warn_of_attributes(names[0], f"cannot be encoded: {problem}")
             return b""
@@ -372,3 +377,7 @@ def _text_of(error: BaseException) -> str:
         return str(error)
     except Exception:
         return _NO_TEXT
+
+
+def _escaped(value: Any) -> Any:
+    return value.encode(errors="backslashreplace").decode() if type(value) is str else value

@@ -91,6 +91,17 @@ class Workflow(Generic[In, Out]):
         """
         return current_replay("self.patched()").patched(name)
 
+    async def leave_limit(self) -> None:
+        """Return the run's permit of the workflow's ``limit=`` before its end, as when it only waits for a person.
+
+        This is durable before the next step starts, is no step itself, and does nothing without a permit. The run
+        queues again only after :meth:`restart`, or a repair that forgets this call. Raises ConfigError outside of
+        :meth:`run`.
+        """
+        replay = current_replay("self.leave_limit()")
+        if replay.left_limit_at is None and replay.fault is None and not replay.is_unloaded:
+            replay.left_limit_at = replay.position
+
     def restart(self, input: In) -> NoReturn:
         """Begin again with a new ``input`` and an empty journal.
 

@@ -211,6 +211,8 @@ class RunRecord(RunHead, frozen=True, omit_defaults=True, kw_only=True):
     """Whether a call has left its result in a row, which the erasure has to hide."""
     waits_for_clean_up: bool = False
     """Whether the run waits for all clean-up of its tasks when it ends. Otherwise it ends as in Quorate 0.4."""
+    left_limit_at: int | None = None
+    """After how many outcomes ``leave_limit()`` has returned the run's permit."""
 
 
 def is_for_next_owner(name: bytes, due: float | None) -> bool:

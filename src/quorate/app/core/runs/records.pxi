@@ -16,11 +16,9 @@ cdef extern from *:
 
     ctypedef class quorate.app.core.records.runs.RunRecord [object RunRecordRecord, check_size ignore]:
         cdef object incarnation "slots[RUN[0]]", is_waiting "slots[RUN[1]]", ended "slots[RUN[2]]"
-        cdef object version "slots[RUN[3]]", status "slots[RUN[4]]", started "slots[RUN[5]]", headers "slots[RUN[6]]"
-        cdef object patches "slots[RUN[7]]", patch_marks "slots[RUN[8]]", cancel "slots[RUN[9]]"
-        cdef object parents "slots[RUN[10]]", timer "slots[RUN[11]]", has_ignored_cancel "slots[RUN[12]]"
-        cdef object generation "slots[RUN[13]]", deadline "slots[RUN[14]]", limit "slots[RUN[15]]"
-        cdef object admitted "slots[RUN[16]]"
+        cdef object version "slots[RUN[3]]", started "slots[RUN[4]]", headers "slots[RUN[5]]", patches "slots[RUN[6]]"
+        cdef object patch_marks "slots[RUN[7]]", parents "slots[RUN[8]]", timer "slots[RUN[9]]"
+        cdef object admitted "slots[RUN[10]]", has_results "slots[RUN[11]]"
 
 
 find_slots(JournalEntry, STEP, (
@@ -28,6 +26,6 @@ find_slots(JournalEntry, STEP, (
     "attempts", "until", "shape", "generation", "resumed",
 ))
 find_slots(RunRecord, RUN, (
-    "incarnation", "is_waiting", "ended", "version", "status", "started", "headers", "patches", "patch_marks", "cancel",
-    "parents", "timer", "has_ignored_cancel", "generation", "deadline", "limit", "admitted",
+    "incarnation", "is_waiting", "ended", "version", "started", "headers", "patches", "patch_marks", "parents", "timer",
+    "admitted", "has_results",
 ))

@@ -1,4 +1,4 @@
-# What the usual run of a workflow needs of the core, so that it takes no task and no invocation after its start.
+# What a run needs of the core, so that it takes no task and no invocation unless something has to wait.
 
 
 @cython.final

@@ -38,7 +38,7 @@ cdef class Batch:
     cdef readonly dict entries
     cdef readonly Py_ssize_t size
     cdef readonly bint is_open
-    cdef readonly list callbacks  # state views, invocations, drivers, futures, and functions that take the error or None
+    cdef readonly list callbacks  # state views, invocations, futures, and functions that take the error or None
     cdef bint writes_head, is_deletion, is_sent
     cdef int merged  # how many changes it has taken
 
@@ -55,8 +55,6 @@ cdef class Batch:
                 (<BaseInvocation>callback).committed(error)
             elif isinstance(callback, BaseStateView):
                 (<BaseStateView>callback).committed(error)
-            elif isinstance(callback, BaseDriver):
-                (<BaseDriver>callback).committed(error)
             elif not isinstance(callback, FUTURE):
                 callback(error)
             elif callback.done():

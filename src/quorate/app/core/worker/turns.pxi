@@ -136,6 +136,18 @@ cdef class BaseActivation:
         if (loading := self.state.key._take_preload()) is not None:
             loading.cancel()
 
+    def begin_own_turn(self):
+        """Keep calls out until :meth:`end_own_turn`, as a call does that waits for its commit. False if the key is busy."""
+        if self._running or self._uncommitted:
+            return False
+        self._uncommitted += 1
+        return True
+
+    def end_own_turn(self):
+        """Let calls in again."""
+        self._uncommitted -= 1
+        BaseActivation.wake(self)
+
     cpdef wake(self):
         """Go on with whatever has waited for the key."""
         if (self.waiting or self.messages) and self.is_open and not self.is_preloading:

@@ -9,17 +9,19 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import functools
+import time
 from collections.abc import Awaitable, Callable, Sequence
 from types import MappingProxyType
 from typing import Any, Final, Protocol, final
 
 import msgspec
 
-from quorate.app.core._core import MESSAGE_SECONDS, BaseAttempt
+from quorate.app.core._core import MESSAGE_SECONDS
 from quorate.app.core.records.call_id import fingerprint
 from quorate.app.core.records.failures import ENCODING_ERRORS
-from quorate.app.core.records.runs import AttemptFailure, Error
+from quorate.app.core.records.runs import AttemptFailure, Error, JournalEntry
 from quorate.app.core.records.wire import STEP, Call, Extra
+from quorate.app.core.variables import current_headers
 from quorate.app.delivery.outbox import RETRY
 from quorate.app.delivery.poison import Trial, TrialMark, worker_lost
 from quorate.app.delivery.step_calls import DIFFERENT, ERASED, SKIPPED, verdict_of
@@ -32,10 +34,11 @@ from quorate.app.runtime.activation import Activation
 from quorate.app.state.runs import HOLD_SECONDS, caller_of
 from quorate.app.workflows.attempts.emitter import Emitter
 from quorate.app.workflows.attempts.engine import Engine
+from quorate.app.workflows.journal.commit import Commit
 from quorate.app.workflows.journal.records import shorten
 from quorate.app.workflows.journal.stored import StoredRun
-from quorate.app.workflows.replay.program import Program, StepContext
-from quorate.app.workflows.replay.replay import Fault, different_arguments, is_workflow
+from quorate.app.workflows.replay.program import STORED_BYTES_MAX, Program, StepContext
+from quorate.app.workflows.replay.replay import Fault, Step, different_arguments, is_workflow
 from quorate.errors import CallFailed, InvalidArgument, QuorateError, Unreachable
 
 __all__ = ["Attempt", "Site"]
@@ -53,29 +56,55 @@ def _id_within_run(key: str, generation: int) -> str:
 
 
 class Site(Protocol):
-    """What the attempts of a loaded run share. ``core/runs/engine.pxi`` implements it."""
+    """What the attempts of a loaded run share. ``running.py`` implements it."""
 
     engine: Engine
     program: Program
     activation: Activation
     stored: StoredRun
 
-    def on_end(self, fault: Fault | None, error: QuorateError | None) -> None:
-        """Wake the driver, with the fault of an attempt or an error of the run's store if there is one."""
+    def on_end(self, attempt: Attempt) -> None: ...
+    def on_error(self, attempt: Attempt, error: QuorateError) -> None: ...
 
 
 @final
-class Attempt(BaseAttempt):
-    """The next attempt at a step. ``core/runs/attempts.pxi`` runs a first one until it does not simply succeed."""
+class Attempt:
+    """The next attempt at a step. ``is_inherited``: the step may have been running when a worker died."""
 
-    __slots__ = ()
+    __slots__ = (
+        "_id", "_interruptible", "_is_abandoned", "_is_late", "_site", "_tickets", "_trial", "entry", "fault",
+        "has_result", "instance", "is_executing", "is_inherited", "is_stopped", "key", "step", "task",
+    )  # fmt: skip
 
-    fault: Fault | None
-    tickets: Sequence[Ticket]
-    _site: Site
-    _trial: Trial | None
-    _context_class = StepContext
-    _id_within_run = staticmethod(_id_within_run)
+    def __init__(
+        self, site: Site, instance: Any, step: Step, entry: JournalEntry | None, is_inherited: bool,
+        tickets: Sequence[Ticket],
+    ) -> None:  # fmt: skip
+        record, now = site.stored.record, site.engine.clock.now()
+        arguments = step.arguments if len(step.arguments) <= STORED_BYTES_MAX else b""
+        if entry is None:
+            entry = JournalEntry(step.kind, step.name, now, step.line, step.digest, arguments)
+            entry.generation = record.generation
+        else:
+            entry.started, entry.line, entry.digest, entry.arguments = now, step.line, step.digest, arguments
+            entry.until = None
+        entry.is_compensation, entry.shape = step.is_compensation, step.shape
+        self.entry = entry
+        self.key = step.key
+        self.step = step
+        self.instance = instance
+        self.is_inherited = is_inherited
+        self.has_result = self.is_executing = self.is_stopped = self._is_late = False
+        self.fault: Fault | None = None
+        """Why the run has to be stuck."""
+        self.task: Any = None
+        """None until it has had to wait."""
+        self._site = site
+        self._id = f"{record.incarnation}-{_id_within_run(step.key, entry.generation)}"
+        self._tickets = tickets
+        self._is_abandoned = step.is_abandoned  # the flag of the step cannot serve, because unloading sets it too
+        self._interruptible: asyncio.Task[Any] | None = None
+        self._trial: Trial | None = None
 
     @property
     def can_outlast_move(self) -> bool:
@@ -103,36 +132,45 @@ class Attempt(BaseAttempt):
         self.is_stopped = True
         self._interrupt()
 
-    def confirm(self) -> None:
-        """Do nothing. An attempt in another worker has to be told that its result is stored."""
-
     async def run(self) -> None:
-        """Make the attempt, and set ``has_result`` if ``entry`` has one. Raises if the run's own store fails."""
-        step, entry = self.step, self.entry
-        self._site.program.extensions.resume(step.headers)
-        if self._ending is not None or not (self.is_stopped or self._is_abandoned or entry.error or entry.value):
-            self._interruptible = asyncio.current_task()
-            try:
-                await (self._run_step() if step.kind == "step" else self._run_call())
-            except asyncio.CancelledError:
-                if not (self.is_stopped or self._is_abandoned):
-                    raise
-            finally:
-                self._interruptible, self.is_executing = None, False
-        if not entry.value and not self.is_stopped:
-            if self._is_abandoned:
-                entry.error = entry.error or Error("Canceled", "the run does not wait for this step any more")
-            if entry.error is not None and step.kind == "call":
-                await self._skip(entry.error)
-            elif entry.error is not None:
-                entry.until = None
-        if entry.until is None and (entry.value or (entry.error and not self.is_stopped)):
-            entry.ended = self._site.engine.clock.now()
-        self.has_result = entry.ended is not None or entry.until is not None
-        if self._trial is not None or (entry.ended is not None and entry.level):  # the worker has survived
-            self.end_trial()
-            if not self.has_result and self._site.stored.record.ended is None:
-                await self._store_mark()
+        """Make the attempt, set ``has_result`` if ``entry`` has one, and tell the site."""
+        site, step, entry = self._site, self.step, self.entry
+        try:
+            if site.program.extensions.injectors:
+                site.program.extensions.resume(step.headers)
+            if not (self.is_stopped or self._is_abandoned or entry.error or entry.value):
+                self._interruptible = asyncio.current_task()
+                try:
+                    await (self._run_step() if step.kind == "step" else self._run_call())
+                except asyncio.CancelledError:
+                    if not (self.is_stopped or self._is_abandoned):
+                        raise
+                finally:
+                    self._interruptible, self.is_executing = None, False
+            if not entry.value and not self.is_stopped:
+                await self._settle_failure()
+            if entry.until is None and (entry.value or (entry.error and not self.is_stopped)):
+                entry.ended = site.engine.clock.now()
+            self.has_result = entry.ended is not None or entry.until is not None
+            if self._trial is not None or (entry.level and entry.ended is not None):  # the worker has survived
+                self.end_trial()
+                if not self.has_result and site.stored.record.ended is None:
+                    await self._store_mark()
+        except QuorateError as error:
+            site.on_error(self, error)
+        finally:
+            for ticket in self._tickets:
+                ticket.release()
+            site.on_end(self)
+
+    async def _settle_failure(self) -> None:
+        entry = self.entry
+        if self._is_abandoned:
+            entry.error = entry.error or Error("Canceled", "the run does not wait for this step any more")
+        if entry.error is not None and self.step.kind == "call":
+            await self._skip(entry.error)
+        elif entry.error is not None:
+            entry.until = None
 
     # Results
 
@@ -158,11 +196,17 @@ class Attempt(BaseAttempt):
         pause = backoff(self.entry.prevented, 1.0, PREVENTED_SECONDS_MAX)
         self.entry.until = self._note(f"prevented: {error}") + pause
 
-    def _fail(self, failure: CallFailed, policy: Retry, *, is_last: bool = False) -> None:
+    def _fail(self, failure: CallFailed, policy: Retry, *, is_last: bool = False, is_declared: bool = False) -> None:
         step, entry, clock = self.step, self.entry, self._site.engine.clock
         name, text = failure.original.type, shorten(failure.original.text)
+        is_declared = is_declared or bool(failure._declared)
+        if is_declared and not step.is_compensation and not 0 < len(failure._declared) <= self._site.stored.value_max:
+            self._refuse(  # another attempt would repeat the step's effects, and raise it again
+                f"{step.name} raised {name}, which cannot be stored because its arguments or attributes are too large "
+                "or cannot be encoded: correct them, and resume the run"
+            )
+            return
         entry.attempts += 1
-        is_declared = 0 < len(failure._declared) <= self._site.stored.value_max
         if (is_declared or is_last) and step.is_compensation:
             entry.until = clock.now()  # so that the entry is stored, and a repair sees that a compensation has run
             self._refuse(f"the compensation {step.name} raised {name}: {text}; remove the cause, and resume the run")
@@ -185,17 +229,17 @@ class Attempt(BaseAttempt):
 
     # Steps
 
-    async def _run_step(self) -> None:
-        site, entry = self._site, self.entry
-        uses_thread = self.step.method.uses_thread
-        needs_trial = self.is_inherited or entry.epoch or entry.is_alone or entry.level or entry.rounds
-        if not (uses_thread or needs_trial):
-            await self._invoke()
-            return
-        async with site.engine.threads[site.program] if uses_thread else contextlib.nullcontext():
+    def _run_step(self) -> Awaitable[None]:
+        entry = self.entry
+        needs_trial = bool(self.is_inherited or entry.epoch or entry.is_alone or entry.level or entry.rounds)
+        return self._wait_and_invoke(needs_trial) if needs_trial or self.step.method.uses_thread else self._invoke()
+
+    async def _wait_and_invoke(self, needs_trial: bool) -> None:
+        site = self._site
+        async with site.engine.threads[site.program] if self.step.method.uses_thread else contextlib.nullcontext():
             if site.engine.is_stopping or (needs_trial and not await self._begin_trial()):
                 return
-            entry.started = site.engine.clock.now()
+            self.entry.started = site.engine.clock.now()
             await self._invoke()
 
     def _set_mark(self, mark: TrialMark) -> None:
@@ -228,14 +272,14 @@ class Attempt(BaseAttempt):
     async def _store_mark(self) -> None:
         if self._trial is not None:
             self._set_mark(self._trial.mark)
-        await self._site.stored.write(self.key, self.entry)
+        await self._site.stored.write(Commit(entries=[(self.key, self.entry, False)]))
 
     async def _clear_mark(self) -> None:
         try:
             if self._trial is not None:
                 await self._store_mark()
         except QuorateError as error:
-            self._site.on_end(None, error)
+            self._site.on_error(self, error)
 
     def end_trial(self) -> None:
         """Remove the mark from the entry, and let the next suspects run."""
@@ -246,30 +290,37 @@ class Attempt(BaseAttempt):
 
     async def _invoke(self) -> None:
         site, step = self._site, self.step
-        program, extensions, finishes = site.program, site.program.extensions, list[Finish]()
+        program, engine, finishes = site.program, site.engine, list[Finish]()
         failure: CallFailed | None = None
         decision: RetryAfter | GiveUp | None = None
-        (context, result, raised), has_run = self._ending or (self._open(), None, None), self._ending is not None
-        self._ending = None
+        context, is_declared = StepContext(step.name), False
+        context.runtime, context.deadline = engine.environment.runtime, time.monotonic() + step.policy.timeout
+        context.program, context.run_id, context.step_id = program, self.instance.id, self._id
+        context.attempt, context.mistake = self.entry.attempts + 1, None
+        current.set(context)
+        if step.headers is not None:
+            current_headers.set(step.headers)
+        engine.environment.deadlines.add(context.deadline, Attempt._time_out, self)
+        engine.step_failures[program].total += 1
+        self.is_executing = True
         try:
-            if raised is not None:
-                raise raised
-            if not has_run:
-                result = await self._start_code(context, finishes)
+            result = await self._start_code(context, finishes)
         except GeneratorExit:
             raise
         except (RetryAfter, GiveUp) as error:
             decision, failure = error, CallFailed(str(error), type=type(error).__name__, text=str(error))
         except BaseException as error:
-            where = f"{program.name} {self._instance.id!r}: the step {step.name}()"
+            where = f"{program.name} {self.instance.id!r}: the step {step.name}()"
             if isinstance(error, asyncio.CancelledError) and (self.is_stopped or self._is_abandoned):
                 failure = CallFailed(f"{where} was interrupted", type="CancelledError")
                 raise
             if isinstance(error, asyncio.CancelledError) and self._is_late:
                 error = TimeoutError(f"it took longer than {step.policy.timeout:g} s")
-            failure = extensions.exceptions.capture(error, where, has_caller=True)
+            failure = program.extensions.exceptions.capture(error, where, has_caller=True)
+            is_declared = program.extensions.exceptions.is_declared(error)
         finally:
-            self._close(context)
+            engine.environment.deadlines.remove(self)
+            context.deadline = None  # tasks that the code leaves behind have none
             for finish in finishes:
                 finish(failure)
         current.set(None)
@@ -279,33 +330,33 @@ class Attempt(BaseAttempt):
             self.entry.attempts += 1
             self._encode_result(result)
         elif isinstance(decision, RetryAfter):
-            self.entry.until = site.engine.clock.now() + decision.seconds
+            self.entry.until = engine.clock.now() + decision.seconds
         elif failure._is_prevented:
             self._prevent(failure)
         else:
-            if not failure._declared:
+            if not (is_declared or failure._declared):
                 text = f"{step.name}: {failure.original.type}: {failure.original.text}"
-                site.engine.step_failures[program].add(shorten(text), site.engine.clock.now())
-            self._fail(failure, step.policy.retry, is_last=decision is not None)
+                engine.step_failures[program].add(shorten(text), engine.clock.now())
+            self._fail(failure, step.policy.retry, is_last=decision is not None, is_declared=is_declared)
 
     def _start_code(self, context: StepContext, finishes: list[Finish]) -> Awaitable[Any]:
         site, step = self._site, self.step
         program, extensions = site.program, site.program.extensions
         arguments = step.method.decode_arguments(step.arguments)
-        proceed: Callable[[], Awaitable[Any]] = functools.partial(step.method.start, self._instance, arguments)
-        if self.tickets:  # last, because middleware and the emitter may wait, and a rate counts from here
+        proceed: Callable[[], Awaitable[Any]] = functools.partial(step.method.start, self.instance, arguments)
+        if self._tickets:  # last, because middleware and the emitter may wait, and a rate counts from here
             proceed = functools.partial(self._start_tickets, proceed)
         if program.outputs:
             emitter = Emitter(site.engine, site.stored, step, context, lambda: self.is_stopped)
             proceed = functools.partial(emitter.run, proceed)
         if not (extensions.middleware or extensions.observers):
             return proceed()
-        call = CallInfo("step", program.name, self._instance.id, step.name, MappingProxyType(step.headers or {}))
+        call = CallInfo("step", program.name, self.instance.id, step.name, MappingProxyType(step.headers or {}))
         finishes += extensions.observe(call)
         return resolve(extensions.around(call, proceed))
 
     def _start_tickets(self, proceed: Callable[[], Awaitable[Any]]) -> Awaitable[Any]:
-        for ticket in self.tickets:
+        for ticket in self._tickets:
             ticket.start()
         return proceed()
 

@@ -8,20 +8,19 @@ from collections.abc import Callable, Container, Mapping, Sequence
 from typing import Final, Protocol, final
 
 from quorate.app.calling.caller import Caller
-from quorate.app.core._core import THREADS, BaseEngine
+from quorate.app.core._core import THREADS
+from quorate.app.core.entropy import random_id
 from quorate.app.core.records.failures import RecentCalls
-from quorate.app.core.records.runs import AttemptToken
+from quorate.app.core.records.runs import AttemptToken, RunRecord
 from quorate.app.delivery.dispatcher import Dispatcher
 from quorate.app.delivery.poison import PoisonDetector
 from quorate.app.delivery.scheduler import RETRY_SECONDS, RETRY_SECONDS_MAX
 from quorate.app.limits.client import LimitClients
 from quorate.app.limits.records import PREFIX
-from quorate.app.model.clock import Clock
 from quorate.app.model.definition import Definition
 from quorate.app.model.resources import Resources
 from quorate.app.placement.table import RUNS_FORMAT
 from quorate.app.placement.watcher import TableWatcher
-from quorate.app.runtime.environment import Environment
 from quorate.app.runtime.host import Host
 from quorate.app.workflows.attempts.detached import DetachedAttempts, LocalAttempt
 from quorate.app.workflows.attempts.failing import Failures
@@ -30,7 +29,7 @@ from quorate.app.workflows.journal.reading import ReadingBudget
 from quorate.app.workflows.journal.retention import Retention
 from quorate.app.workflows.operations.deadlock import DeadlockFinder
 from quorate.app.workflows.replay.program import Program
-from quorate.app.workflows.replay.replay import runtime_for_runs
+from quorate.app.workflows.replay.replay import Replay, runtime_for_runs
 
 __all__ = ["Engine", "programs_of"]
 
@@ -57,21 +56,22 @@ def programs_of(definitions: Mapping[str, Definition]) -> list[Program]:
 
 
 @final
-class Engine(BaseEngine):
-    """The parts of a worker that runs need. Raises ConfigError if a resource is missing."""
-
-    environment: Environment
-    clock: Clock
-    busy: dict[BusyRun, None]
-    resources: dict[Program, Mapping[str, object]]
-    step_failures: dict[Program, Failures]
-    run_failures: dict[Program, Failures]
+class Engine:
+    """The parts of a worker that runs need, and the machine's ``Surroundings``. Raises ConfigError for a resource."""
 
     def __init__(
         self, host: Host, dispatcher: Dispatcher, caller: Caller, watcher: TableWatcher, programs: Sequence[Program],
         resources: Resources, worker_name: Callable[[], str], limit_clients: LimitClients | None,
     ) -> None:  # fmt: skip
-        super().__init__(host.environment)
+        self.environment: Final = host.environment
+        self.clock: Final = host.environment.runtime.clock
+        self.busy: Final[dict[BusyRun, None]] = {}
+        """The runs that have work to do now. A test waits for them."""
+        self.is_stopping = False
+        self.replays_always = False
+        """Whether each run is unloaded after each outcome. A test may set it."""
+        self.failing_since: float | None = None
+        """When the store began to refuse the commits of runs."""
         self.dispatcher: Final = dispatcher
         self.poison: Final[PoisonDetector] = host.poison
         self.caller: Final = caller
@@ -95,9 +95,34 @@ class Engine(BaseEngine):
         self._definitions = host.definitions
         self._is_alive = host.is_alive
         self._worker_name = worker_name
+        self._formats = host.storage.formats
+        self._ready: list[BusyRun] = []
+        self._variables = host.environment.tasks.new_context()
         dispatcher.scheduler.register(self.retention)
         for program in programs:
             program.check_types()
+
+    @property
+    def is_finalized(self) -> bool:
+        """See :class:`Surroundings`."""
+        return self._formats.is_finalized
+
+    @property
+    def has_newest_forms(self) -> bool:
+        """See :class:`Surroundings`."""
+        return self._formats.has_newest_forms
+
+    new_id = staticmethod(random_id)
+
+    def new_code(self, program: Program, id: str, record: RunRecord) -> Replay:
+        """See :class:`Surroundings`."""
+        return Replay(program, id, record, self.runtime, self.resources[program])
+
+    def schedule(self, run: BusyRun) -> None:
+        """Advance a run in the next pass of the event loop, outside of any task."""
+        if not self._ready:
+            self.environment.tasks.loop.call_soon(self._advance_ready, context=self._variables)
+        self._ready.append(run)
 
     def _advance_ready(self) -> None:
         ready, self._ready = self._ready[::-1], []

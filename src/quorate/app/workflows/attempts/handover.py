@@ -9,18 +9,19 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from collections.abc import Callable
 from typing import Final, final
 
 import msgspec
 
-from quorate.app.core.records.runs import JournalEntry
+from quorate.app.core.records.runs import AttemptToken, JournalEntry
 from quorate.app.core.records.wire import ADMIN, Call, Reply
 from quorate.app.workflows.attempts.detached import Collect, Collected, Forget
 from quorate.app.workflows.attempts.engine import Engine
 from quorate.app.workflows.replay.replay import Fault
 from quorate.errors import QuorateError
 
-__all__ = ["RemoteAttempt"]
+__all__ = ["RemoteAttempt", "forget_attempt"]
 
 POLL_SECONDS: Final = 5.0
 RETRY_SECONDS: Final = 0.2
@@ -33,15 +34,23 @@ class RemoteAttempt:
     task: asyncio.Task[None]
     can_outlast_move: Final = False
     is_executing: Final = True
-    tickets: Final = ()
 
-    def __init__(self, engine: Engine, key: str, entry: JournalEntry, *, is_abandoned: bool) -> None:
+    def __init__(
+        self,
+        engine: Engine,
+        key: str,
+        entry: JournalEntry,
+        on_end: Callable[[RemoteAttempt], None],
+        *,
+        is_abandoned: bool,
+    ) -> None:
         assert entry.runner is not None, "the former owner has stored a token"
         self.key = key
         self.entry = entry
         self.fault: Fault | None = None
         self.has_result = self.is_stopped = self.is_inherited = False
         self._engine = engine
+        self._on_end = on_end
         self._runner = entry.runner
         self._is_abandoned = is_abandoned
         self._asking: asyncio.Task[bytes] | None = None
@@ -63,6 +72,12 @@ class RemoteAttempt:
 
     async def run(self) -> None:
         """Wait until the attempt has a result, or is lost."""
+        try:
+            await self._wait()
+        finally:
+            self._on_end(self)
+
+    async def _wait(self) -> None:
         while not self.is_stopped:
             worker = self._engine.table.workers.get(self._runner.worker)
             self.is_inherited = worker is None or worker.session != self._runner.session
@@ -71,11 +86,12 @@ class RemoteAttempt:
                 self.entry = answer.entry or msgspec.structs.replace(self.entry, runner=None)
                 self.has_result, self.fault = answer.entry is not None, answer.fault and Fault(*answer.fault)
                 if not (self.has_result or self.is_inherited):
-                    self.confirm()
+                    forget_attempt(self._engine, self._runner)
                 return
 
     async def _collect(self) -> Collected:
-        asking = self._asking = asyncio.ensure_future(self._ask(Collect(self._runner.token, self._is_abandoned)))
+        request = Collect(self._runner.token, self._is_abandoned)
+        asking = self._asking = asyncio.ensure_future(_ask(self._engine, self._runner, request))
         try:
             await asyncio.wait([asking])
         finally:
@@ -86,18 +102,23 @@ class RemoteAttempt:
             await self._engine.watcher.change(RETRY_SECONDS)
         return Collected(is_running=True)
 
-    async def _ask(self, request: Collect | Forget) -> bytes:
-        call = Call(0, ADMIN, b"", 0, 0, POLL_SECONDS, msgspec.msgpack.encode(request))
-        answer = await self._engine.caller.ask(self._runner.worker, call, POLL_SECONDS)
-        assert isinstance(answer, Reply), "a request has one answer"
-        return bytes(answer.value)
 
-    def confirm(self) -> None:
-        """Tell the worker in the background that the result is stored, or is not needed any more."""
+async def _ask(engine: Engine, runner: AttemptToken, request: Collect | Forget) -> bytes:
+    call = Call(0, ADMIN, b"", 0, 0, POLL_SECONDS, msgspec.msgpack.encode(request))
+    answer = await engine.caller.ask(runner.worker, call, POLL_SECONDS)
+    assert isinstance(answer, Reply), "a request has one answer"
+    return bytes(answer.value)
 
-        async def tell() -> None:
-            with contextlib.suppress(QuorateError):  # then it waits until its time is up
-                await self._ask(Forget(self._runner.token))
 
-        self._engine.confirmations.add(task := self._engine.environment.tasks.start(tell()))
-        task.add_done_callback(self._engine.confirmations.discard)
+def forget_attempt(engine: Engine, runner: AttemptToken) -> None:
+    """Tell the worker of an attempt in the background that its result is stored, or is not needed any more."""
+
+    async def tell() -> None:
+        with contextlib.suppress(QuorateError):  # then it waits until its time is up
+            await _ask(engine, runner, Forget(runner.token))
+
+    if runner.token in engine.detached.attempts:
+        engine.detached.forget(runner.token)
+    else:
+        engine.confirmations.add(task := engine.environment.tasks.start(tell()))
+        task.add_done_callback(engine.confirmations.discard)

@@ -16,18 +16,17 @@ import asyncio
 import itertools
 import time
 from collections import deque
-from collections.abc import AsyncIterator, Container, Coroutine, Iterable, Iterator, Sequence
-from typing import Any, Final, TypeAlias, final
+from collections.abc import AsyncIterator, Container, Iterable, Iterator, Sequence
+from typing import Final, TypeAlias, final
 
 import msgspec
 
 from quorate.app.core._core import Changes, Deadlines
 from quorate.app.state.store import Entry
 from quorate.app.state.view import StateView
-from quorate.app.workflows.replay.replay import Replay
 from quorate.errors import InvalidArgument, Unsupported
 
-__all__ = ["BATCH_BYTES", "ITEMS_MAX", "ITEM_BYTES_MAX", "TOO_MANY", "OutputLog", "OutputPage", "take_batch"]
+__all__ = ["BATCH_BYTES", "ITEMS_MAX", "ITEM_BYTES_MAX", "TOO_MANY", "OutputLog", "OutputPage", "RunItem", "take_batch"]
 
 VERSION: Final = 1
 ITEMS_MAX: Final = 100_000
@@ -49,6 +48,8 @@ Item: TypeAlias = bytes | tuple[int, ...]
 """An encoded item, or the numbers of a ``Retried``."""
 Emitted: TypeAlias = tuple[str, bytes]
 """The name of an output, and an encoded item."""
+RunItem: TypeAlias = tuple[tuple[int, int], str, bytes, str]
+"""The position behind which ``run`` has emitted an item with its number there, the output, the item, and the line."""
 
 _encode: Final = msgspec.msgpack.Encoder().encode
 
@@ -130,29 +131,25 @@ class OutputLog:
 
     # Writing
 
-    def take(self, replay: Replay) -> Coroutine[Any, Any, None] | None:
-        """Return the coroutine that stores the new items of ``run``, if any. It has seen only durable outcomes."""
-        if replay.fault is not None:  # the corrected code may emit other items at this place
-            return None
-        emitted, replay.emitted, summary = replay.emitted, [], self._summary
-        if summary.marks:
-            summary.marks = {key: mark for key, mark in summary.marks.items() if key in replay.steps}
-        new = [emit for emit in emitted if emit[0] > summary.last_emit]
-        return self._store_emitted(replay, new) if new else None
+    def keep_marks(self, steps: Container[str]) -> None:
+        """Forget the marks of all steps but these open ones."""
+        if self._summary.marks:
+            self._summary.marks = {key: mark for key, mark in self._summary.marks.items() if key in steps}
 
-    async def _store_emitted(self, replay: Replay, new: list[tuple[tuple[int, int], str, bytes, str]]) -> None:
-        """Too many items make the run stuck."""
+    async def store_emitted(self, emitted: list[RunItem]) -> str:
+        """Store those items of ``run`` that are new. Returns the line of the first one that is too many, if any."""
         summary = self._summary
+        new = [emit for emit in emitted if emit[0] > summary.last_emit]
         for position, group in itertools.groupby(new, key=lambda emit: emit[0][0]):
             emits = deque(group)
             while emits:
                 await self._prepare()
                 if summary.count >= ITEMS_MAX:
-                    replay.refuse(TOO_MANY, emits[0][3])
-                    return
+                    return emits[0][3] or "?"
                 items = take_batch(emit[1:3] for emit in itertools.islice(emits, ITEMS_MAX - summary.count))
                 summary.last_emit = [emits.popleft() for _ in items][-1][0]
                 await self._store(self._number(items, "", position))
+        return ""
 
     async def append(self, step: str, attempt: str, index: int, items: Sequence[Emitted]) -> bool:
         """Store the items of an attempt from an index on, unless a later one has begun. Returns whether they fit."""
@@ -205,12 +202,12 @@ class OutputLog:
         summary.count, summary.marks, summary.last_emit = count, {}, min(summary.last_emit, (position, 0))
         await self._store({})
 
-    async def restart(self) -> None:
-        """Drop all items, as a part of the running transaction. The numbers go on."""
-        if ends := self._summary.ends:
-            self._summary = _Summary(VERSION, dict(ends), dict(ends))
-            await self._rows.clear()
-            await self._state.map(_MAP, _Summary).put(_SUMMARY, self._summary)
+    def restart(self) -> tuple[str, str, bytes] | None:
+        """Drop all items. If there were any, return the map to clear, and its only new row. The numbers go on."""
+        if not (ends := self._summary.ends):
+            return None
+        self._summary = _Summary(VERSION, dict(ends), dict(ends))
+        return _MAP, _SUMMARY, _encode(self._summary)
 
     async def _retract(self, name: str, numbers: list[int]) -> None:
         for start in range(0, len(numbers), RETRIED_MAX):

@@ -11,8 +11,9 @@ from quorate.app.core.records.head import Head
 from quorate.app.core.records.runs import JOURNAL, JournalEntry, RunRecord
 from quorate.app.state.store import Entry, Kind
 from quorate.app.workflows.journal import short_journal
+from quorate.app.workflows.journal.records import CHILD
 
-__all__ = ["JournalReader", "ReadingBudget", "has_rows"]
+__all__ = ["LARGE_BYTES", "JournalReader", "ReadingBudget", "has_rows"]
 
 Scan: TypeAlias = Callable[[Kind, bytes, bytes, int], Awaitable[list[Entry]]]
 ScanPage: TypeAlias = Callable[[bytes, bytes, int], Awaitable[tuple[list[Entry], bool]]]
@@ -88,9 +89,13 @@ class JournalReader:
 
     def _keep_within(self, budget: ReadingBudget, page: dict[str, JournalEntry]) -> None:
         for name, entry in page.items():
-            if (size := len(entry.value)) <= LARGE_BYTES or not entry.position or entry.kind == "cancel":
+            if (size := len(entry.value)) <= LARGE_BYTES or entry.kind == "cancel":
                 continue
-            if size <= budget.left:
+            if name.startswith(CHILD):  # it is read again when its wait ends
+                entry.value = b""
+            elif not entry.position:
+                continue
+            elif size <= budget.left:
                 budget.left -= size
                 self._kept += size
             else:

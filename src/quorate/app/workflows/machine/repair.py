@@ -6,20 +6,16 @@ forgets outcomes from the last to the first, so that the next owner can start ov
 
 from __future__ import annotations
 
-import functools
 import sys
-from collections.abc import Awaitable, Callable, Container, Mapping
+from collections.abc import Callable, Container, Mapping
 from typing import Final, NamedTuple, TypeAlias
 
-import msgspec
-
 from quorate.app.core.records.runs import END, INPUT, JournalEntry
-from quorate.app.workflows.journal.records import KEPT, shorten
-from quorate.app.workflows.journal.stored import StoredRun
+from quorate.app.workflows.journal.records import shorten
 from quorate.app.workflows.replay.replay import Replay
 from quorate.errors import InvalidArgument
 
-__all__ = ["apply_repair", "find_position"]
+__all__ = ["find_position"]
 
 Entries: TypeAlias = Mapping[str, JournalEntry]
 
@@ -64,44 +60,6 @@ def find_position(shown: str, entries: Entries, from_step: int | None) -> int:
         (entry.position for _, entry in outcomes if not entry.error and entry.position < failures[-1]), default=0
     )
     return next(position for position in failures if position > succeeded)
-
-
-async def apply_repair(
-    stored: StoredRun,
-    entries: Entries,
-    create_replay: Callable[[], Replay],
-    in_turn: Callable[[Callable[[], Awaitable[None]]], Awaitable[None]],
-) -> None:
-    """Carry out the last repair of a run that has no attempt under way. ``in_turn`` commits a function's writes."""
-    repair = stored.record.repairs[-1]
-    if repair.from_step is None:
-        changes = _plan_retries(entries, repair.position, create_replay)
-    else:
-        open_steps = [key for key, entry in entries.items() if entry.kind in _ATTEMPTED and not entry.position]
-        outcomes = [key for key, entry in reversed(_outcomes(entries)) if entry.position >= repair.position]
-        changes = dict.fromkeys(open_steps + outcomes)
-    batch: dict[str, JournalEntry | None] = {}
-    size = 0
-    for key, replacement in changes.items():
-        if batch and (2 * len(batch) + 2 > stored.entries_max or size + entries[key].size > stored.value_max):
-            await in_turn(functools.partial(_rewrite, stored, entries, batch))
-            batch, size = {}, 0
-        batch[key], size = replacement, size + entries[key].size
-    await in_turn(functools.partial(_rewrite, stored, entries, batch))
-    last = next((key for key, _ in reversed(_outcomes(entries)) if key not in changes), INPUT)
-    if stored.outputs is not None:
-        position = min(repair.position, entries[last].position + 1)  # an earlier repair may have left a gap
-        await stored.outputs.repair(position, {key for key, _ in _outcomes(entries)} - changes.keys())
-
-    async def finish() -> None:
-        if repair.from_step is not None:  # or a wait that has timed out would do so again at once
-            # A run that has failed has queued for its limit since, and that time must not count toward a wait.
-            has_queued = repair.status == "failed" and stored.record.limit
-            resumed = stored.state.key.slot.storage.clock.now() if has_queued else repair.at
-            await stored.replace(last, msgspec.structs.replace(entries[last], resumed=resumed))
-        await stored.end_repair(entries[last].position)
-
-    await in_turn(finish)
 
 
 def _outcomes(entries: Entries) -> list[tuple[str, JournalEntry]]:
@@ -157,18 +115,3 @@ def _reopen(entry: JournalEntry) -> JournalEntry | None:
         entry.kind, entry.name, entry.started, entry.line, entry.digest, entry.arguments, failures=entry.failures,
         shape=entry.shape, generation=entry.generation,
     )  # fmt: skip
-
-
-async def _rewrite(stored: StoredRun, entries: Entries, changes: Mapping[str, JournalEntry | None]) -> None:
-    for key, replacement in changes.items():
-        entry = entries[key]
-        await stored.replace(key, replacement)
-        if entry.kind == "cancel":
-            await stored.save(cancel="requested")
-        elif entry.kind == "signal" and entry.error is None:
-            await stored.unread_signal(entry)
-        elif entry.kind == "call" and entry.value and entry.name.endswith((".start", ".follow")):
-            # The child may have been erased since. Its outcome is in the journal under this key, or will arrive there.
-            await stored.write(
-                KEPT + key, JournalEntry("child", entry.name, entry.started, digest=entry.digest, value=entry.value)
-            )

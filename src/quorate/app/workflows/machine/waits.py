@@ -6,17 +6,18 @@ import heapq
 import itertools
 import math
 from collections import deque
-from collections.abc import Mapping
-from typing import Any, Final, final
+from typing import Final, TypeAlias, final
 
 import msgspec
 
-from quorate.app.core.records.runs import Error, JournalEntry
-from quorate.app.workflows.journal.records import CHILD
-from quorate.app.workflows.journal.stored import StoredRun
+from quorate.app.core.records.runs import Error, JournalEntry, RunRecord
+from quorate.app.workflows.journal.commit import Rows, Wanted
+from quorate.app.workflows.journal.reading import LARGE_BYTES
 from quorate.app.workflows.replay.replay import Replay, Step
 
 __all__ = ["Waits", "entry_of"]
+
+Outcomes: TypeAlias = list[tuple[str, JournalEntry]]
 
 _NONE: Final = msgspec.msgpack.encode(None)
 
@@ -26,25 +27,27 @@ def entry_of(step: Step) -> JournalEntry:
     return JournalEntry(step.kind, step.name, step.since, step.line, until=step.until)
 
 
+def _is_left_out(arrival: JournalEntry | None) -> bool:
+    return arrival is not None and not arrival.value and arrival.error is None
+
+
 @final
 class Waits:
-    """Sorts ``replay.waits``. A wait that the code has given up stays here until it is in front."""
+    """Sorts ``code.waits``. A wait that the code has given up stays here until it is in front."""
 
-    def __init__(self, replay: Replay, stored: StoredRun) -> None:
-        self._replay = replay
-        self._stored = stored
+    def __init__(self, code: Replay, shown: str) -> None:
+        self._code = code
+        self._shown = shown
         self._ends: list[tuple[float, int, Step, JournalEntry | None]] = []
         """A heap of timeouts, and of the outcomes that children have sent."""
         self._order = itertools.count()
         self._by_source: dict[str, deque[Step]] = {}
         self._children: dict[str, JournalEntry] = {}
 
-    def restore(self, entries: Mapping[str, JournalEntry]) -> None:
-        """Note the outcomes of children in a journal."""
-        self._children.update((key[len(CHILD) :], entry) for key, entry in entries.items() if key.startswith(CHILD))
-
     def add_child(self, source: str, outcome: JournalEntry) -> None:
-        """Note the outcome of a child."""
+        """Note the stored outcome of a child. A large result is left out, and read again when its wait ends."""
+        if len(outcome.value) > LARGE_BYTES:
+            outcome = msgspec.structs.replace(outcome, value=b"")
         self._children[source] = outcome
         for step in self._by_source.pop(source, ()):
             self._add_arrival(step, outcome)
@@ -54,7 +57,7 @@ class Waits:
             heapq.heappush(self._ends, (outcome.started, next(self._order), step, outcome))
 
     def _update(self) -> None:
-        new, self._replay.new_waits = self._replay.new_waits, []
+        new, self._code.new_waits = self._code.new_waits, []
         for step in filter(self._is_open, new):
             if step.kind == "child" and step.source in self._children:
                 self._add_arrival(step, self._children[step.source])
@@ -64,18 +67,18 @@ class Waits:
                 heapq.heappush(self._ends, (step.until, next(self._order), step, None))
 
     def _is_open(self, step: Step) -> bool:
-        return self._replay.waits.get(step.key) is step
+        return self._code.waits.get(step.key) is step
 
     def _first_end(self) -> tuple[float, int, Step, JournalEntry | None] | None:
-        if self._replay.new_waits:
+        if self._code.new_waits:
             self._update()
         while self._ends and not self._is_open(self._ends[0][2]):
             heapq.heappop(self._ends)
         return self._ends[0] if self._ends else None
 
-    def _signaled(self) -> list[Step]:
+    def _signaled(self, record: RunRecord) -> list[Step]:
         """Return the first wait for each name that has an unread signal."""
-        queues = [self._by_source[name] for name in self._stored.record.signals if name in self._by_source]
+        queues = [self._by_source[name] for name in record.signals if name in self._by_source]
         for queue in queues:
             while queue and not self._is_open(queue[0]):
                 queue.popleft()
@@ -86,50 +89,55 @@ class Waits:
         """The time of the next timeout."""
         return math.inf if (end := self._first_end()) is None else end[0]
 
-    def has_event(self, now: float) -> bool:
-        """Return whether :meth:`take_events` has one to return."""
+    def has_event(self, record: RunRecord, now: float) -> bool:
+        """Return whether :meth:`take_events` may have one to return."""
         end = self._first_end()
-        return (end is not None and (end[0] <= now or end[3] is not None)) or bool(self._signaled())
+        return (end is not None and (end[0] <= now or end[3] is not None)) or bool(self._signaled(record))
 
-    async def take_events(self, now: float, fields: dict[str, Any]) -> list[tuple[str, JournalEntry]]:
-        """Return the outcomes of the waits that have ended first, if any. A signal is removed through ``fields``."""
-        stored, events = self._stored, list[tuple[tuple[float, float], Step, JournalEntry | None]]()
+    def wanted_rows(self, record: RunRecord) -> Wanted | None:
+        """Return the rows that :meth:`take_events` needs, if any."""
+        end = self._first_end()
+        child = end[2].source if end is not None and _is_left_out(end[3]) else ""
+        signals = tuple(step.source for step in self._signaled(record))
+        return Wanted(signals, child) if signals or child else None
+
+    def take_events(
+        self, record: RunRecord, rows: Rows, now: float, count_max: int, size_max: int
+    ) -> tuple[Outcomes, str]:
+        """Return the outcomes of the waits that have ended first, and the name of the signal that they consume."""
+        events = list[tuple[tuple[float, float], Step, JournalEntry | None]]()
         if (end := self._first_end()) is not None and (end[0] <= now or end[3] is not None):
-            events.append(((end[0], math.inf), end[2], end[3]))
-        has_signals = False
-        for step in self._signaled():
-            has_signals = True
-            signal = await stored.next_signal(step.source)
-            assert signal is not None, "the record counts it"
-            if step.position > stored.record.passed:  # the run is here for the first time, so no signal is late
+            events.append(((end[0], math.inf), end[2], rows.child if _is_left_out(end[3]) else end[3]))
+        signaled = self._signaled(record)
+        for step in signaled:
+            signal = rows.signals[step.source]
+            if step.position > record.passed:  # the run is here for the first time, so no signal is late
                 events.append(((min(signal.started, step.since), signal.started), step, signal))
             elif step.until is None or signal.started <= step.until:  # otherwise it stays for another wait
                 events.append(((signal.started, signal.started), step, signal))
         if not events:
-            return []
+            return [], ""
         (ended, _), step, arrival = min(events, key=lambda event: event[0])
-        if arrival is not None and step.kind == "signal":
-            fields["signals"] = await stored.remove_signal(step.source)
         outcomes = [(step.key, self._outcome(step, arrival, now))]
-        if stored.is_finalized and not has_signals:
-            outcomes += self._take_more(step, ended, now, outcomes[0][1].size)
-        return outcomes
+        if count_max > 1 and not signaled:
+            # The code may go on to wait for a signal or a child that is stored, which must win over a later timeout.
+            until = min(ended, now) if record.signals or self._children else now
+            outcomes += self._take_more(step, until, now, count_max, size_max - outcomes[0][1].size)
+        return outcomes, step.source if arrival is not None and step.kind == "signal" else ""
 
-    def _take_more(self, first: Step, ended: float, now: float, size: int) -> list[tuple[str, JournalEntry]]:
+    def _take_more(self, first: Step, until: float, now: float, count_max: int, room: int) -> Outcomes:
         """Return the other sleeps and children that have ended and fit into the commit.
 
-        The code may give one up when it gets an earlier one. That loses nothing, as it would lose a signal. It may
-        also go on to wait for a signal or a child that is stored already, and that must win over a later timeout.
+        The code may give one up when it gets an earlier one. That loses nothing, as it would lose a signal.
         """
-        until = min(ended, now) if self._stored.record.signals or self._children else now
         taken: dict[str, JournalEntry | None] = {first.key: None}
-        while (end := self._first_end()) is not None and len(taken) < self._stored.entries_max // 2:
+        while (end := self._first_end()) is not None and len(taken) < count_max:
             time, _, step, arrival = end
             if step.key not in taken:
-                if (arrival is None and time > until) or step.kind == "signal":
+                if (arrival is None and time > until) or step.kind == "signal" or _is_left_out(arrival):
                     break
                 entry = self._outcome(step, arrival, now)
-                if (size := size + entry.size) > self._stored.value_max // 2:
+                if (room := room - entry.size) < 0:
                     break
                 entry.shares_commit, taken[step.key] = True, entry
             heapq.heappop(self._ends)
@@ -143,5 +151,5 @@ class Waits:
         elif step.kind == "sleep":
             entry.value = _NONE
         else:
-            entry.error = Error("WaitTimeout", f"{self._stored.state.key.shown} timed out waiting for {step.name}")
+            entry.error = Error("WaitTimeout", f"{self._shown} timed out waiting for {step.name}")
         return entry

@@ -6,6 +6,7 @@ waits, moves or takes long.
 
 from __future__ import annotations
 
+import asyncio
 import time
 from typing import Final, final
 
@@ -16,7 +17,7 @@ from quorate.app.core.records.runs import JournalEntry
 from quorate.app.core.records.wire import Message, Reply
 from quorate.app.runtime.incoming import Incoming
 
-__all__ = ["HOLD_SECONDS", "HeldAnswer"]
+__all__ = ["HOLD_SECONDS", "HeldAnswer", "Waiters"]
 
 HOLD_SECONDS: Final = 1.0
 """The longest time for which an answer waits. It also waits at most half of the call's timeout."""
@@ -57,3 +58,46 @@ class HeldAnswer:
         if reply is not None:
             self._deadlines.remove(self)
             self._send(Reply(reply.id, msgspec.Raw(_encode(outcome)), reply.is_open))
+
+
+@final
+class Waiters:
+    """The ``result`` streams and the held answers that wait for the end of one run."""
+
+    __slots__ = ("answers", "results")
+
+    def __init__(self) -> None:
+        self.results: dict[asyncio.Future[None], None] = {}
+        self.answers: list[HeldAnswer] = []
+
+    async def wait(self, seconds: float, deadlines: Deadlines) -> None:
+        """Wait for :meth:`wake`, at most so long."""
+        waiter = asyncio.Future[None]()
+        self.results[waiter] = None
+        deadlines.add(time.monotonic() + seconds, _release, waiter)
+        try:
+            await waiter
+        finally:
+            del self.results[waiter]
+            deadlines.remove(waiter)
+
+    def wake(self) -> None:
+        """End those waits, because the run has ended."""
+        for waiter in self.results:
+            _release(waiter)
+
+    def hold(self, answer: HeldAnswer) -> None:
+        """Keep an answer until :meth:`answer`."""
+        self.answers = [*(held for held in self.answers if not held.is_sent), answer] if self.answers else [answer]
+
+    def answer(self, outcome: JournalEntry | None) -> bool:
+        """Send the held answers, and return whether a caller has got the outcome."""
+        answers, self.answers = self.answers, []
+        for answer in answers:
+            answer.send(outcome)
+        return bool(answers) and outcome is not None
+
+
+def _release(waiter: asyncio.Future[None]) -> None:
+    if not waiter.done():
+        waiter.set_result(None)

@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-import asyncio
 import inspect
-import time
 from collections.abc import AsyncIterator
 from typing import Any, ClassVar, Final, TypeVar, get_args, get_origin
 
 import msgspec
 
 from quorate.app.core.durations import Duration, to_seconds
-from quorate.app.core.records.runs import INPUT, SCHEMA, Error, JournalEntry, RunRecord, Status
+from quorate.app.core.records.runs import INPUT, SCHEMA, JournalEntry, RunRecord, Status
 from quorate.app.core.records.slots import Declaration
 from quorate.app.core.records.wire import STEP
 from quorate.app.limits.limit import Limit
@@ -28,13 +26,15 @@ from quorate.app.runtime.incoming import Incoming
 from quorate.app.runtime.invocation import Invocation, Refused
 from quorate.app.workflows.attempts.engine import Engine
 from quorate.app.workflows.handle import Signal, WorkflowHandle
+from quorate.app.workflows.journal.commit import DEADLINE, NO_ROWS, START
 from quorate.app.workflows.journal.output_log import OutputPage
-from quorate.app.workflows.journal.records import CHILD, Parent, StartOptions, WorkflowStatus
-from quorate.app.workflows.journal.stored import DEADLINE, StoredRun
-from quorate.app.workflows.machine import admission
-from quorate.app.workflows.machine.driver import Driver
-from quorate.app.workflows.machine.repair import find_position
-from quorate.app.workflows.operations.answers import HeldAnswer
+from quorate.app.workflows.journal.records import Parent, StartOptions, WorkflowStatus
+from quorate.app.workflows.journal.stored import StoredRun
+from quorate.app.workflows.machine import events
+from quorate.app.workflows.machine.requests import refuse_absent, refuse_ended
+from quorate.app.workflows.machine.run import OVER, STUCK
+from quorate.app.workflows.operations.answers import HeldAnswer, Waiters
+from quorate.app.workflows.operations.driver import Driver
 from quorate.app.workflows.outputs import Output
 from quorate.app.workflows.replay.program import POLICY, Program
 from quorate.app.workflows.workflow import Workflow
@@ -43,12 +43,11 @@ from quorate.errors import (
     Indeterminate,
     InvalidArgument,
     LimitExceeded,
+    Moved,
     NoQuorum,
-    NoSuchRun,
     Overloaded,
     QuorateError,
     Rejected,
-    RunEnded,
     Unreachable,
     Unsupported,
 )
@@ -64,8 +63,9 @@ _INTERNAL: Final = (
     "record", "has_token",
 )  # fmt: skip
 """Middleware and observers do not see these."""
-_LATER_NAMES: Final = {"resume", "events", "execute", "_execute", "__getattr__"}
-"""Methods of the handle that Quorate 0.3 did not have, and that a step may therefore be named after."""
+_OPTIONS: Final = "a start with group=, priority=, after= or deadline="
+_LATER_NAMES: Final = {"leave_limit", "resume", "events", "execute", "_execute", "__getattr__"}
+"""Methods of the handle and of workflows that Quorate 0.3 did not have, so that a step may have their names."""
 
 
 class _SignalName(msgspec.Struct):
@@ -88,7 +88,7 @@ class _refusing:  # contextmanager() would cost each run several calls
         pass
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
-        if isinstance(error, (InvalidArgument, LimitExceeded, Overloaded, Rejected, Unsupported)):
+        if isinstance(error, (InvalidArgument, LimitExceeded, Moved, Overloaded, Rejected, Unsupported)):
             raise Refused(error) from None
 
 
@@ -101,190 +101,105 @@ class Runs(Component[str]):
     engine: Engine
     __quorate_program__: ClassVar[Program] = None  # type: ignore[assignment]
     _activation: Activation = None  # type: ignore[assignment]
-    _is_loaded = False
-    _driver: Driver | None = None
-    _waiters: dict[asyncio.Future[None], None] | None = None
-    _answers: list[HeldAnswer] | None = None
+    _driver: Driver = None  # type: ignore[assignment]
 
-    async def _load(self) -> StoredRun:
+    async def _load(self) -> Driver:
         """Read the record once. An ``on_activate`` would keep each new run waiting for a task."""
-        if not self._is_loaded:
-            stored = StoredRun(self._activation.state, self.__quorate_program__, self.engine.clock)
+        if self._driver is None:
+            program, engine = self.__quorate_program__, self.engine
+            stored = StoredRun(self._activation.state, program.retention, bool(program.outputs), engine.clock)
             try:
                 if not stored.is_absent():
                     await stored.load()
             except QuorateError as error:
                 raise Refused(error) from None
-            if not self._is_loaded:  # a stream runs concurrently with calls
-                self._stored, self._is_loaded = stored, True
-        return self._stored
+            if self._driver is None:  # a stream runs concurrently with calls
+                self._driver = Driver(engine, program, self._activation, stored)
+        return self._driver
+
+    async def _record(self) -> RunRecord:
+        driver = self._driver or await self._load()
+        if driver.stored.record is None:
+            with _refusing():
+                refuse_absent(driver.run)
+        return driver.stored.record
+
+    async def _request(self, event: events.Request) -> None:
+        driver = self._driver or await self._load()
+        with _refusing():
+            await driver.request(event)
+
+    async def _resume_trace(self) -> None:
+        """Let the running call, and what it sends, belong to the trace of the run."""
+        record = (await self._load()).stored.record
+        self.__quorate_program__.extensions.resume(None if record is None else record.headers)
 
     async def on_reminder(self, name: str) -> None:
-        """Load a run that has lost its worker or whose time has come, or clean up after its end."""
-        stored = await self._load()
-        if not stored.exists:
+        """Tell the machine that a reminder is due."""
+        await self._resume_trace()
+        driver = self._driver
+        if driver.stored.record is None:
             return
-        self.__quorate_program__.extensions.resume(stored.record.headers)
-        stored.state.reminding = None  # the record says when a reminder ends
-        if name in admission.REMINDERS:
-            await self._on_option_due(name.encode())
-        elif stored.record.ended is not None:
-            await stored.clean_up()
-        elif not stored.record.is_queued and (stored.record.status != "stuck" or stored.record.epoch != self.epoch):
-            if self._driver is None:
-                if self.engine.failing_since is not None:
-                    await stored.save()  # if this fails too, the reminder backs off before a useless replay
-                driver = self._create_driver()
-                try:
-                    if not stored.record.is_repairing:
-                        await driver.load()  # here, so that the reminder's trial covers code that crashes the worker
-                except BaseException:
-                    driver.stop()
-                    driver.unload()
-                    raise
-                self._driver = driver
-                driver.start()
-            self._driver.poke()
-
-    async def _on_option_due(self, reminder: bytes) -> None:
-        """End the delay of ``after=``, or cancel the run at its deadline. A reminder is no transaction by itself."""
-        stored, state, context = self._stored, self._activation.state, current.get()
-        assert context is not None, "a reminder is an invocation"
-        state.begin(context)
-        try:
-            await state.set_reminder(reminder, None)
-            if reminder == DEADLINE:
-                await self._cancel(is_late=True)
-            elif fields := await admission.end_delay(stored, self.__quorate_program__, self.engine.clock.now()):
-                await self._wake(**fields)
-            state.commit()
-        except BaseException:
-            state.abort()
-            raise
-        await state.wait_until_durable()
-
-    def _create_driver(self, *, was_waiting: bool = False) -> Driver:
-        record = self._stored.record  # a parked run has waits, and no attempt has begun since they were stored
-        was_waiting = was_waiting or record.is_waiting or record.waits != ()
-        return Driver(self.engine, self._activation, self._stored, self, was_waiting)
-
-    def on_driver_stop(self, driver: Driver | None) -> None:
-        """Note that a driver writes nothing more, so that another may take its place. This may be repeated."""
-        if self._driver is not driver:
-            return
-        self._driver = None
-        if self._stored.outputs is not None and self._stored.record.ended is not None:
-            self._stored.outputs.wake_readers()
-        for waiter in self._waiters or ():
-            if not waiter.done() and self._stored.record.ended is not None:
-                waiter.set_result(None)
-
-    def on_driver_gone(self) -> None:
-        """Answer after the driver's last commit. A run whose outcome has reached its caller is rarely read again."""
-        if answers := self._answers:
-            has_ended = self._stored.record.ended is not None and self._stored.is_durable()
-            outcome = self._stored.last_entry if has_ended else None
-            self._answers = None
-            for answer in answers:
-                answer.send(outcome)
-            if outcome is not None:
-                self._activation.end_if_idle()
-
-    async def _wake(self, **fields: Any) -> None:
-        """Change the record, and notify the run's driver. A stuck or queued run stays as it is."""
-        if self._stored.record.is_queued and "is_queued" not in fields:
-            await self._stored.save(**fields)
-            return
-        was_waiting = self._stored.record.is_waiting
-        await self._stored.save(is_waiting=False, **fields)
-        if self._driver is None and self._stored.record.status == "running":
-            self._driver = self._create_driver(was_waiting=was_waiting)
-            self._driver.start()
-        if self._driver is not None:
-            self._driver.poke()
-
-    async def _record(self, *, is_running: bool = False) -> RunRecord:
-        if not (await self._load()).exists:
-            text = f"{self._activation} does not exist: it was never started, or its retention has passed"
-            raise Refused(NoSuchRun(text))
-        record = self._stored.record
-        if is_running and record.ended is not None:
-            raise Refused(RunEnded(f"{self._activation} has ended as {record.status}, so nothing was changed"))
-        return record
+        driver.stored.state.reminding = None  # the machine says when a reminder ends
+        if name.encode() in (START, DEADLINE):
+            await driver.request(events.DelayEnded() if name.encode() == START else events.DeadlinePassed())
+        else:
+            rows = await driver.read_rows() if driver.run.phase in OVER else NO_ROWS
+            await driver.request(events.Remind(rows, is_store_failing=self.engine.failing_since is not None))
 
     # For programs
 
     async def _start(self, input: Any, options: StartOptions | None = None) -> None:
-        program, stored, context = self.__quorate_program__, await self._load(), current.get()
+        program, driver, context = self.__quorate_program__, self._driver or await self._load(), current.get()
+        stored = driver.stored
         if context is not None and context.call_id is not None:
-            if not stored.exists and self.engine.retention.is_late_copy(context.call_id):
+            if stored.record is None and self.engine.retention.is_late_copy(context.call_id):
                 raise Refused(Rejected("this is a late copy of a call that has been answered; it was not run again"))
             self.engine.retention.note_caller(context.call_id.caller, context.call_id.lowest)
         with _refusing():
-            if not stored.exists:
-                data = program.encode(input, program.input_type, "the input")
-                stored.check_size(data, "the input")
-                if has_options := options is not None or program.limit is not None:
-                    await admission.require_finalized(stored, program)
-                entry = await stored.start(data, *program.describe_input(input), program.extensions.outgoing_headers())
-                if has_options:
-                    await admission.apply_options(stored, program, options or StartOptions())
-                    if stored.record.is_queued:
-                        return
-                self._driver = self._create_driver()
-                self._driver.start(entry)
+            if stored.record is not None:
+                await self._check_input(input)
                 return
-            first = await stored.entry(INPUT)
-            is_first = first is not None and first.started == stored.record.started  # or the run has restarted
-            difference = program.input_difference(input, stored.record, first.value if first and is_first else None)
-            if difference is not None:
-                where = f" ({difference})" if difference else ""
-                raise InvalidArgument(
-                    f"{self._activation} was started with another input{where}: use a new id for a new run"
-                )
+            data = program.encode(input, program.input_type, "the input")
+            if options is not None or program.limit is not None:  # a worker of Quorate 0.3 would ignore them
+                feature = f"the limit of {program.name}" if program.limit else _OPTIONS
+                await stored.state.key.slot.storage.formats.require_finalized(feature)
+            if not self.engine.is_finalized:
+                await stored.state.prepare("a workflow", format=3)
+            digest, shape = program.describe_input(input)
+            await driver.request(events.Start(data, digest, shape, program.extensions.outgoing_headers(), options))
+
+    async def _check_input(self, input: Any) -> None:
+        stored = self._driver.stored
+        first = await stored.entry(INPUT)
+        is_first = first is not None and first.started == stored.record.started  # or the run has restarted
+        stored_input = first.value if first and is_first else None
+        if (difference := self.__quorate_program__.input_difference(input, stored.record, stored_input)) is not None:
+            where = f" ({difference})" if difference else ""
+            raise InvalidArgument(
+                f"{self._activation} was started with another input{where}: use a new id for a new run"
+            )
 
     async def _answer_at_end(self) -> None:
-        """Hold the answer of the running ``execute`` while the run has a driver. Middleware has to see ``result``."""
-        invocation = current.get()
+        """Hold the answer of the running ``execute`` while the run is in memory. Middleware has to see ``result``."""
+        invocation, driver = current.get(), self._driver
         if type(invocation) is not Incoming or invocation.info is not None:
             return
-        if self._stored.record.ended is not None:
-            HeldAnswer(invocation, self.engine.environment.deadlines, await self._stored.outcome())
-        elif self._driver is not None:
-            answers = self._answers = self._answers or []
-            answers[:] = [answer for answer in answers if not answer.is_sent]
-            answers.append(HeldAnswer(invocation, self.engine.environment.deadlines))
+        if driver.stored.record.ended is not None:
+            HeldAnswer(invocation, self.engine.environment.deadlines, await driver.stored.outcome())
+        elif driver.is_active:
+            waiters = driver.waiters = driver.waiters or Waiters()
+            waiters.hold(HeldAnswer(invocation, self.engine.environment.deadlines))
 
     @call(idempotent=True)
     async def signal(self, signal: _SignalName, value: msgspec.Raw) -> None:
         """Store a signal."""
-        program, role = self.__quorate_program__, f"the signal {signal.name}"
-        if (await self._record()).ended is not None and _is_message():  # no caller could be told
-            problems, reason = self.engine.environment.problems, f"{role} has arrived after the end of its run"
-            problems.count("dropped", self._stored.state.definition, repr(self._activation), "signal", reason)
-            return
-        await self._record(is_running=True)
-        with _refusing():
-            if signal.name not in program.signals:
-                known = ", ".join(program.signals) or "none"
-                raise InvalidArgument(f"unknown signal {signal.name!r}: {program.name} has {known}")
-            self._stored.check_size(bytes(value), role)
-            program.decode(value, program.signals[signal.name], role)
-            await self._wake(signals=await self._stored.add_signal(signal.name, bytes(value)))
+        await self._request(events.Signal(signal.name, bytes(value), _is_message()))
 
     @call(idempotent=True)
     async def cancel(self) -> None:
         """Store a cancellation request."""
-        await self._record()
-        await self._cancel(is_late=False)
-
-    async def _cancel(self, *, is_late: bool) -> None:
-        record = self._stored.record
-        if record.is_queued:
-            await admission.cancel_queued(self._stored, is_late=is_late)
-            self.on_driver_stop(self._driver)
-        elif record.ended is None and not record.cancel:
-            await self._wake(cancel="requested")
+        await self._request(events.Cancel())
 
     @read
     async def status(self) -> WorkflowStatus:
@@ -293,29 +208,23 @@ class Runs(Component[str]):
         if record.is_queued:
             reason = record.limit and await self.engine.find_deadlock(record.limit, record.group)
             return msgspec.structs.replace(status, reason=reason).for_any_caller()
-        return status if self._driver is None else msgspec.structs.replace(status, steps=self._driver.steps)
+        return msgspec.structs.replace(status, steps=self._driver.run.steps_done)
 
     @stream
     async def result(self, seconds: float) -> AsyncIterator[JournalEntry]:
         """Yield the run's final entry, or after ``seconds`` an open entry whose name describes the run's state."""
-        if has_waited := (await self._record()).ended is None:
-            waiter, deadlines = asyncio.Future[None](), self.engine.environment.deadlines
-            waiters = self._waiters = self._waiters or {}
-            waiters[waiter] = None
-            deadlines.add(time.monotonic() + seconds, _release, waiter)
-            try:
-                await waiter
-            finally:
-                del waiters[waiter]
-                deadlines.remove(waiter)
-        record = self._stored.record
+        record, driver = await self._record(), self._driver
+        waiters = driver.waiters = driver.waiters or Waiters()
+        if has_waited := record.ended is None:
+            await waiters.wait(seconds, self.engine.environment.deadlines)
+        record = driver.stored.record
         if record.ended is not None:
             try:
-                outcome = await self._stored.outcome()
+                outcome = await driver.stored.outcome()
             except (Indeterminate, NoQuorum, Overloaded, Unreachable) as error:  # a large one is read from the store
                 raise Refused(Unreachable(str(error))) from None
             yield outcome
-            if has_waited and not self._waiters and self._activation.streams == 1:
+            if has_waited and not waiters.results and self._activation.streams == 1:
                 self._activation.fail()  # deactivate: it is rarely read again, and young objects are cheap to collect
         else:
             doing = "it is stuck" if record.status == "stuck" else "it is still running"
@@ -325,7 +234,7 @@ class Runs(Component[str]):
     @stream
     async def events(self, output: str, after: int | None, seconds: float) -> AsyncIterator[OutputPage]:
         """Yield the next items of an output. If there are none, wait for one first, at most ``seconds``."""
-        program, record, log = self.__quorate_program__, await self._record(), self._stored.outputs
+        program, record, log = self.__quorate_program__, await self._record(), self._driver.stored.outputs
         with _refusing():
             if log is None or output not in program.outputs:
                 known = ", ".join(program.outputs) or "none"
@@ -334,7 +243,7 @@ class Runs(Component[str]):
         if record.ended is None and seconds:
             await log.wait(output, after, seconds, self.engine.environment.deadlines)
         try:
-            page = await log.read(output, after, record.started, self._stored.record.ended is not None)
+            page = await log.read(output, after, record.started, self._driver.stored.record.ended is not None)
         except QuorateError as error:  # a restart has dropped the items meanwhile, or the store is away
             raise Refused(Unreachable(str(error))) from None
         yield page
@@ -346,53 +255,47 @@ class Runs(Component[str]):
         self, incarnation: str, step: str, attempt: str, index: int, items: list[tuple[str, bytes]]
     ) -> bool:
         """Store the items of an attempt that goes on in a former owner of the run. Returns whether they fit."""
-        record, log = await self._record(is_running=True), self._stored.outputs
+        record, log = await self._record(), self._driver.stored.outputs
+        if record.ended is not None:
+            with _refusing():
+                refuse_ended(self._driver.run)
         return log is None or record.incarnation != incarnation or await log.append(step, attempt, index, items)
 
     @call(idempotent=True)
     async def follow(self, parent: Parent, arguments: bytes) -> bool:
         """Send the outcome to a parent. With ``arguments``, start the run first, and return False if it existed."""
-        with _refusing():
-            if arguments:
-                existed = (await self._load()).exists
-                await self._start(self.__quorate__.methods["start"].decode_arguments(arguments)[0], parent.options)
-                if existed:
-                    return False
-            await self._record()
-            await self._stored.add_parent(msgspec.structs.replace(parent, options=None) if parent.options else parent)
+        stored = (await self._load()).stored
+        if arguments:
+            existed = stored.record is not None
+            with _refusing():
+                input = self.__quorate__.methods["start"].decode_arguments(arguments)[0]
+            await self._start(input, parent.options)
+            if existed:
+                return False
+        outcome = await stored.outcome() if self._driver.run.phase in OVER else None
+        parent = msgspec.structs.replace(parent, options=None) if parent.options else parent
+        await self._request(events.Follow(parent, outcome))
         return True
 
     @call(idempotent=True, retry=Retry(attempts=None))
     async def child_ended(self, incarnation: str, step: str, outcome: JournalEntry) -> None:
         """Keep the outcome of a child, unless this run cannot ask for it any more."""
-        stored = await self._load()
-        self.__quorate_program__.extensions.resume(stored.record.headers if stored.exists else None)
-        if not stored.exists or stored.record.incarnation != incarnation:
-            return
-        if stored.record.status == "failed":  # it may be resumed, and the child sends its outcome only once
-            await stored.write(CHILD + step, outcome)
-        elif stored.record.ended is None:
-            await stored.write(CHILD + step, outcome)
-            await self._wake()
-            if self._driver is not None:
-                self._driver.add_child(step, outcome)
+        await self._resume_trace()
+        await self._request(events.ChildEnded(incarnation, step, outcome))
 
     # For limits
 
     @call(idempotent=True, retry=Retry(attempts=None))
     async def admit(self, token: str, must_confirm: bool) -> None:
         """Begin a queued run, unless it has left that queue."""
-        stored, program = await self._load(), self.__quorate_program__
-        if stored.exists and stored.record.is_queued and stored.record.token == token:
-            program.extensions.resume(stored.record.headers)
-            if fields := await admission.admit(stored, program, must_confirm, self.engine.clock.now()):
-                await self._wake(**fields)
+        await self._resume_trace()
+        await self._request(events.Admit(token, must_confirm))
 
     @read
     async def has_token(self, token: str) -> bool:
-        """Return whether the run waits for a limit, or has its place, under this token. A "no" is final."""
-        stored = await self._load()
-        has_token = stored.exists and stored.record.token == token
+        """Return whether the run waits for a limit, or has its permit, under this token. A "no" is final."""
+        stored = (await self._load()).stored
+        has_token = stored.record is not None and stored.record.token == token
         await stored.state.wait_until_durable()
         return has_token
 
@@ -406,8 +309,8 @@ class Runs(Component[str]):
     @read
     async def entries(self, after: str | None) -> JournalPage:
         """Return a page of the journal."""
-        page = JournalPage(await self._record(), {}, dict(self._driver.open_entries()) if self._driver else {}, False)
-        reader = await self._stored.reader()
+        page = JournalPage(await self._record(), {}, dict(self._driver.open_entries()), False)
+        reader = await self._driver.stored.reader()
         entries, size = {name: entry for name, entry in reader.in_head().items() if name > (after or "")}, 0
         async for rows in reader.pages(after):
             entries.update(rows)
@@ -428,73 +331,50 @@ class Runs(Component[str]):
     async def last_items(self, count: int) -> dict[str, OutputPage]:
         """Return the end of each output."""
         await self._record()
-        log = self._stored.outputs
+        log = self._driver.stored.outputs
         return {name: await log.read_last(name, count) for name in self.__quorate_program__.outputs} if log else {}
 
     @call(idempotent=True)
     async def resume(self) -> None:
         """Try a stuck run again, or give a failed one fresh attempts."""
-        record = await self._record()
-        if record.status == "stuck":
-            await self._wake(
-                status="running", reason="", line="", repairs=self._stored.note_repair(None, record.steps + 1)
-            )
-        else:
-            await self._repair(None)
+        await self._resume(None)
 
     @call(idempotent=True)
     async def repair(self, from_step: int) -> None:
         """Let a stuck or failed run forget its outcomes from a position on. Workers before Quorate 0.4 lack this."""
-        await self._repair(from_step)
+        await self._resume(from_step)
 
-    async def _repair(self, from_step: int | None) -> None:
-        record, stored, shown = await self._record(), self._stored, repr(self._activation)
-        is_stopped = record.status == "failed" or (await self._record(is_running=True)).status == "stuck"
-        if not (is_stopped or (from_step is not None and await self._would_be_stuck())):
-            raise Refused(InvalidArgument(f"{shown} is not stuck and has not failed, so nothing was changed"))
-        with _refusing():
-            position = find_position(shown, await (await stored.reader()).read(), from_step)
-            await stored.state.key.slot.storage.formats.require_finalized("resuming a failed run or from a step")
-            if record.ended is not None and record.parents:
-                raise Overloaded(f"{shown} is still sending its failure to the runs that wait for it: try again")
-            await stored.begin_repair(from_step, position)
-            if record.ended is not None:
-                await admission.queue_again(stored, self.__quorate_program__, self.engine.clock.now())
-            await self._wake()
+    async def _resume(self, from_step: int | None) -> None:
+        """Read what the machine needs for a repair, if this is one."""
+        driver, entries = await self._load(), {}
+        phase = driver.run.phase
+        is_mismatched = from_step is not None and phase == "asleep" and await self._is_mismatched()
+        if phase == "failed" or is_mismatched or (from_step is not None and phase in STUCK):
+            formats = driver.stored.state.key.slot.storage.formats
+            with _refusing():
+                entries = await (await driver.stored.reader()).read()
+                await formats.require_finalized("resuming a failed run or from a step")
+        await self._request(events.Resume(from_step, entries, is_mismatched))
 
-    async def _would_be_stuck(self) -> bool:
+    async def _is_mismatched(self) -> bool:
         """Return whether the run waits, and this worker's code does not match its journal."""
-        if self._driver is not None or self._stored.record.is_queued or not self._stored.record.is_waiting:
+        if not self._driver.stored.record.is_waiting:
             return False
-        driver = self._create_driver()
-        try:
-            await driver.load()
-            return driver.replay.fault is not None
-        finally:
-            driver.stop()
-            driver.unload()
+        code, _ = await self._driver.replay()
+        is_mismatched = code.fault is not None
+        code.unload()
+        return is_mismatched
 
     @call(idempotent=True)
     async def terminate(self) -> None:
         """End the run without running any of its code or compensations."""
-        await self._record(is_running=True)
-        if self._driver is not None:
-            self._driver.end()
-        self.engine.parking.release(self._activation.owned, self._activation.key)
-        self.engine.environment.problems.remove_key(self._activation.owned, self._activation.key)
-        await self._stored.end(b"", Error("Canceled", f"{self._activation} was ended by an operator"), cancel="raised")
-        self.on_driver_stop(self._driver)
+        await self._request(events.Terminate())
 
 
 def _is_message() -> bool:
     """Return whether the running call has come from an outbox, and not from a caller or another run."""
     context = current.get()
     return isinstance(context, Invocation) and context.kind == "message" and context.extra.message != STEP
-
-
-def _release(waiter: asyncio.Future[None]) -> None:
-    if not waiter.done():
-        waiter.set_result(None)
 
 
 def define_workflow(
@@ -510,7 +390,7 @@ def define_workflow(
     outputs = {member.name: member.type for _, member in inspect.getmembers(cls) if isinstance(member, Output)}
     name = str.__str__(name) if isinstance(name, str) else name  # as Definition does, which refuses any other
     program = Program(name or cls.__name__, cls, app.extensions, types, signals, seconds, outputs, limit)
-    admission.check_limits(program)
+    _check_limits(program)
 
     async def start(self: Runs, input: Any) -> None:
         await self._start(input)
@@ -544,6 +424,25 @@ def define_workflow(
     return definition
 
 
+def _check_limits(program: Program) -> None:
+    """Raise ConfigError if a workflow or one of its steps cannot use its limit."""
+    limit = program.limit
+    if limit is not None and not isinstance(limit, Limit):
+        raise ConfigError(f"invalid limit={limit!r}: pass the result of app.limit(NAME, concurrency=...)")
+    for one in filter(None, (limit, *program.step_limits.values())):
+        if one.definition.app.extensions is not program.extensions:
+            raise ConfigError(
+                f"{program.name} uses the limit {one.name} of another app, {one.definition.app.name}: declare it with "
+                "limit() of its own app"
+            )
+    for step, one in program.step_limits.items():
+        if one is limit and (one.bounds.concurrency or one.bounds.per_group):
+            raise ConfigError(
+                f"{program.name} and its step {step}() share the limit {one.name}, so the runs would hold the places "
+                "that their steps wait for: declare two limits"
+            )
+
+
 def _group_term(record: RunRecord) -> tuple[str, str, float] | None:
     return (record.group, "queued" if record.is_queued else record.status, record.started) if record.group else None
 
@@ -560,7 +459,7 @@ def _check_class(cls: type[Workflow[Any, Any]]) -> tuple[Any, ...]:
             raise ConfigError(f"{cls.__name__}.{name} cannot be a step, because workflows use that name: rename it")
         if get_mark(member) is not None:
             raise ConfigError(f"{cls.__name__}.{name} cannot be called from outside: use @q.step or a q.Signal")
-    for name in dir(Workflow):
+    for name in sorted({*dir(Workflow)} - _LATER_NAMES):
         if isinstance(getattr(cls, name, None), (Signal, Output)):
             role = "a signal" if isinstance(getattr(cls, name), Signal) else "an output"
             raise ConfigError(f"{cls.__name__}.{name} cannot be {role}, because workflows use that name: rename it")

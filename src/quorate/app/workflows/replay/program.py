@@ -15,7 +15,6 @@ from typing import Any, Final, Literal, NamedTuple, final
 
 import msgspec
 
-from quorate.app.core._core import STORED_BYTES_MAX
 from quorate.app.core.records.failures import ENCODING_ERRORS
 from quorate.app.core.records.runs import JournalEntry, RunRecord
 from quorate.app.limits.limit import Limit
@@ -29,9 +28,11 @@ from quorate.app.values.tuples import ignoring_removed_fields
 from quorate.errors import InvalidArgument
 from quorate.mapping import models
 
-__all__ = ["POLICY", "Program", "StepContext", "StepPolicy"]
+__all__ = ["POLICY", "STORED_BYTES_MAX", "Program", "StepContext", "StepPolicy"]
 
 POLICY: Final = "__quorate_step__"
+STORED_BYTES_MAX: Final = 2048
+"""The journal must keep arguments of up to this size, because they may have no shape."""
 _FRAMEWORK: Final = ("quorate.app.", "asyncio.", "concurrent.", "contextlib")
 
 

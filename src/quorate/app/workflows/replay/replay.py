@@ -136,6 +136,8 @@ class Replay(BaseReplay):
     # Most runs never change these.
     last_emit = 0, 0
     """The position behind which the code has last emitted an item, and how many it has emitted there."""
+    left_limit_at: int | None = None
+    """After how many outcomes the code has first called ``leave_limit()``."""
     _stored = _last_commit = -1
     """The positions of the last stored outcome and of the first in its commit, if the run has been loaded."""
     _open_steps: frozenset[str] = frozenset()

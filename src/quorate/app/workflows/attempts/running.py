@@ -1,0 +1,160 @@
+"""The attempts of one run in this worker, and their permits. It starts and stops them as the run's machine says."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Container, Iterator, Sequence
+from typing import TypeAlias, final
+
+import msgspec
+
+from quorate.app.core.records.runs import JournalEntry
+from quorate.app.limits.client import Ticket
+from quorate.app.runtime.activation import Activation
+from quorate.app.workflows.attempts.attempt import Attempt
+from quorate.app.workflows.attempts.engine import Engine
+from quorate.app.workflows.attempts.handover import RemoteAttempt
+from quorate.app.workflows.attempts.permits import RunPermits
+from quorate.app.workflows.journal.stored import StoredRun
+from quorate.app.workflows.replay.program import Program
+from quorate.app.workflows.replay.replay import Step
+from quorate.errors import QuorateError
+
+__all__ = ["AnyAttempt", "RunningAttempts"]
+
+AnyAttempt: TypeAlias = Attempt | RemoteAttempt
+
+
+@final
+class RunningAttempts:
+    """``notify`` is called when there is news: in ``ended``, ``queued``, ``granted`` or ``error``."""
+
+    __slots__ = (
+        "_dropped", "activation", "by_key", "ended", "engine", "error", "granted", "has_permit_news", "notify",
+        "permits", "program", "queued", "stored",
+    )  # fmt: skip
+
+    def __init__(
+        self, engine: Engine, program: Program, activation: Activation, stored: StoredRun, notify: Callable[[], None]
+    ) -> None:
+        self.engine = engine
+        self.program = program
+        self.activation = activation
+        self.stored = stored
+        self.notify = notify
+        self.by_key: dict[str, AnyAttempt] = {}
+        self.ended: list[AnyAttempt] = []
+        self.error: QuorateError | None = None
+        """Why an attempt could not write to the run's store."""
+        self.permits: RunPermits | None = None
+        self.has_permit_news = False
+        self.queued: list[str] = []
+        self.granted: list[str] = []
+        self._dropped: list[AnyAttempt] = []
+        """The attempts that go on, or are still ending, although the run does not wait for them."""
+
+    # Starting
+
+    def start(self, step: Step, instance: object, entry: JournalEntry | None, is_inherited: bool, value: bytes) -> None:
+        """Run an attempt until it first waits, unless its step has to wait for a permit. No task may be running."""
+        tickets: Sequence[Ticket] | None = ()
+        if step.kind == "step" and (step.policy.limit is not None or step.policy.concurrency):
+            permits = self.permits or self._adopt_permits()
+            if is_inherited:  # the machine forgets that if the run is unloaded meanwhile
+                permits.inherited.add(step.key)
+            if step.is_abandoned:
+                permits.release(step.key)
+            else:
+                tickets = permits.take(step, self.stored.record, (entry and entry.until) or step.since)
+            if tickets is None:
+                self.queued.append(step.key)
+                self._on_permit("")
+                return
+            is_inherited = step.key in permits.inherited
+            permits.inherited.discard(step.key)
+        attempt = self.by_key[step.key] = Attempt(self, instance, step, entry, is_inherited, tickets or ())
+        if value:
+            attempt.entry.value = value
+        attempt.task = self.engine.environment.tasks.start_eagerly(attempt.run())
+
+    def collect(self, key: str, entry: JournalEntry, is_abandoned: bool) -> None:
+        """Wait for an attempt that goes on in another worker."""
+        attempt = self.by_key[key] = RemoteAttempt(self.engine, key, entry, self.on_end, is_abandoned=is_abandoned)
+        attempt.task = self.engine.environment.tasks.start(attempt.run())
+
+    def on_end(self, attempt: AnyAttempt) -> None:
+        """Note that an attempt has ended."""
+        if self.by_key.get(attempt.key) is attempt:
+            del self.by_key[attempt.key]
+            self.ended.append(attempt)
+            self.notify()
+
+    def on_error(self, attempt: Attempt, error: QuorateError) -> None:
+        """Note that an attempt could not write to the run's store."""
+        if self.by_key.get(attempt.key) is attempt:
+            self.error = error
+            self.notify()
+
+    # Stopping
+
+    def drop(self) -> None:
+        """Stop all attempts, and forget all news."""
+        for attempt in self.by_key.values():
+            attempt.stop()
+        self._dropped = [attempt for attempt in (*self._dropped, *self.by_key.values()) if attempt.is_executing]
+        self.by_key, self.ended, self.queued, self.granted, self.error = {}, [], [], [], None
+
+    def executing(self) -> list[str]:
+        """Return the steps whose own code is running here, and is meant to go on."""
+        return [key for key, attempt in self.by_key.items() if attempt.can_outlast_move]
+
+    def detach(self) -> dict[str, JournalEntry]:
+        """Let those go on without this run. Returns their entries, with the tokens for the next owner."""
+        entries = {}
+        for key in self.executing():
+            attempt = self.by_key.pop(key)
+            assert isinstance(attempt, Attempt), "it is executing here"
+            attempt.end_trial()
+            entries[key] = msgspec.structs.replace(attempt.entry, runner=self.engine.detach(attempt))
+            self._dropped.append(attempt)
+        return entries
+
+    def when_unused(self, instance: object, function: Callable[[], None]) -> None:
+        """Call a function as soon as no step is executing on an instance of the workflow."""
+        for attempt in (*self.by_key.values(), *self._dropped):
+            is_user = isinstance(attempt, Attempt) and attempt.instance is instance and attempt.is_executing
+            if is_user and attempt.task is not None and not attempt.task.done():
+                attempt.task.add_done_callback(lambda _: self.when_unused(instance, function))
+                return
+        function()
+
+    # Permits
+
+    def _adopt_permits(self) -> RunPermits:
+        if self.permits is None:
+            parking, owned, key = self.engine.parking, self.activation.owned, self.activation.key
+            self.permits = parking.find(owned, key) or RunPermits(parking, owned, key)
+            self.permits.adopt(self._on_permit)
+        return self.permits
+
+    def _on_permit(self, key: str) -> None:
+        if key:
+            self.granted.append(key)
+        self.has_permit_news = True
+        self.notify()
+
+    def keep_permits(self, keys: Container[str]) -> None:
+        """End the waits of all other steps."""
+        if self.permits is not None:
+            self.permits.release_all(keys)
+
+    def park_permits(self) -> None:
+        """Leave the waiting steps to the worker, because the run is unloaded."""
+        permits, self.permits = self.permits, None
+        if permits:
+            permits.park(permits.inherited, self.stored.record.timer)
+        elif permits is not None:
+            permits.release_all()
+
+    def queued_entries(self, steps: dict[str, Step]) -> Iterator[tuple[str, JournalEntry]]:
+        """Yield what an operator sees of the steps that wait for permits."""
+        return self.permits.entries(steps) if self.permits else iter(())

@@ -1,0 +1,72 @@
+"""What one commit changes in a run, and the rows that are read for it. ``stored.py`` writes and reads them. Pure."""
+
+from __future__ import annotations
+
+from typing import Any, Final, NamedTuple, final
+
+import msgspec
+
+from quorate.app.core.records.runs import JournalEntry, RunRecord
+from quorate.app.workflows.journal.records import Parent
+
+__all__ = ["DEADLINE", "NO_ROWS", "PARENTS", "SIGNALS", "START", "Commit", "Message", "Rows", "Wanted"]
+
+START: Final = b"quorate.start"
+DEADLINE: Final = b"quorate.deadline"
+"""The reminders for ``after=`` and ``deadline=``. All other reminders follow from the record."""
+SIGNALS: Final = "signals"
+PARENTS: Final = "parents"
+"""The maps with the unread signals, and with the runs that wait for the outcome."""
+
+
+class Message(NamedTuple):
+    """A call that is stored with a commit, and then takes effect once."""
+
+    component: str
+    key: bytes
+    method: str
+    arguments: tuple[Any, ...]
+    headers: dict[str, str] | None = None
+
+
+@final
+class Commit(msgspec.Struct, eq=False, gc=False):
+    """Changes that become durable together. They are made in the order of these fields."""
+
+    erases: bool = False
+    clears_journal: bool = False
+    """Whether all entries and all items of outputs are dropped."""
+    record: RunRecord | None = None
+    """None if it stays as it is. Only such a commit may be written outside of the key's turn."""
+    replaced: tuple[tuple[str, JournalEntry | None], ...] = ()
+    """Entries that may have an outcome already, by name. None deletes one."""
+    entries: list[tuple[str, JournalEntry, bool]] = []
+    """Entries without an outcome so far. Each has its name, and says whether its arguments give its digest."""
+    rows: tuple[tuple[str, str, JournalEntry | Parent | None], ...] = ()
+    """Rows of other maps, by map and name. None deletes one."""
+    reminders: tuple[tuple[bytes, float | None], ...] = ()
+    messages: tuple[Message, ...] = ()
+
+
+class Wanted(NamedTuple):
+    """The rows that a decision needs."""
+
+    signals: tuple[str, ...] = ()
+    """The names whose oldest unread signal is needed."""
+    child: str = ""
+    """The step whose child has sent an outcome that is too large to stay in memory."""
+    parents: int = 0
+    """How many of the waiting parents."""
+    outcome: bool = False
+
+
+class Rows(NamedTuple):
+    """The answer to a :class:`Wanted`."""
+
+    signals: dict[str, JournalEntry]
+    child: JournalEntry | None
+    parents: list[tuple[str, Parent]]
+    outcome: JournalEntry | None
+
+
+NO_ROWS: Final = Rows({}, None, [], None)

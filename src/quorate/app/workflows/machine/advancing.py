@@ -1,0 +1,203 @@
+"""What a run does next by itself, in each phase. It goes on until it awaits a commit, an action or an attempt."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from typing import Final
+
+from quorate.app.workflows.machine import repairing
+from quorate.app.workflows.machine.commits import is_cancel_due, must_leave_limit, store_results
+from quorate.app.workflows.machine.decision import Detach, FindAgain, StartAttempt, StoreItems, Warn
+from quorate.app.workflows.machine.run import ASK_FOR_TURN, Phase, Run, phase_of
+from quorate.app.workflows.machine.steps import OpenStep, OpenSteps
+from quorate.app.workflows.machine.waits import Waits
+from quorate.app.workflows.replay.replay import Replay, is_workflow
+
+__all__ = ["advance", "is_code_behind", "leave", "waits_of"]
+
+END_ENTRIES: Final = 3
+"""The entries that a commit must have room for, besides an outcome, to end a run too."""
+
+
+def advance(run: Run) -> None:
+    """Take the next step of the run's phase, unless it awaits something."""
+    run.alarm = math.inf
+    if run.awaits is None and (go_on := _BY_PHASE.get(run.phase)) is not None:
+        go_on(run)
+        run.awaits = run.awaits or run.commit
+
+
+def waits_of(run: Run) -> Waits:
+    """Return the waits of the code that is in memory."""
+    if run.waits is None:
+        assert run.code is not None, "the run is loaded"
+        run.waits = Waits(run.code, run.shown)
+    return run.waits
+
+
+def leave(run: Run, error: BaseException | None = None, *, is_retried: bool = False) -> None:
+    """Go to the phase of the record. A run that has work left is found again by its reminder."""
+    record = run.record
+    is_parked = run.phase == "resting" and run.steps.queued
+    is_at_rest = record.is_waiting or record.status != "running" or is_parked
+    if (error is not None or not is_at_rest) and not is_retried:
+        run.actions.append(FindAgain(error))
+    run.phase = "closed" if run.phase == "closing" else phase_of(record)
+    run.permits = frozenset(open.key for open in run.steps.in_state("queued")) if is_parked else ()
+    run.steps, run.alarm = OpenSteps(), math.inf
+    run.unload()
+
+
+# With code
+
+
+def _resume(run: Run) -> None:
+    """No step is repeated before the store has shown that it takes writes."""
+    code = run.code
+    assert code is not None, "the run is loaded"
+    if code.emitted and code.fault is None:
+        _store_items(run, code)
+    else:
+        run.wait_for(ASK_FOR_TURN)
+
+
+def _store_items(run: Run, code: Replay) -> None:
+    """The code has seen only durable outcomes. Items behind a bug are not stored: corrected code may emit others."""
+    items, code.emitted = code.emitted, []
+    run.wait_for(StoreItems(items))
+
+
+def _run(run: Run) -> None:
+    code, steps = run.code, run.steps
+    assert code is not None, "the run is loaded"
+    if code.emitted and code.fault is None:
+        _store_items(run, code)
+    elif code.fault is not None or code.has_new_patches():
+        run.wait_for(ASK_FOR_TURN)
+    elif run.world.replays_always and run.position > run.loaded_at and not (steps.running or steps.finished):
+        run.load()
+    elif code.ending is not None or is_cancel_due(run, code) or must_leave_limit(run, code):
+        run.wait_for(ASK_FOR_TURN)
+    else:
+        if code.changed or steps.paused:
+            steps.find_due(code, run.now, run.actions)
+        if steps.due and not run.world.is_stopping:
+            _start_attempts(run, code)
+        _store_or_wait(run, code)
+
+
+def _start_attempts(run: Run, code: Replay) -> None:
+    steps = run.steps
+    for open in steps.due:
+        step = open.step
+        assert step is not None, "only the code makes a step due"
+        action = StartAttempt(step, code, open.entry, open.is_inherited)
+        kept = steps.kept.get(open.key) if steps.kept else None
+        if kept is not None and kept.digest == step.digest and is_workflow(step.reference):
+            action.value = kept.value
+        open.state = "running"
+        run.actions.append(action)
+    steps.running += len(steps.due)
+    steps.due = []
+
+
+def _store_or_wait(run: Run, code: Replay) -> None:
+    steps = run.steps
+    waits = waits_of(run) if code.waits or code.new_waits else None
+    finished = steps.finished
+    if (waits is not None and waits.has_event(run.record, run.now)) or not steps.has_work():
+        run.wait_for(ASK_FOR_TURN)
+    elif not finished:
+        if waits is not None or steps.paused:
+            run.alarm = min(math.inf if waits is None else waits.next_time, steps.next_time)
+    elif len(finished) > 1 or finished[0].result.ended is None:
+        run.wait_for(ASK_FOR_TURN)
+    elif waits is None and len(code.steps) == 1 and _may_deliver_early(run, finished[0]):
+        _deliver_early(run, code, finished[0])
+    else:
+        store_results(run)
+
+
+def _may_deliver_early(run: Run, open: OpenStep) -> bool:
+    """If the code kills the worker, the next owner inherits the step, and then stores its outcome first."""
+    return not (open.is_inherited or open.runner is not None or run.program.outputs or run.world.replays_always)
+
+
+def _deliver_early(run: Run, code: Replay, open: OpenStep) -> None:
+    """Hand the only outcome to the code before its commit, so that the end of the run can share that commit.
+
+    Nothing follows from it yet: the run starts no attempt while it awaits a commit, and the code holds its log back.
+    """
+    entry = open.result
+    entry.set_position(run.position + 1)
+    code.held = []
+    code.deliver(open.key, entry)
+    ending = code.ending
+    has_room = ending is not None and run.entries_max > END_ENTRIES and entry.size + ending.size < run.value_max // 4
+    if ending is not None and has_room and not ending.is_restart:
+        run.wait_for(ASK_FOR_TURN)
+    else:
+        store_results(run)
+
+
+def _rest(run: Run) -> None:
+    code = run.code
+    assert code is not None, "the run is loaded"
+    if run.steps.has_work():  # a step has got its permit meanwhile
+        run.phase = "resuming"
+        _resume(run)
+    elif run.now < run.rests_until:
+        run.alarm = run.rests_until
+    elif (fault := code.unload()) is None:
+        if code.warning is not None:
+            run.actions.append(Warn(code.warning))
+        run.code = run.waits = None
+        leave(run)
+    else:
+        code.fault, run.phase = fault, "resuming"
+        _resume(run)
+
+
+# Without running code
+
+
+def is_code_behind(run: Run) -> bool:
+    """Return whether the code has not acted on the last outcome, or has failed to."""
+    return run.code is None or run.steps_done != run.position
+
+
+def _settle(run: Run) -> None:
+    """Store the results of the attempts that are still under way."""
+    steps = run.steps
+    if steps.finished:
+        store_results(run, is_code_behind=is_code_behind(run))
+    elif steps.running:
+        pass
+    elif run.phase == "reopening":
+        run.load()
+    else:
+        leave(run)
+
+
+def _close(run: Run) -> None:
+    """The next owner replays all stored outcomes before it looks at the record, so a pending cancel goes first."""
+    steps, code = run.steps, run.code
+    if steps.finished and code is not None and code.fault is None and is_cancel_due(run, code):
+        run.wait_for(ASK_FOR_TURN)
+        return
+    if steps.running and not steps.finished:
+        run.actions.append(Detach())
+    _settle(run)
+
+
+_BY_PHASE: Final[dict[Phase, Callable[[Run], None]]] = {
+    "repairing": repairing.go_on,
+    "resuming": _resume,
+    "retrying": _resume,
+    "running": _run,
+    "resting": _rest,
+    "settling": _settle,
+    "reopening": _settle,
+    "closing": _close,
+}

@@ -1,0 +1,328 @@
+"""The commits by which the code of a run goes on, waits, is stuck, restarts or ends.
+
+Only the machine assigns positions to outcomes. A commit that changes the record is made in the key's turn, so it never
+overlaps a signal or a cancel. One that only has the results of attempts needs no turn.
+"""
+
+from __future__ import annotations
+
+import itertools
+import math
+from collections.abc import Sequence
+from typing import Any, Final
+
+from quorate.app.core.records.runs import END, INPUT, Error, JournalEntry
+from quorate.app.limits.records import PREFIX, name_run
+from quorate.app.workflows.journal.commit import DEADLINE, PARENTS, SIGNALS, START, Commit, Message, Rows
+from quorate.app.workflows.journal.records import STEPS_MAX, Parent
+from quorate.app.workflows.machine.decision import CountEnd, DropAttempts, ForgetAttempt, LogStuck, Warn
+from quorate.app.workflows.machine.events import Turn
+from quorate.app.workflows.machine.run import NO_PROBLEMS, Run
+from quorate.app.workflows.machine.steps import OpenSteps
+from quorate.app.workflows.machine.waits import entry_of
+from quorate.app.workflows.replay.replay import Ending, Fault, Replay
+
+__all__ = [
+    "become_stuck", "commit_turn", "drop_steps", "end", "enqueue", "erasure_time", "is_cancel_due", "leave_limit",
+    "must_leave_limit", "send_outcome", "store_cancel", "store_results", "tell_limit", "tell_parents",
+]  # fmt: skip
+
+LINGER_STEPS: Final = 32
+LINGER_SECONDS: Final = 10.0
+"""A run with a longer journal stays loaded this long, so that frequent signals do not each cause a replay."""
+WAITS_SHOWN: Final = 5
+_NO_NOTE: Final = Fault("", "")
+_IGNORED_CANCEL: Final = Fault("the run was canceled, but has caught q.Canceled and restarted", "")
+_LONG_JOURNAL: Final = (
+    f"the run has used half of its {STEPS_MAX:,} steps, and replays them whenever it wakes: call self.restart()"
+)
+
+
+def is_cancel_due(run: Run, code: Replay) -> bool:
+    """Return whether the next outcome has to be the cancel."""
+    return run.is_canceled(run.now) and not code.is_ending
+
+
+def commit_turn(run: Run, code: Replay, turn: Turn) -> None:
+    """Store what the code has come to."""
+    ending = code.ending
+    if ending is not None and ending.size > run.value_max:
+        reason = f"the result, error or new input has over {run.value_max:,} bytes: store the data elsewhere"
+        code.refuse(reason, run.program.first_line)
+    if code.fault is not None and not (is_cancel_due(run, code) and run.world.is_finalized and code.can_cancel_bug()):
+        become_stuck(run, code.fault)
+        return
+    if code.has_new_patches():
+        run.change(**code.take_patches())
+    if code.left_limit_at is not None and must_leave_limit(run, code):
+        leave_limit(run)
+        run.change(left_limit_at=code.left_limit_at)
+    if ending is None:
+        _store_events(run, code, turn.rows)
+        _store_progress(run, code, turn.queued)
+    elif ending.is_restart:
+        _restart(run, ending.value)
+    else:
+        _end_by_code(run, code, ending, turn.rows)
+
+
+# Outcomes
+
+
+def _add_outcome(run: Run, key: str, entry: JournalEntry, has_scalars: bool = False) -> None:
+    run.position += 1
+    entry.set_position(run.position)
+    run.write().entries.append((key, entry, has_scalars))
+    run.outcomes.append((key, entry))
+
+
+def store_results(run: Run, *, is_code_behind: bool = False) -> None:
+    """Add the results of as many finished steps as fit. ``is_code_behind``: it has not got all earlier outcomes."""
+    finished, entries = run.steps.finished, run.write().entries
+    size = sum([entry.size for _, entry, _ in entries]) if entries else 0
+    while finished and (not run.storing or len(entries) < run.entries_max):
+        open = finished[0]
+        entry, step = open.result, open.step
+        if size or len(finished) > 1:
+            size += entry.size
+            if entries and size > run.value_max:
+                break
+        open.state = "storing"
+        run.storing.append(finished.pop(0))
+        if entry.ended is None:
+            entries.append((open.key, entry, False))
+        else:
+            entry.shares_commit = is_code_behind or bool(run.outcomes)
+            _add_outcome(run, open.key, entry, step is not None and step.scalars is not None and open.runner is None)
+
+
+def store_cancel(run: Run, code: Replay, *, is_code_behind: bool = False) -> None:
+    """Add the cancel as the next outcome."""
+    if not run.record.cancel:  # the deadline has passed, and its reminder must not cancel the run again
+        run.write().reminders += ((DEADLINE, None),)
+    run.change(cancel="raised")
+    entry = code.cancel_entry(run.now, cancels_tasks=run.world.is_finalized)
+    entry.shares_commit = is_code_behind
+    _add_outcome(run, "cancel", entry)
+
+
+def _store_events(run: Run, code: Replay, rows: Rows) -> None:
+    """An event comes before the results of attempts, because one of them may end its wait."""
+    if is_cancel_due(run, code):
+        store_cancel(run, code)
+    elif run.waits is not None:
+        size_max, count_max = run.value_max // 2, run.entries_max // 2 if run.world.is_finalized else 1
+        outcomes, signal = run.waits.take_events(run.record, rows, run.now, count_max, size_max)
+        for key, entry in outcomes:
+            _add_outcome(run, key, entry)
+        if signal:
+            _remove_signal(run, signal)
+    if run.steps.finished:
+        store_results(run)
+
+
+def _remove_signal(run: Run, name: str) -> None:
+    signals = dict(run.record.signals)
+    first, last = signals.pop(name)
+    commit = run.change(signals=signals if first + 1 == last else {**signals, name: (first + 1, last)})
+    commit.rows += ((SIGNALS, f"{name}/{first}", None),)
+
+
+# Going on, and waiting
+
+
+def _note_of(run: Run, code: Replay) -> Fault:
+    """Return what the status of an open run says about a mistake that does no harm."""
+    if code.warning is not None or run.record.has_ignored_cancel:
+        return code.warning or _IGNORED_CANCEL
+    is_long = code.ending is None and run.position >= STEPS_MAX // 2
+    return Fault(_LONG_JOURNAL, run.program.first_line) if is_long else _NO_NOTE
+
+
+def _store_progress(run: Run, code: Replay, queued: Sequence[JournalEntry]) -> None:
+    """Record whether the run has work to do or waits. Only a run that waits stores the time of its next event."""
+    steps, note = run.steps, _note_of(run, code)
+    if note.reason:
+        run.actions.append(Warn(note))
+    for open in run.storing:
+        if open.result.ended is None:
+            steps.pause(open, open.result)
+    steps.find_due(code, run.now, run.actions)
+    is_waiting = not (run.outcomes or steps.has_work())
+    fields: dict[str, Any] = {
+        "status": "running", "is_waiting": False, "waits": (), "timer": None, "reason": note.reason, "line": note.line,
+    }  # fmt: skip
+    if is_waiting:
+        fields |= _describe_waits(run, code, queued)
+    if run.phase != "running":  # this code may start the old step of a patch that it lacks, and store nothing
+        fields["known_patches"] = tuple(name for name in run.record.known_patches if name in run.program.patches)
+    is_changed = run.commit is not None and run.commit.record is not None
+    if run.phase != "running" or is_changed or any(getattr(run.record, name) != fields[name] for name in fields):
+        run.change(steps=run.position, epoch=run.epoch, **fields)
+    run.phase = "resting" if is_waiting else "running"
+    if is_waiting:
+        lingers = run.position >= LINGER_STEPS and not run.world.replays_always
+        run.rests_until = run.now + LINGER_SECONDS if lingers else -math.inf
+        if steps.queued and run.record.timer is not None:  # no reminder has that time
+            run.rests_until = min(run.rests_until, run.record.timer)
+
+
+def _describe_waits(run: Run, code: Replay, queued: Sequence[JournalEntry]) -> dict[str, Any]:
+    steps = run.steps
+    shown = itertools.chain(queued, steps.paused.values(), map(entry_of, code.waits.values()))
+    timer = min(math.inf if run.waits is None else run.waits.next_time, steps.next_time)
+    return {
+        "is_waiting": not steps.queued,  # otherwise the next owner has to load the run, to ask for the permits again
+        "waits": tuple(entry.summary() for entry in itertools.islice(shown, WAITS_SHOWN)),
+        "timer": None if timer == math.inf else timer,
+        "passed": run.position,
+        "has_paused_call": any(entry.kind == "call" for entry in steps.paused.values()),
+        "app_version": run.world.app_version,
+    }
+
+
+def become_stuck(run: Run, fault: Fault) -> None:
+    """Store why the run cannot go on, and stop its steps. Their results are still stored."""
+    record, steps = run.record, run.steps
+    run.actions.append(LogStuck(fault))
+    commit = run.change(
+        status="stuck", reason=fault.reason, line=fault.line, is_waiting=False, steps=run.position, epoch=run.epoch,
+        timer=None, waits=(), stuck_at=record.stuck_at if record.status == "stuck" else run.now,
+    )  # fmt: skip
+    for open in steps.finished:  # the first repair has to see that a compensation has run
+        if open.result.is_compensation and open.result.ended is None:
+            commit.entries.append((open.key, open.result, False))
+    # A call goes on in its receiver anyway, and so does an attempt in another worker.
+    run.actions += [
+        steps.stop(open) for open in steps.in_state("running") if open.runner is None and open.kind != "call"
+    ]
+    run.phase, run.permits = "settling", ()
+    run.unload()
+
+
+# Restarting and ending
+
+
+def _restart(run: Run, input: bytes) -> None:
+    """Begin a new incarnation with an empty journal."""
+    record, entry = run.record, JournalEntry("input", INPUT, run.now, value=input)
+    commit = run.change(
+        incarnation=run.world.new_id(12), status="running", is_waiting=False, steps=0, passed=-1, patches=(),
+        known_patches=run.program.patches, cancel="requested" if record.cancel == "requested" else "", timer=None,
+        waits=(), reason="", line="", patch_marks={}, generation=0, repairs=(), left_limit_at=None,
+        has_ignored_cancel=record.has_ignored_cancel or record.cancel == "raised",
+        waits_for_clean_up=run.world.has_newest_forms,
+    )  # fmt: skip
+    commit.clears_journal = True
+    commit.entries.append((INPUT, entry, False))
+    if run.record.has_ignored_cancel:
+        run.actions.append(Warn(_IGNORED_CANCEL))
+    run.unload()
+    run.is_late = False  # a run that has caught its cancel and restarted gets no second one
+    if record.left_limit_at is not None and run.program.limit is not None and not run.record.cancel:
+        enqueue(run, run.now)
+    else:
+        run.phase, run.outcomes = "starting", [(INPUT, entry)]
+
+
+def _end_by_code(run: Run, code: Replay, ending: Ending, rows: Rows) -> None:
+    if run.steps.finished:  # the code has got this outcome early
+        store_results(run)
+    error, record = ending.error, run.record
+    has_gone_on = error is None and (record.cancel == "raised" or record.has_ignored_cancel)
+    note = _note_of(run, code) if has_gone_on else None
+    end(run, ending.value, error, rows.parents, note)
+    has_failed = error is not None and error.kind != "declared" and run.phase == "failed"
+    run.actions.append(CountEnd(error.message if error is not None and has_failed else ""))
+
+
+def end(
+    run: Run, value: bytes, error: Error | None, parents: Sequence[tuple[str, Parent]] = (), note: Fault | None = None
+) -> None:
+    """Store the outcome, and give up all that the run holds. Its timer is due at once if further parents wait."""
+    record, now, commit = run.record, run.now, run.write()
+    outcome = JournalEntry("end", END, now, ended=now, value=value, error=error)
+    commit.entries.append((END, outcome, False))
+    if record.limit or record.is_queued:
+        leave_limit(run)
+    if record.begins is not None or record.deadline is not None:
+        commit.reminders += ((START, None),) * (record.begins is not None)
+        commit.reminders += ((DEADLINE, None),) * (record.deadline is not None)
+    waiting = record.parents
+    if parents and outcome.size < run.value_max // 2:
+        waiting -= tell_parents(run, parents, outcome)
+    status = "completed" if error is None else "canceled" if error.kind == "Canceled" and record.cancel else "failed"
+    reason, line, _ = note or _NO_NOTE
+    run.change(
+        status=status, ended=now, reason=reason if error is None else error.message[:500], line=line, waits=(),
+        is_waiting=False, parents=waiting, steps=run.position if run.code is not None else record.steps,
+        timer=now if waiting else now + run.program.retention if record.version == 1 else None,
+    )  # fmt: skip
+    run.phase = "failed" if status == "failed" else "ended"
+    run.alarm, run.permits, run.problems = math.inf, (), NO_PROBLEMS
+    if run.steps.running or run.steps.finished:
+        runners = [open.runner for open in run.steps.in_state("running", "stopping", "finished")]
+        run.actions += [ForgetAttempt(runner) for runner in runners if runner is not None]
+        drop_steps(run)
+    if not isinstance(run.awaits, Commit):
+        run.awaits = None
+    if run.code is not None and not (run.code.held and run.storing):  # those lines wait for their outcome's commit
+        run.unload()
+
+
+def drop_steps(run: Run) -> None:
+    """Give up all open steps, and their attempts."""
+    run.actions.append(DropAttempts())
+    run.steps = OpenSteps()
+
+
+def erasure_time(run: Run) -> float | None:
+    """Return when the reminder of an ended run erases it. ``journal/retention.py`` erases those of later versions."""
+    record = run.record
+    return record.ended + run.program.retention if record.version == 1 and record.ended is not None else None
+
+
+# Messages
+
+
+def tell_parents(run: Run, parents: Sequence[tuple[str, Parent]], outcome: JournalEntry) -> int:
+    """Send the outcome to as many of these waiting parents as fit into the commit, and return their number."""
+    told = parents[: max(min(run.value_max // 2 // outcome.size, run.entries_max // 2), 1)]
+    for name, parent in told:
+        send_outcome(run, parent, outcome)
+        run.write().rows += ((PARENTS, name, None),)
+    return len(told)
+
+
+def send_outcome(run: Run, parent: Parent, outcome: JournalEntry) -> None:
+    """Send the outcome to a parent."""
+    arguments = parent.incarnation, parent.step, outcome
+    run.write().messages += (Message(parent.workflow, parent.key, "child_ended", arguments, run.record.headers),)
+
+
+def tell_limit(run: Run, method: str, *arguments: object) -> None:
+    """Send a message about this run to the server of its limit."""
+    name = name_run(run.program.name, run.record.token, run.id)
+    run.write().messages += (Message(PREFIX + run.record.limit, b"", method, (name, *arguments)),)
+
+
+def enqueue(run: Run, since: float) -> None:
+    """Ask the workflow's limit for a permit. A queued run waits without a timer, so nothing loads its code."""
+    assert run.program.limit is not None, "the workflow has a limit"
+    run.phase = "queued"
+    run.change(
+        is_queued=True, is_waiting=True, limit=run.program.limit.name, token=run.world.new_id(4), queued_at=since
+    )
+    tell_limit(run, "enqueue", run.record.group, run.record.priority, since)
+
+
+def must_leave_limit(run: Run, code: Replay) -> bool:
+    """Return whether the code has called ``leave_limit()``, and the run still has its permit."""
+    return code.left_limit_at is not None and bool(run.record.limit) and run.world.has_newest_forms
+
+
+def leave_limit(run: Run) -> None:
+    """Return the permit of the run's limit, or leave its queue."""
+    if run.record.limit:
+        tell_limit(run, "leave")
+    run.change(is_queued=False, limit="", token="", queued_at=0.0)

@@ -1,0 +1,182 @@
+"""What the machine answers to an event. The shell performs it as it is."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Container, Mapping
+from typing import final
+
+import msgspec
+
+from quorate.app.core.records.runs import AttemptToken, JournalEntry
+from quorate.app.stats.problems import FailingStep
+from quorate.app.workflows.journal.commit import Commit
+from quorate.app.workflows.journal.output_log import RunItem
+from quorate.app.workflows.replay.replay import Fault, Replay, Step
+
+__all__ = [
+    "AbandonAttempt", "Action", "AskForTurn", "CollectAttempt", "CountDropped", "CountEnd", "Decision", "Detach",
+    "DropAttempts", "FindAgain", "ForgetAttempt", "Holdings", "Load", "LogStuck", "LookAgain", "ReadJournal",
+    "ReleaseLogs", "RetractItems", "StartAttempt", "StopAttempt", "StoreItems", "Unload", "Warn",
+]  # fmt: skip
+
+
+class Action(msgspec.Struct, eq=False, gc=False):
+    """Something for the shell to do at once. No attempt, item or line of a log follows from what is not durable."""
+
+
+@final
+class Holdings(msgspec.Struct, frozen=True, gc=False):
+    """What a run holds. The shell releases whatever it has held before, and does not hold now.
+
+    Its reminders are not here, because they are stored: they follow from its record in the same way.
+    """
+
+    is_active: bool
+    """Whether it keeps its key in memory."""
+    is_busy: bool
+    """Whether it has work to do, for which a test or a stopping worker waits."""
+    alarm: float
+    """When it needs a ``Tick``; infinite for never."""
+    permits: Container[str] | None
+    """The steps that may wait for permits, also while it is not active. None leaves them as they are."""
+    problems: Mapping[str, FailingStep] | None
+    """Its steps that fail, by name. None leaves them as they are."""
+
+
+@final
+class Decision(msgspec.Struct, gc=False):
+    """The answer to one event. What follows from ``commit`` is in the answer to its ``Committed``."""
+
+    commit: Commit | None
+    actions: list[Action]
+    holds: Holdings
+
+
+# Actions that are answered by an event
+
+
+class LookAgain(Action):
+    """Send a ``Tick`` soon, from outside of any task."""
+
+
+class AskForTurn(Action):
+    """Send a ``Turn`` when no request is running or uncommitted, with the rows that the run wants then."""
+
+
+class Load(Action):
+    """Read and replay the journal in a turn, and send ``Loaded``. The code is silent up to the position ``seen``.
+
+    ``is_in_request``: use the turn of the running reminder, whose trial covers code that kills the worker.
+    """
+
+    seen: int = -1
+    is_in_request: bool = False
+
+
+class ReadJournal(Action):
+    """Send ``JournalRead``."""
+
+
+class StoreItems(Action):
+    """Store what ``run`` has emitted, and send ``ItemsStored``."""
+
+    items: list[RunItem]
+
+
+class RetractItems(Action):
+    """Retract the items of steps that are not ``kept``, and of ``run`` from a position on. Send ``ItemsStored``."""
+
+    position: int
+    kept: Container[str]
+
+
+class StartAttempt(Action):
+    """Make an attempt, or send ``PermitsChanged`` if the step has to wait. ``entry`` is that of earlier attempts.
+
+    With ``value``, the attempt is not made, but ends with that result.
+    """
+
+    step: Step
+    code: Replay
+    entry: JournalEntry | None
+    is_inherited: bool
+    value: bytes = b""
+
+
+class CollectAttempt(Action):
+    """Wait for an attempt that goes on in a former owner of the run."""
+
+    key: str
+    entry: JournalEntry
+    is_abandoned: bool
+
+
+class Detach(Action):
+    """Let the steps that are executing go on without the run, if its next owner would wait. Send ``Detached``."""
+
+
+# Other actions
+
+
+class AbandonAttempt(Action):
+    """Cancel an attempt, because the code has given its step up. It still gets an outcome."""
+
+    key: str
+
+
+class StopAttempt(Action):
+    """Interrupt an attempt, which then needs no result. One in another worker goes on."""
+
+    key: str
+
+
+class DropAttempts(Action):
+    """Stop all attempts, and send no event for them."""
+
+
+class ForgetAttempt(Action):
+    """Tell the worker of a detached attempt that its result is not needed any more."""
+
+    runner: AttemptToken
+
+
+class Unload(Action):
+    """End the tasks of the code, as soon as no attempt uses its instance."""
+
+    code: Replay
+
+
+class ReleaseLogs(Action):
+    """Write the lines that the code has logged behind an outcome which was not durable yet."""
+
+    lines: list[Callable[[], object]]
+
+
+class FindAgain(Action):
+    """Have the run's reminder delivered, because work is left. After an ``error``, pause first."""
+
+    error: BaseException | None
+
+
+class LogStuck(Action):
+    """Log why the run is stuck."""
+
+    fault: Fault
+
+
+class Warn(Action):
+    """Log a mistake that does no harm, once for its line."""
+
+    mistake: Fault
+
+
+class CountEnd(Action):
+    """Count a run that its own code has ended, for the worker's health. ``failure`` is an undeclared error."""
+
+    failure: str
+
+
+class CountDropped(Action):
+    """Count a signal that is dropped, because its sender cannot be told."""
+
+    reason: str

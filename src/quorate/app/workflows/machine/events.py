@@ -1,0 +1,201 @@
+"""All that can happen to a run. A *request* arrives in the key's turn, and may be refused. A *happening* is a fact."""
+
+from __future__ import annotations
+
+from collections.abc import Container, Sequence
+from typing import NamedTuple
+
+import msgspec
+
+from quorate.app.core.records.runs import JournalEntry
+from quorate.app.workflows.journal.commit import Commit, Rows
+from quorate.app.workflows.journal.records import Parent, StartOptions
+from quorate.app.workflows.replay.replay import Fault, Replay
+
+__all__ = [
+    "Abort", "Admit", "AttemptResult", "AttemptsEnded", "Cancel", "ChildEnded", "Close", "CloseOverdue", "Committed",
+    "DeadlinePassed", "DelayEnded", "Detached", "Event", "Follow", "ItemsStored", "JournalRead", "Loaded",
+    "PermitsChanged", "Remind", "Request", "Resume", "Signal", "Start", "Terminate", "Tick", "Turn",
+]  # fmt: skip
+
+
+class Event(msgspec.Struct, eq=False, gc=False):
+    """An input of the machine."""
+
+
+class Request(Event):
+    """An event in the key's turn. Its commit is a part of the call that has brought it."""
+
+
+# Requests
+
+
+class Start(Request):
+    """``start()`` or ``execute()``. ``input`` is encoded, and ``options`` is None for a start without any."""
+
+    input: bytes
+    digest: bytes
+    shape: bytes
+    headers: dict[str, str] | None
+    options: StartOptions | None
+
+
+class Signal(Request):
+    """``signal()``. The sender of a message cannot be told of a refusal."""
+
+    name: str
+    value: bytes
+    is_message: bool
+
+
+class Cancel(Request):
+    """``cancel()``."""
+
+
+class DeadlinePassed(Request):
+    """The reminder of ``deadline=`` is due."""
+
+
+class DelayEnded(Request):
+    """The reminder of ``after=`` is due."""
+
+
+class Admit(Request):
+    """The run's limit has granted the request with this token."""
+
+    token: str
+    must_confirm: bool
+
+
+class Resume(Request):
+    """``resume()``. ``entries`` is the journal if the run can be repaired.
+
+    ``is_mismatched`` says that the run waits, and that this worker's code does not match its journal.
+    """
+
+    from_step: int | None
+    entries: dict[str, JournalEntry]
+    is_mismatched: bool = False
+
+
+class Terminate(Request):
+    """An operator ends the run, without any of its code."""
+
+
+class Follow(Request):
+    """Another run asks for the outcome, which is in the event if the run has ended."""
+
+    parent: Parent
+    outcome: JournalEntry | None
+
+
+class ChildEnded(Request):
+    """A child sends its outcome to the ``step`` of the ``incarnation`` that has asked for it."""
+
+    incarnation: str
+    step: str
+    outcome: JournalEntry
+
+
+class Remind(Request):
+    """The run's reminder is due, its slot has a new owner, or a permit has come for a run that is not loaded."""
+
+    rows: Rows
+    is_store_failing: bool = False
+
+
+# Happenings
+
+
+class Tick(Event):
+    """The run's alarm is due, or it has asked to look again."""
+
+
+class Turn(Event):
+    """The run has the key's turn, as it has asked. ``queued`` shows operators the steps that wait for permits."""
+
+    rows: Rows
+    queued: Sequence[JournalEntry] = ()
+
+
+class Committed(Event):
+    """A commit is durable."""
+
+    commit: Commit
+
+
+class ItemsStored(Event):
+    """An action on the items of outputs has ended. ``excess`` is the line of the first item that was one too many."""
+
+    action: object
+    excess: str = ""
+
+
+class Loaded(Event):
+    """The journal has been read, and ``code`` has replayed it."""
+
+    action: object
+    code: Replay
+    entries: dict[str, JournalEntry]
+
+
+class JournalRead(Event):
+    """The journal has been read for a repair."""
+
+    action: object
+    entries: dict[str, JournalEntry]
+
+
+class AttemptResult(NamedTuple):
+    """How an attempt has ended. With ``has_result``, its entry has an outcome or the time of the next attempt."""
+
+    key: str
+    entry: JournalEntry
+    has_result: bool
+    fault: Fault | None = None
+    is_inherited: bool = False
+    """Whether the step may have been running when a worker died."""
+
+
+class AttemptsEnded(Event):
+    """Attempts have ended in one pass of the event loop."""
+
+    results: list[AttemptResult]
+
+
+class PermitsChanged(Event):
+    """Steps have to wait for their permits, or may ask again. With ``expects_grant``, a permit may come soon."""
+
+    queued: list[str]
+    granted: list[str]
+    expects_grant: bool
+
+
+class Close(Event):
+    """The key is being deactivated. ``executing`` has the steps whose own code is running in this worker.
+
+    With ``hands_over``, the slot is moving, and its next owner would wait for those.
+    """
+
+    executing: Container[str]
+    hands_over: bool
+
+
+class Detached(Event):
+    """Attempts go on without the run. Their entries have the tokens by which the next owner finds them."""
+
+    entries: dict[str, JournalEntry]
+
+
+class CloseOverdue(Event):
+    """The deactivation does not wait for attempts any longer."""
+
+
+class Abort(Event):
+    """Nothing more can be written: a commit was refused or is in doubt, a read has failed, or the slot is gone.
+
+    ``is_retried`` says that the reminder which was loading the run will be delivered again.
+    """
+
+    error: BaseException | None
+    is_retried: bool = False

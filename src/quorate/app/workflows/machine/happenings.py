@@ -1,0 +1,305 @@
+"""What each happening does to a run in each of its phases. Afterward the run goes on as ``advancing.py`` says.
+
+The answer to a commit or an action names it, and counts only if the run still awaits that one.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from quorate.app.core.records.runs import JournalEntry
+from quorate.app.stats.problems import FailingStep
+from quorate.app.workflows.journal.output_log import TOO_MANY
+from quorate.app.workflows.journal.records import CHILD, KEPT
+from quorate.app.workflows.machine import repairing
+from quorate.app.workflows.machine.advancing import advance, is_code_behind, leave, waits_of
+from quorate.app.workflows.machine.commits import commit_turn, drop_steps, is_cancel_due, store_cancel
+from quorate.app.workflows.machine.decision import ForgetAttempt, Load, ReadJournal, ReleaseLogs, Unload
+from quorate.app.workflows.machine.events import (
+    Abort,
+    AttemptResult,
+    AttemptsEnded,
+    Close,
+    CloseOverdue,
+    Committed,
+    Detached,
+    ItemsStored,
+    JournalRead,
+    Loaded,
+    PermitsChanged,
+    Tick,
+    Turn,
+)
+from quorate.app.workflows.machine.run import (
+    ACTIVE,
+    ASK_FOR_TURN,
+    LOADED,
+    LOOK_AGAIN,
+    OVER,
+    QUEUED,
+    Phase,
+    Run,
+    ignore,
+    on,
+)
+from quorate.app.workflows.machine.steps import OpenStep, OpenSteps
+from quorate.app.workflows.replay.replay import Replay
+
+__all__: list[str] = []
+
+_IDLE: Final[tuple[Phase, ...]] = ("absent", *QUEUED, "asleep", "stuck", *OVER, "closed")
+"""The phases that are not ``ACTIVE``."""
+
+
+def _active_but(*phases: Phase) -> tuple[Phase, ...]:
+    return tuple(phase for phase in ACTIVE if phase not in phases)
+
+
+# Time, and the key's turn
+
+ignore(Tick, *_IDLE)
+
+
+@on(Tick, *ACTIVE)
+def _look_again(run: Run, event: Tick) -> None:
+    advance(run)
+
+
+@on(Turn, *LOADED)
+def _use_turn(run: Run, event: Turn) -> None:
+    if run.awaits is ASK_FOR_TURN:
+        assert run.code is not None, "the run is loaded"
+        if run.code.waits or run.code.new_waits:
+            waits_of(run)
+        commit_turn(run, run.code, event)
+        _end_turn(run)
+
+
+@on(Turn, "repairing")
+def _use_turn_for_repair(run: Run, event: Turn) -> None:
+    if run.awaits is ASK_FOR_TURN:
+        repairing.commit_next(run)
+        _end_turn(run)
+
+
+@on(Turn, "closing")
+def _use_turn_for_cancel(run: Run, event: Turn) -> None:
+    if run.awaits is ASK_FOR_TURN:
+        if run.code is not None and is_cancel_due(run, run.code):
+            store_cancel(run, run.code, is_code_behind=is_code_behind(run))
+        _end_turn(run)
+
+
+@on(Turn, *_IDLE, "starting", "loading", "settling", "reopening")
+def _waive_turn(run: Run, event: Turn) -> None:
+    """A request that came first has made it useless."""
+    if run.awaits is ASK_FOR_TURN:
+        _end_turn(run)
+
+
+def _end_turn(run: Run) -> None:
+    run.awaits = run.commit
+    if run.commit is None:
+        run.actions.append(LOOK_AGAIN)
+
+
+# Commits
+
+
+@on(Committed, *ACTIVE, *_IDLE)
+def _follow_commit(run: Run, event: Committed) -> None:
+    """Everything that follows from an outcome begins here."""
+    if run.awaits is not event.commit:
+        return
+    stored, outcomes, code = run.storing, run.outcomes, run.code
+    run.awaits, run.storing, run.outcomes = None, [], []
+    for open in stored:
+        if open.state == "storing":
+            run.steps.by_key.pop(open.key, None)
+        if open.runner is not None:
+            run.actions.append(ForgetAttempt(open.runner))
+            open.runner = None
+    if run.phase == "starting":
+        _begin_code(run, outcomes[0][1])
+    elif code is not None and code.held is not None:  # it has got its outcome early
+        if code.held:
+            run.actions.append(ReleaseLogs(code.held))
+        code.held = None
+        if run.phase in OVER:
+            run.unload()
+    elif code is not None and run.phase == "running":
+        for key, entry in outcomes:
+            if code.fault is None or code.can_cancel_bug():
+                code.deliver(key, entry)
+    advance(run)
+
+
+def _begin_code(run: Run, input: JournalEntry) -> None:
+    run.phase, run.position, run.loaded_at = "running", 0, 0
+    if run.steps.by_key or run.steps.kept:
+        run.steps = OpenSteps()
+    code = run.code = run.new_code()
+    run.permits = code.steps
+    code.begin(input)
+
+
+@on(ItemsStored, *ACTIVE, *_IDLE)
+def _go_on_after_items(run: Run, event: ItemsStored) -> None:
+    if run.awaits is event.action:
+        run.awaits = None
+        if event.excess and run.code is not None:
+            run.code.refuse(TOO_MANY, event.excess)
+        advance(run)
+
+
+@on(Abort, *ACTIVE, *_IDLE)
+def _abort(run: Run, event: Abort) -> None:
+    """What is in memory may differ from the store now, so all of it is dropped. The run is loaded again."""
+    if run.phase in _IDLE and run.awaits is None:
+        return
+    for open in run.steps.in_state("finished", "storing"):  # the next owner repeats the steps that were not handed over
+        if open.result.runner is not None and (open.state == "finished" or event.error is not None):
+            run.actions.append(ForgetAttempt(open.result.runner))
+    drop_steps(run)
+    run.awaits, run.storing, run.outcomes, run.permits = None, [], [], ()
+    leave(run, event.error, is_retried=event.is_retried)
+
+
+# Loading
+
+
+@on(Loaded, *_IDLE, *_active_but("loading"))
+def _discard_code(run: Run, event: Loaded) -> None:
+    run.actions.append(Unload(event.code))
+
+
+@on(Loaded, "loading")
+def _take_code(run: Run, event: Loaded) -> None:
+    if run.awaits is not event.action:
+        _discard_code(run, event)
+        return
+    code, entries = event.code, event.entries
+    run.awaits, run.code = None, code
+    run.phase = "retrying" if run.record.status == "stuck" else "resuming"
+    run.position = run.loaded_at = max(entry.position for entry in entries.values())
+    run.watch_cancel(code)
+    _restore_steps(run, code, entries)
+    for name, entry in entries.items():
+        if name.startswith(CHILD):
+            waits_of(run).add_child(name[len(CHILD) :], entry)
+    run.permits = () if code.fault is not None else code.steps
+    # A failure whose commit was lost is not in the step's entry, and is not listed any more.
+    run.problems = {entry.name: _problem_of(entry) for entry in run.steps.paused.values() if entry.failures}
+    run.actions.append(LOOK_AGAIN)
+
+
+def _restore_steps(run: Run, code: Replay, entries: dict[str, JournalEntry]) -> None:
+    steps = run.steps
+    steps.kept = {name[len(KEPT) :]: entry for name, entry in entries.items() if name.startswith(KEPT)}
+    for key, entry in entries.items():
+        if entry.runner is not None:
+            if key not in code.steps:
+                code.refuse(f"the code does not reach {entry.name} at {entry.line}, which is running", entry.line)
+            run.actions.append(steps.collect(key, code.steps.get(key), entry, False))
+    for key, step in code.steps.items():
+        if key not in steps.by_key:
+            open = steps.by_key[key] = OpenStep(key, "due", step, is_inherited=run.is_inherited)
+            if key in entries and not entries[key].position:
+                steps.pause(open, entries[key])
+            else:
+                steps.due.append(open)
+
+
+ignore(JournalRead, *_IDLE, *_active_but("repairing"))
+
+
+@on(JournalRead, "repairing")
+def _plan_repair(run: Run, event: JournalRead) -> None:
+    if run.awaits is event.action:
+        run.awaits = None
+        repairing.plan(run, event.entries)
+        advance(run)
+
+
+# Attempts
+
+ignore(AttemptsEnded, *_IDLE, "starting", "loading")  # the run has dropped them
+ignore(PermitsChanged, *_IDLE, "starting", "loading")
+
+
+@on(AttemptsEnded, *_active_but("starting", "loading"))
+def _note_results(run: Run, event: AttemptsEnded) -> None:
+    for result in event.results:
+        _note_result(run, run.steps.by_key[result.key], result)
+    advance(run)
+
+
+def _note_result(run: Run, open: OpenStep, result: AttemptResult) -> None:
+    key, entry, has_result, fault, is_inherited = result
+    steps = run.steps
+    if fault is not None and run.code is not None:
+        run.code.refuse(fault.reason, fault.line)
+    if has_result:
+        steps.finish(open, entry)
+        if entry.failures:
+            _list_problem(run, entry)
+        return
+    steps.running -= 1
+    if fault is None and open.state == "running":  # its worker is gone or is stopping, so it needs another attempt
+        open.is_inherited, open.runner = is_inherited, None
+        steps.pause(open, entry)
+    else:
+        del steps.by_key[key]
+
+
+def _list_problem(run: Run, entry: JournalEntry) -> None:
+    """A failing step is among the worker's problems until it has an outcome."""
+    problems = {name: problem for name, problem in (run.problems or {}).items() if name != entry.name}
+    run.problems = problems if entry.ended is not None else problems | {entry.name: _problem_of(entry)}
+
+
+def _problem_of(entry: JournalEntry) -> FailingStep:
+    return FailingStep(entry.failures[-1].text, entry.attempts + entry.prevented, entry.until)
+
+
+@on(PermitsChanged, *_active_but("starting", "loading"))
+def _note_permits(run: Run, event: PermitsChanged) -> None:
+    steps = run.steps
+    steps.expects_grant = event.expects_grant
+    for key in event.queued:
+        steps.queue(steps.by_key[key])
+    for key in event.granted:
+        if (open := steps.by_key.get(key)) is not None and open.state == "queued":
+            steps.make_due(open)
+    advance(run)
+
+
+# Deactivation, as when the slot moves
+
+ignore(Close, *_IDLE, "closing")
+ignore(Detached, *_IDLE, *_active_but("closing"))
+ignore(CloseOverdue, *_IDLE, *_active_but("closing"))
+
+
+@on(Close, *_active_but("closing"))
+def _begin_to_close(run: Run, event: Close) -> None:
+    """Steps that are executing go on. Calls do too, unless the next owner takes over at once and sends them again."""
+    run.phase, run.permits = "closing", ()
+    if run.awaits is ASK_FOR_TURN or isinstance(run.awaits, (Load, ReadJournal)):
+        run.awaits = None
+    for open in run.steps.in_state("running"):
+        if open.key not in event.executing and (event.hands_over or open.kind == "step"):
+            run.actions.append(run.steps.stop(open))
+    advance(run)
+
+
+@on(Detached, "closing")
+def _store_tokens(run: Run, event: Detached) -> None:
+    for key, entry in event.entries.items():
+        run.steps.finish(run.steps.by_key[key], entry)
+    advance(run)
+
+
+@on(CloseOverdue, "closing")
+def _stop_attempts(run: Run, event: CloseOverdue) -> None:
+    run.actions += [run.steps.stop(open) for open in run.steps.in_state("running")]

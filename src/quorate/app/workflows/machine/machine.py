@@ -1,0 +1,43 @@
+"""The entrance of the machine."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from quorate.app.workflows.journal.commit import Wanted
+from quorate.app.workflows.machine import happenings, requests  # noqa: F401  # they fill DECISIONS
+from quorate.app.workflows.machine.advancing import waits_of
+from quorate.app.workflows.machine.decision import Decision, Holdings
+from quorate.app.workflows.machine.events import Event
+from quorate.app.workflows.machine.run import ACTIVE, DECISIONS, Run
+
+__all__ = ["holdings_of", "step", "wanted_rows"]
+
+PARENTS_AT_ONCE: Final = 100
+_ACTIVE: Final = frozenset(ACTIVE)
+
+
+def step(run: Run, event: Event, now: float) -> Decision:
+    """Decide an event at a time. A request that is refused raises its error, and changes nothing."""
+    run.now, run.commit, run.actions = now, None, []
+    DECISIONS[type(event)][run.phase](run, event)
+    return Decision(run.commit, run.actions, holdings_of(run))
+
+
+def holdings_of(run: Run) -> Holdings:
+    """Return what a run holds."""
+    is_active = run.awaits is not None or run.phase in _ACTIVE
+    is_busy = is_active and (run.awaits is not None or run.phase != "resting")
+    return Holdings(is_active, is_busy, run.alarm, run.permits, run.problems)
+
+
+def wanted_rows(run: Run) -> Wanted | None:
+    """Return the rows that the next ``Turn`` or ``Remind`` has to bring, if any."""
+    record, code = run.record, run.code
+    if record.ended is not None:
+        return Wanted(parents=PARENTS_AT_ONCE, outcome=True) if record.parents else None
+    if code is None or run.phase == "closing":
+        return None
+    if code.ending is not None:
+        return Wanted(parents=1) if record.parents and not code.ending.is_restart else None
+    return waits_of(run).wanted_rows(record) if code.waits else None

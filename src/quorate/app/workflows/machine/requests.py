@@ -1,0 +1,420 @@
+"""What each request does to a run in each of its phases; ``run.py`` explains them.
+
+A request is decided in the key's turn. It is refused by an exception, before anything has changed. It starts no attempt
+and runs no code: it changes the record, and the run acts on that when the commit is durable.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from quorate.app.core._core import TooLarge
+from quorate.app.core.records.runs import END, INPUT, VERSION, Error, JournalEntry, Repair, RunRecord
+from quorate.app.workflows.journal.commit import DEADLINE, PARENTS, SIGNALS, START, Commit
+from quorate.app.workflows.journal.records import CHILD, StartOptions
+from quorate.app.workflows.machine.advancing import waits_of
+from quorate.app.workflows.machine.commits import (
+    end,
+    enqueue,
+    erasure_time,
+    leave_limit,
+    send_outcome,
+    tell_limit,
+    tell_parents,
+)
+from quorate.app.workflows.machine.decision import CountDropped
+from quorate.app.workflows.machine.events import (
+    Admit,
+    Cancel,
+    ChildEnded,
+    DeadlinePassed,
+    DelayEnded,
+    Follow,
+    Remind,
+    Request,
+    Resume,
+    Signal,
+    Start,
+    Terminate,
+)
+from quorate.app.workflows.machine.repair import find_position
+from quorate.app.workflows.machine.run import (
+    CLOSING,
+    LOOK_AGAIN,
+    OVER,
+    QUEUED,
+    STUCK,
+    WORKING,
+    Run,
+    ignore,
+    on,
+)
+from quorate.errors import InvalidArgument, Moved, NoSuchRun, Overloaded, RunEnded
+
+__all__ = ["refuse_absent", "refuse_ended"]
+
+UNREAD_MAX: Final = 1000
+PARENTS_MAX: Final = 10_000
+REPAIRS_KEPT: Final = 20
+
+
+def _wake(run: Run) -> None:
+    """Let an open run act on a change. A stuck run acts on it when it is resumed, and a queued one when it begins."""
+    if run.phase == "asleep":
+        run.load()
+    elif run.phase == "resting":
+        run.phase = "resuming"
+    if run.phase not in QUEUED:
+        run.change(is_waiting=False)
+        run.actions.append(LOOK_AGAIN)
+
+
+def _check_size(run: Run, data: bytes, role: str) -> None:
+    if len(data) > run.value_max:
+        raise TooLarge(
+            f"{role} of {run.shown} has {len(data):,} bytes, and at most {run.value_max:,} fit: store the data "
+            "elsewhere, and pass a reference to it"
+        )
+
+
+# Refusals
+
+
+@on(Signal, "absent")
+@on(Cancel, "absent")
+@on(Resume, "absent")
+@on(Terminate, "absent")
+@on(Follow, "absent")
+def refuse_absent(run: Run, event: object = None) -> None:
+    """Raise NoSuchRun."""
+    raise NoSuchRun(f"{run.shown} does not exist: it was never started, or its retention has passed")
+
+
+@on(Resume, "ended")
+@on(Terminate, *OVER)
+def refuse_ended(run: Run, event: object = None) -> None:
+    """Raise RunEnded."""
+    raise RunEnded(f"{run.shown} has ended as {run.record.status}, so nothing was changed")
+
+
+def _refuse_while_moving(run: Run, event: Request) -> None:
+    """A run that is moving takes no request, not even a cancel. The sender repeats it, and the next owner decides."""
+    raise Moved(f"{run.shown} is being deactivated")
+
+
+for _request in Request.__subclasses__():
+    on(_request, *CLOSING)(_refuse_while_moving)
+
+
+# Start, and the time until a run begins
+
+ignore(Start, *QUEUED, "asleep", *WORKING, *STUCK, *OVER)  # it keeps its first input and options
+
+
+@on(Start, "absent")
+def _start(run: Run, event: Start) -> None:
+    _check_size(run, event.input, "the input")
+    world, program, now = run.world, run.program, run.now
+    run.record = RunRecord(
+        world.new_id(12), version=VERSION if world.is_finalized else 1, status="running", started=now,
+        digest=event.digest, epoch=run.epoch, headers=event.headers, known_patches=program.patches, shape=event.shape,
+        waits_for_clean_up=world.has_newest_forms,
+    )  # fmt: skip
+    input = JournalEntry("input", INPUT, now, value=event.input)
+    run.commit = Commit(record=run.record, entries=[(INPUT, input, False)])
+    if event.options is not None or program.limit is not None:
+        _apply_options(run, event.options or StartOptions())
+    if run.phase == "absent":
+        run.phase, run.awaits, run.outcomes = "starting", run.commit, [(INPUT, input)]
+
+
+def _apply_options(run: Run, options: StartOptions) -> None:
+    deadline = None if options.deadline is None else run.now + options.deadline
+    commit = run.change(group=options.group, priority=options.priority or 0, deadline=deadline)
+    if deadline is not None:
+        commit.reminders += ((DEADLINE, deadline),)
+    if options.after or _is_late(run):
+        run.phase = "delayed"
+        run.change(is_queued=True, is_waiting=True, begins=run.now + options.after)
+        commit.reminders += ((START, run.record.begins),)
+    elif run.program.limit is not None:
+        enqueue(run, run.now)
+
+
+def _is_late(run: Run) -> bool:
+    """Return whether the deadline has passed. Such a run stays queued until the deadline's reminder cancels it."""
+    record = run.record
+    return record.deadline is not None and record.deadline <= run.now and not record.has_ignored_cancel
+
+
+@on(DelayEnded, "delayed")
+def _end_delay(run: Run, event: DelayEnded) -> None:
+    _forget_delay(run, event)
+    if _is_late(run):
+        return
+    if run.program.limit is None:
+        _begin(run)
+    else:
+        enqueue(run, run.record.begins or run.now)
+
+
+@on(DelayEnded, "absent", "queued", "asleep", *WORKING, *STUCK, *OVER)
+def _forget_delay(run: Run, event: DelayEnded) -> None:
+    run.write().reminders += ((START, None),)
+
+
+ignore(Admit, "absent", "delayed", "asleep", *WORKING, *STUCK, *OVER)  # it has left that queue, and said so
+
+
+@on(Admit, "queued")
+def _admit(run: Run, event: Admit) -> None:
+    record, limit = run.record, run.program.limit
+    if record.token != event.token or _is_late(run):
+        return
+    if limit is not None and limit.name != record.limit:  # a deployment has given the workflow another limit
+        tell_limit(run, "leave")
+        enqueue(run, record.queued_at)
+        return
+    if event.must_confirm:
+        tell_limit(run, "confirm")
+    _begin(run)
+
+
+def _begin(run: Run) -> None:
+    # The code of a run that was resumed has seen the time of its first admission, or of its start.
+    run.change(is_queued=False, admitted=run.record.admitted if run.record.repairs else run.now)
+    run.phase = "asleep"
+    _wake(run)
+
+
+# Cancel, and the deadline
+
+ignore(Cancel, *OVER)
+
+
+@on(Cancel, *QUEUED)
+def _cancel_queued(run: Run, event: Cancel | DeadlinePassed) -> None:
+    """A run that has never begun ends at once, without running any code.
+
+    One that is queued again, after a repair or a restart, may have something to undo. It leaves the queue, and gets the
+    cancel as a running one does, without a permit.
+    """
+    if (run.record.admitted or run.record.repairs) and run.world.has_newest_forms:
+        leave_limit(run)
+        _begin(run)
+        _request_cancel(run, event)
+    else:
+        reason = " because its deadline has passed" if isinstance(event, DeadlinePassed) else ""
+        run.change(cancel="raised")
+        end(run, b"", Error("Canceled", f"{run.shown} was canceled{reason}"))
+
+
+@on(Cancel, "asleep", *WORKING, *STUCK)
+def _request_cancel(run: Run, event: Cancel | DeadlinePassed) -> None:
+    """The request is stored, once. It becomes the run's next outcome, which raises ``q.Canceled`` in its code.
+
+    A stuck run stays stuck, and gets that outcome when it is resumed or when a new owner tries it. The request is in
+    the record, so it also reaches the next owner of a run that begins to move before its code has got it.
+    """
+    if not run.record.cancel:
+        run.change(cancel="requested")
+        _wake(run)
+
+
+@on(DeadlinePassed, "absent", *OVER)
+def _forget_deadline(run: Run, event: DeadlinePassed) -> None:
+    run.write().reminders += ((DEADLINE, None),)
+
+
+@on(DeadlinePassed, *QUEUED)
+def _end_queued_at_deadline(run: Run, event: DeadlinePassed) -> None:
+    _forget_deadline(run, event)
+    _cancel_queued(run, event)
+
+
+@on(DeadlinePassed, "asleep", *WORKING, *STUCK)
+def _cancel_at_deadline(run: Run, event: DeadlinePassed) -> None:
+    _forget_deadline(run, event)
+    _request_cancel(run, event)
+
+
+@on(Terminate, *QUEUED, "asleep", *WORKING, *STUCK)
+def _terminate(run: Run, event: Terminate) -> None:
+    run.change(cancel="raised")
+    end(run, b"", Error("Canceled", f"{run.shown} was ended by an operator"))
+
+
+# Signals
+
+
+@on(Signal, *QUEUED, "asleep", *WORKING, *STUCK)
+def _signal(run: Run, event: Signal) -> None:
+    _keep_signal(run, event)
+    _wake(run)
+
+
+@on(Signal, "failed")
+def _signal_failed_run(run: Run, event: Signal) -> None:
+    """The run may be resumed, and then needs the signals whose senders could not be told that it has failed."""
+    if not event.is_message:
+        refuse_ended(run)
+    try:
+        _keep_signal(run, event)
+    except Overloaded:
+        run.actions.append(CountDropped(f"its run has failed, and has {UNREAD_MAX:,} unread signals {event.name}"))
+
+
+@on(Signal, "ended")
+def _signal_ended_run(run: Run, event: Signal) -> None:
+    if not event.is_message:
+        refuse_ended(run)
+    run.actions.append(CountDropped(f"the signal {event.name} has arrived after the end of its run"))
+
+
+def _keep_signal(run: Run, event: Signal) -> None:
+    program, name, signals = run.program, event.name, run.record.signals
+    if name not in program.signals:
+        raise InvalidArgument(f"unknown signal {name!r}: {program.name} has {', '.join(program.signals) or 'none'}")
+    _check_size(run, event.value, f"the signal {name}")
+    program.decode(event.value, program.signals[name], f"the signal {name}")
+    first, last = signals.get(name, (0, 0))
+    if last - first >= UNREAD_MAX:  # per name, so that other signals cannot crowd out the awaited one
+        raise Overloaded(f"{run.shown} has {UNREAD_MAX:,} unread signals {name}: try again when it has read some")
+    commit = run.change(signals={**signals, name: (first, last + 1)})
+    commit.rows += ((SIGNALS, f"{name}/{last}", JournalEntry("signal", name, run.now, value=event.value)),)
+
+
+# Parents and children
+
+
+@on(Follow, *QUEUED, "asleep", *WORKING, *STUCK)
+def _add_parent(run: Run, event: Follow) -> None:
+    count = run.record.parents
+    if count >= PARENTS_MAX:
+        raise Overloaded(f"{PARENTS_MAX:,} runs wait for {run.shown} already: try again after its end")
+    run.change(parents=count + 1).rows += ((PARENTS, f"{count:05}", event.parent),)
+
+
+@on(Follow, *OVER)
+def _answer_parent(run: Run, event: Follow) -> None:
+    assert event.outcome is not None, "the run has ended"
+    send_outcome(run, event.parent, event.outcome)
+
+
+ignore(ChildEnded, "absent", "ended")
+
+
+@on(ChildEnded, *QUEUED, "asleep", *WORKING, *STUCK, "failed")
+def _keep_outcome_of_child(run: Run, event: ChildEnded) -> None:
+    """A failed run keeps it too: it may be resumed, and the child sends its outcome only once."""
+    if event.incarnation != run.record.incarnation:
+        return
+    run.write().entries.append((CHILD + event.step, event.outcome, False))
+    if run.phase != "failed":
+        _wake(run)
+    if run.code is not None:
+        waits_of(run).add_child(event.step, event.outcome)
+
+
+# Reminders
+
+ignore(Remind, "absent", *QUEUED)
+
+
+@on(Remind, "asleep", "stuck")
+def _load_for_reminder(run: Run, event: Remind) -> None:
+    """Each owner tries a stuck run once, because its code may be another one."""
+    if run.phase == "asleep" or run.record.epoch != run.epoch:
+        if event.is_store_failing:
+            run.change()  # if this fails too, the reminder backs off before a useless replay
+        run.load(is_in_request=True)
+
+
+@on(Remind, *WORKING, "settling", "retrying")
+def _look_for_due_timers(run: Run, event: Remind) -> None:
+    if run.phase == "resting":
+        run.phase = "resuming"
+    run.actions.append(LOOK_AGAIN)
+
+
+@on(Remind, *OVER)
+def _clean_up(run: Run, event: Remind) -> None:
+    """Send the outcome to further parents. The reminder also erases a run whose journal has version 1."""
+    erase_at = erasure_time(run)
+    if run.record.parents:
+        assert event.rows.outcome is not None, "the run has wanted it"
+        has_told = tell_parents(run, event.rows.parents, event.rows.outcome)
+        run.change(**{"timer": run.now} if has_told else {"parents": 0, "timer": erase_at})
+    elif erase_at is not None and run.now < erase_at:  # the retention has been raised
+        run.change(timer=erase_at)
+    elif erase_at is not None:
+        run.write().erases = True
+
+
+# Resume
+
+
+@on(Resume, *QUEUED, *WORKING)
+def _refuse_resume(run: Run, event: Resume) -> None:
+    raise InvalidArgument(f"{run.shown} is not stuck and has not failed, so nothing was changed")
+
+
+@on(Resume, "asleep")
+def _repair_waiting(run: Run, event: Resume) -> None:
+    """A run that would be stuck when it wakes can be repaired before that."""
+    if event.from_step is None or not event.is_mismatched:
+        _refuse_resume(run, event)
+    _begin_repair(run, event)
+    _wake(run)
+
+
+@on(Resume, *STUCK)
+def _resume_stuck(run: Run, event: Resume) -> None:
+    if event.from_step is None:
+        run.change(repairs=_with_repair(run, None, run.record.steps + 1), status="running", reason="", line="")
+    else:
+        _begin_repair(run, event)
+    if run.phase == "stuck":
+        run.phase = "asleep"
+    elif run.phase == "retrying" and event.from_step is None:
+        run.phase = "resuming"
+    else:  # it is loaded again when its attempts have ended, and then collects those in other workers
+        run.phase = "reopening"
+        run.unload()
+        run.actions += [run.steps.stop(step) for step in run.steps.in_state("running") if step.runner is not None]
+    _wake(run)
+
+
+@on(Resume, "failed")
+def _resume_failed(run: Run, event: Resume) -> None:
+    _begin_repair(run, event)
+    record = run.record
+    if record.deadline is not None:
+        run.write().reminders += ((DEADLINE, record.deadline),)
+    if run.program.limit is not None and record.left_limit_at is None:
+        enqueue(run, run.now)
+        return
+    if _is_late(run) and not record.cancel:
+        run.change(cancel="requested")  # its steps would race with the reminder
+    run.phase = "asleep"
+    _wake(run)
+
+
+def _begin_repair(run: Run, event: Resume) -> None:
+    """Only note the repair, because a journal may be too long for one commit. The run's retention stops."""
+    record, position = run.record, find_position(run.shown, event.entries, event.from_step)
+    if record.ended is not None and record.parents:
+        raise Overloaded(f"{run.shown} is still sending its failure to the runs that wait for it: try again")
+    marks = record.patch_marks
+    if event.from_step is None:  # without the failure, the code does not reach the patches in its handlers
+        marks = {name: mark for name, mark in marks.items() if mark.position < position}
+    commit = run.change(
+        repairs=_with_repair(run, event.from_step, position), is_repairing=True, generation=record.generation + 1,
+        status="running", ended=None, timer=None, reason="", line="", patch_marks=marks,
+    )  # fmt: skip
+    if record.ended is not None:
+        commit.replaced += ((END, None),)
+
+
+def _with_repair(run: Run, from_step: int | None, position: int) -> tuple[Repair, ...]:
+    return (*run.record.repairs[1 - REPAIRS_KEPT :], Repair(run.now, run.record.status, from_step, position))

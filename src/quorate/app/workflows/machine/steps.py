@@ -1,0 +1,161 @@
+"""The steps and calls of a run that have begun, and whose outcomes are not durable yet. Each has one state.
+
+::
+
+              ┌──▶ queued ──┐
+              │             ▼
+    begun ──▶ due ◀─────────┘
+              ▲ └──▶ running ──▶ finished ──▶ storing ──▶ its outcome goes to the code
+              │       │   │         ▲            │
+              │       │   └──▶ stopping ──▶ gone │
+              └── paused ◀───────────────────────┘
+
+* due: it needs an attempt. queued: it waits for a permit. paused: it waits for the time of its next attempt.
+* running: an attempt is under way, here or in a former owner of the run. stopping: that attempt needs no result.
+* finished: its attempt has a result, which is an outcome or a pause. storing: that result is in a commit.
+"""
+
+from __future__ import annotations
+
+import heapq
+import math
+from collections.abc import Iterator
+from typing import Literal, TypeAlias, final
+
+import msgspec
+
+from quorate.app.core.records.runs import AttemptToken, JournalEntry
+from quorate.app.workflows.machine.decision import AbandonAttempt, Action, CollectAttempt, StopAttempt
+from quorate.app.workflows.replay.replay import Replay, Step
+
+__all__ = ["OpenStep", "OpenSteps", "StepState"]
+
+StepState: TypeAlias = Literal["due", "queued", "running", "stopping", "finished", "storing", "paused"]
+
+
+@final
+class OpenStep(msgspec.Struct, eq=False, gc=False):
+    """One step. ``step`` is None if the code that is in memory has not begun it."""
+
+    key: str
+    state: StepState
+    step: Step | None
+    entry: JournalEntry | None = None
+    """The result of its last attempt."""
+    is_inherited: bool = False
+    """Whether it may have been running when a worker died."""
+    runner: AttemptToken | None = None
+    """The former owner in which its attempt runs, and which keeps the result until that is stored."""
+
+    @property
+    def kind(self) -> str:
+        """Whether it is a step, a call or a read."""
+        return self.result.kind if self.step is None else self.step.kind
+
+    @property
+    def result(self) -> JournalEntry:
+        """The entry of a step that is finished, storing or paused."""
+        assert self.entry is not None, "it has had an attempt"
+        return self.entry
+
+
+@final
+class OpenSteps:
+    """The open steps of one run, by key. The other attributes find those of one state without a search."""
+
+    __slots__ = ("_pauses", "by_key", "due", "expects_grant", "finished", "kept", "paused", "queued", "running")
+
+    def __init__(self) -> None:
+        self.by_key: dict[str, OpenStep] = {}
+        self.due: list[OpenStep] = []
+        self.finished: list[OpenStep] = []
+        self.paused: dict[str, JournalEntry] = {}
+        self.queued = self.running = 0
+        """How many are queued, and how many are running or stopping."""
+        self.expects_grant = False
+        self.kept: dict[str, JournalEntry] = {}
+        """The starts of children that a repair has forgotten."""
+        self._pauses: list[tuple[float, str]] = []
+        """A heap with the end of each pause."""
+
+    def has_work(self) -> bool:
+        """Return whether an attempt is under way, may get its permit soon, or is held back by the worker's stop."""
+        return bool(self.running or self.finished or self.due or (self.queued and self.expects_grant))
+
+    def in_state(self, *states: StepState) -> Iterator[OpenStep]:
+        """Yield the steps in some states."""
+        return (step for step in self.by_key.values() if step.state in states)
+
+    # Becoming due
+
+    def find_due(self, code: Replay, now: float, actions: list[Action]) -> None:
+        """Note the steps that the code has begun or given up, and the pauses that have ended."""
+        keys, code.changed = code.changed, []
+        for key in keys:
+            if (step := code.steps.get(key)) is None:
+                continue
+            if (open := self.by_key.get(key)) is None:
+                open = self.by_key[key] = OpenStep(key, "due", step)
+                self.due.append(open)
+            elif step.is_abandoned:
+                self._abandon(open, actions)
+        while self._pauses and self.next_time <= now:
+            self.make_due(self.by_key[heapq.heappop(self._pauses)[1]])
+
+    def _abandon(self, open: OpenStep, actions: list[Action]) -> None:
+        """A step that is given up needs one more attempt, which runs none of its code, but gives it its outcome."""
+        if open.state == "running":
+            actions.append(AbandonAttempt(open.key))
+        elif open.state == "queued" or (open.state == "paused" and open.result.error is None):
+            self.make_due(open)  # a cancel ends the pause before a retry, but not the one before a skip
+
+    def make_due(self, open: OpenStep) -> None:
+        """Let a queued or paused step have an attempt."""
+        if open.state == "queued":
+            self.queued -= 1
+        self.paused.pop(open.key, None)
+        open.state = "due"
+        self.due.append(open)
+
+    def queue(self, open: OpenStep) -> None:
+        """Take back the start of an attempt, because the step has to wait for a permit."""
+        open.state = "queued"
+        self.running -= 1
+        self.queued += 1
+
+    # Attempts
+
+    def collect(self, key: str, step: Step | None, entry: JournalEntry, is_abandoned: bool) -> Action:
+        """Wait for an attempt in a former owner of the run."""
+        self.by_key[key] = OpenStep(key, "running", step, entry, runner=entry.runner)
+        self.running += 1
+        return CollectAttempt(key, entry, is_abandoned)
+
+    def stop(self, open: OpenStep) -> Action:
+        """Interrupt a running attempt."""
+        open.state = "stopping"
+        return StopAttempt(open.key)
+
+    def finish(self, open: OpenStep, entry: JournalEntry) -> None:
+        """Keep the result of an attempt until a commit takes it."""
+        open.state, open.entry = "finished", entry
+        self.running -= 1
+        self.finished.append(open)
+
+    # Pauses
+
+    def pause(self, open: OpenStep, entry: JournalEntry) -> None:
+        """Keep the entry of a step until its next attempt is due."""
+        open.state, open.entry, self.paused[open.key] = "paused", entry, entry
+        heapq.heappush(self._pauses, (entry.until or 0.0, open.key))
+        if open.step is not None and open.step.is_abandoned:
+            self._abandon(open, [])
+
+    @property
+    def next_time(self) -> float:
+        """When the next pause ends."""
+        while self._pauses and (
+            (entry := self.paused.get(self._pauses[0][1])) is None or (entry.until or 0.0) != self._pauses[0][0]
+        ):
+            heapq.heappop(self._pauses)
+        return self._pauses[0][0] if self._pauses else math.inf

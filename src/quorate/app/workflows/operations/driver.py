@@ -1,0 +1,532 @@
+"""The shell of a run's machine. It turns what happens into events, performs the decisions, and decides nothing.
+
+It has no task. A request is decided in its call. All other events are decided in :meth:`Driver.advance`, outside of any
+task, where an attempt can start without one. Only a read, a busy key and a write that is not prepared need a task.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import functools
+import itertools
+import logging
+import math
+import time
+from collections.abc import Awaitable, Callable, Container, Coroutine, Iterator
+from typing import Any, Final, final
+
+from quorate.app.core.records.runs import INPUT, RUNNING, TIMER, JournalEntry
+from quorate.app.model.clock import Alarm
+from quorate.app.runtime.activation import Activation
+from quorate.app.runtime.invocation import Hold
+from quorate.app.workflows.attempts.attempt import Attempt
+from quorate.app.workflows.attempts.engine import Engine
+from quorate.app.workflows.attempts.handover import forget_attempt
+from quorate.app.workflows.attempts.running import RunningAttempts
+from quorate.app.workflows.journal.commit import NO_ROWS, Commit, Rows
+from quorate.app.workflows.journal.stored import StoredRun
+from quorate.app.workflows.machine import decision as actions
+from quorate.app.workflows.machine import events
+from quorate.app.workflows.machine.commits import WAITS_SHOWN
+from quorate.app.workflows.machine.decision import Decision, Holdings
+from quorate.app.workflows.machine.events import AttemptResult, Event
+from quorate.app.workflows.machine.machine import holdings_of, step, wanted_rows
+from quorate.app.workflows.machine.run import Run
+from quorate.app.workflows.machine.waits import entry_of
+from quorate.app.workflows.operations.answers import Waiters
+from quorate.app.workflows.replay.program import Program
+from quorate.app.workflows.replay.replay import Fault, Replay
+from quorate.errors import Indeterminate, Moved, QuorateError
+
+__all__ = ["Driver"]
+
+TRANSACTION_SECONDS: Final = 120.0
+"""The time limit of a turn, which may have to read a whole journal."""
+FINISH_SECONDS: Final = 2.0
+"""How long a deactivation waits for the attempts that it cannot hand over. The next owner repeats the others."""
+ALARM_SECONDS_MAX: Final = 86_400.0
+
+_TICK: Final = events.Tick()
+_log = logging.getLogger("quorate.app")
+
+
+@final
+class Driver:
+    """The machine of one key, for as long as that is active."""
+
+    __slots__ = (
+        "_activation", "_alarm", "_attempts", "_commit", "_engine", "_events", "_gone", "_has_turn", "_held", "_hold",
+        "_is_closing", "_is_scheduled", "_wants_turn", "run", "stored", "waiters",
+    )  # fmt: skip
+
+    def __init__(self, engine: Engine, program: Program, activation: Activation, stored: StoredRun) -> None:
+        self.stored: Final = stored
+        self.run: Final = Run(
+            engine, program, activation.key.decode(), stored.state.key.shown, stored.record, activation.owned.epoch,
+            stored.value_max, stored.entries_max,
+        )  # fmt: skip
+        self.waiters: Waiters | None = None
+        self._engine = engine
+        self._activation = activation
+        self._events: list[Event] = []
+        self._is_scheduled = self._is_closing = self._has_turn = self._wants_turn = False
+        self._commit: Commit | None = None
+        """The commit of a request that the machine awaits, until its call has ended."""
+        self._gone: asyncio.Future[None] | None = None
+        # What the run holds, and the objects that stand for that.
+        self._held = holdings_of(self.run)
+        self._hold: Hold | None = None
+        self._attempts: RunningAttempts | None = None
+        self._alarm: Alarm | None = None
+
+    # Requests
+
+    async def request(self, event: events.Request) -> None:
+        """Decide a request in its call, and add the commit to that call. Raises the error that refuses it."""
+        decision = self._decide(event)
+        self._perform(decision)
+        if (commit := decision.commit) is not None:
+            await self.stored.write(commit)
+            self._after_write(commit)
+            if self.run.awaits is commit:
+                self._commit = commit
+                self._schedule()
+        for action in decision.actions:
+            if type(action) is actions.Load and action.is_in_request:
+                try:
+                    await self._load(action)
+                except BaseException as error:
+                    self._perform(self._decide(events.Abort(error, is_retried=True)))
+                    raise
+
+    async def read_rows(self) -> Rows:
+        """Return the rows that the machine wants for its next decision. Must run in a turn of the key."""
+        return NO_ROWS if (wanted := wanted_rows(self.run)) is None else await self.stored.read(wanted)
+
+    # Events
+
+    def _schedule(self) -> None:
+        if not self._is_scheduled:
+            self._is_scheduled = True
+            self._engine.schedule(self)
+
+    def _send(self, event: Event) -> None:
+        self._events.append(event)
+        self._schedule()
+
+    def advance(self) -> None:
+        """Decide all events that have happened. No task may be running."""
+        if (extensions := self.run.program.extensions).injectors:
+            extensions.resume(self.run.record.headers)
+        if self._commit is not None:
+            self._watch_request()
+        while (event := self._next_event()) is not None:
+            try:
+                decision = self._decide(event)
+                if decision.commit is not None:
+                    self._submit(decision.commit)
+                self._perform(decision)
+            except Exception as error:
+                self._log_failure(error)
+                self._events.insert(0, events.Abort(error))
+            if self._has_turn and type(self.run.awaits) is not Commit:
+                self._end_turn()
+        self._is_scheduled = False
+
+    def _next_event(self) -> Event | None:
+        attempts = self._attempts
+        if attempts is not None:
+            if self._activation.ending is not None and not self._is_closing:
+                return self._closing_event(attempts)
+            if attempts.error is not None:
+                return events.Abort(attempts.error)
+            if attempts.has_permit_news:
+                expects_grant = attempts.permits is not None and attempts.permits.expects_grant
+                event = events.PermitsChanged(attempts.queued, attempts.granted, expects_grant)
+                attempts.queued, attempts.granted, attempts.has_permit_news = [], [], False
+                return event
+            if attempts.ended:
+                ended, attempts.ended = attempts.ended, []
+                return events.AttemptsEnded(
+                    [AttemptResult(one.key, one.entry, one.has_result, one.fault, one.is_inherited) for one in ended]
+                )
+        if self._events:
+            return self._events.pop(0)
+        return self._take_turn() if self._wants_turn else None
+
+    def _closing_event(self, attempts: RunningAttempts) -> Event | None:
+        """Return the first event of a deactivation. If a commit may have caused it, wait for that commit's error."""
+        if self.stored.state.refusal is None:
+            self._is_closing = True
+            return events.Close(attempts.executing(), self._may_hand_over())
+        ends = [event for event in self._events if isinstance(event, (events.Abort, events.Committed))]
+        if type(self.run.awaits) is Commit and not ends:
+            return None
+        return next((event for event in ends if isinstance(event, events.Abort)), events.Abort(None))
+
+    def _decide(self, event: Event) -> Decision:
+        try:
+            return step(self.run, event, self._engine.clock.now())
+        except BaseException:
+            if self.run.commit is not None:  # the machine may differ from the store now
+                self.stored.state.mark_stale()
+            raise
+
+    def _perform(self, decision: Decision) -> None:
+        holds = decision.holds
+        if holds.is_active and self._attempts is None:
+            self._attempts = RunningAttempts(
+                self._engine, self.run.program, self._activation, self.stored, self._schedule
+            )
+            self._hold = self._activation.hold(self)
+        for action in decision.actions:
+            _PERFORMERS[type(action)](self, action)
+        if holds != self._held:
+            self._hold_only(holds)
+
+    def _start(self, work: Coroutine[Any, Any, object]) -> None:
+        """Do something that waits in a task. If it fails, the machine is told."""
+
+        async def run() -> None:
+            self.run.program.extensions.resume(self.run.record.headers)
+            try:
+                await work
+            except BaseException as error:
+                is_closing = self._activation.ending is not None and self.stored.state.refusal is None
+                if not (is_closing and isinstance(error, Moved)):  # otherwise it has lost its turn, and changed nothing
+                    self._log_failure(error)
+                    self._send(events.Abort(error))
+
+        self._engine.environment.tasks.start(run())
+
+    def _log_failure(self, error: BaseException) -> None:
+        if not isinstance(error, (QuorateError, asyncio.CancelledError)):
+            _log.error("%s cannot go on, and will be loaded again", self.run.shown, exc_info=error)
+
+    # Holdings
+
+    def _hold_only(self, holds: Holdings) -> None:
+        """Release what the run has held, and does not hold any more."""
+        held, self._held = self._held, holds
+        engine, owned, key = self._engine, self._activation.owned, self._activation.key
+        if holds.is_busy:
+            engine.busy[self] = None
+        else:
+            engine.busy.pop(self, None)
+        if holds.alarm != held.alarm:
+            self._set_alarm(holds.alarm)
+        if holds.permits is not held.permits and holds.permits is not None:
+            engine.parking.release(owned, key, holds.permits)
+            if self._attempts is not None:
+                self._attempts.keep_permits(holds.permits)
+        if holds.problems is not held.problems and holds.problems is not None:
+            engine.environment.problems.set_steps(owned, key, holds.problems)
+        if not holds.is_active and self._attempts is not None and self._hold is not None:
+            if self._attempts.permits is not None:
+                self._attempts.park_permits()
+            self._activation.release_hold(self._hold)
+            self._attempts = self._hold = None  # leaves no cycle
+            if self._gone is not None and not self._gone.done():
+                self._gone.set_result(None)
+            if self.waiters is not None and self.waiters.answer(self._durable_outcome()):
+                self._activation.end_if_idle()  # a run whose outcome has reached its caller is rarely read again
+
+    def _durable_outcome(self) -> JournalEntry | None:
+        return self.stored.last_entry if self.stored.is_durable() else None
+
+    def _set_alarm(self, due: float) -> None:
+        if self._alarm is not None:
+            self._alarm.cancel()
+        seconds = min(due - self._engine.clock.now(), ALARM_SECONDS_MAX)
+        self._alarm = None if due == math.inf else self._engine.clock.call_later(seconds, self._ring)
+
+    def _ring(self) -> None:
+        held = self._held
+        self._alarm, self._held = None, Holdings(held.is_active, True, math.inf, held.permits, held.problems)
+        self._engine.busy[self] = None
+        self._send(_TICK)
+
+    # Commits and turns
+
+    def _submit(self, commit: Commit) -> None:
+        on_end = functools.partial(self._on_commit, commit)
+        try:
+            if not self.stored.can_write(commit):
+                self._start(self._write(commit))
+                return
+            self.stored.submit(commit).callbacks.append(on_end)
+        except BaseException:
+            self.stored.state.mark_stale()
+            raise
+        self._after_write(commit)
+
+    async def _write(self, commit: Commit) -> None:
+        await self.stored.write(commit)
+        self._after_write(commit)
+        self._on_commit(commit, None)
+
+    def _after_write(self, commit: Commit) -> None:
+        if commit.record is not None and commit.record.ended is not None:  # a stream waits until that is durable
+            if self.waiters is not None:
+                self.waiters.wake()
+            if self.stored.outputs is not None:
+                self.stored.outputs.wake_readers()
+
+    def _on_commit(self, commit: Commit, error: BaseException | None) -> None:
+        self._send(events.Committed(commit) if error is None else events.Abort(error))
+        if self._has_turn:
+            self._end_turn()
+            if error is None:
+                self._engine.failing_since = None
+
+    def _watch_request(self) -> None:
+        async def wait(commit: Commit) -> None:
+            await state.wait_until_durable()
+            self._on_commit(commit, None)
+
+        commit, self._commit, state = self._commit, None, self.stored.state
+        assert commit is not None, "a request has made it"
+        if state.pending is not None and not state.key.transaction:
+            state.pending.callbacks.append(functools.partial(self._on_commit, commit))
+        elif self.stored.is_durable():
+            self._on_commit(commit, None)
+        else:
+            self._start(wait(commit))
+
+    def _ask_for_turn(self, action: actions.AskForTurn) -> None:
+        self._wants_turn = True
+        self._schedule()
+
+    def _take_turn(self) -> Event | None:
+        """Return the turn at once if the key is idle and nothing has to be read. Otherwise queue for it."""
+        activation, self._wants_turn = self._activation, False
+        is_first = not (activation.waiting or activation.messages) or activation.ending is not None
+        if is_first and wanted_rows(self.run) is None and activation.begin_own_turn():
+            self._has_turn = True
+            return self._turn(NO_ROWS)
+        if activation.ending is None:
+            self._start(self._queue_for_turn())
+        else:
+            self._wants_turn = self._gone is None  # finish() is called when the key's last call has ended
+        return None
+
+    def _end_turn(self) -> None:
+        self._has_turn = False
+        self._activation.end_own_turn()
+
+    def _turn(self, rows: Rows) -> events.Turn:
+        attempts, code = self._attempts, self.run.code
+        if attempts is None or code is None or not attempts.permits:
+            return events.Turn(rows)
+        queued = itertools.islice(attempts.queued_entries(code.steps), WAITS_SHOWN)
+        return events.Turn(rows, [entry for _, entry in queued])
+
+    async def _queue_for_turn(self) -> None:
+        commits: list[Commit] = []
+
+        async def use_turn() -> None:
+            rows = await self.read_rows()
+            if self._activation.ending is not None:
+                raise Moved(f"{self.run.shown} is being deactivated")
+            decision = self._decide(self._turn(rows))
+            self._perform(decision)
+            if decision.commit is not None:
+                await self.stored.write(decision.commit)
+                self._after_write(decision.commit)
+                commits.append(decision.commit)
+
+        await self._in_turn(use_turn)
+        self._engine.failing_since = None
+        for commit in commits:
+            self._send(events.Committed(commit))
+
+    async def _in_turn(self, function: Callable[[], Awaitable[None]]) -> None:
+        async def run() -> None:
+            self.run.program.extensions.resume(self.run.record.headers)
+            await function()
+
+        await self._activation.transact("run", TRANSACTION_SECONDS, run)
+
+    # The journal
+
+    async def replay(self, seen: int = -1) -> tuple[Replay, dict[str, JournalEntry]]:
+        """Return the code after a replay of the journal, and the entries. Must run in a turn of the key."""
+        async with self._engine.loading:
+            with contextlib.closing(await self.stored.reader(self._engine.budget)) as reader:
+                entries = await reader.read()
+                code, fetched = self.run.new_code(self._engine.clock.now), None
+                try:
+                    for number, key in enumerate(code.replay(entries[INPUT], entries, seen=seen)):
+                        if key in reader.left_out:
+                            if fetched is not None:
+                                fetched.value = b""
+                            fetched = entries[key]
+                            fetched.value = await reader.value(key)
+                        elif number:
+                            await asyncio.sleep(0)
+                except BaseException:
+                    code.unload()
+                    raise
+        return code, entries
+
+    def _begin_loading(self, action: actions.Load) -> None:
+        if not action.is_in_request:
+            self._start(self._in_turn(lambda: self._load(action)))
+
+    async def _load(self, action: actions.Load) -> None:
+        if self.run.awaits is action:
+            self._perform(self._decide(events.Loaded(action, *await self.replay(action.seen))))
+
+    async def _read_journal(self, action: actions.ReadJournal) -> None:
+        async with self._engine.loading:
+            self._send(events.JournalRead(action, await (await self.stored.reader()).read()))
+
+    async def _store_items(self, action: actions.StoreItems | actions.RetractItems) -> None:
+        log = self.stored.outputs
+        assert log is not None, "the workflow has outputs"
+        if isinstance(action, actions.RetractItems):
+            await log.repair(action.position, action.kept)
+            self._send(events.ItemsStored(action))
+        else:
+            self._send(events.ItemsStored(action, await log.store_emitted(action.items)))
+
+    def _unload(self, action: actions.Unload) -> None:
+        def unload() -> None:
+            code.unload()
+            if code.warning is not None:
+                self._warn(code.warning)
+
+        code = action.code
+        if self._attempts is None:
+            unload()
+        else:
+            self._attempts.when_unused(code.instance, unload)
+
+    def _find_again(self, action: actions.FindAgain) -> None:
+        engine, owned = self._engine, self._activation.owned
+        for name in () if owned.closing else (RUNNING, TIMER):
+            item = engine.dispatcher.scheduler.find(owned, self._activation.key, "reminder", name)
+            if action.error is None or isinstance(action.error, (Indeterminate, Moved)):
+                engine.dispatcher.take(item)
+            else:
+                engine.dispatcher.scheduler.schedule(item, engine.retry_time())
+
+    # Attempts
+
+    @property
+    def _running(self) -> RunningAttempts:
+        assert self._attempts is not None, "the run is active"
+        return self._attempts
+
+    def _start_attempt(self, action: actions.StartAttempt) -> None:
+        if self.stored.outputs is not None:
+            self.stored.outputs.keep_marks(action.code.steps)
+        self._running.start(action.step, action.code.instance, action.entry, action.is_inherited, action.value)
+
+    def _interrupt(self, action: actions.AbandonAttempt | actions.StopAttempt) -> None:
+        if (attempt := self._running.by_key.get(action.key)) is not None:  # otherwise it has just ended
+            attempt.stop() if isinstance(action, actions.StopAttempt) else attempt.abandon()
+
+    def _may_hand_over(self) -> bool:
+        return self._activation.owned.is_moving and self._engine.can_hand_over
+
+    def _detach(self, action: actions.Detach) -> None:
+        if self._may_hand_over() and (entries := self._running.detach()):
+            self._events.insert(0, events.Detached(entries))
+
+    # Logs and counts
+
+    def _warn(self, mistake: Fault) -> None:
+        self.stored.state.definition.warn_once(f"{mistake.line or self.run.shown}: {mistake.reason}")
+
+    def _log_stuck(self, action: actions.LogStuck) -> None:
+        reason, line, error = action.fault
+        _log.warning("%s is stuck at %s: %s", self.run.shown, line, reason, exc_info=error)
+
+    def _release_logs(self, action: actions.ReleaseLogs) -> None:
+        for release in action.lines:
+            release()
+
+    def _count_end(self, action: actions.CountEnd) -> None:
+        failures = self._engine.run_failures[self.run.program]
+        failures.total += 1
+        if action.failure:
+            failures.add(action.failure, self.run.now)
+
+    def _count_dropped(self, action: actions.CountDropped) -> None:
+        problems = self._engine.environment.problems
+        problems.count("dropped", self.stored.state.definition, self.run.shown, "signal", action.reason)
+
+    # For the activation
+
+    def close(self) -> None:
+        """The key is being deactivated."""
+        self._schedule()
+
+    async def finish(self, deadline: float) -> None:
+        """Give the attempts that stay a moment to finish. Then interrupt them, and let them remove their marks."""
+        gone = self._gone = asyncio.Future()
+        seconds = min(FINISH_SECONDS, max(deadline - time.monotonic() - 0.5, 0.0))
+        for event, timeout in ((_TICK, seconds), (events.CloseOverdue(), 0.25)):
+            if self._held.is_active:
+                self._send(event)
+                await asyncio.wait([gone], timeout=timeout)
+        if self._held.is_active:
+            self._perform(self._decide(events.Abort(None)))
+
+    # For the component, the engine and tests
+
+    @property
+    def is_active(self) -> bool:
+        """Whether the run has work in memory."""
+        return self._held.is_active
+
+    def open_entries(self) -> Iterator[tuple[str, JournalEntry]]:
+        """Yield the attempts and the waits that are under way."""
+        attempts, code = self._attempts, self.run.code
+        if attempts is not None:
+            yield from ((key, attempt.entry) for key, attempt in attempts.by_key.items())
+        if attempts is not None and code is not None:
+            yield from ((key, entry_of(wait)) for key, wait in code.waits.items())
+            yield from attempts.queued_entries(code.steps)
+
+    @property
+    def has_attempts(self) -> bool:
+        """Whether the code of a step is running, here or elsewhere, or its outcome has not been stored yet."""
+        attempts = self._running
+        has_results = attempts.ended or self.run.steps.finished or self.run.storing
+        return bool(has_results) or any(attempt.is_executing for attempt in attempts.by_key.values())
+
+    def waits_only_for(self, step_ids: Container[str]) -> bool:
+        """Return whether the run has nothing to do until one of these steps ends."""
+        attempts, steps = self._running.by_key.values(), self.run.steps
+        if self._is_scheduled or self.run.awaits is not None or (steps.queued and steps.expects_grant):
+            return False
+        return bool(attempts) and all(isinstance(one, Attempt) and one.step_id in step_ids for one in attempts)
+
+
+_PERFORMERS: Final[dict[type[actions.Action], Callable[[Driver, Any], object]]] = {
+    actions.LookAgain: lambda driver, _: driver._send(_TICK),
+    actions.AskForTurn: Driver._ask_for_turn,
+    actions.Load: Driver._begin_loading,
+    actions.ReadJournal: lambda driver, action: driver._start(driver._read_journal(action)),
+    actions.StoreItems: lambda driver, action: driver._start(driver._store_items(action)),
+    actions.RetractItems: lambda driver, action: driver._start(driver._store_items(action)),
+    actions.Unload: Driver._unload,
+    actions.FindAgain: Driver._find_again,
+    actions.StartAttempt: Driver._start_attempt,
+    actions.CollectAttempt: lambda driver, action: driver._running.collect(
+        action.key, action.entry, action.is_abandoned
+    ),
+    actions.AbandonAttempt: Driver._interrupt,
+    actions.StopAttempt: Driver._interrupt,
+    actions.DropAttempts: lambda driver, _: driver._running.drop(),
+    actions.Detach: Driver._detach,
+    actions.ForgetAttempt: lambda driver, action: forget_attempt(driver._engine, action.runner),
+    actions.ReleaseLogs: Driver._release_logs,
+    actions.LogStuck: Driver._log_stuck,
+    actions.Warn: lambda driver, action: driver._warn(action.mistake),
+    actions.CountEnd: Driver._count_end,
+    actions.CountDropped: Driver._count_dropped,
+}
