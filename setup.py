@@ -116,35 +116,45 @@ def extensions() -> list[Extension]:
     """Translate the Cython modules, on all cores, and return them with their flags."""
     ignore_age_of_cython()
     gc.set_threshold(1_000_000)  # syntax trees are large and live long; collecting often only costs time
+    options = {
+        "build_dir": None if build == "coverage" else f"build/cython-{'release' if build == 'dev' else build}",
+        "include_path": ["src"],
+        "emit_linenums": build in ("sanitize", "thread", "gcov"),
+        "nthreads": CORES,
+        # Builds of one tree with several flags share what Cython makes, if CYTHON_CACHE_DIR names a folder for it.
+        "cache": "CYTHON_CACHE_DIR" in os.environ,
+    }
+    directives = {
+        "language_level": 3,
+        "binding": False,
+        "always_allow_keywords": True,
+        "embedsignature": True,
+        "emit_code_comments": build not in ("release", "dev"),  # the coverage plugin reads them
+        "freethreading_compatible": True,
+        "optimize.unpack_method_calls": False,  # long code at every call, for what vectorcall does anyway
+        # Traced only if CYTHON_TRACE_NOGIL is set; otherwise it marks statements.
+        "linetrace": build in ("coverage", "gcov"),
+    }
+    unchecked = {"boundscheck": False, "wraparound": False, "initializedcheck": False, "cdivision": True}
     modules = cythonize(
         [Extension("*", ["src/quorate/**/*.pyx"], include_dirs=["csrc", "src"])],
         exclude=FOR_TESTS if build == "release" else [],
-        build_dir=None if build == "coverage" else f"build/cython-{'release' if build == 'dev' else build}",
-        include_path=["src"],
-        compiler_directives={
-            "language_level": 3,
-            "binding": False,
-            "always_allow_keywords": True,
-            "boundscheck": False,
-            "wraparound": False,
-            "initializedcheck": False,
-            "cdivision": True,
-            "embedsignature": True,
-            "emit_code_comments": build not in ("release", "dev"),  # the coverage plugin reads them
-            "freethreading_compatible": True,
-            "optimize.unpack_method_calls": False,  # long code at every call, for what vectorcall does anyway
-            # Traced only if CYTHON_TRACE_NOGIL is set; otherwise it marks statements.
-            "linetrace": build in ("coverage", "gcov"),
-        },
-        emit_linenums=build in ("sanitize", "thread", "gcov"),
-        nthreads=CORES,
-        # Builds of one tree with several flags share what Cython makes, if CYTHON_CACHE_DIR names a folder for it.
-        cache="CYTHON_CACHE_DIR" in os.environ,
+        compiler_directives=directives | unchecked,
+        **options,
+    )
+    typed = [str(path.with_suffix(".py")) for path in sorted(Path("src/quorate/app").rglob("*.pxd"))]
+    modules += cythonize(
+        typed,
+        # This is Python, so it keeps the checks and the arithmetic of Python.
+        compiler_directives={**directives, "nonecheck": True},
+        **options,
     )
     for module in modules:
         module.define_macros += macros
         module.extra_compile_args += compile_flags
-        if build == "release" and module.name.rpartition(".")[2] in WITHOUT_O3:
+        if build == "release" and (
+            module.name.rpartition(".")[2] in WITHOUT_O3 or module.name.startswith("quorate.app.")
+        ):
             module.extra_compile_args.append("-O2")
         module.extra_link_args += link_flags
         if module.language == "c++":  # the ring is C, and keeps all inlining

@@ -116,12 +116,6 @@ class JournalEntry(msgspec.Struct, omit_defaults=True, gc=False):
         error = 0 if self.error is None else len(self.error.declared) + 2 * len(self.error.message)
         return len(self.value) + len(self.arguments) + len(self.shape) + failures + error + 500
 
-    def set_position(self, position: int) -> None:
-        """Make it the outcome at a position."""
-        self.position = position
-        if self.error is not None and self.error.kind == "StepFailed":
-            self.error = msgspec.structs.replace(self.error, position=position)
-
     def summary(self) -> JournalEntry:
         """Return what an operator sees of an open entry in a list of runs."""
         return JournalEntry(self.kind, self.name, self.started, self.line, until=self.until)

@@ -12,7 +12,7 @@ import functools
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from types import MappingProxyType
-from typing import Any, Final, Protocol, final
+from typing import Any, Final, Protocol
 
 import msgspec
 
@@ -48,6 +48,7 @@ PREVENTED_SECONDS_MAX: Final = 10.0
 TURN_SECONDS: Final = HOLD_SECONDS / 2
 """How long a call keeps its position at a busy key. It must not outlive the result of a copy that ran before it."""
 _NONE: Final = msgspec.msgpack.encode(None)
+_UNSTORABLE: Final = (CallFailed, *ENCODING_ERRORS)
 
 
 @functools.lru_cache(maxsize=1024)  # the runs of a workflow have the same steps
@@ -67,7 +68,6 @@ class Site(Protocol):
     def on_error(self, attempt: Attempt, error: QuorateError) -> None: ...
 
 
-@final
 class Attempt:
     """The next attempt at a step. ``is_inherited``: the step may have been running when a worker died."""
 
@@ -290,7 +290,8 @@ class Attempt:
 
     async def _invoke(self) -> None:
         site, step = self._site, self.step
-        program, engine, finishes = site.program, site.engine, list[Finish]()
+        program, engine = site.program, site.engine
+        finishes: list[Finish] = []
         failure: CallFailed | None = None
         decision: RetryAfter | GiveUp | None = None
         context, is_declared = StepContext(step.name), False
@@ -372,7 +373,7 @@ class Attempt:
         try:
             value = method.encode_result(result)
             method.decode_result(value)
-        except (CallFailed, *ENCODING_ERRORS) as error:
+        except _UNSTORABLE as error:
             problem = error.text if isinstance(error, CallFailed) else error
             self._refuse(f"the result of {method.shown} cannot be stored: {problem}; correct it or its annotation")
         else:

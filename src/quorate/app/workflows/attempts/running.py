@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Container, Iterator, Sequence
-from typing import TypeAlias, final
+from typing import TypeAlias
 
 import msgspec
 
@@ -24,7 +24,6 @@ __all__ = ["AnyAttempt", "RunningAttempts"]
 AnyAttempt: TypeAlias = Attempt | RemoteAttempt
 
 
-@final
 class RunningAttempts:
     """``notify`` is called when there is news: in ``ended``, ``queued``, ``granted`` or ``error``."""
 

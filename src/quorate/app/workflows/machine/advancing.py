@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import math
-from collections.abc import Callable
+from math import inf
 from typing import Final
 
 from quorate.app.workflows.machine import repairing
-from quorate.app.workflows.machine.commits import is_cancel_due, must_leave_limit, store_results
+from quorate.app.workflows.machine.commits import is_cancel_due, must_leave_limit, set_position, store_results
 from quorate.app.workflows.machine.decision import Detach, FindAgain, StartAttempt, StoreItems, Warn
-from quorate.app.workflows.machine.run import ASK_FOR_TURN, Phase, Run, phase_of
+from quorate.app.workflows.machine.run import ASK_FOR_TURN, Run, phase_of
 from quorate.app.workflows.machine.steps import OpenStep, OpenSteps
 from quorate.app.workflows.machine.waits import Waits
 from quorate.app.workflows.replay.replay import Replay, is_workflow
@@ -22,10 +21,23 @@ END_ENTRIES: Final = 3
 
 def advance(run: Run) -> None:
     """Take the next step of the run's phase, unless it awaits something."""
-    run.alarm = math.inf
-    if run.awaits is None and (go_on := _BY_PHASE.get(run.phase)) is not None:
-        go_on(run)
-        run.awaits = run.awaits or run.commit
+    run.alarm = inf
+    if run.awaits is not None:
+        return
+    if run.phase == "running":
+        _run(run)
+    elif run.phase in ("resuming", "retrying"):
+        _resume(run)
+    elif run.phase == "resting":
+        _rest(run)
+    elif run.phase == "repairing":
+        repairing.go_on(run)
+    elif run.phase in ("settling", "reopening"):
+        _settle(run)
+    elif run.phase == "closing":
+        _close(run)
+    if run.commit is not None:
+        run.awaits = run.commit
 
 
 def waits_of(run: Run) -> Waits:
@@ -45,7 +57,7 @@ def leave(run: Run, error: BaseException | None = None, *, is_retried: bool = Fa
         run.actions.append(FindAgain(error))
     run.phase = "closed" if run.phase == "closing" else phase_of(record)
     run.permits = frozenset(open.key for open in run.steps.in_state("queued")) if is_parked else ()
-    run.steps, run.alarm = OpenSteps(), math.inf
+    run.steps, run.alarm = OpenSteps(), inf
     run.unload()
 
 
@@ -89,6 +101,7 @@ def _run(run: Run) -> None:
 
 def _start_attempts(run: Run, code: Replay) -> None:
     steps = run.steps
+    open: OpenStep
     for open in steps.due:
         step = open.step
         assert step is not None, "only the code makes a step due"
@@ -110,8 +123,8 @@ def _store_or_wait(run: Run, code: Replay) -> None:
         run.wait_for(ASK_FOR_TURN)
     elif not finished:
         if waits is not None or steps.paused:
-            run.alarm = min(math.inf if waits is None else waits.next_time, steps.next_time)
-    elif len(finished) > 1 or finished[0].result.ended is None:
+            run.alarm = min(inf if waits is None else waits.next_time, steps.next_time)
+    elif len(finished) > 1 or finished[0].entry.ended is None:
         run.wait_for(ASK_FOR_TURN)
     elif waits is None and len(code.steps) == 1 and _may_deliver_early(run, finished[0]):
         _deliver_early(run, code, finished[0])
@@ -129,8 +142,8 @@ def _deliver_early(run: Run, code: Replay, open: OpenStep) -> None:
 
     Nothing follows from it yet: the run starts no attempt while it awaits a commit, and the code holds its log back.
     """
-    entry = open.result
-    entry.set_position(run.position + 1)
+    entry = open.entry
+    set_position(run, entry)
     code.held = []
     code.deliver(open.key, entry)
     ending = code.ending
@@ -189,15 +202,3 @@ def _close(run: Run) -> None:
     if steps.running and not steps.finished:
         run.actions.append(Detach())
     _settle(run)
-
-
-_BY_PHASE: Final[dict[Phase, Callable[[Run], None]]] = {
-    "repairing": repairing.go_on,
-    "resuming": _resume,
-    "retrying": _resume,
-    "running": _run,
-    "resting": _rest,
-    "settling": _settle,
-    "reopening": _settle,
-    "closing": _close,
-}

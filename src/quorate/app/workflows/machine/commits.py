@@ -11,6 +11,8 @@ import math
 from collections.abc import Sequence
 from typing import Any, Final
 
+import msgspec
+
 from quorate.app.core.records.runs import END, INPUT, Error, JournalEntry
 from quorate.app.limits.records import PREFIX, name_run
 from quorate.app.workflows.journal.commit import DEADLINE, PARENTS, SIGNALS, START, Commit, Message, Rows
@@ -18,13 +20,13 @@ from quorate.app.workflows.journal.records import STEPS_MAX, Parent
 from quorate.app.workflows.machine.decision import CountEnd, DropAttempts, ForgetAttempt, LogStuck, Warn
 from quorate.app.workflows.machine.events import Turn
 from quorate.app.workflows.machine.run import NO_PROBLEMS, Run
-from quorate.app.workflows.machine.steps import OpenSteps
+from quorate.app.workflows.machine.steps import OpenStep, OpenSteps
 from quorate.app.workflows.machine.waits import entry_of
 from quorate.app.workflows.replay.replay import Ending, Fault, Replay
 
 __all__ = [
     "become_stuck", "commit_turn", "drop_steps", "end", "enqueue", "erasure_time", "is_cancel_due", "leave_limit",
-    "must_leave_limit", "send_outcome", "store_cancel", "store_results", "tell_limit", "tell_parents",
+    "must_leave_limit", "send_outcome", "set_position", "store_cancel", "store_results", "tell_limit", "tell_parents",
 ]  # fmt: skip
 
 LINGER_STEPS: Final = 32
@@ -69,20 +71,27 @@ def commit_turn(run: Run, code: Replay, turn: Turn) -> None:
 # Outcomes
 
 
+def set_position(run: Run, entry: JournalEntry) -> None:
+    """Give an outcome the next position."""
+    entry.position = position = run.position + 1
+    if entry.error is not None and entry.error.kind == "StepFailed":
+        entry.error = msgspec.structs.replace(entry.error, position=position)
+
+
 def _add_outcome(run: Run, key: str, entry: JournalEntry, has_scalars: bool = False) -> None:
+    set_position(run, entry)
     run.position += 1
-    entry.set_position(run.position)
     run.write().entries.append((key, entry, has_scalars))
     run.outcomes.append((key, entry))
 
 
-def store_results(run: Run, *, is_code_behind: bool = False) -> None:
+def store_results(run: Run, is_code_behind: bool = False) -> None:
     """Add the results of as many finished steps as fit. ``is_code_behind``: it has not got all earlier outcomes."""
     finished, entries = run.steps.finished, run.write().entries
     size = sum([entry.size for _, entry, _ in entries]) if entries else 0
     while finished and (not run.storing or len(entries) < run.entries_max):
-        open = finished[0]
-        entry, step = open.result, open.step
+        open: OpenStep = finished[0]
+        entry, step = open.entry, open.step
         if size or len(finished) > 1:
             size += entry.size
             if entries and size > run.value_max:
@@ -145,8 +154,8 @@ def _store_progress(run: Run, code: Replay, queued: Sequence[JournalEntry]) -> N
     if note.reason:
         run.actions.append(Warn(note))
     for open in run.storing:
-        if open.result.ended is None:
-            steps.pause(open, open.result)
+        if open.entry.ended is None:
+            steps.pause(open, open.entry)
     steps.find_due(code, run.now, run.actions)
     is_waiting = not (run.outcomes or steps.has_work())
     fields: dict[str, Any] = {
@@ -190,8 +199,8 @@ def become_stuck(run: Run, fault: Fault) -> None:
         timer=None, waits=(), stuck_at=record.stuck_at if record.status == "stuck" else run.now,
     )  # fmt: skip
     for open in steps.finished:  # the first repair has to see that a compensation has run
-        if open.result.is_compensation and open.result.ended is None:
-            commit.entries.append((open.key, open.result, False))
+        if open.entry.is_compensation and open.entry.ended is None:
+            commit.entries.append((open.key, open.entry, False))
     # A call goes on in its receiver anyway, and so does an attempt in another worker.
     run.actions += [
         steps.stop(open) for open in steps.in_state("running") if open.runner is None and open.kind != "call"

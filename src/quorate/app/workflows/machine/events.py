@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Container, Sequence
-from typing import NamedTuple
 
 import msgspec
 
@@ -146,7 +145,7 @@ class JournalRead(Event):
     entries: dict[str, JournalEntry]
 
 
-class AttemptResult(NamedTuple):
+class AttemptResult(msgspec.Struct, gc=False):
     """How an attempt has ended. With ``has_result``, its entry has an outcome or the time of the next attempt."""
 
     key: str

@@ -113,6 +113,7 @@ def _follow_commit(run: Run, event: Committed) -> None:
         return
     stored, outcomes, code = run.storing, run.outcomes, run.code
     run.awaits, run.storing, run.outcomes = None, [], []
+    open: OpenStep
     for open in stored:
         if open.state == "storing":
             run.steps.by_key.pop(open.key, None)
@@ -158,8 +159,8 @@ def _abort(run: Run, event: Abort) -> None:
     if run.phase in _IDLE and run.awaits is None:
         return
     for open in run.steps.in_state("finished", "storing"):  # the next owner repeats the steps that were not handed over
-        if open.result.runner is not None and (open.state == "finished" or event.error is not None):
-            run.actions.append(ForgetAttempt(open.result.runner))
+        if open.entry.runner is not None and (open.state == "finished" or event.error is not None):
+            run.actions.append(ForgetAttempt(open.entry.runner))
     drop_steps(run)
     run.awaits, run.storing, run.outcomes, run.permits = None, [], [], ()
     leave(run, event.error, is_retried=event.is_retried)
@@ -182,7 +183,6 @@ def _take_code(run: Run, event: Loaded) -> None:
     run.awaits, run.code = None, code
     run.phase = "retrying" if run.record.status == "stuck" else "resuming"
     run.position = run.loaded_at = max(entry.position for entry in entries.values())
-    run.watch_cancel(code)
     _restore_steps(run, code, entries)
     for name, entry in entries.items():
         if name.startswith(CHILD):
@@ -203,7 +203,8 @@ def _restore_steps(run: Run, code: Replay, entries: dict[str, JournalEntry]) -> 
             run.actions.append(steps.collect(key, code.steps.get(key), entry, False))
     for key, step in code.steps.items():
         if key not in steps.by_key:
-            open = steps.by_key[key] = OpenStep(key, "due", step, is_inherited=run.is_inherited)
+            open = steps.by_key[key] = OpenStep(key, "due", step)
+            open.is_inherited = run.is_inherited
             if key in entries and not entries[key].position:
                 steps.pause(open, entries[key])
             else:
@@ -235,21 +236,20 @@ def _note_results(run: Run, event: AttemptsEnded) -> None:
 
 
 def _note_result(run: Run, open: OpenStep, result: AttemptResult) -> None:
-    key, entry, has_result, fault, is_inherited = result
-    steps = run.steps
+    steps, entry, fault = run.steps, result.entry, result.fault
     if fault is not None and run.code is not None:
         run.code.refuse(fault.reason, fault.line)
-    if has_result:
+    if result.has_result:
         steps.finish(open, entry)
         if entry.failures:
             _list_problem(run, entry)
         return
     steps.running -= 1
     if fault is None and open.state == "running":  # its worker is gone or is stopping, so it needs another attempt
-        open.is_inherited, open.runner = is_inherited, None
+        open.is_inherited, open.runner = result.is_inherited, None
         steps.pause(open, entry)
     else:
-        del steps.by_key[key]
+        del steps.by_key[open.key]
 
 
 def _list_problem(run: Run, entry: JournalEntry) -> None:

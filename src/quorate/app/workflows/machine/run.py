@@ -36,7 +36,7 @@ import math
 from collections import deque
 from collections.abc import Callable, Container, Mapping
 from types import MappingProxyType
-from typing import Any, Final, Literal, Protocol, TypeAlias, TypeVar, final
+from typing import Any, Final, Literal, Protocol, TypeAlias, TypeVar
 
 import msgspec
 
@@ -143,7 +143,6 @@ class Surroundings(Protocol):
         """Return an execution of ``run`` that has not begun."""
 
 
-@final
 class Run:
     """One run under one owner. ``value_max`` and ``entries_max`` bound a value and the entries of a commit."""
 
@@ -232,18 +231,15 @@ class Run:
             self.is_late = record.deadline <= now  # its reminder may take a while
         return self.is_late
 
-    def new_code(self, clock: Callable[[], float] | None = None) -> Replay:
-        """Return an execution of ``run`` that has not begun. See :meth:`watch_cancel` for ``clock``."""
+    def new_code(self) -> Replay:
+        """Return an execution of ``run`` that has not begun."""
         code = self.world.new_code(self.program, self.id, self.record)
-        self.watch_cancel(code, clock)
+        if self.record.cancel or self.record.deadline is not None:  # a later cancel comes in its turn
+            code.must_not_complete = self._must_not_complete
         return code
 
-    def watch_cancel(self, code: Replay, clock: Callable[[], float] | None = None) -> None:
-        """Keep the code from completing before a pending cancel. A replay by the shell passes the shell's clock."""
-        if self.record.cancel or self.record.deadline is not None:  # a later cancel comes in its turn
-            code.must_not_complete = lambda: (
-                self.world.is_finalized and self.is_canceled(clock() if clock else self.now)
-            )
+    def _must_not_complete(self) -> bool:
+        return self.world.is_finalized and self.is_canceled(self.now)
 
     def load(self, *, is_in_request: bool = False) -> None:
         """Bring the run into memory. Call this before the record stops saying that it waits."""

@@ -20,9 +20,7 @@ from __future__ import annotations
 import heapq
 import math
 from collections.abc import Iterator
-from typing import Literal, TypeAlias, final
-
-import msgspec
+from typing import Literal, TypeAlias
 
 from quorate.app.core.records.runs import AttemptToken, JournalEntry
 from quorate.app.workflows.machine.decision import AbandonAttempt, Action, CollectAttempt, StopAttempt
@@ -33,33 +31,28 @@ __all__ = ["OpenStep", "OpenSteps", "StepState"]
 StepState: TypeAlias = Literal["due", "queued", "running", "stopping", "finished", "storing", "paused"]
 
 
-@final
-class OpenStep(msgspec.Struct, eq=False, gc=False):
+class OpenStep:
     """One step. ``step`` is None if the code that is in memory has not begun it."""
 
-    key: str
-    state: StepState
-    step: Step | None
-    entry: JournalEntry | None = None
-    """The result of its last attempt."""
-    is_inherited: bool = False
-    """Whether it may have been running when a worker died."""
-    runner: AttemptToken | None = None
-    """The former owner in which its attempt runs, and which keeps the result until that is stored."""
+    __slots__ = ("entry", "is_inherited", "key", "runner", "state", "step")
+
+    def __init__(self, key: str, state: StepState, step: Step | None) -> None:
+        self.key = key
+        self.state = state
+        self.step = step
+        self.entry: JournalEntry = None  # type: ignore[assignment]  # until its first attempt has ended
+        """The result of its last attempt."""
+        self.is_inherited = False
+        """Whether it may have been running when a worker died."""
+        self.runner: AttemptToken | None = None
+        """The former owner in which its attempt runs, and which keeps the result until that is stored."""
 
     @property
     def kind(self) -> str:
         """Whether it is a step, a call or a read."""
-        return self.result.kind if self.step is None else self.step.kind
-
-    @property
-    def result(self) -> JournalEntry:
-        """The entry of a step that is finished, storing or paused."""
-        assert self.entry is not None, "it has had an attempt"
-        return self.entry
+        return self.entry.kind if self.step is None else self.step.kind
 
 
-@final
 class OpenSteps:
     """The open steps of one run, by key. The other attributes find those of one state without a search."""
 
@@ -94,11 +87,11 @@ class OpenSteps:
         for key in keys:
             if (step := code.steps.get(key)) is None:
                 continue
-            if (open := self.by_key.get(key)) is None:
-                open = self.by_key[key] = OpenStep(key, "due", step)
+            if key not in self.by_key:
+                self.by_key[key] = open = OpenStep(key, "due", step)
                 self.due.append(open)
             elif step.is_abandoned:
-                self._abandon(open, actions)
+                self._abandon(self.by_key[key], actions)
         while self._pauses and self.next_time <= now:
             self.make_due(self.by_key[heapq.heappop(self._pauses)[1]])
 
@@ -106,7 +99,7 @@ class OpenSteps:
         """A step that is given up needs one more attempt, which runs none of its code, but gives it its outcome."""
         if open.state == "running":
             actions.append(AbandonAttempt(open.key))
-        elif open.state == "queued" or (open.state == "paused" and open.result.error is None):
+        elif open.state == "queued" or (open.state == "paused" and open.entry.error is None):
             self.make_due(open)  # a cancel ends the pause before a retry, but not the one before a skip
 
     def make_due(self, open: OpenStep) -> None:
@@ -127,7 +120,8 @@ class OpenSteps:
 
     def collect(self, key: str, step: Step | None, entry: JournalEntry, is_abandoned: bool) -> Action:
         """Wait for an attempt in a former owner of the run."""
-        self.by_key[key] = OpenStep(key, "running", step, entry, runner=entry.runner)
+        open = self.by_key[key] = OpenStep(key, "running", step)
+        open.entry, open.runner = entry, entry.runner
         self.running += 1
         return CollectAttempt(key, entry, is_abandoned)
 

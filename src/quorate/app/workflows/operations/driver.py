@@ -14,7 +14,7 @@ import logging
 import math
 import time
 from collections.abc import Awaitable, Callable, Container, Coroutine, Iterator
-from typing import Any, Final, final
+from typing import Any, Final
 
 from quorate.app.core.records.runs import INPUT, RUNNING, TIMER, JournalEntry
 from quorate.app.model.clock import Alarm
@@ -51,7 +51,6 @@ _TICK: Final = events.Tick()
 _log = logging.getLogger("quorate.app")
 
 
-@final
 class Driver:
     """The machine of one key, for as long as that is active."""
 
@@ -355,8 +354,9 @@ class Driver:
         async with self._engine.loading:
             with contextlib.closing(await self.stored.reader(self._engine.budget)) as reader:
                 entries = await reader.read()
-                code, fetched = self.run.new_code(self._engine.clock.now), None
+                code, fetched = self.run.new_code(), None
                 try:
+                    self.run.now = self._engine.clock.now()
                     for number, key in enumerate(code.replay(entries[INPUT], entries, seen=seen)):
                         if key in reader.left_out:
                             if fetched is not None:
@@ -365,6 +365,7 @@ class Driver:
                             fetched.value = await reader.value(key)
                         elif number:
                             await asyncio.sleep(0)
+                        self.run.now = self._engine.clock.now()  # the code must not complete after the deadline
                 except BaseException:
                     code.unload()
                     raise

@@ -1,0 +1,1 @@
+from quorate.app.workflows.machine.run cimport Run
