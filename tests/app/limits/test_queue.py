@@ -17,6 +17,15 @@ def test_priorities_go_first_and_then_groups_take_turns():
     assert [waiter.name for waiter in queue.grant(100, 0.0)] == ["!1", "a0", "b1", "c1", "a1", "b2", "a2", "a3", "-1"]
 
 
+def test_grants_that_are_put_back_come_again_in_the_same_order():
+    queue = WaitQueue(Bounds(per_group=2))
+    for number, name in enumerate(["a1", "a2", "a3", "b1", "b2", "c1"]):
+        queue.add(Waiter(name, name[0], 0, 0.0, number))
+    for waiter in reversed(queue.grant(4, 0.0)):
+        queue.put_back(waiter)
+    assert [waiter.name for waiter in queue.grant(100, 0.0)] == ["a1", "b1", "c1", "a2", "b2"]
+
+
 def test_waiters_whose_turn_is_near_are_named_once():
     queue = WaitQueue(Bounds())
     for number in range(10):

@@ -72,6 +72,16 @@ class PermitClient:
         self.tickets: Final[dict[int, Ticket]] = {}
         self._numbers = itertools.count(1)
 
+    @property
+    def waits_for_worker(self) -> bool:
+        """Whether tickets wait for a permit of this worker, rather than for one of a limit."""
+        return False
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether the limit's server has yet to hear of something. A test waits for that."""
+        return False
+
     def ask(self, name: str, group: str, priority: int, since: float, notify: Callable[[], None]) -> Ticket:
         """Return a new ticket. If it has its permit at once, ``notify`` is not called."""
         waiter = Waiter(name, group, priority, since, next(self._numbers))
@@ -104,6 +114,11 @@ class LocalClient(PermitClient):
         super().__init__()
         self._queue = WaitQueue(Bounds(concurrency))
 
+    @property
+    def waits_for_worker(self) -> bool:
+        """See :class:`PermitClient`."""
+        return True
+
     def note_ask(self, waiter: Waiter) -> None:
         """See :class:`PermitClient`."""
         has_others = bool(self._queue.lanes)
@@ -133,7 +148,9 @@ class RemoteClient(PermitClient):
         super().__init__()
         self._clients = clients
         self._definition = definition
-        self._bounds = bounds
+        self.bounds: Final = bounds
+        self.users: Final[list[PermitClient]] = []
+        """The clients that ask this one: one for each step that also has ``concurrency=``."""
         self._asks: dict[int, Waiter] = {}
         self._starts: list[int] = []
         self._releases: list[int] = []
@@ -147,8 +164,9 @@ class RemoteClient(PermitClient):
 
     @property
     def is_busy(self) -> bool:
-        """Whether the server does not know all tickets yet. A test waits for that."""
-        return not self._is_open or self._is_sending or self._has_news.is_set()
+        """See :class:`PermitClient`."""
+        has_news = self._is_sending or self._has_news.is_set()
+        return not self._is_open or has_news or any(user.is_busy for user in self.users)
 
     def note_ask(self, waiter: Waiter) -> None:
         """See :class:`PermitClient`."""
@@ -204,7 +222,7 @@ class RemoteClient(PermitClient):
         first = sum(waiter.state != WAITING for waiter in waiters) + ASKS_MAX
         self._asks = {waiter.number: waiter for waiter in waiters[first:]}
         self._starts, self._releases, self._received = [], [], 0
-        arguments = self._arguments("attend", 3 * HEARTBEAT_SECONDS, session, link, self._bounds, waiters[:first])
+        arguments = self._arguments("attend", 3 * HEARTBEAT_SECONDS, session, link, self.bounds, waiters[:first])
         with contextlib.suppress(QuorateError), contextlib.ExitStack() as stack:
             async with contextlib.aclosing(self._clients.caller.stream(*arguments)) as stream:  # type: ignore[type-var]
                 async for turns in stream:

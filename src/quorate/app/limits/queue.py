@@ -10,6 +10,8 @@ from collections import OrderedDict, deque
 from collections.abc import Iterator
 from typing import Final, final
 
+import msgspec
+
 from quorate.app.limits.records import GRANTED, RELEASED, WAITING, Bounds, Waiter
 from quorate.app.limits.starts import Starts
 
@@ -70,8 +72,8 @@ class WaitQueue:
             for group in list(self._full):
                 self._reopen(group)
 
-    def add(self, waiter: Waiter) -> None:
-        """Add a waiter, or a holder if it has a permit already."""
+    def add(self, waiter: Waiter, *, is_first: bool = False) -> None:
+        """Add a waiter, or a holder if it has a permit already. ``is_first`` puts it before others of the same time."""
         if waiter.state != WAITING:
             self._hold(waiter)
             return
@@ -80,7 +82,8 @@ class WaitQueue:
             lane = self.lanes[waiter.group, waiter.priority] = _Lane(waiter.group, waiter.priority)
             self._join_turns(lane)
         waiter.group = lane.group  # so that a long queue has one copy of the text
-        bisect.insort(lane.waiters, waiter, lo=lane.first, key=_since)
+        insert = bisect.insort_left if is_first else bisect.insort_right
+        insert(lane.waiters, waiter, lo=lane.first, key=_since)
         lane.size += 1
 
     def remove(self, waiter: Waiter) -> None:
@@ -93,6 +96,14 @@ class WaitQueue:
             if held := self._held.pop(waiter.group) - 1:
                 self._held[waiter.group] = held
             self._reopen(waiter.group)
+
+    def put_back(self, waiter: Waiter) -> Waiter:
+        """Undo a grant. Returns a new waiter at the holder's old position, whose group has the next turn."""
+        self.remove(waiter)
+        again = msgspec.structs.replace(waiter, state=WAITING)  # its lane may still list the granted one
+        self.add(again, is_first=True)
+        self._turns[waiter.priority].move_to_end(waiter.group, last=False)
+        return again
 
     def grant(self, room: int, now: float) -> list[Waiter]:
         """Give the free permits to the next waiters, at most ``room``. ``now`` is a monotonic time."""

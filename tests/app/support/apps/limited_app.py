@@ -47,6 +47,14 @@ class Limited:
             async def alone(self, name: str) -> Any:
                 return await world.act(name)
 
+            @q.step(concurrency=1, limit=model)
+            async def ask_alone(self, name: str) -> Any:
+                return await world.act(name)
+
+            @q.step(concurrency=4, limit=model)
+            async def ask_beside_three(self, name: str) -> Any:
+                return await world.act(name)
+
             @q.step(retry=q.Retry(attempts=1))
             async def do(self, name: str) -> Any:
                 return await world.act(name)

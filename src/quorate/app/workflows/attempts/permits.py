@@ -18,6 +18,7 @@ from quorate.app.core.records.slots import SlotId
 from quorate.app.delivery.dispatcher import Dispatcher
 from quorate.app.delivery.reminders import LIMIT_SECONDS
 from quorate.app.limits.client import LimitClients, LocalClient, PermitClient, Ticket
+from quorate.app.limits.joint import JointClient
 from quorate.app.model.clock import Alarm
 from quorate.app.runtime.host import Host
 from quorate.app.runtime.invocation import InternalCall
@@ -50,18 +51,23 @@ class Parking:
         self._dispatcher = dispatcher
         self._waking: set[tuple[OwnedSlot, bytes]] = set()
         self._clients = clients
-        self._by_step: dict[object, list[PermitClient]] = {}
+        self._by_step: dict[object, PermitClient] = {}
         host.listen(self._forget_slot)
 
-    def clients_of(self, policy: StepPolicy) -> list[PermitClient]:
-        """Return the clients that a step asks, one after another: that of its ``concurrency=`` first."""
-        clients = self._by_step.get(policy.function)
-        if clients is None:
-            clients = self._by_step[policy.function] = [LocalClient(policy.concurrency)] if policy.concurrency else []
-            if policy.limit is not None:
-                assert self._clients is not None, "the app has declared the limit"
-                clients.append(self._clients.by_component[policy.limit.definition.name])
-        return clients
+    def client_of(self, policy: StepPolicy) -> PermitClient:
+        """Return the client that grants all permits of a step."""
+        client = self._by_step.get(policy.function)
+        if client is None:
+            client = self._by_step[policy.function] = self._new_client(policy)
+        return client
+
+    def _new_client(self, policy: StepPolicy) -> PermitClient:
+        if policy.limit is None:
+            assert policy.concurrency, "the step needs a permit"
+            return LocalClient(policy.concurrency)
+        assert self._clients is not None, "the app has declared the limit"
+        remote = self._clients.by_component[policy.limit.definition.name]
+        return JointClient(policy.concurrency, remote) if policy.concurrency else remote
 
     def find(self, owned: OwnedSlot, key: bytes) -> RunPermits | None:
         """Return the tickets of a parked run."""
@@ -109,7 +115,7 @@ class RunPermits:
         self._parking = parking
         self._owned = owned
         self._key = key
-        self._tickets: dict[str, list[Ticket]] = {}
+        self._tickets: dict[str, Ticket] = {}
         self._on_turn: OnTurn | None = None
         self._alarm: Alarm | None = None
 
@@ -146,21 +152,22 @@ class RunPermits:
                 del self._parking.parked[self._owned.slot_id]
 
     def take(self, step: Step, record: RunRecord, since: float) -> list[Ticket] | None:
-        """Return the tickets of a step if all have their permits, and otherwise let it wait."""
-        tickets, clients = self._tickets.setdefault(step.key, []), self._parking.clients_of(step.policy)
-        while not tickets or tickets[-1].is_granted:
-            if len(tickets) == len(clients):
-                del self._tickets[step.key]
-                self.expects_grant &= bool(self._tickets)
-                return tickets
+        """Return the tickets for an attempt if the step has its permits, and otherwise let it wait."""
+        ticket = self._tickets.get(step.key)
+        if ticket is None:
             name, notify = f"{self._owned.describe(self._key)}: {step.name}", functools.partial(self._notify, step.key)
-            tickets.append(clients[len(tickets)].ask(name, record.group, record.priority, since, notify))
-        self._expect_grant()
-        return None
+            client = self._parking.client_of(step.policy)
+            ticket = self._tickets[step.key] = client.ask(name, record.group, record.priority, since, notify)
+        if not ticket.is_granted:
+            self._expect_grant()
+            return None
+        del self._tickets[step.key]
+        self.expects_grant &= bool(self._tickets)
+        return [ticket]
 
     def release(self, key: str) -> None:
         """End the wait of a step, if it has one."""
-        for ticket in self._tickets.pop(key, ()):
+        if (ticket := self._tickets.pop(key, None)) is not None:
             ticket.release()
         self.expects_grant &= bool(self._tickets)
 
@@ -173,11 +180,11 @@ class RunPermits:
 
     def entries(self, steps: dict[str, Step]) -> Iterator[tuple[str, JournalEntry]]:
         """Yield what an operator sees of the waiting steps."""
-        for key, tickets in self._tickets.items():
+        for key, ticket in self._tickets.items():
             step, limit = steps[key], steps[key].policy.limit
-            is_local = limit is None or (step.policy.concurrency and len(tickets) == 1)
-            what = "a place in its worker" if is_local or limit is None else f"a place in the limit {limit.name}"
-            yield key, JournalEntry("sleep", f"{step.name}: {what}", tickets[0].waiter.since, step.line)
+            is_local = self._parking.client_of(step.policy).waits_for_worker
+            where = "its worker" if is_local or limit is None else f"the limit {limit.name}"
+            yield key, JournalEntry("sleep", f"{step.name}: a place in {where}", ticket.waiter.since, step.line)
 
     def _expect_grant(self) -> None:
         self.expects_grant = True
@@ -193,7 +200,7 @@ class RunPermits:
             self._on_turn("")
 
     def _notify(self, key: str) -> None:
-        is_granted = self._tickets[key][-1].is_granted
+        is_granted = self._tickets[key].is_granted
         if self._on_turn is None:
             if is_granted:
                 self._set_timer(CLAIM_SECONDS, RunPermits._give_up)
