@@ -90,6 +90,10 @@ class ExpiryScan:
                 seconds = min(lateness(definition.expire), FIRST_EXPIRY_SECONDS)
             self._schedule(definition, seconds)
 
+    def add_component(self, definition: Definition) -> None:
+        """Begin the rounds of a component without ``expire=`` that the worker has added after its start."""
+        self._schedule(definition, FIRST_SECONDS)
+
     def close(self) -> None:
         """Begin no more rounds."""
         self._next_rounds.close()

@@ -159,7 +159,7 @@ class Health(NamedTuple):
 
 
 def _describe_unowned(table: Table, component: str, slots: int) -> str:
-    """A worker hosts a limit that its code lacks only if the limit was there when the worker started."""
+    """A worker of an earlier release hosts a limit that its code lacks only if it was there at the worker's start."""
     text = f"{component} has {_count(slots, 'slot')} without an owner"
     is_orphan = component.startswith("limit:") and table.workers and not table.candidates(component)
     return f"{text}; restart one worker, which then lets the queued runs of that limit go on" if is_orphan else text

@@ -105,7 +105,7 @@ class IndexWriter:
         The scan that removes one index removes all that no worker declares, so the record names only the first.
         """
         has_any = False
-        for component, definition in self._definitions.items():
+        for component, definition in list(self._definitions.items()):  # a limit may be added meanwhile
             if component not in recorded and definition.declaration.kind == "sharded":
                 matches, _ = await store.search(IndexRange(component, "", b"", b"\xff"), 1, False)
                 if matches:

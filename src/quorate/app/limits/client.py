@@ -295,13 +295,14 @@ class LimitClients:
         self.servers: Final[dict[HostedServer, None]] = {}
         self.waiting_contexts: Final[list[object]] = []
         """The invocations that wait in ``acquire()``. A test's clock may advance meanwhile."""
-        self._tasks: list[asyncio.Task[None]] = []
+        self._tasks: list[asyncio.Task[None]] | None = None
         watcher.listen(self._tell_servers)
 
-    def add(self, definition: Definition, bounds: Bounds) -> RemoteClient:
-        """Add the client of a limit."""
+    def add(self, definition: Definition, bounds: Bounds) -> None:
+        """Add the client of a limit. After :meth:`start`, it connects at once."""
         client = self.by_component[definition.name] = RemoteClient(self, definition, bounds)
-        return client
+        if self._tasks is not None:
+            self._tasks.append(self.host.environment.tasks.start(client.run()))
 
     def start(self) -> None:
         """Connect the clients, when the worker has joined."""
@@ -309,7 +310,7 @@ class LimitClients:
 
     def close(self) -> None:
         """Disconnect the clients."""
-        for task in self._tasks:
+        for task in self._tasks or ():
             task.cancel()
 
     @property

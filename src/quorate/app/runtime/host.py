@@ -14,7 +14,7 @@ import functools
 import logging
 import math
 import time
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import Any, Final, Protocol, final
 
 from quorate.app.calling.caller import Caller
@@ -87,7 +87,7 @@ class Host(BaseHost):
 
     def __init__(
         self,
-        definitions: Mapping[str, Definition],
+        definitions: dict[str, Definition],
         environment: Environment,
         storage: Storage,
         caller: Caller,
@@ -95,18 +95,9 @@ class Host(BaseHost):
         stored_work: StoredWork,
         inbox: StoredWorkReceiver,
     ) -> None:
-        methods = {
-            method.path: (
-                method,
-                environment.capacity.line(name, method.name, "call", uses_thread=method.uses_thread),
-                environment.problems.outcomes[name],
-            )
-            for name, definition in definitions.items()
-            for method in definition.methods.values()
-        }
-        super().__init__(methods, Incoming, inbox.message_class, environment.tasks.starter, inbox.poison)
+        super().__init__({}, Incoming, inbox.message_class, environment.tasks.starter, inbox.poison)
         self._slot_listeners: list[Callable[[SlotId], None]] = []
-        self.active: Final = dict.fromkeys(definitions, 0)
+        self.active: Final[dict[str, int]] = {}
         """Number of active keys of each component."""
         self._lost: dict[SlotId, tuple[int, Claim | None]] = {}
         """The last epoch of each slot that this worker has owned and lost, and the claim of the next owner if it is
@@ -120,17 +111,28 @@ class Host(BaseHost):
         self._caller = caller
         self._provide = provide
         self.definitions: Final = definitions
+        """Shared by the parts of this worker. It may grow while the worker runs; see ``limits/late.py``."""
         self._ending: dict[tuple[SlotId, bytes], asyncio.Future[None]] = {}
         """Deactivations and repairs in progress. A key waits for its own, even if its slot was lost and regained."""
         self._forwarding: set[asyncio.Task[None]] = set()
         self._parked: dict[SlotId, list[Incoming]] = {}
-        self._activation_limits = {name: asyncio.Semaphore(ACTIVATING_MAX) for name in definitions}
-        self._idle_checks: dict[str, TimerHeap[bytes]] = {
-            name: TimerHeap(MonotonicClock(), functools.partial(self._check_idle, one), slack=IDLE_SLACK_SECONDS)
-            for name, one in definitions.items()
-        }
+        self._activation_limits: dict[str, asyncio.Semaphore] = {}
+        self._idle_checks: dict[str, TimerHeap[bytes]] = {}
         """When each active key may have become idle. The garbage collector skips timers that hold only a key."""
         self._end_activation: Final = self._deactivate  # one object for all activations
+        for definition in definitions.values():
+            self.add_component(definition)
+
+    def add_component(self, definition: Definition) -> None:
+        """Serve the calls of a component, once this worker owns slots of it."""
+        name, environment = definition.name, self.environment
+        self.definitions[name], self.active[name] = definition, 0
+        self._activation_limits[name] = asyncio.Semaphore(ACTIVATING_MAX)
+        check_idle = functools.partial(self._check_idle, definition)
+        self._idle_checks[name] = TimerHeap(MonotonicClock(), check_idle, slack=IDLE_SLACK_SECONDS)
+        for method in definition.methods.values():
+            line = environment.capacity.line(name, method.name, "call", uses_thread=method.uses_thread)
+            self._methods[method.path] = method, line, environment.problems.outcomes[name]
 
     # Calls
 

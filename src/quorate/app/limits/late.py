@@ -1,0 +1,82 @@
+"""Lets a worker host the limits that another version of the program adds after the worker has started.
+
+Every worker hosts every limit of the app, without bounds if its code lacks the limit. So its runs can leave such a
+limit, and queued runs go on when the deployment that added the limit is rolled back.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+from collections.abc import Awaitable, Callable, Mapping
+from typing import Final, final
+
+from quorate.app.limits.client import LimitClients
+from quorate.app.limits.records import Bounds
+from quorate.app.model.definition import Definition
+from quorate.errors import QuorateError
+
+__all__ = ["LateLimits"]
+
+RETRY_SECONDS: Final = 0.5
+
+_log = logging.getLogger("quorate.app")
+
+
+@final
+class LateLimits:
+    """Adds the limits that appear while a worker runs.
+
+    ``find`` returns the stored limits that the worker lacks, ``host`` lets the worker serve one, and ``offer`` tells
+    the other workers about some.
+    """
+
+    def __init__(
+        self,
+        clients: LimitClients,
+        find: Callable[[], Mapping[str, Definition]],
+        host: Callable[[Definition], None],
+        offer: Callable[[list[Definition]], Awaitable[None]],
+    ) -> None:
+        self._clients = clients
+        self._find = find
+        self._host = host
+        self._offer = offer
+        self._added: list[Definition] = []
+        self._checked_changes = -1
+        self._changed = asyncio.Event()
+        self._task = clients.host.environment.tasks.repeat(self._update_offers, after=math.inf, wake=self._changed)
+        self._is_closed = False
+        clients.watcher.listen(self._check_table)
+        self._check_table()
+
+    def close(self) -> None:
+        """Add no more limits."""
+        self._is_closed = True
+        self._task.cancel()
+
+    def _check_table(self) -> None:
+        # A message that finds its limit unknown here waits for the next change of the limit's owner. So the limit must
+        # be known as soon as the table shows it.
+        table = self._clients.watcher.table
+        if self._is_closed or self._checked_changes == table.worker_changes:
+            return
+        self._checked_changes = table.worker_changes
+        for definition in self._find().values():
+            self._host(definition)
+            self._clients.add(definition, Bounds())
+            self._added.append(definition)
+        if self._added:
+            self._changed.set()
+
+    async def _update_offers(self) -> float:
+        """Offer the added limits that this worker's row lacks. Returns when to try again."""
+        worker = self._clients.watcher.table.workers.get(self._clients.worker_name())
+        if worker is not None and (missing := [one for one in self._added if one.name not in worker.offers]):
+            try:
+                await self._offer(missing)
+            except QuorateError as error:
+                _log.info("the worker %s cannot offer %s yet: %s", worker.name, missing[0].name, error)
+                return RETRY_SECONDS
+        return math.inf
