@@ -93,6 +93,7 @@ async def test_returned_grant_is_no_start_and_keeps_its_position(world, grants):
     await world.gates["a gate"].reached()
     await world.expect(world.model, running_steps=1, waiting_steps=0)
     assert len(grants) == 3
+    assert (await world.model.status()).starts_per_second < 0.15  # one start in ten seconds
     world.gates["a gate"].open()
     await results(runs)  # the clock stands still, so all six start in one window
     assert world.log[:3] == ["a gate", "b1", "c1"]

@@ -62,6 +62,7 @@ class WaitQueue:
         self._full: dict[str, dict[int, _Lane]] = {}
         """The lanes that have left their turns, because their group has all its permits."""
         self._pace = Starts()
+        self._unused = Starts()
         self._told: set[Waiter] = set()
         self._told_at = -math.inf
 
@@ -131,8 +132,12 @@ class WaitQueue:
         return self._held.get(group, 0) >= (self.bounds.per_group or math.inf)
 
     def pace(self, now: float) -> float:
-        """Return the recent grants per second."""
-        return self._pace.count(now, PACE_SECONDS) / PACE_SECONDS
+        """Return the recent grants per second, without those that were not used."""
+        return max(self._pace.count(now, PACE_SECONDS) - self._unused.count(now, PACE_SECONDS), 0) / PACE_SECONDS
+
+    def count_unused(self, now: float) -> None:
+        """Note that a grant was returned before its work had begun."""
+        self._unused.add(now, 1, shortest=PACE_SECONDS / 4, longest=PACE_SECONDS)
 
     def soon(self, now: float) -> list[Waiter]:
         """Return the waiters whose turn is near at the present pace, except those that the last call returned."""

@@ -237,6 +237,8 @@ class LimitServer(Component[None]):
             for ticket in filter(None, map(link.tickets.get, starts)):
                 self._count_start(ticket)
             for ticket in filter(None, (link.tickets.pop(released, None) for released in releases)):
+                if ticket.state == GRANTED:
+                    self._queue.count_unused(time.monotonic())
                 self._unstarted.discard(ticket)
                 self._queue.remove(ticket)
             self._grant()
