@@ -12,6 +12,7 @@ from fastapi import Request, Response
 from starlette.concurrency import run_in_threadpool
 from starlette.requests import ClientDisconnect
 
+from quorate.app.core.transient import is_transient
 from quorate.app.http.events import EventStream, RequestCounter, format_event, until_disconnect
 from quorate.app.http.operations import Operation, RunStatus
 from quorate.app.http.parsing import ParsedRequest, RequestParser
@@ -24,13 +25,10 @@ from quorate.errors import (
     Indeterminate,
     InvalidArgument,
     LimitExceeded,
-    Moved,
-    NoQuorum,
     NoSuchRun,
     NotHappened,
     Overloaded,
-    RequestTimeout,
-    Unreachable,
+    QuorateError,
 )
 
 __all__ = ["Authorize", "RouteHandler"]
@@ -173,8 +171,11 @@ class RouteHandler:
         run = self._target(parsed)
 
         async def wait() -> Response:
-            with contextlib.suppress(Moved, Overloaded, RequestTimeout, Unreachable):
+            try:
                 return Response(self._encode(await run.result(timeout=parsed.wait)), media_type=_JSON)
+            except QuorateError as error:
+                if not is_transient(error):
+                    raise
             status = await run.status()  # a timeout alone does not tell a run that goes on from an outage
             if status.ended is None:
                 return _status_response(status, 202)
@@ -200,7 +201,9 @@ class RouteHandler:
                         yield format_event(msgspec.json.encode(item), name="retried", number=number)
                     else:
                         yield format_event(self._encode(item), number=number)
-            except (Indeterminate, Moved, NoQuorum, Overloaded, Unreachable) as error:
+            except QuorateError as error:
+                if not is_transient(error):
+                    raise
                 # A browser connects again only after the status 200.
                 yield format_event(problem_of(error, self._extensions).encode(self._extensions), name="problem")
 

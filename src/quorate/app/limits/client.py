@@ -266,7 +266,7 @@ class RemoteClient(PermitClient):
                 try:
                     arguments = self._arguments("update", UPDATE_SECONDS, session, link, sequence, *news)
                     is_known = await self._clients.caller.call(*arguments)
-                except QuorateError:  # noqa: PERF203
+                except QuorateError:  # any error, because a lost release would leak a permit  # noqa: PERF203
                     await asyncio.sleep(RETRY_SECONDS)
             if not is_known:
                 self._must_reopen.set()

@@ -22,20 +22,18 @@ from quorate.app.core.entropy import random_bits
 from quorate.app.core.records.head import EMPTY, Head, Result, decode_head
 from quorate.app.core.records.rows import BUNDLE
 from quorate.app.core.records.slots import SlotId
+from quorate.app.core.transient import is_transient
 from quorate.app.model.clock import Clock
 from quorate.app.state.indexer import Indexer
 from quorate.app.state.store import TIMED, Address, Commit, Entry, Kind, StateStore, scan_page
 from quorate.app.state.write_time import note_write
 from quorate.errors import (
-    AccessDenied,
     Indeterminate,
     InvalidArgument,
     LimitExceeded,
     Moved,
     NotHappened,
     QuorateError,
-    Rejected,
-    Unsupported,
 )
 
 __all__ = ["KeyState", "MapReader", "SlotState", "Storage"]
@@ -120,7 +118,7 @@ class Storage:
             return await request
         except (NotHappened, Indeterminate) as error:
             error._is_from_store = True
-            if not isinstance(error, (AccessDenied, Rejected, Unsupported)):
+            if is_transient(error):
                 self.outages.add(error)
             raise
         finally:

@@ -26,6 +26,7 @@ from uuid import UUID
 import msgspec
 
 from quorate.app.core.records.failures import ENCODING_ERRORS
+from quorate.app.core.transient import is_transient
 from quorate.app.values.checks import DECODING_ERRORS
 from quorate.app.values.codec import Codec
 from quorate.app.values.fidelity import SCALARS, contents, is_equal
@@ -33,16 +34,10 @@ from quorate.errors import (
     AccessDenied,
     CallFailed,
     ConfigError,
-    Indeterminate,
     LimitExceeded,
-    Moved,
-    NoQuorum,
-    NotHappened,
-    NotLeader,
     Overloaded,
     QuorateError,
     RequestTimeout,
-    Unreachable,
     Unsupported,
 )
 from quorate.limits import VALUE_BYTES_MAX
@@ -58,7 +53,6 @@ LOGGED_CHARACTERS_MAX: Final = 20_000
 """The limit for an exception's text in the log. Writing megabytes would block the worker."""
 TRACEBACKS_PER_SECOND: Final = 10
 """The limit per exception class. Formatting a traceback costs more than ten calls, so further errors get one line."""
-OUTAGES: Final = (Indeterminate, Moved, NoQuorum, NotLeader, Overloaded, Unreachable)
 _VALUE_CLASSES: Final = (date, datetime, time_of_day, timedelta, Decimal, UUID, tuple, set, frozenset, bytearray)
 _NO_TEXT: Final = "(its __str__ raised too)"
 
@@ -81,7 +75,7 @@ def is_prevention(error: BaseException) -> bool:
         return error._is_prevented or not error._has_run
     if members := members_of(error):
         return all(map(is_prevention, members))
-    if not (_is_outage(error) or isinstance(error, (AccessDenied, Unsupported, LimitExceeded))):
+    if not (is_transient(error) or isinstance(error, (AccessDenied, Unsupported, LimitExceeded))):
         return False
     if isinstance(error, QuorateError) and error._is_from_store:  # a store may be the user's own code
         return True
@@ -90,11 +84,6 @@ def is_prevention(error: BaseException) -> bool:
     if origin.startswith("quorate.app."):  # a nested call that is too slow or too large would fail again
         return isinstance(error, Overloaded) or not isinstance(error, (RequestTimeout, LimitExceeded))
     return origin.startswith("quorate.") and not origin.startswith("quorate.testing.")
-
-
-def _is_outage(error: BaseException) -> bool:
-    """Return whether an error says that the store or another component is not available."""
-    return isinstance(error, OUTAGES) or type(error) is NotHappened
 
 
 @final
@@ -150,7 +139,7 @@ class Exceptions:
             failure._is_outage, failure._is_prevented = error._is_outage, is_prevention(error)
         else:
             failure._declared = self.encode(error)
-            failure._is_outage, failure._is_prevented = _is_outage(error), is_prevention(error)
+            failure._is_outage, failure._is_prevented = is_transient(error), is_prevention(error)
         shown = _shortened(str(failure))
         if failure._is_outage:  # every retry of every key fails in the same way
             if time.monotonic() >= self._outage_logged_at + 1.0:

@@ -12,6 +12,7 @@ from typing import Any, Final, Generic, TypeVar, final, overload
 
 import msgspec
 
+from quorate.app.core.transient import is_transient
 from quorate.app.model.context import current
 from quorate.app.model.methods import Method, read
 from quorate.app.values.codec import Codec
@@ -21,12 +22,9 @@ from quorate.app.workflows.replay.replay import Replay, RunContext
 from quorate.errors import (
     Compacted,
     ConfigError,
-    Indeterminate,
     InvalidArgument,
-    Moved,
     NoSuchRun,
-    Overloaded,
-    Unreachable,
+    QuorateError,
 )
 
 __all__ = ["Output", "Retried", "page_method", "read_events"]
@@ -132,10 +130,11 @@ async def read_events(
         deadline = None if context is None else context.deadline
         try:
             page = await ask(after, POLL_SECONDS)
-        except (Indeterminate, Moved, Overloaded, Unreachable):
+        except QuorateError as error:
             now = time.monotonic()
             failing_since = failing_since or now
-            if now > failing_since + OUTAGE_SECONDS or (deadline is not None and now > deadline):
+            is_late = now > failing_since + OUTAGE_SECONDS or (deadline is not None and now > deadline)
+            if is_late or not is_transient(error):
                 raise
             await asyncio.sleep(PAUSE_SECONDS)
             continue

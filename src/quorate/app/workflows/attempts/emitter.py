@@ -79,7 +79,7 @@ class Emitter:
                 has_room = await self._send(items)
             except InvalidArgument:  # the run has ended
                 break
-            except QuorateError:
+            except QuorateError:  # also a refusal, because the items must not be lost; the step's timeout ends this
                 await asyncio.sleep(RETRY_SECONDS)
                 continue
             if not has_room:

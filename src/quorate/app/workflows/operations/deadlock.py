@@ -1,4 +1,4 @@
-"""Finds queued runs that can never be admitted, because the holders of their places wait for queued runs.
+"""Finds queued runs that can never be admitted, because the holders of their permits wait for queued runs.
 
 It asks the limits and the runs when a status or the health is read, so waiting costs nothing. The answers are not a
 snapshot, but a real deadlock does not change.
@@ -83,10 +83,10 @@ class DeadlockFinder:
         if record.is_queued:
             if is_holder or not record.limit:  # its admission is on its way, or it waits for its time
                 return False
-            if (place := (PREFIX + record.limit, record.group)) in self._seen:
+            if (queue := (PREFIX + record.limit, record.group)) in self._seen:
                 return True
-            self._seen.add(place)
-            rivals = await self._ask(place[0], b"", "rivals", record.group)
+            self._seen.add(queue)
+            rivals = await self._ask(queue[0], b"", "rivals", record.group)
             return bool(rivals) and await self._are_blocked(rivals[0][1])
         if not (record.is_waiting and record.waits) or record.timer is not None:
             return False

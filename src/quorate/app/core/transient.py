@@ -1,0 +1,20 @@
+"""Which errors are worth a retry. Every loop that waits out an outage asks here."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from quorate.errors import Indeterminate, Moved, NoQuorum, NotHappened, NotLeader, Overloaded, Unreachable
+
+__all__ = ["is_transient"]
+
+_TRANSIENT: Final = (Indeterminate, Moved, NoQuorum, NotLeader, Overloaded, Unreachable)
+
+
+def is_transient(error: BaseException) -> bool:
+    """Return whether the same request may succeed later, because a worker or a store is only unavailable for now.
+
+    This does not say that a retry is safe: after ``Indeterminate``, the request may have happened. A store raises a
+    plain ``NotHappened`` for an outage. Its other subclasses are refusals, which only a person can end.
+    """
+    return isinstance(error, _TRANSIENT) or type(error) is NotHappened
