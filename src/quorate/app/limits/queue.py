@@ -10,6 +10,8 @@ from collections import OrderedDict, deque
 from collections.abc import Iterator
 from typing import Final, final
 
+import msgspec
+
 from quorate.app.limits.records import GRANTED, RELEASED, WAITING, Bounds, Waiter
 from quorate.app.limits.starts import Starts
 
@@ -60,6 +62,7 @@ class WaitQueue:
         self._full: dict[str, dict[int, _Lane]] = {}
         """The lanes that have left their turns, because their group has all its permits."""
         self._pace = Starts()
+        self._unused = Starts()
         self._told: set[Waiter] = set()
         self._told_at = -math.inf
 
@@ -70,8 +73,8 @@ class WaitQueue:
             for group in list(self._full):
                 self._reopen(group)
 
-    def add(self, waiter: Waiter) -> None:
-        """Add a waiter, or a holder if it has a permit already."""
+    def add(self, waiter: Waiter, *, is_first: bool = False) -> None:
+        """Add a waiter, or a holder if it has a permit already. ``is_first`` puts it before others of the same time."""
         if waiter.state != WAITING:
             self._hold(waiter)
             return
@@ -80,7 +83,8 @@ class WaitQueue:
             lane = self.lanes[waiter.group, waiter.priority] = _Lane(waiter.group, waiter.priority)
             self._join_turns(lane)
         waiter.group = lane.group  # so that a long queue has one copy of the text
-        bisect.insort(lane.waiters, waiter, lo=lane.first, key=_since)
+        insert = bisect.insort_left if is_first else bisect.insort_right
+        insert(lane.waiters, waiter, lo=lane.first, key=_since)
         lane.size += 1
 
     def remove(self, waiter: Waiter) -> None:
@@ -93,6 +97,14 @@ class WaitQueue:
             if held := self._held.pop(waiter.group) - 1:
                 self._held[waiter.group] = held
             self._reopen(waiter.group)
+
+    def put_back(self, waiter: Waiter) -> Waiter:
+        """Undo a grant. Returns a new waiter at the holder's old position, whose group has the next turn."""
+        self.remove(waiter)
+        again = msgspec.structs.replace(waiter, state=WAITING)  # its lane may still list the granted one
+        self.add(again, is_first=True)
+        self._turns[waiter.priority].move_to_end(waiter.group, last=False)
+        return again
 
     def grant(self, room: int, now: float) -> list[Waiter]:
         """Give the free permits to the next waiters, at most ``room``. ``now`` is a monotonic time."""
@@ -120,8 +132,12 @@ class WaitQueue:
         return self._held.get(group, 0) >= (self.bounds.per_group or math.inf)
 
     def pace(self, now: float) -> float:
-        """Return the recent grants per second."""
-        return self._pace.count(now, PACE_SECONDS) / PACE_SECONDS
+        """Return the recent grants per second, without those that were not used."""
+        return max(self._pace.count(now, PACE_SECONDS) - self._unused.count(now, PACE_SECONDS), 0) / PACE_SECONDS
+
+    def count_unused(self, now: float) -> None:
+        """Note that a grant was returned before its work had begun."""
+        self._unused.add(now, 1, shortest=PACE_SECONDS / 4, longest=PACE_SECONDS)
 
     def soon(self, now: float) -> list[Waiter]:
         """Return the waiters whose turn is near at the present pace, except those that the last call returned."""
