@@ -27,11 +27,6 @@ KNOWN_FAULTS = [
     ),
     KnownFault("a failed run drops a signal", ("a signal that is sent as a message is kept",), ("failed",)),
     KnownFault(
-        "nobody hosts a limit that is rolled back",
-        ("health agrees with the rows", "a queued run is admitted", "a stored message is delivered"),
-        ("rolled back limit",),
-    ),
-    KnownFault(
         "a clean-up is cut short",
         ("the run follows the model", "a step that is given up ends", "a step follows durable outcomes"),
         ("clean-up",),
@@ -51,11 +46,6 @@ KNOWN_FAULTS = [
     KnownFault("the key of a signal outlives its run", ("a request for a run is not refused for an earlier run",)),
     KnownFault("a resumed run fails again with an old failure", ("one resume() is enough",), ("handler",)),
     KnownFault("an older worker refuses a new signal", ("a request for an open child does not fail",), ("new signal",)),
-    KnownFault(
-        "a step holds one permit while it waits for the other",
-        ("no step waits while its permits are free",),
-        ("two permits",),
-    ),
 ]
 
 

@@ -29,7 +29,7 @@ _MAP_IGNORES_INTERRUPTION = Edit(
     MAPPING, "if return_exceptions and is_interrupted() and not was_interrupted:", "if False:"
 )
 _SETTLING_SHARES_NO_COMMIT = Edit(DRIVER, "not (self.is_loaded and self.steps == self._position)", "False")
-_STORE_ERRORS = "except (Indeterminate, NoQuorum, Overloaded, Unreachable) as error:"
+_IS_REFUSAL = "if not is_transient(error):"
 
 CANCELS = (
     Mutation(
@@ -476,21 +476,21 @@ REQUESTS = (
         "result-fails-when-worker-dies",
         "result() raises ConnectionLost for a healthy run after its worker has died.",
         "6a0a05cf",
-        (Edit(HANDLE, "except (Indeterminate, Moved,", "except (RequestTimeout, Moved,"),),
+        (Edit(HANDLE, _IS_REFUSAL, "if not is_transient(error) or isinstance(error, ConnectionLost):"),),
         WORKFLOW_TESTS + "test_interruptions.py::test_result_keeps_waiting_after_the_worker_is_killed",
     ),
     Mutation(
         "result-fails-while-store-is-away",
         "result() raises CallFailed if the store cannot read a large outcome for a moment.",
         "32b1ec30",
-        (Edit(COMPONENT, _STORE_ERRORS, "except () as error:"),),
+        (Edit(COMPONENT, _IS_REFUSAL, "if True:"),),
         WORKFLOW_TESTS + "test_interruptions.py::test_result_waits_while_the_store_cannot_read_a_large_outcome",
     ),
     Mutation(
         "result-waits-for-denied-read",
         "result() waits forever if the store denies the read of a large outcome.",
         "8c856c08",
-        (Edit(COMPONENT, _STORE_ERRORS, "except QuorateError as error:"),),
+        (Edit(COMPONENT, _IS_REFUSAL, "if False:"),),
         WORKFLOW_TESTS + "test_interruptions.py::test_result_does_not_wait_for_a_store_that_denies_access",
     ),
     Mutation(

@@ -36,6 +36,20 @@ STORIES = {
         [Event(1.21, "execute", run="A/r10"), Event(1.91, "deploy")],
         seed=913, workers=3, store="database", commit_latency=0.15, value_max=2048,
     ),
+    "nobody hosts a limit that is rolled back": Story(
+        {"A": Node("workflow", [Node("sleep", seconds=4)], limit=True, slots=4)},
+        [
+            Event(0, "deploy", is_canary=True),
+            *(Event(1, "start", run=f"A/r{number}") for number in range(6)),
+            Event(2, "deploy", version=1),
+        ],
+        gate={"concurrency": 1, "since": 2},
+    ),
+    "a step holds one permit while it waits for the other": Story(
+        {"A": Node("workflow", [Node("map", [Node("step", plan=("linger",), concurrency=2, limit=True)], count=3)])},
+        [Event(0, "start", run="A/r1", group="x"), Event(1, "start", run="A/r2", group="y")],
+        pool={"per_group": 1},
+    ),
     "an erasure that is refused interrupts a step": Story(
         workflow(Node("step", plan=("linger",))), [START, Event(1, "erase", run="A/r1")]
     ),

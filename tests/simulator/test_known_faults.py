@@ -22,15 +22,6 @@ STORIES = {
         [START, Event(1, "send", run="A/r1", how="signal")],
         accounts={},
     ),
-    "nobody hosts a limit that is rolled back": Story(
-        {"A": Node("workflow", [Node("sleep", seconds=4)], limit=True, slots=4)},
-        [
-            Event(0, "deploy", is_canary=True),
-            *(Event(1, "start", run=f"A/r{number}") for number in range(6)),
-            Event(2, "deploy", version=1),
-        ],
-        gate={"concurrency": 1, "since": 2},
-    ),
     "a clean-up is cut short: q.map": Story(
         {
             "A": Node(
@@ -112,11 +103,6 @@ STORIES = {
             "B": Node("workflow", [Node("sleep", seconds=3)], slots=4),
         },
         [Event(0, "deploy", is_canary=True), *(Event(1, "start", run=f"A/r{number}") for number in range(8))],
-    ),
-    "a step holds one permit while it waits for the other": Story(
-        {"A": Node("workflow", [Node("map", [Node("step", plan=("linger",), concurrency=2, limit=True)], count=3)])},
-        [Event(0, "start", run="A/r1", group="x"), Event(1, "start", run="A/r2", group="y")],
-        pool={"per_group": 1},
     ),
 }
 

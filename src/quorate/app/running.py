@@ -40,6 +40,7 @@ from quorate.app.indexes.writer import IndexWriter
 from quorate.app.jobs.job import Job
 from quorate.app.jobs.scheduler import JobScheduler
 from quorate.app.limits.client import LimitClients
+from quorate.app.limits.late import LateLimits
 from quorate.app.limits.limit import Limit, open_clients, retired_limits
 from quorate.app.model.clock import Clock
 from quorate.app.model.component import Component
@@ -133,7 +134,7 @@ class Running:
         self.indexes: IndexWriter | None = None
         self.membership: Membership | None = None
         self.limit_clients: LimitClients | None = None
-        """Asks for the places of limits; None if the app has none."""
+        """Asks for the permits of limits; None if this process is not a worker."""
         self.engine: Engine | None = None
         """Serves the runs of this worker; None if the app has no workflow."""
         self.deployment: DeploymentCheck | None = None
@@ -210,9 +211,11 @@ class Running:
         return row.value
 
     async def _serve(self, options: WorkerOptions, secret: bytes, peers: Peers, stack: AsyncExitStack) -> None:
-        definitions, table = self.app.definitions, self.watcher.table
-        if retired := retired_limits(self.app._declarer, definitions, table.declarations):
-            definitions = definitions | retired
+        def find_retired_limits() -> dict[str, Definition]:
+            return retired_limits(self.app._declarer, definitions, table.declarations)
+
+        definitions, table = dict(self.app.definitions), self.watcher.table
+        definitions |= find_retired_limits()
         declarations = {definition.name: definition.declaration for definition in definitions.values()}
         has_run, combined = bool(table.declarations), for_catalog(declarations | table.declarations, table.format)
         binding = await stack.enter_async_context(
@@ -239,10 +242,9 @@ class Running:
             self.scheduler = JobScheduler(host, table, definitions["jobs"], jobs)
             stack.callback(self.scheduler.close)
             self.resources.add({JobScheduler: self.scheduler})
-        if self.app.limits or retired:
-            self.limit_clients = LimitClients(host, self.caller, self.watcher, lambda: self.name)
-            stack.enter_context(open_clients(self.limit_clients, self.app.limits))
-            self.resources.add({LimitClients: self.limit_clients})
+        self.limit_clients = clients = LimitClients(host, self.caller, self.watcher, lambda: self.name)
+        stack.enter_context(open_clients(clients, self.app.limits))
+        self.resources.add({LimitClients: clients})
         if programs := programs_of(definitions):
             self.engine = Engine(
                 host,
@@ -261,8 +263,7 @@ class Running:
             self._attributes[definition] = self.resources.for_component(definition.cls)
         runtime = host.environment.runtime
         self.monitor = monitor = HealthMonitor(host, self.watcher, lambda: count_stuck_runs(table, runtime))
-        if self.limit_clients is not None:
-            monitor.limits = self.limit_clients.loads
+        monitor.limits = clients.loads
         if self.engine is not None:
             monitor.recent_failures, monitor.find_deadlocks = self.engine.recent_failures, self.engine.find_deadlocks
         if self.engine is not None and options.worker.version:
@@ -316,9 +317,9 @@ class Running:
         here.channel = endpoint = Endpoint(recipients, here.receive)
         stack.callback(endpoint.leave)
         stack.push_async_callback(host.stop)
-        if self.limit_clients is not None:
-            self.limit_clients.start()
-            stack.callback(self.limit_clients.close)
+        clients.start()
+        stack.callback(clients.close)
+        stack.callback(LateLimits(clients, find_retired_limits, self._add_component, self._offer_components).close)
         publish = functools.partial(problems.publish, functools.partial(self.membership.publish, PROBLEMS))
         tasks.repeat(publish, after=math.inf, wake=problems.changed)
         stack.push_async_callback(self.membership.stop, options.stop_seconds)
@@ -350,6 +351,17 @@ class Running:
             await guard.finalize()
         stack.callback(tasks.repeat(finalizer.update, after=await finalizer.update(), wake=finalizer.changed).cancel)
         await stack.enter_context(closing(self.expiry)).start()
+
+    def _add_component(self, definition: Definition) -> None:
+        assert self.host is not None, "this process is a worker"
+        self._attributes[definition] = self.resources.for_component(definition.cls)
+        self.host.add_component(definition)
+        self.expiry.add_component(definition)
+
+    async def _offer_components(self, definitions: list[Definition]) -> None:
+        assert self.membership is not None, "the worker has joined"
+        declarations = {definition.name: definition.declaration for definition in definitions}
+        await self.membership.offer(declarations, {definition.name: definition.offer() for definition in definitions})
 
     def _take_over(self, message: HandOver, answer: SendAnswer) -> None:
         if self.membership is None:  # the worker listens before it joins

@@ -72,8 +72,7 @@ async def _compare_health(judge, caller):
         "store_down",
     ):
         if (reason in reasons) != expected.get(reason, False):
-            signs = judge.signs(None) if reason == "no_owner" else frozenset()
-            yield Violation(LAW, "health agrees with the rows", f"{reason} is {reason in reasons}", signs)
+            yield Violation(LAW, "health agrees with the rows", f"{reason} is {reason in reasons}")
     open_runs = {f"{life.workflow} {life.id!r}" for life in _lives(judge) if life.last.record.ended is None}
     for problems in (await read_problems(admin.client)).values():
         for problem in problems:

@@ -173,14 +173,7 @@ class Judge:
 
     def signs(self, model):
         """Return the circumstances of a model that known faults need."""
-        workers = self.stage.workers
         signs = {
-            "rolled back limit": any(
-                first and any(worker.started_at < first.ready_at for worker in self.stage.live_workers())
-                and not self.declares(self.stage, limit)
-                for limit in ("pool", "gate")
-                for first in [next((worker for worker in workers if self.declares(worker, limit)), None)]
-            ),
             "clean-up": model and model.has_loose_clean_up and any(map(_is_unfinished_clean_up, model.asks)),
         }  # fmt: skip
         return frozenset(name for name, holds in signs.items() if holds)

@@ -208,8 +208,7 @@ def _due_step(judge, model, ask, name):
         ):
             return None
     if uses_pool or "concurrency" in options:
-        signs = frozenset(["two permits"] * bool(uses_pool and "concurrency" in options))
-        return Violation("permits", "no step waits while its permits are free", text, signs | judge.signs(model))
+        return Violation("permits", "no step waits while its permits are free", text, judge.signs(model))
     return Violation(LAW, "an open step is attempted", text, judge.signs(model))
 
 

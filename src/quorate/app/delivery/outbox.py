@@ -25,6 +25,7 @@ from quorate.app.core._core import Changes, calls_of_messages
 from quorate.app.core.records.messages import PAIR_BYTES, StoredMessage
 from quorate.app.core.records.slots import Claim, Slot
 from quorate.app.core.records.wire import Call
+from quorate.app.core.transient import is_transient
 from quorate.app.delivery.fair_queue import QueuePolicy
 from quorate.app.delivery.work import (
     ROUTING,
@@ -52,9 +53,7 @@ from quorate.errors import (
     Indeterminate,
     InvalidArgument,
     Moved,
-    Overloaded,
     QuorateError,
-    Unreachable,
 )
 
 __all__ = ["Outbox"]
@@ -222,9 +221,7 @@ class Outbox(WorkKind):
         elif not isinstance(error, InvalidArgument):
             if changes:  # the receiver makes progress, and the message may only have arrived out of order
                 return Done(True)
-            return Prevented(
-                error, owner if isinstance(error, (Indeterminate, Moved, Overloaded, Unreachable)) else None
-            )
+            return Prevented(error, owner if is_transient(error) else None)
         policy = self._definitions[message.component].methods[message.method].retry or RETRY
         failures = message.failures + 1
         retry_at = now if failures == policy.attempts else now + policy.pause_after(failures, storage.clock)

@@ -19,7 +19,7 @@ import msgspec
 
 from quorate.aio import Client, Session
 from quorate.api import op
-from quorate.app.core.records.slots import Claim, Declaration, SlotId, claim_key
+from quorate.app.core.records.slots import Claim, Declaration, Offer, SlotId, claim_key
 from quorate.app.core.records.wire import HandOver, Reply, SendAnswer
 from quorate.app.placement.plan import Placer, PlanWrite, has_successor
 from quorate.app.placement.table import (
@@ -118,7 +118,7 @@ class Membership:
         self._client = client
         self._watcher = watcher
         self._host = host
-        self._declarations = declarations
+        self._declarations = dict(declarations)
         self._ttl = ttl
         self._check = check
         self._on_lost = on_lost
@@ -236,6 +236,13 @@ class Membership:
         self.worker = msgspec.structs.replace(self.worker, **changes)
         row = op.put(WORKERS + self.worker.name, msgspec.json.encode(self.worker), owned=True)
         return (await commit_with_reserve(self._client.transaction().then(row), session=session)).revision
+
+    async def offer(self, declarations: Mapping[str, Declaration], offers: Mapping[str, Offer]) -> None:
+        """Take slots of more components, which other workers have declared."""
+        if self._session is None:
+            raise SessionLost("the worker has lost its session and is rejoining")
+        self._declarations.update(declarations)
+        await self._announce(self._session, offers={**self.worker.offers, **offers})
 
     async def publish(self, prefix: str, value: bytes | None) -> None:
         """Write or delete a row that is named after this worker, and disappears with its session."""

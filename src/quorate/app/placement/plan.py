@@ -249,7 +249,7 @@ class Placer:
         """
         while self._prepared_changes != table.placement_changes:
             self._prepared_changes = table.placement_changes
-            for component, declaration in self.declarations.items():
+            for component, declaration in list(self.declarations.items()):  # the worker may add one meanwhile
                 if declaration.kind == "sharded" and self._valid_targets(component, table) is None:
                     self._targets(component, declaration, table)
                     yield

@@ -21,6 +21,7 @@ from quorate.app.core._core import new_message
 from quorate.app.core.durations import FOREVER_SECONDS, Duration, to_seconds
 from quorate.app.core.records.messages import StoredMessage
 from quorate.app.core.records.runs import JournalEntry
+from quorate.app.core.transient import is_transient
 from quorate.app.limits.records import check_group, check_priority
 from quorate.app.model.context import current
 from quorate.app.model.listing import Listing
@@ -35,12 +36,9 @@ from quorate.app.workflows.replay.replay import Replay, RunContext
 from quorate.errors import (
     ConfigError,
     ConnectionLost,
-    Indeterminate,
     InvalidArgument,
-    Moved,
-    Overloaded,
+    QuorateError,
     RequestTimeout,
-    Unreachable,
     Unsupported,
 )
 
@@ -348,7 +346,9 @@ class WorkflowHandle(_Reference, Generic[In, Out]):
                 entry: JournalEntry = await self.caller.call(
                     self._with(wait + ANSWER_SECONDS, None), method, (wait,), {}
                 )
-            except (Indeterminate, Moved, Overloaded, Unreachable) as error:
+            except QuorateError as error:
+                if not is_transient(error):
+                    raise
                 if time.monotonic() >= deadline:
                     if isinstance(error, ConnectionLost):  # the next owner may have been waiting since
                         raise RequestTimeout(f"{self!r} has no result within the timeout: {error}") from error

@@ -111,7 +111,7 @@ class RunPermits:
         self.expects_grant = False
         """Whether the run should stay loaded, because a permit may come soon."""
         self.inherited: set[str] = set()
-        """While the run is parked: its steps that may have been running when a worker died."""
+        """The waiting steps that may have been running when a worker died."""
         self._parking = parking
         self._owned = owned
         self._key = key
@@ -122,22 +122,17 @@ class RunPermits:
     def __bool__(self) -> bool:
         return bool(self._tickets)
 
-    @property
-    def is_patient(self) -> bool:
-        """The name by which ``core/runs/open_steps.pxi`` reads :attr:`expects_grant`."""
-        return self.expects_grant
-
     def adopt(self, on_turn: OnTurn) -> None:
         """Give the tickets to the driver of their run."""
         self._unpark()
         self._on_turn = on_turn
 
-    def park(self, inherited: set[str], timer: float | None) -> None:
+    def park(self, timer: float | None) -> None:
         """Keep the tickets, none of which may have its permit, without a driver. The run wakes at its ``timer``."""
         self._parking.deadlines.remove(self)
         if timer is not None:  # the run's only reminder is the one for the next owner
             self._alarm = self._parking.clock.call_later(min(timer - self._parking.clock.now(), 86_400.0), self._wake)
-        self._on_turn, self.inherited = None, inherited
+        self._on_turn = None
         self._parking.parked.setdefault(self._owned.slot_id, {})[self._key] = self
 
     def _unpark(self) -> None:

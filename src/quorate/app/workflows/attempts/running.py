@@ -150,7 +150,7 @@ class RunningAttempts:
         """Leave the waiting steps to the worker, because the run is unloaded."""
         permits, self.permits = self.permits, None
         if permits:
-            permits.park(permits.inherited, self.stored.record.timer)
+            permits.park(self.stored.record.timer)
         elif permits is not None:
             permits.release_all()
 

@@ -12,6 +12,7 @@ from quorate.app.core.durations import Duration, to_seconds
 from quorate.app.core.records.runs import INPUT, SCHEMA, JournalEntry, RunRecord, Status
 from quorate.app.core.records.slots import Declaration
 from quorate.app.core.records.wire import STEP
+from quorate.app.core.transient import is_transient
 from quorate.app.limits.limit import Limit
 from quorate.app.limits.records import check_group
 from quorate.app.model.component import Component
@@ -40,11 +41,9 @@ from quorate.app.workflows.replay.program import POLICY, Program
 from quorate.app.workflows.workflow import Workflow
 from quorate.errors import (
     ConfigError,
-    Indeterminate,
     InvalidArgument,
     LimitExceeded,
     Moved,
-    NoQuorum,
     Overloaded,
     QuorateError,
     Rejected,
@@ -221,7 +220,9 @@ class Runs(Component[str]):
         if record.ended is not None:
             try:
                 outcome = await driver.stored.outcome()
-            except (Indeterminate, NoQuorum, Overloaded, Unreachable) as error:  # a large one is read from the store
+            except QuorateError as error:  # a large one is read from the store
+                if not is_transient(error):
+                    raise
                 raise Refused(Unreachable(str(error))) from None
             yield outcome
             if has_waited and not waiters.results and self._activation.streams == 1:
