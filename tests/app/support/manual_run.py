@@ -19,10 +19,11 @@ NONE = msgspec.msgpack.encode(None)
 class ManualRun:
     """Runs ``script(self)`` as the workflow of a :class:`World`. A step ``do(name)`` is known by that name."""
 
-    def __init__(self, script, world=None):
+    def __init__(self, script, world=None, *, waits_for_clean_up=True):
         self.world = world or World()
         self.program = self.world.Flow.__quorate__.cls.__quorate_program__
         self.record = RunRecord("0" * 24, version=1, status="running", started=START, digest=b"", epoch=1)
+        self.record = msgspec.structs.replace(self.record, waits_for_clean_up=waits_for_clean_up)
         self.entries = {INPUT: JournalEntry("input", INPUT, START, value=NONE)}
         self.now = START
         self._create(script).begin(self.entries[INPUT])

@@ -294,15 +294,15 @@ async def test_code_that_swallows_its_unloading_has_no_effect(world, caplog):
 async def test_task_that_ignores_the_end_of_its_run_leaves_it_stuck(world):
     async def script(self, input):
         async def stubborn():
-            with contextlib.suppress(asyncio.CancelledError):
-                await self.go.wait()
-            await self.sleep(DAY)  # here
+            while True:
+                with contextlib.suppress(asyncio.CancelledError):
+                    await self.sleep(DAY)  # here
 
         task = asyncio.create_task(stubborn())
         await self.do("a")
         return task.done()
 
-    await world.assert_stuck(await world.start(script), "a task waits again after run() has ended")
+    await world.assert_stuck(await world.start(script), "a task keeps waiting after run() has ended")
 
 
 # Steps that end their worker

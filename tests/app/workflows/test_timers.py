@@ -177,22 +177,6 @@ async def test_clean_up_in_an_anyio_group_has_the_same_order_in_each_replay():
         assert run.outcome == "done"
 
 
-@in_event_loop
-async def test_task_that_sleeps_after_the_end_of_its_run_leaves_it_stuck():
-    async def script(self):
-        async def stubborn():
-            with contextlib.suppress(asyncio.CancelledError):
-                await asyncio.sleep(5)
-            await asyncio.sleep(5)
-
-        self.task = asyncio.create_task(stubborn())
-        await self.do("a")
-
-    with ManualRun(script) as run:
-        run.finish("a")
-        assert "waits again after run() has ended" in run.replay.fault.reason
-
-
 @in_world
 async def test_race_in_a_loop_loses_no_signal_if_it_cancels_its_loser(world):
     async def script(self, input):

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import sys
 from collections.abc import Awaitable, Callable, Iterable
-from typing import Any, Literal, TypeVar, overload
+from typing import Any, Literal, TypeVar, final, overload
 
 from quorate.app.model.context import current
+from quorate.app.workflows.replay.loop import RunTask, is_cancellation
 from quorate.app.workflows.replay.replay import RunContext
-from quorate.errors import InvalidArgument
+from quorate.errors import Canceled, InvalidArgument
 
 __all__ = ["map"]
 
@@ -33,13 +36,118 @@ async def map(
     * ``function``: a step, an idempotent call, or an ``async`` function that awaits steps.
     * ``window``: how many items are open at a time.
     * ``return_exceptions``: whether an error takes the place of its item's result. Otherwise the first error cancels
-      the other items, and is raised when they have ended. The cancel of the run is always raised.
+      the other items, and is raised when they have ended. The cancel of the run is never returned.
+
+    However it ends, it cancels each open item once, and waits for all of them, as a ``TaskGroup`` does. Without
+    ``return_exceptions``, the error of an item's clean-up takes the place of a cancel, as in any ``finally`` block.
 
     Raises InvalidArgument for a ``window`` that is not a whole number of at least 1. Without items, it may be 0.
     """
     results: list[Any] = list(items)
     if type(window) is not int or window < min(len(results), 1):  # so that window=len(items) fits an empty list
         raise InvalidArgument(f"invalid window={window!r}: expected a whole number of at least 1")
+    context = current.get()
+    if isinstance(context, RunContext) and not context.replay.waits_for_clean_up:
+        await _map_with_gather(function, results, window, return_exceptions)
+    elif results:
+        await _Map(function, results, return_exceptions).run(window)
+    return results
+
+
+@final
+class _Map:
+    """Replaces each item of a list with its result. Each of its tasks takes one item after the other."""
+
+    def __init__(self, function: Callable[[Any], Awaitable[Any]], results: list[Any], return_exceptions: bool) -> None:
+        self._function = function
+        self._results = results
+        self._return_exceptions = return_exceptions
+        self._pending = enumerate(results)
+        self._tasks: dict[asyncio.Future[None], None] = {}
+        """Those that have not ended."""
+        self._errors: list[BaseException] = []
+        self._is_ending = False
+        self._changed: asyncio.Future[None] = asyncio.Future()
+        """Is resolved when a task has failed, and when the last one has ended."""
+
+    async def run(self, window: int) -> None:
+        for _ in range(min(window, len(self._results))):
+            task = asyncio.ensure_future(self._work())
+            task.add_done_callback(self._remove_task)
+            self._tasks[task] = None
+        try:
+            await self._changed
+            if self._errors:
+                raise self._errors[0]
+        except GeneratorExit:
+            raise
+        except BaseException as cause:
+            if (error := await self._end_items(cause)) is cause:
+                raise
+            raise error from error.__cause__
+
+    async def _work(self) -> None:
+        task = asyncio.current_task()
+        for index, item in self._pending:
+            if self._must_stop(task):
+                raise asyncio.CancelledError
+            try:
+                self._results[index] = await self._function(item)
+            except Exception as error:
+                if not self._return_exceptions:
+                    self._is_ending = True
+                    raise
+                # The class says nothing: a canceled child raises Canceled too, and a clean-up may raise another error.
+                if self._must_stop(task):
+                    raise asyncio.CancelledError from error
+                self._results[index] = error
+
+    def _must_stop(self, task: object) -> bool:
+        return self._is_ending or _has_cancel_of_run(task)
+
+    def _remove_task(self, task: asyncio.Future[None]) -> None:
+        del self._tasks[task]
+        try:
+            task.result()
+        except BaseException as error:
+            self._errors.append(error)
+        if (self._errors or not self._tasks) and not self._changed.done():
+            self._changed.set_result(None)
+
+    async def _end_items(self, cause: BaseException) -> BaseException:
+        """Cancel the open items, wait for them, and return the error to raise."""
+        self._is_ending, is_canceled = True, not self._errors or cause is not self._errors[0]
+        self._errors.clear()
+        for task in self._tasks:
+            if not _has_cancel_of_run(task):
+                task.cancel()
+        with _shield_from_anyio():
+            while self._tasks:
+                self._changed = asyncio.Future()
+                try:
+                    await self._changed
+                except asyncio.CancelledError as cancel:  # it outranks earlier errors, or it would be lost
+                    cause = cause if is_canceled and isinstance(cause, Canceled) else cancel
+                    is_canceled = True
+                    self._errors.clear()
+        failures = (error for error in self._errors if not is_cancellation(error))
+        return next(failures, cause) if is_canceled else cause
+
+
+def _has_cancel_of_run(task: object) -> bool:
+    return isinstance(task, RunTask) and task.is_ending
+
+
+def _shield_from_anyio() -> contextlib.AbstractContextManager[object]:
+    """A canceled scope of AnyIO cancels its task again in each pass of the loop, so the task could never wait."""
+    anyio = sys.modules.get("anyio")
+    return contextlib.nullcontext() if anyio is None else anyio.CancelScope(shield=True)
+
+
+async def _map_with_gather(
+    function: Callable[[Any], Awaitable[Any]], results: list[Any], window: int, return_exceptions: bool
+) -> None:
+    """The map of Quorate 0.4, on which the journals of its runs depend. A cancel ends it with its first item."""
     pending = enumerate(results)
     gathering: Any = None  # an eager task starts before it exists
 
@@ -71,7 +179,6 @@ async def map(
             task.cancel()
         await asyncio.wait(tasks)
         raise
-    return results
 
 
 def _is_run_canceled() -> bool:

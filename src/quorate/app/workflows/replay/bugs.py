@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 import dis
 import logging
 import traceback
-from typing import Final
+from collections.abc import Iterable
+from typing import Any, Final
 
 import msgspec
 
@@ -75,9 +77,9 @@ def report_unawaited(program: Program, id: str, loop: RunLoop, *, is_silent: boo
             _log.error("%s %r has a bug at %s: %s", program.name, id, fault.line, fault.reason, exc_info=fault.error)
 
 
-def waiting_line(program: Program, loop: RunLoop) -> str:
-    """Return the line at which the oldest task waits in the user's code."""
-    for task in loop.tasks:
+def waiting_line(program: Program, tasks: Iterable[asyncio.Task[Any]]) -> str:
+    """Return the line at which the first of some tasks waits in the user's code."""
+    for task in tasks:
         frames, awaited = [], task.get_coro()
         while (frame := getattr(awaited, "cr_frame", None)) is not None:
             frames.append((frame, frame.f_lineno))

@@ -15,7 +15,7 @@ from types import MethodType
 from typing import Any, Final, final
 
 from quorate import errors
-from quorate.app.workflows.replay.loop import RunLoop, is_cancellation
+from quorate.app.workflows.replay.loop import RunLoop, RunTask, is_cancellation
 
 __all__ = ["Cancellation", "cancel_awaits"]
 
@@ -29,7 +29,10 @@ class Canceled(errors.Canceled, asyncio.CancelledError):
 
 @final
 class Cancellation:
-    """Cancels all tasks of a loop, none of which may be running, and follows their clean-up."""
+    """Cancels all tasks of a loop, none of which may be running, and follows the steps of their clean-up.
+
+    Only a run without ``waits_for_clean_up`` needs the latter. ``clean_up.py`` ends the others.
+    """
 
     def __init__(self, loop: RunLoop, text: str) -> None:
         self._loop: Final = loop
@@ -45,6 +48,8 @@ class Cancellation:
         # A group resumes before its tasks, so that they see its cancel and this one as one.
         for task in list(loop.tasks):
             task.cancel()
+            if isinstance(task, RunTask):
+                task.is_ending = True
 
     def _resume(self, task: asyncio.Task[Any], arguments: tuple[Any, ...]) -> tuple[Any, ...]:
         if task not in self._unaware or not arguments or arguments[0] is not task._fut_waiter:  # type: ignore[attr-defined]
@@ -72,14 +77,13 @@ class Cancellation:
         self._waiter = self._loop.create_future()
         await self._waiter
 
-    def end_clean_up(self) -> bool:
-        """End that wait if its time has come, and return whether it has. Call this when all tasks wait."""
+    def advance(self) -> None:
+        """End that wait if its time has come, and run the code. Call this when all tasks wait."""
         while self._clean_up and self._clean_up[-1].done():
             self._clean_up.pop()
-        if self._waiter is None or self._waiter.done() or self._clean_up:
-            return False
-        self._waiter.set_result(None)
-        return True
+        if not (self._waiter is None or self._waiter.done() or self._clean_up):
+            self._waiter.set_result(None)
+            self._loop.drain()
 
 
 @final

@@ -12,11 +12,11 @@ import sys
 from collections.abc import Callable
 from typing import Any, Final, TypeAlias, final
 
-from quorate.app.core._core import BaseRunLoop
+from quorate.app.core._core import BaseRunLoop, Step
 from quorate.app.values.exceptions import members_of
 from quorate.errors import Canceled
 
-__all__ = ["RunLoop", "Watcher", "creator_of", "is_cancellation"]
+__all__ = ["RunLoop", "RunTask", "Watcher", "creator_of", "is_cancellation"]
 
 _FOREIGN: Final = (
     "add_reader", "add_writer", "create_connection", "create_datagram_endpoint", "create_server",
@@ -39,15 +39,33 @@ def is_cancellation(error: BaseException | None) -> bool:
 
 def creator_of(task: asyncio.Task[Any]) -> asyncio.Task[Any] | None:
     """Return the task that has created another one, if there was one."""
-    return task.creator if isinstance(task, _Task) else None
+    return task.creator if isinstance(task, RunTask) else None
 
 
 @final
-class _Task(asyncio.Task[Any]):
-    """A task with the same hash in each replay. ``TaskGroup`` and ``wait`` keep their tasks in sets."""
+class RunTask(asyncio.Task[Any]):
+    """Any task of a run but that of ``run``.
+
+    It has the same hash in each replay, because ``TaskGroup`` and ``wait`` keep their tasks in sets. It also notes what
+    ``clean_up.py`` has to know.
+    """
 
     creator: asyncio.Task[Any] | None = None
     is_clean_up = False
+    """Whether code that handled an exception has created it, after the cancel or the end of the run."""
+    is_helper = False
+    """Whether its creator had been canceled by then, or is a helper itself."""
+    is_ending = False
+    """Whether the cancel, the end or the restart of the run has reached it."""
+    is_spared = False
+    """While this is set, it refuses to be canceled."""
+    cancels = 0
+    """Like ``cancelling()``, which Python 3.10 lacks."""
+    awaited_at_cancel: asyncio.Future[Any] | None = None
+    wait: Step | None = None
+    """Its last wait for a time, a signal or a child."""
+    timers = 0
+    """How many of the timers that it has started are running."""
 
     def __init__(self, number: int, coroutine: Any, **options: Any) -> None:
         self._number = number
@@ -55,6 +73,26 @@ class _Task(asyncio.Task[Any]):
 
     def __hash__(self) -> int:
         return self._number
+
+    @property
+    def awaited(self) -> asyncio.Future[Any] | None:
+        """The future at which it is suspended."""
+        return self._fut_waiter  # type: ignore[attr-defined, no-any-return]
+
+    def cancel(self, msg: Any = None) -> bool:
+        """See ``asyncio.Task``."""
+        if self.is_spared:
+            return False
+        self.cancels += 1
+        self.awaited_at_cancel = self.awaited
+        return super().cancel(msg)
+
+    if sys.version_info >= (3, 11):
+
+        def uncancel(self) -> int:
+            """See ``asyncio.Task``."""
+            self.cancels = max(self.cancels - 1, 0)
+            return super().uncancel()
 
 
 @final
@@ -68,12 +106,16 @@ class RunLoop(BaseRunLoop, asyncio.AbstractEventLoop):  # type: ignore[misc]  # 
     def is_cleaning_up(self) -> bool:
         """Return whether the running code handles an exception, or is a task that such code made after a cancel."""
         error, task = sys.exc_info()[1], asyncio.current_task(self)
-        return (error is not None and error is not self._outer_error) or (isinstance(task, _Task) and task.is_clean_up)
+        return (error is not None and error is not self._outer_error) or (
+            isinstance(task, RunTask) and task.is_clean_up
+        )
 
     def _close_generator(self, generator: Any) -> None:
         """Close a generator that the code has dropped. One that the garbage collector finds later runs no more code."""
         if self.is_draining and not self.is_quiet:
-            self.create_task(generator.aclose())
+            task = self.create_task(generator.aclose())
+            if isinstance(task, RunTask):
+                task.cancels = 1  # GeneratorExit takes the place of a cancel
 
     def _call_watched(self, callback: Any, arguments: tuple[Any, ...], context: Any) -> asyncio.Handle:
         task = getattr(callback, "__self__", None)
@@ -87,7 +129,7 @@ class RunLoop(BaseRunLoop, asyncio.AbstractEventLoop):  # type: ignore[misc]  # 
             return handle
         if not self._interrupted:
             self._ready.append(asyncio.Handle(self._sort_interrupted, (), self))
-        self._interrupted.append((hash(task) if isinstance(task, _Task) else -1, handle))
+        self._interrupted.append((hash(task) if isinstance(task, RunTask) else -1, handle))
         return handle
 
     def _sort_interrupted(self) -> None:
@@ -129,8 +171,9 @@ class RunLoop(BaseRunLoop, asyncio.AbstractEventLoop):  # type: ignore[misc]  # 
 
     def _create_other_task(self, coroutine: Any, options: dict[str, Any]) -> asyncio.Task[Any]:
         self._next_hash += 1
-        task = _Task(self._next_hash - 1, coroutine, loop=self, **options)
-        task.creator = asyncio.current_task(self)
+        task = RunTask(self._next_hash - 1, coroutine, loop=self, **options)
+        task.creator = creator = asyncio.current_task(self)
+        task.is_helper = isinstance(creator, RunTask) and (creator.cancels > 0 or creator.is_helper)
         task.is_clean_up = self.tracks_clean_up and self.is_cleaning_up()
         return task
 

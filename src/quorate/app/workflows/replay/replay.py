@@ -35,7 +35,8 @@ from quorate.app.workflows.journal.records import STEPS_MAX, StartOptions, resto
 from quorate.app.workflows.replay.bugs import CanceledBug, describe_bug, report_unawaited, waiting_line
 from quorate.app.workflows.replay.cancellation import Cancellation, cancel_awaits
 from quorate.app.workflows.replay.children import Children, StepMaker
-from quorate.app.workflows.replay.loop import RunLoop
+from quorate.app.workflows.replay.clean_up import CleanUp, cancel_except
+from quorate.app.workflows.replay.loop import RunLoop, RunTask
 from quorate.app.workflows.replay.patches import PATCHES_MAX, Patches
 from quorate.app.workflows.replay.program import POLICY, Program
 from quorate.app.workflows.replay.steps import (
@@ -126,7 +127,8 @@ class Replay(BaseReplay):
     warning: Fault | None
     _patches: Patches | None
     _timers: Timers | None
-    _cancellation: Cancellation | None
+    _cancellation: Cancellation | CleanUp | None
+    """What is advanced whenever all tasks wait."""
     _settled: asyncio.Future[None] | None
 
     steps_max = STEPS_MAX
@@ -145,6 +147,8 @@ class Replay(BaseReplay):
     _bug: Fault | None = None
     """The exception of ``run``, unless the journal has more than the code has used."""
     _unloaded_tasks: Sequence[asyncio.Task[Any]] = ()
+    _late_cancel: Error | None = None
+    """The cancel that was pending when ``run`` returned, if it has been delivered during the clean-up."""
 
     @functools.cached_property
     def _followed(self) -> dict[str, str]:
@@ -170,6 +174,11 @@ class Replay(BaseReplay):
     def is_replaying(self) -> bool:
         """Whether the code that runs now has run before, or runs only to be unloaded."""
         return self.position <= self._seen or self.is_unloaded
+
+    @property
+    def waits_for_clean_up(self) -> bool:
+        """Whether ``q.map`` and the end of the run wait for all clean-up. Otherwise they act as in Quorate 0.4."""
+        return bool(self._record.waits_for_clean_up)
 
     def take_patches(self) -> dict[str, Any]:
         """Return the fields of the record that have the patches, which must be durable before the next step starts."""
@@ -239,8 +248,8 @@ class Replay(BaseReplay):
 
     def _check_tasks(self) -> None:
         loop = self.loop
-        while self._cancellation is not None and self._cancellation.end_clean_up():
-            loop.drain()
+        if self._cancellation is not None and (self.fault is None or not self._record.waits_for_clean_up):
+            self._cancellation.advance()
         if loop.failed:
             report_unawaited(self.program, self.id, loop, is_silent=self.is_replaying)
         if not (self.steps or self.waits or self.ending):
@@ -292,6 +301,8 @@ class Replay(BaseReplay):
             self._cancel_bug(msgspec.msgpack.decode(entry.value, type=CanceledBug), text)
         elif entry.cancels_tasks and self.can_cancel_bug():
             self._cancel_bug(self._progress(), text)
+        elif isinstance(self._cancellation, CleanUp) and self.fault is None:
+            self.is_ending, self._late_cancel = True, Error("Canceled", text)
         elif self.is_ending or self.fault is not None:
             return
         elif entry.cancels_tasks:
@@ -350,7 +361,7 @@ class Replay(BaseReplay):
         return Fault(reason, self._waiting_line())
 
     def _waiting_line(self) -> str:
-        return waiting_line(self.program, self.loop)
+        return waiting_line(self.program, self.loop.tasks)
 
     # Executing run()
 
@@ -368,7 +379,7 @@ class Replay(BaseReplay):
             if self.is_unloaded:
                 return
             error = raised
-            if self._cancellation is not None and self._restart is None:
+            if isinstance(self._cancellation, Cancellation) and self._restart is None:
                 error = self._cancellation.convert(raised)
             ending = Ending(error=store_error(error, program.extensions.exceptions))
             if ending.error is None and self._restart is None:
@@ -386,8 +397,17 @@ class Replay(BaseReplay):
         if self._main._must_cancel:  # type: ignore[attr-defined]  # a TaskGroup repeats a cancel that it has replaced
             with contextlib.suppress(asyncio.CancelledError):
                 await asyncio.sleep(0)
-        if self._cancellation is not None:
-            await self._cancellation.wait_for_clean_up()
+        if not self._record.waits_for_clean_up:
+            if isinstance(self._cancellation, Cancellation):
+                await self._cancellation.wait_for_clean_up()
+        elif len(self.loop.tasks) > 1:
+            # A missed cancel is stored first. A replay could not tell it from one that came during the clean-up.
+            self.is_ending = not has_missed_cancel
+            self._cancellation = CleanUp(self.loop, self.steps, self.waits, self._warn_of_task, self._refuse_task)
+            await self._cancellation.ended
+            self.is_ending, self._cancellation = True, None
+            if self._late_cancel is not None and ending.error is None:
+                ending, self._restart, has_missed_cancel = Ending(error=self._late_cancel), None, False
         self._has_ended_tasks = True
         if len(self.loop.tasks) > 1 or self._timers is not None or self.steps:
             await self._settle()
@@ -450,6 +470,16 @@ class Replay(BaseReplay):
         reason = f"run() has caught q.Canceled and {action}: raise it again to end the run as canceled"
         self.warning = self.warning or Fault(reason, line)
 
+    def _warn_of_task(self, reason: str, task: RunTask) -> None:
+        self.warning = Fault(reason, self._line_of(task))
+
+    def _refuse_task(self, reason: str, task: RunTask) -> None:
+        self.refuse(reason, self._line_of(task))
+
+    def _line_of(self, task: RunTask) -> str:
+        creator = [task.creator] if isinstance(task.creator, RunTask) else []  # gather(self.go.wait()) has no line
+        return waiting_line(self.program, [task, *creator])
+
     def _prepare(
         self, kind: Kind, name: str, method: Method, arguments: tuple[Any, ...], named: dict[str, Any]
     ) -> Step:
@@ -501,19 +531,21 @@ class Replay(BaseReplay):
         step.until = None if seconds is None else self.loop.now + seconds
         if self._has_ended_tasks:
             self.refuse(_WAITS_AFTER_END, step.line)
+        if len(self.loop.tasks) > 1 and isinstance(task := asyncio.current_task(self.loop), RunTask):
+            task.wait = step
         return await self._await(step)
 
     def _start_timer(self, when: float, callback: Any, arguments: tuple[Any, ...], context: Any) -> asyncio.TimerHandle:
         timers = self._timers = self._timers or Timers(self.loop, self.waits)
         handle, step = timers.create(self.position, self.line(), when, callback, arguments, context)
-        is_by_task = not self.is_unloaded and asyncio.current_task(self.loop) is not None
-        if is_by_task and not self.loop.is_cleaning_up():  # a clean-up may have a timeout
+        task = None if self.is_unloaded else asyncio.current_task(self.loop)
+        if task is not None and not self.loop.is_cleaning_up():  # a clean-up may have a timeout
             if self._has_ended_tasks:
                 self.refuse(_WAITS_AFTER_END, step.line)
             elif self.is_canceled and not self.is_ending:
                 self._warn_of_going_on("waits again", step.line)
         if self.fault is None and not self.is_unloaded:
-            timers.start(handle, step)
+            timers.start(handle, step, task)
             self.new_waits.append(step)
             if self._patches is not None and self._patches.is_watching:
                 self._patches.begin(step)
@@ -547,9 +579,10 @@ class Replay(BaseReplay):
     def _begin_after_cancel(self, step: Step) -> None:
         is_cleaning_up = self.loop.is_cleaning_up()
         if step.kind in WAITS:
-            if not self.is_ending and (self._cancellation is not None or not is_cleaning_up):
+            may_wait = self._cancellation is None or (self._record.waits_for_clean_up and step.until is not None)
+            if not (self.is_ending or (is_cleaning_up and may_wait)):
                 self._warn_of_going_on("waits again", step.line)
-        elif is_cleaning_up and self._cancellation is not None:
+        elif is_cleaning_up and isinstance(self._cancellation, Cancellation):
             self._cancellation.add_clean_up(step.future)
         elif not (is_cleaning_up or self.is_ending):
             self._warn_of_going_on(f"goes on with {step.name}", step.line)
@@ -602,6 +635,10 @@ class Replay(BaseReplay):
                 self._restart = self.program.encode(input, self.program.input_type, "the input")
             except QuorateError as error:
                 self.stop(str(error))
-            if asyncio.current_task() is not self._main:
+            task = asyncio.current_task()
+            if task is not self._main and isinstance(task, RunTask) and self._record.waits_for_clean_up:
+                task.cancels, task.is_ending = task.cancels + 1, True  # the error below is its one cancel
+                cancel_except([self._main], {task})
+            elif task is not self._main:
                 self._main.cancel()
         raise asyncio.CancelledError("the run restarts")

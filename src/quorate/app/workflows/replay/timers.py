@@ -10,7 +10,7 @@ import asyncio
 import math
 from typing import Any, Final, final
 
-from quorate.app.workflows.replay.loop import RunLoop
+from quorate.app.workflows.replay.loop import RunLoop, RunTask
 from quorate.app.workflows.replay.steps import Step
 
 __all__ = ["TIMER", "Timers"]
@@ -21,9 +21,10 @@ TIMER: Final = "timer@"
 
 @final
 class _Handle(asyncio.TimerHandle):
-    __slots__ = ("key", "timers")
+    __slots__ = ("key", "task", "timers")
 
     key: str
+    task: RunTask | None
     timers: Timers
 
     def cancel(self) -> None:
@@ -38,7 +39,7 @@ class Timers:
     def __init__(self, loop: RunLoop, waits: dict[str, Step]) -> None:
         self._loop: Final = loop
         self._waits: Final = waits
-        self._handles: Final[dict[str, asyncio.TimerHandle]] = {}
+        self._handles: Final[dict[str, _Handle]] = {}
         self._position = self._count = 0
 
     def __contains__(self, key: str) -> bool:
@@ -46,7 +47,7 @@ class Timers:
 
     def create(
         self, position: int, line: str, when: float, callback: Any, arguments: tuple[Any, ...], context: Any
-    ) -> tuple[asyncio.TimerHandle, Step]:
+    ) -> tuple[_Handle, Step]:
         """Return a timer that has not started, and its wait. Raises ValueError."""
         if math.isnan(when):
             raise ValueError("invalid time of a timer: it is not a number")
@@ -57,23 +58,33 @@ class Timers:
         step.key = f"{step.target}#{self._count}"
         step.since, step.position = self._loop.now, position
         step.until = None if when == math.inf else max(when, self._loop.now)
-        handle.key, handle.timers = step.key, self
+        handle.key, handle.task, handle.timers = step.key, None, self
         return handle, step
 
-    def start(self, handle: asyncio.TimerHandle, step: Step) -> None:
-        """Add a timer to the waits."""
+    def start(self, handle: _Handle, step: Step, task: asyncio.Task[Any] | None) -> None:
+        """Add a timer to the waits. ``task`` is the one that has asked for it."""
         self._handles[step.key], self._waits[step.key] = handle, step
+        if isinstance(task, RunTask):
+            if handle._args and isinstance(handle._args[0], asyncio.Future):  # as in asyncio.sleep()
+                task.wait, step.future = step, handle._args[0]
+            if step.until is not None:
+                handle.task = task
+                task.timers += 1
 
     def fire(self, key: str) -> bool:
         """Schedule the callback of a timer, or return False if the key is that of another step."""
         handle = self._handles.pop(key, None)
         if handle is not None:
+            if handle.task is not None:
+                handle.task.timers -= 1
             self._loop.schedule(handle)
         return handle is not None
 
     def remove(self, key: str) -> None:
         """Remove a timer from the waits, if it is there."""
-        self._handles.pop(key, None)
+        handle = self._handles.pop(key, None)
+        if handle is not None and handle.task is not None:
+            handle.task.timers -= 1
         self._waits.pop(key, None)
 
     def cancel_all(self) -> None:

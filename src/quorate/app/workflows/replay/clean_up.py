@@ -1,0 +1,178 @@
+"""How a run with ``waits_for_clean_up`` ends its other tasks, once ``run`` has returned or raised.
+
+Each task is canceled once, and the run then waits for it. What happens to a task depends on where it is:
+
+* In a clean-up, it is left alone, unless it waits for a signal or a child without a timeout.
+* Anywhere else, it is canceled. That includes a task that has caught an earlier cancel, and has gone on.
+* If it goes on after this cancel too, it may await steps, but each of its waits is canceled.
+
+Journals depend on these rules, and on the order of the cancels.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import itertools
+import sys
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any, Final, final
+
+from quorate.app.workflows.replay.loop import RunLoop, RunTask
+from quorate.app.workflows.replay.steps import Step
+
+__all__ = ["CleanUp", "cancel_except"]
+
+ROUNDS_MAX: Final = 100
+"""How often tasks are canceled between two outcomes."""
+_AWAITED: Final = ("cr_await", "ag_await", "gi_yieldfrom")
+_HANDLED_ERROR: Final = -1 if sys.version_info >= (3, 11) else -2
+"""Where a suspended coroutine has the exception that it handles, among the objects that it refers to."""
+
+_NO_TIMEOUT: Final = "a clean-up waits without a timeout after run() has ended, so it is canceled again: add a timeout"
+_GOES_ON: Final = "a task waits again after run() has ended, so it is canceled again: let it end when it is canceled"
+_NEVER_ENDS: Final = "a task keeps waiting after run() has ended, however often it is canceled: let it end"
+
+
+@final
+class CleanUp:
+    """Ends all tasks but the running one, and then resolves ``ended``.
+
+    ``warn`` and ``refuse`` are told a reason, and the task that it concerns.
+    """
+
+    def __init__(
+        self, loop: RunLoop, steps: dict[str, Step], waits: dict[str, Step],
+        warn: Callable[[str, RunTask], None], refuse: Callable[[str, RunTask], None],
+    ) -> None:  # fmt: skip
+        self.ended: Final[asyncio.Future[None]] = loop.create_future()
+        self._loop: Final = loop
+        self._steps: Final = steps
+        self._waits: Final = waits
+        self._warn: Final = warn
+        self._refuse: Final = refuse
+        self._main: Final = asyncio.current_task(loop)
+        self._canceled: Final[set[RunTask]] = set()
+        """The tasks that the end of the run has canceled."""
+        self._changed: dict[asyncio.Task[Any], None] = dict.fromkeys(loop.tasks)
+        """The tasks that have run since they were last examined. The others need no look, and may be thousands."""
+        self._helpers: Final[dict[object, dict[RunTask, None]]] = {}
+        """The tasks that each task has created in its clean-up."""
+        loop.tracks_clean_up = True
+        loop.watchers.append(self._note_change)
+        self._cancel([task for task in self._others(loop.tasks) if not _is_cleaning_up(task)])
+
+    def advance(self) -> None:
+        """Cancel the tasks that the run must not wait for, and run the code. Call this when all tasks wait."""
+        for rounds in itertools.count():
+            if self.ended.done():
+                return
+            if len(self._loop.tasks) == 1:
+                self._loop.watchers.remove(self._note_change)
+                self.ended.set_result(None)
+            elif rounds == ROUNDS_MAX:
+                self._refuse(_NEVER_ENDS, self._others(self._loop.tasks)[-1])
+                return
+            elif tasks := [task for task in self._take_changed() if self._must_cancel(task)]:
+                self._cancel(tasks)
+            elif self._steps or any(wait.until is not None for wait in self._waits.values()):
+                return
+            else:  # they wait for a queue, an event or one another, and no outcome will wake them
+                tasks = self._others(self._loop.tasks)
+                self._warn(_NO_TIMEOUT, tasks[-1])
+                self._cancel(tasks)
+            self._loop.drain()
+
+    def _note_change(self, task: asyncio.Task[Any], arguments: tuple[Any, ...]) -> tuple[Any, ...]:
+        self._changed[task] = None
+        return arguments
+
+    def _take_changed(self) -> list[RunTask]:
+        changed, self._changed = list(self._changed), {}
+        for task in changed:  # the list grows
+            changed += self._helpers.pop(task, ())
+        tasks = self._others(dict.fromkeys(changed))
+        for task in tasks:
+            if task.is_helper:
+                self._helpers.setdefault(task.creator, {})[task] = None
+        return sorted(tasks, key=hash)
+
+    def _others(self, tasks: Iterable[asyncio.Task[Any]]) -> list[RunTask]:
+        return [task for task in tasks if isinstance(task, RunTask) and task is not self._main and not task.done()]
+
+    def _must_cancel(self, task: RunTask) -> bool:
+        is_cleaning_up, wait = _is_cleaning_up(task), task.wait
+        if not (is_cleaning_up or task in self._canceled):
+            return True
+        if wait is None or wait.future is not task.awaited:
+            return False
+        if is_cleaning_up and (wait.until is not None or _has_timeout(task)):
+            return False
+        self._warn(_NO_TIMEOUT if is_cleaning_up else _GOES_ON, task)
+        return True
+
+    def _cancel(self, tasks: list[RunTask]) -> None:
+        self._canceled.update(tasks)
+        for task in tasks:
+            task.is_ending = True
+        if tasks:
+            cancel_except(tasks, set(self._others(self._loop.tasks)).difference(tasks))
+
+
+def cancel_except(tasks: Iterable[asyncio.Task[Any]], spared: set[RunTask]) -> None:
+    """Cancel each task once. A task that awaits a spared one gets its cancel when that one has ended."""
+    cancels = {task: getattr(task, "cancels", 0) for task in tasks}
+    for one in spared:
+        one.is_spared = True
+    for task, count in cancels.items():
+        if getattr(task, "cancels", 0) == count:  # otherwise a task that awaits it has passed its cancel on
+            task.cancel()
+    for one in spared:
+        one.is_spared = False
+
+
+def _is_cleaning_up(task: RunTask) -> bool:
+    """Return whether a task has yet to get its cancel, still handles it, or works for a task that does."""
+    if task.cancels:
+        awaited = task.awaited
+        if awaited is None or awaited.done() or awaited is task.awaited_at_cancel or _handles_error(task):
+            return True
+    if task.is_clean_up and _is_gathered(task):  # gather() raises the first error without waiting for the others
+        return True
+    creator = task.creator
+    return task.is_helper and isinstance(creator, RunTask) and not creator.done() and _is_cleaning_up(creator)
+
+
+def _is_gathered(task: RunTask) -> bool:
+    return any(getattr(callback, "__module__", "") == "asyncio.tasks" for callback, _ in task._callbacks or ())
+
+
+def _has_timeout(task: asyncio.Task[Any] | None) -> bool:
+    """Return whether a timer runs for a task, as that of ``asyncio.timeout``, or for the task that it helps."""
+    if not isinstance(task, RunTask):
+        return False
+    return bool(task.timers) or (task.is_helper and _has_timeout(task.creator))
+
+
+def _handles_error(task: RunTask) -> bool:
+    """Return whether a suspended task is in an ``except`` or ``finally`` block, or ``__aexit__``, with an exception.
+
+    ``sys.exc_info()`` at the start of a step would not do: once an inner coroutine has been resumed with an error, it
+    leaves out what the outer ones handle.
+    """
+    return any(isinstance(gc.get_referents(one)[_HANDLED_ERROR], BaseException) for one in _stack_of(task))
+
+
+def _stack_of(task: RunTask) -> Iterator[object]:
+    """Yield the coroutines and generators in which a task is suspended."""
+    awaited: object = task.get_coro()
+    while awaited is not None:
+        if name := _link_of(awaited):
+            yield awaited
+            awaited = getattr(awaited, name)
+        else:  # a future, or a wrapper such as the result of asend()
+            awaited = next(filter(_link_of, gc.get_referents(awaited)), None)
+
+
+def _link_of(coroutine: object) -> str:
+    return next((name for name in _AWAITED if hasattr(type(coroutine), name)), "")
