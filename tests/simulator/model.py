@@ -48,12 +48,13 @@ class Ask:
     resolve: object = None
     abandoned_at: int | None = None
     """The position behind which the program has given it up."""
-    is_clean_up: bool = False
     is_compensation: bool = False
     start: "Ask | None" = None
     """For a child's result: the start of that child in this journal."""
     options: dict = dataclasses.field(default_factory=dict)
     """Those of a start."""
+    future: object = None
+    """For a timer: the future that it resolves."""
     entry: object = None
     error: Exception | None = None
     """What it has raised in the program."""
@@ -74,14 +75,22 @@ class Task(asyncio.Task):
 
     def __init__(self, coroutine, loop, number):
         self.number, self.cancels, self.gets_canceled_run = number, 0, False
+        self.is_told_of_end = self.is_canceled_by_end = self.is_spared = False
+        self.has_cancel_ahead = self.is_in_handler = False
         super().__init__(_Converting(coroutine, self), loop=loop)
         self._log_destroy_pending = False
 
     def __hash__(self):
         return self.number
 
+    @property
+    def is_cleaning_up(self):
+        return self.cancels > 0 and (self.has_cancel_ahead or self.is_in_handler)
+
     def cancel(self, msg=None):
-        self.cancels += 1
+        if self.is_spared:
+            return False
+        self.cancels, self.has_cancel_ahead = self.cancels + 1, True
         return super().cancel(msg)
 
     def uncancel(self):
@@ -96,11 +105,12 @@ class _Converting(collections.abc.Coroutine):
         self._coroutine, self._task = coroutine, task
 
     def send(self, value):
-        self._task.gets_canceled_run = False
+        self._task.gets_canceled_run = self._task.has_cancel_ahead = self._task.is_in_handler = False
         return self._coroutine.send(value)
 
     def throw(self, error, *_):
         is_canceled, self._task.gets_canceled_run = self._task.gets_canceled_run, False
+        self._task.has_cancel_ahead = self._task.is_in_handler = False
         is_cancel = isinstance(error, (asyncio.CancelledError, q.Canceled))
         return self._coroutine.throw(Canceled() if is_canceled and is_cancel else error)
 
@@ -133,6 +143,7 @@ class Loop(asyncio.AbstractEventLoop):
     def call_at(self, when, callback, *arguments, context=None):
         model, handle = self.model, asyncio.Handle(callback, arguments, self, context)
         ask = model.create("timer", f"@{model.position}", seconds=when - self.time())
+        ask.future = next(iter(arguments), None)
         model.open(ask, lambda entry: self.ready.append(handle))
         return types.SimpleNamespace(cancel=lambda: (handle.cancel(), model.abandon(ask)))
 
@@ -141,6 +152,8 @@ class Loop(asyncio.AbstractEventLoop):
         return self.tasks[-1]
 
     def create_future(self):
+        if (task := asyncio.current_task(self)) is not None:  # it is about to wait
+            task.is_in_handler = sys.exc_info()[1] is not None
         return asyncio.Future(loop=self)
 
     def time(self):
@@ -172,14 +185,8 @@ class Model:
         self.is_canceled = self.is_ending = False
         self.bugs = []
         """The positions at which the program has raised a bug, whether or not that has left ``run``."""
-        self.has_loose_clean_up = False
-        """Whether something has had to wait for the clean-up of another task, which asyncio itself would not do."""
-        self._has_guarded_map = any(
-            node.kind in ("try", "finally") and any(inner.kind == "map" for inner in node.walk())
-            for node in program.story.nodes()
-        )
         self._compensations, self._starts, self._restart = [], {}, None
-        self._canceled_before_end = set()
+        self._late_ending = None
         self._numbers = collections.defaultdict(lambda: itertools.count(1))
         self._loop = Loop(self)
         begin = chapter.entries["input"]
@@ -232,7 +239,8 @@ class Model:
     def _cancel(self, entry):
         if entry.value and self.ending is not None and self.ending[0] == "returns":  # it has found no await
             self.ending, self.is_ending, self.bug_at = None, False, self.position
-        if self.is_ending:
+        if self.is_ending:  # it was pending when run() returned, and the other tasks still clean up
+            self._late_ending, self.is_canceled = ("raises", "Canceled"), True
             return
         if (self.bug_at is None) == bool(entry.value):
             raise Mismatch(f"the cancel at {entry.position} {'has' if entry.value else 'has not'} ended a bug")
@@ -244,14 +252,13 @@ class Model:
             self._main = self._loop.create_task(self._end(("raises", "Canceled")))
             return
         for task in self._others(None):
-            task.gets_canceled_run = True
+            task.gets_canceled_run = task.is_told_of_end = True
             task.cancel()
 
     def _advance(self):
         self._loop.drain()
-        while self.is_ending and (tasks := [ask.task for ask in self.waiting if self._outlasts_run(ask)]):
-            for task in tasks:
-                task.cancel()
+        while self.is_ending and (tasks := list(filter(self._outlasts_run, self._others(self._main)))):
+            self._cancel_for_end(tasks)
             self._loop.drain()
         if self.is_ending and not self._settled.done() and not self._others(self._main):
             self.waiting = [ask for ask in self.waiting if ask.kind not in WAITS]
@@ -259,11 +266,26 @@ class Model:
                 self._settled.set_result(None)
                 self._loop.drain()
 
-    def _outlasts_run(self, ask):
-        """Return whether a task goes on after its cancel, or its clean-up waits without an end."""
-        if ask.is_abandoned or ask.is_compensation or ask.kind == "timer" or ask.task.done():
-            return False
-        return not ask.is_clean_up or (ask.kind in WAITS and ask.seconds is None)
+    def _outlasts_run(self, task):
+        """Return whether a task lacks its cancel, waits again after it, or waits without an end in its clean-up."""
+        waits = [ask for ask in self.waiting if ask.task is task and ask.kind in WAITS]
+        if task.is_cleaning_up:
+            return bool(waits) and all(ask.seconds is None for ask in waits)
+        return not task.is_canceled_by_end or any(
+            ask.kind != "timer" or ask.future is task._fut_waiter for ask in waits
+        )
+
+    def _cancel_for_end(self, tasks):
+        """Cancel each of some tasks once, and no other task, although asyncio passes a cancel on to what is awaited."""
+        others, cancels = self._others(self._main), {task: task.cancels for task in tasks}
+        for task in others:
+            task.is_spared = task not in cancels
+        for task in tasks:
+            task.is_told_of_end = task.is_canceled_by_end = True
+            if task.cancels == cancels[task]:
+                task.cancel()
+        for task in others:
+            task.is_spared = False
 
     def _others(self, main):
         return [task for task in self._loop.tasks if task is not main and not task.done()]
@@ -297,16 +319,12 @@ class Model:
 
     async def _end(self, ending):
         self.is_ending, self._settled = True, _Uncancelable(loop=self._loop)
-        if any(ask.is_clean_up for ask in self.waiting):
-            self.has_loose_clean_up |= not (self.is_canceled and all(task.cancels for task in self._others(self._main)))
-        for task in self._others(self._main):
-            if task.cancels:
-                self._canceled_before_end.add(task)
-            else:
-                task.cancel()
         with contextlib.suppress(asyncio.CancelledError):  # a TaskGroup may have repeated a cancel
-            await asyncio.sleep(0)
+            if self._main._must_cancel:
+                await asyncio.sleep(0)
+        self._cancel_for_end([task for task in self._others(self._main) if not task.is_cleaning_up])
         await self._settled
+        ending = self._late_ending if self._late_ending and ending[0] != "raises" else ending
         for compensate in reversed(self._compensations) if ending[0] == "raises" else ():
             await compensate()
         self.ending = ending
@@ -333,11 +351,7 @@ class Model:
     def open(self, ask, resolve):
         ask.position, ask.since, ask.resolve, ask.task = self.position, self.now, resolve, asyncio.current_task()
         ask.handles = sys.exc_info()[1]
-        ask.is_clean_up = _is_cancel(ask.handles)
         ask.is_compensation = self.is_ending and ask.task is self._main
-        self.has_loose_clean_up |= ask.is_clean_up and ask.kind in WAITS and ask.task is not self._main
-        self.has_loose_clean_up |= ask.is_clean_up and self.is_ending and self.is_canceled
-        self.has_loose_clean_up |= ask.is_clean_up and ask.task in self._canceled_before_end
         self.asks.append(ask)
         self.waiting.append(ask)
 
@@ -378,32 +392,28 @@ class Model:
                     if task.done() and not return_exceptions:
                         task.result()
         except (Exception, asyncio.CancelledError) as error:
-            failure = await self._end_items([task for task in tasks if not task.done()], error, return_exceptions)
-            # As in any finally block, the error of a clean-up takes the place of the cancel.
-            raise failure or error from None
+            open_tasks = [task for task in tasks if not task.done()]
+            raise await self._end_items(open_tasks, error, return_exceptions) from None
         return [q.Canceled() if task.cancelled() else task.exception() or task.result() for task in tasks]
 
     async def _end_items(self, tasks, error, return_exceptions):
-        """Cancel the items of a map, and wait for them. Returns the error that replaces a cancel, or None."""
-
-        def first_failure():
-            may_replace = is_cancel and not return_exceptions and ended and not ended[0].cancelled()
-            return ended[0].exception() if may_replace else None
-
-        ended, is_cancel = [], isinstance(error, asyncio.CancelledError)
+        """Cancel the items of a map, and wait for them. Returns the error that the map raises."""
+        ended = []
         for task in tasks:
             task.add_done_callback(ended.append)
-            if not task.cancels:
+            if not task.is_told_of_end:
                 task.cancel()
         while open_tasks := [task for task in tasks if not task.done()]:
-            if is_cancel and (self._has_guarded_map or first_failure() or not self.is_canceled):
-                self.has_loose_clean_up |= any(ask.is_clean_up for ask in self.waiting)
             try:
-                await asyncio.wait(open_tasks, return_when=asyncio.FIRST_COMPLETED)
-            except asyncio.CancelledError:
-                self.has_loose_clean_up = True
-        self.has_loose_clean_up |= bool(first_failure()) and len(ended) > 1
-        return first_failure()
+                await asyncio.wait(open_tasks)
+            except asyncio.CancelledError as cancel:  # noqa: PERF203
+                error = error if isinstance(error, Canceled) else cancel
+                ended.clear()
+        if return_exceptions or not isinstance(error, asyncio.CancelledError):
+            return error
+        # As in any finally block, the error of a clean-up takes the place of the cancel.
+        errors = (task.exception() for task in ended if not task.cancelled())
+        return next((one for one in errors if one and not isinstance(one, q.Canceled)), error)
 
     def on_failure(self, method, *arguments, **named):
         self._compensations.append(functools.partial(method, *arguments, **named))
@@ -424,10 +434,6 @@ class _Uncancelable(asyncio.Future):
 
 async def _call(function, item):
     return await function(item)
-
-
-def _is_cancel(error):
-    return error is not None and (isinstance(error, asyncio.CancelledError) or _is_cancel(error.__context__))
 
 
 def _fits(ask, entry):

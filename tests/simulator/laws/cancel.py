@@ -105,11 +105,7 @@ def _check_effect(judge, life, acknowledged_at):
         if acknowledged_at < ended_at:
             text = f"{life.name} has {end.write.status}, although its cancel was acknowledged before run() {first.how}"
             has_moved = any(write.process is not first.process for write in chapter.writes if write.record.cancel)
-            was_stuck = "stuck" in life.statuses(chapter.since, first.ended)
-            signs = frozenset(
-                ["fails after a move"] * (has_moved and not has_returned)
-                + ["moves after its return"] * (was_stuck and has_returned and end.write.process is not first.process)
-            )
+            signs = frozenset(["fails after a move"] * (has_moved and not has_returned))
             yield Violation(LAW, "a cancel reaches the code", text, signs)
         elif (late := wall_time - deadline) > (_backward_steps(judge) if has_returned else judge.stage.clock_spread):
             text = f"{life.name} has {end.write.status}, although run() {first.how} {late:.3f} s after its deadline"

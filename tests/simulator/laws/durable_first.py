@@ -18,5 +18,4 @@ def check(judge):
         for attempt in judge.attempts_in(model.chapter):
             if attempt.began < begins[attempt.step, attempt.at]:
                 text = f"the {attempt} has begun before the outcome that leads to it was durable"
-                signs = frozenset(["clean-up"] * model.has_loose_clean_up)  # the model then begins it at another place
-                yield Violation(LAW, "a step follows durable outcomes", text, signs)
+                yield Violation(LAW, "a step follows durable outcomes", text)

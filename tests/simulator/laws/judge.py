@@ -181,12 +181,5 @@ class Judge:
                 for limit in ("pool", "gate")
                 for first in [next((worker for worker in workers if self.declares(worker, limit)), None)]
             ),
-            "clean-up": model and model.has_loose_clean_up and any(map(_is_unfinished_clean_up, model.asks)),
         }  # fmt: skip
         return frozenset(name for name, holds in signs.items() if holds)
-
-
-def _is_unfinished_clean_up(ask):
-    """If its outcome shares a commit, the engine may have gone on after the outcome before it."""
-    entry = ask.entry
-    return ask.is_clean_up and (entry is None or entry.shares_commit or (entry.error or {}).get("kind") == "Canceled")

@@ -25,8 +25,7 @@ def check(judge):
             elif write.status == "stuck" and is_new and not _has_reason(judge, chapter, write):
                 record = write.record
                 text = f"{chapter.life.name} is stuck at {record.line}: {record.reason[:300]}"
-                signs = frozenset(["wait in a clean-up"] * ("a task waits again" in record.reason))
-                yield Violation(LAW, "a run is stuck only for a reason of the manual", text, signs)
+                yield Violation(LAW, "a run is stuck only for a reason of the manual", text)
     for model in judge.fitting_models():
         for ask in model.asks:
             if ask.seconds is not None and ask.entry is not None and ask.entry.until is not None:
