@@ -190,7 +190,7 @@ def play(run, interpreter, seed):
             run.finish(choice, error=FAILED if rng.random() < 0.1 else None)
 
 
-async def compare(world, program, seed, expected):
+async def compare(world, program, seed, expected, waits_for_clean_up):
     """Return whether the cancel has ended the run."""
     interpreters = []
 
@@ -199,7 +199,7 @@ async def compare(world, program, seed, expected):
         interpreters.append(Interpreter(self.do))
         await interpreters[-1].main(program)
 
-    with ManualRun(script, world) as run:
+    with ManualRun(script, world, waits_for_clean_up=waits_for_clean_up) as run:
         trace, interrupted = play(run, interpreters[0], seed)
         assert trace == expected, seed
         assert all(isinstance(interpreters[0].errors[number], q.Canceled) for number in interrupted or ()), seed
@@ -214,7 +214,8 @@ async def compare(world, program, seed, expected):
 
 
 @pytest.mark.parametrize("depth", [2, 3, 4])
-def test_cancel_does_what_asyncio_does(depth):
+@pytest.mark.parametrize("waits_for_clean_up", [False, True])
+def test_cancel_does_what_asyncio_does(depth, waits_for_clean_up):
     world, canceled = World(), 0
     for seed in range(PROGRAMS):
         program = generate(random.Random(f"{depth}/{seed}"), itertools.count(), depth)
@@ -223,5 +224,5 @@ def test_cancel_does_what_asyncio_does(depth):
             expected, _ = play(plain, plain.interpreter, seed)
         finally:
             plain.close()
-        canceled += asyncio.run(compare(world, program, seed, expected))
+        canceled += asyncio.run(compare(world, program, seed, expected, waits_for_clean_up))
     assert canceled > PROGRAMS / 3
