@@ -42,7 +42,6 @@ KNOWN_FAULTS = [
         ("same child again", "id used again"),
     ),
     KnownFault("a failure overtakes a cancel in a move", ("a cancel reaches the code",), ("fails after a move",)),
-    KnownFault("a stuck run loses its cancel in a move", ("a cancel reaches the code",), ("moves after its return",)),
     KnownFault("the key of a signal outlives its run", ("a request for a run is not refused for an earlier run",)),
     KnownFault("a resumed run fails again with an old failure", ("one resume() is enough",), ("handler",)),
     KnownFault("an older worker refuses a new signal", ("a request for an open child does not fail",), ("new signal",)),

@@ -25,9 +25,10 @@ WAITS = "quorate.app.workflows.machine.waits"
 WORKFLOW_TESTS = "tests/app/workflows/"
 LIMIT_TESTS = "tests/app/limits/"
 
-_MAP_IGNORES_INTERRUPTION = Edit(
-    MAPPING, "if return_exceptions and is_interrupted() and not was_interrupted:", "if False:"
+_MAP_TAKES_NEXT_ITEM = Edit(
+    MAPPING, "in self._pending:\n            if self._must_stop(task):", "in self._pending:\n            if False:"
 )
+_MAP_STOPS = "if self._must_stop(task):\n                    raise asyncio.CancelledError from error"
 _SETTLING_SHARES_NO_COMMIT = Edit(DRIVER, "not (self.is_loaded and self.steps == self._position)", "False")
 _IS_REFUSAL = "if not is_transient(error):"
 
@@ -99,17 +100,12 @@ CANCELS = (
         "q.map(return_exceptions=True) starts further items after the run's cancel if the clean-up of an item fails.",
         "6a0a05cf",
         (
+            _MAP_TAKES_NEXT_ITEM,
             Edit(
                 MAPPING,
-                "pending = enumerate(results)",
-                "pending, began_canceled = enumerate(results), _is_run_canceled()",
+                _MAP_STOPS,
+                _MAP_STOPS.replace(":", " and (isinstance(error, Canceled) or not _is_run_canceled()):"),
             ),
-            Edit(
-                MAPPING,
-                "is_cancel = _is_run_canceled() and not was_canceled",
-                'is_cancel = type(error).__name__ == "Canceled" and _is_run_canceled() and not began_canceled',
-            ),
-            _MAP_IGNORES_INTERRUPTION,
         ),
         WORKFLOW_TESTS + "test_interruptions.py::test_map_starts_no_item_after_a_cancel_whose_clean_up_fails",
     ),
@@ -118,11 +114,8 @@ CANCELS = (
         "q.map(return_exceptions=True) starts further items after a timeout or the run's end if a clean-up fails.",
         "32b1ec30",
         (
-            Edit(
-                MAPPING,
-                "if return_exceptions and is_interrupted()",
-                "if return_exceptions and _is_run_canceled() and not was_canceled and is_interrupted()",
-            ),
+            _MAP_TAKES_NEXT_ITEM,
+            Edit(MAPPING, _MAP_STOPS, _MAP_STOPS.replace(":", " and _is_run_canceled():")),
         ),
         WORKFLOW_TESTS + "test_interruptions.py::test_interrupted_map_starts_no_item_after_a_clean_up_that_fails",
     ),
@@ -133,8 +126,9 @@ CANCELS = (
         (
             Edit(
                 MAPPING,
-                "if return_exceptions and is_interrupted()",
-                "if return_exceptions and _is_run_canceled() == was_canceled and is_interrupted()",
+                _MAP_STOPS,
+                "if _is_run_canceled() and not isinstance(error, Canceled): [one.cancel() for one in self._tasks]\n"
+                "                " + _MAP_STOPS,
             ),
         ),
         WORKFLOW_TESTS
@@ -142,9 +136,9 @@ CANCELS = (
     ),
     Mutation(
         "map-fails-with-eager-tasks",
-        "q.map raises NameError outside of a run if the loop has an eager task factory.",
+        "q.map fails outside of a run if the loop has an eager task factory.",
         "8c856c08",
-        (Edit(MAPPING, "gathering: Any = None", "pass"),),
+        (Edit(MAPPING, "task = asyncio.current_task()", "self._tasks[task := asyncio.current_task()]"),),
         WORKFLOW_TESTS + "test_map.py::test_map_works_outside_of_a_run_and_with_eager_tasks",
         needs="q.map outside of a run, and asyncio.eager_task_factory of Python 3.12",
     ),

@@ -9,6 +9,7 @@ from simulator.play import judge
 from simulator.story import Event, Node, Story
 
 START = Event(0, "start", run="A/r1")
+RELEASE = [Node("step", seconds=0.3)]
 SLOW_CLEAN_UP = Node("finally", [Node("step", seconds=100)], [Node("step", seconds=4)])
 
 
@@ -102,6 +103,36 @@ STORIES = {
     "a decorator hides the patches of run()": Story(
         workflow(Node("patch", [Node("step")], []), is_decorated=True),
         [Event(0, "deploy"), Event(4, "start", run="A/r1", after=0.5)],
+    ),
+    "a clean-up is cut short: q.map": Story(
+        {
+            "A": Node(
+                "workflow",
+                [Node("wait_for", [Node("map", [Node("finally", [Node("step", seconds=3)], RELEASE)], count=4)])],
+            )
+        },
+        [START],
+    ),
+    "a clean-up is cut short: gather": Story(
+        {
+            "A": Node(
+                "workflow",
+                [Node("gather", [Node("finally", [Node("signal")], [Node("sleep"), *RELEASE])], [Node("signal")])],
+            )
+        },
+        [START, Event(1, "cancel", run="A/r1")],
+    ),
+    "a wait in a clean-up makes the run stuck": Story(
+        {
+            "A": Node(
+                "workflow", [Node("background", [Node("finally", [Node("signal")], [Node("sleep")])]), Node("step")]
+            )
+        },
+        [START],
+    ),
+    "a stuck run loses its cancel in a move": Story(
+        {"A": Node("workflow", [Node("background", [SLOW_CLEAN_UP]), Node("step", seconds=0.5), Node("bug", until=2)])},
+        [START, Event(1, "cancel", run="A/r1"), Event(1.5, "deploy"), Event(4, "stop")],
     ),
 }  # fmt: skip
 

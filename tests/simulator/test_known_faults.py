@@ -9,7 +9,6 @@ from simulator.story import Event, Node, Story
 START = Event(0, "start", run="A/r1")
 FAILS = Node("step", plan=("fail",), attempts=1)
 RELEASE = [Node("step", seconds=0.3)]
-SLOW_CLEAN_UP = Node("finally", [Node("step", seconds=100)], [Node("step", seconds=4)])
 STORIES = {
     "unloading runs a finally block under an attempt": Story(
         {"A": Node("workflow", [Node("step", seconds=3)], sets_tenant=True)}, [START, Event(1, "deploy")]
@@ -54,23 +53,11 @@ STORIES = {
         },
         [START, Event(4, "resume", run="A/r1", from_step=1)],
     ),
-    "a wait in a clean-up makes the run stuck": Story(
-        {
-            "A": Node(
-                "workflow", [Node("background", [Node("finally", [Node("signal")], [Node("sleep")])]), Node("step")]
-            )
-        },
-        [START],
-    ),
     "a failure overtakes a cancel in a move": Story(
         {"A": Node("workflow", [Node("gather", [FAILS], RELEASE, return_exceptions=True, reraises=True)])},
         [START, Event(0, "cancel", run="A/r1", cue="attempt"), Event(0, "stop", cue="attempt", delay=0.2)],
         store="database",
         commit_latency=0.15,
-    ),
-    "a stuck run loses its cancel in a move": Story(
-        {"A": Node("workflow", [Node("background", [SLOW_CLEAN_UP]), Node("step", seconds=0.5), Node("bug", until=2)])},
-        [START, Event(1, "cancel", run="A/r1"), Event(1.5, "deploy"), Event(4, "stop")],
     ),
     "the key of a signal outlives its run": Story(
         {"A": Node("workflow", [Node("signal")], retention=0.5)},
