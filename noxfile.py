@@ -172,7 +172,7 @@ def slow(session: nox.Session) -> None:
     with contextlib.ExitStack() as stack:
         pythons = {
             f"QUORATE_{release.upper()}_PYTHON": stack.enter_context(installed_release(session, release))
-            for release in ("0f045d3", "fb1f381", "735118fa")
+            for release in ("0f045d3", "fb1f381", "735118fa", "825cc110")
         }
         run_tests(session, "-m", "slow", *session.posargs, **pythons)
 

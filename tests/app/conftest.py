@@ -94,7 +94,13 @@ def url(address: str) -> str:
 @pytest.fixture
 def not_finalized(monkeypatch: pytest.MonkeyPatch) -> None:
     """Makes workers in this process create apps as Quorate 0.3 does, until ``FormatGuard.finalize()``."""
-    monkeypatch.setattr(membership, "FINALIZES_NEW_APPS", False)
+    monkeypatch.setattr(membership, "NEW_APP_FORMAT", 3)
+
+
+@pytest.fixture
+def finalized_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Makes workers in this process create apps as Quorate 0.4 does: finalized, but without the newest forms."""
+    monkeypatch.setattr(membership, "NEW_APP_FORMAT", 4)
 
 
 @pytest.fixture

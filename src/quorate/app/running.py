@@ -52,7 +52,7 @@ from quorate.app.placement.certificates import load_encryption, uses_secret
 from quorate.app.placement.finalizer import Finalizer
 from quorate.app.placement.formats import FormatGuard
 from quorate.app.placement.membership import Membership
-from quorate.app.placement.table import RUNS_FORMAT, SECRET, Worker, for_catalog
+from quorate.app.placement.table import NEWEST_FORMAT, RUNS_FORMAT, SECRET, Worker, for_catalog
 from quorate.app.placement.watcher import TableWatcher
 from quorate.app.runtime.endpoint import Endpoint, Recipients, RemoteEndpoint
 from quorate.app.runtime.environment import Environment
@@ -281,7 +281,7 @@ class Running:
         listens = tuple(subscription.pattern for subscription in self.app.subscriptions)
         worker = msgspec.structs.replace(
             options.worker, address=advertised_address(advertise, address), offers=offers, topics=listens,
-            encrypted=peers.encryption is not None, takes_over=True, format=RUNS_FORMAT, orders_messages=True,
+            encrypted=peers.encryption is not None, takes_over=True, format=NEWEST_FORMAT, orders_messages=True,
         )  # fmt: skip
         ttl = max(TTL_SECONDS, self.client.capabilities.ttl_range[0]) if options.ttl is None else options.ttl
 
@@ -340,7 +340,7 @@ class Running:
             self.deployment.start(self.name)
             stack.push_async_callback(self.deployment.stop)
         if self.app.limits or any(program.outputs for program in programs):
-            await guard.finalize()
+            await guard.finalize(RUNS_FORMAT)
         stack.callback(tasks.repeat(finalizer.update, after=await finalizer.update(), wake=finalizer.changed).cancel)
         await stack.enter_context(closing(self.expiry)).start()
 

@@ -1,9 +1,13 @@
-"""Finalizing with workers, callers and commands of Quorate 0.3, whose interpreter QUORATE_735118FA_PYTHON names."""
+"""Finalizing with workers, callers and commands of Quorate 0.3 and 0.4.
+
+QUORATE_735118FA_PYTHON and QUORATE_825CC110_PYTHON name their interpreters.
+"""
 
 import asyncio
 import contextlib
 import os
 import subprocess
+from typing import NamedTuple
 
 import pytest
 
@@ -12,16 +16,31 @@ from app.support.apps import upgraded_app
 from app.support.apps.upgraded_app import Vote, app
 from app.support.event_loop import in_event_loop
 from app.support.fault_rig import PATIENCE, until
+from postgres.conftest import installed
+from quorate.testing import PostgresServer
 
-OLD_PYTHON = os.environ.get("QUORATE_735118FA_PYTHON")
-pytestmark = [pytest.mark.slow, pytest.mark.skipif(not OLD_PYTHON, reason="QUORATE_735118FA_PYTHON is not set")]
-REFUSAL = "for Quorate 0.4 and later"
+pytestmark = pytest.mark.slow
+
+
+class Release(NamedTuple):
+    name: str
+    python: str
+    refusal: str
+    file_version: int
+
+
+@pytest.fixture(params=[("0.3", "735118FA", "0.4", 2), ("0.4", "825CC110", "0.5", 3)], ids=lambda param: param[0])
+def release(request):
+    name, commit, next_name, file_version = request.param
+    if not (python := os.environ.get(f"QUORATE_{commit}_PYTHON")):
+        pytest.skip(f"QUORATE_{commit}_PYTHON is not set")
+    return Release(name, python, f"for Quorate {next_name} and later", file_version)
 
 
 @contextlib.asynccontextmanager
-async def old_worker(url, store):
+async def old_worker(release, url, store):
     """Yield "ready", or the reason why the worker has not started."""
-    command = [OLD_PYTHON, "-I", upgraded_app.__file__, "work", url, store]
+    command = [release.python, "-I", upgraded_app.__file__, "work", url, store]
     with subprocess.Popen(command, text=True, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
         try:
             yield (await asyncio.to_thread(process.stdout.readline)).strip()
@@ -31,77 +50,102 @@ async def old_worker(url, store):
             process.kill()
 
 
-async def start_of_old_worker(url, store):
-    async with old_worker(url, store) as outcome:
+async def start_of_old_worker(release, url, store):
+    async with old_worker(release, url, store) as outcome:
         return outcome
 
 
-async def old(*words):
+async def old(release, *words):
     """Return the output of a program in the old release."""
     options = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True, "timeout": 2 * PATIENCE}
-    return " ".join((await asyncio.to_thread(subprocess.run, [OLD_PYTHON, "-I", *words], **options)).stdout.split())
+    return " ".join((await asyncio.to_thread(subprocess.run, [release.python, "-I", *words], **options)).stdout.split())
 
 
-async def old_signal(url, *words):
-    return await old(upgraded_app.__file__, "signal", url, *words)
+async def old_signal(release, url, *words):
+    return await old(release, upgraded_app.__file__, "signal", url, *words)
 
 
-async def old_command(url, command, *words):
-    return await old("-m", "quorate", "app", command, "votes", *words, f"--url={url}", "--timeout=60")
+async def old_command(release, url, command, *words):
+    return await old(release, "-m", "quorate", "app", command, "votes", *words, f"--url={url}", "--timeout=60")
 
 
 @on_every_store
 @in_event_loop
-async def test_app_rolls_back_until_it_is_finalized(url, store, shell):
-    assert await start_of_old_worker(url, store) == "ready"
+async def test_app_rolls_back_until_it_is_finalized(release, url, store, shell):
+    assert await start_of_old_worker(release, url, store) == "ready"
     async with app.run(url, name="new", ttl=PATIENCE, store=store):
         await Vote.at("1", timeout=PATIENCE).start(2)
         await Vote.at("1", timeout=PATIENCE).signal(Vote.yes, "anna", idempotency_key="a")
     async with contextlib.AsyncExitStack() as stack:
-        async with old_worker(url, store) as outcome:
+        async with old_worker(release, url, store) as outcome:
             assert outcome == "ready"
-            assert await old_signal(url, "1", "yes", "anna", "a") == "sent"
+            assert await old_signal(release, url, "1", "yes", "anna", "a") == "sent"
             running = await stack.enter_async_context(app.run(url, name="new", ttl=PATIENCE, store=store))
             answer = await asyncio.to_thread(shell.json, f"finalize votes -y --store {store}")
             assert (answer["finalized"], answer["waiting_for"]) == (False, ["old"])
-        await until(lambda: running.watcher.table.is_finalized)
-        assert REFUSAL in await start_of_old_worker(url, store)
+            assert running.watcher.table.rolls_back_to == release.name
+        await until(lambda: running.watcher.table.finalized_format, 5)
+        assert release.refusal in await start_of_old_worker(release, url, store)
 
         run = Vote.at("1", timeout=PATIENCE)
-        assert await old_signal(url, "1", "yes", "anna", "a") == "sent"
-        assert await old_signal(url, "1", "yes", "ben", "b") == "sent"
+        assert await old_signal(release, url, "1", "yes", "anna", "a") == "sent"
+        assert await old_signal(release, url, "1", "yes", "ben", "b") == "sent"
         await run.signal(Vote.yes, "ben", idempotency_key="b")
-        assert (await old_signal(url, "1", "yes", "eve", "b")).startswith("InvalidArgument: Vote '1': this idem")
-        assert await old_signal(url, "1", "no", "cleo", "b") == "sent"
+        reused = await old_signal(release, url, "1", "yes", "eve", "b")
+        assert reused.startswith("InvalidArgument: Vote '1': this idem")
+        assert await old_signal(release, url, "1", "no", "cleo", "b") == "sent"
         assert await run.result(timeout=PATIENCE) == ["ANNA", "BEN", "CLEO"]
-        assert (await old_signal(url, "1", "no", "late", "c")).startswith("InvalidArgument: ")
-        assert (await old_signal(url, "2", "no", "lost", "c")).startswith("InvalidArgument: ")
+        errors = ("InvalidArgument", "InvalidArgument") if release.name == "0.3" else ("RunEnded", "NoSuchRun")
+        for id, error in zip("12", errors, strict=True):
+            assert (await old_signal(release, url, id, "no", "late", "c")).startswith(f"{error}: ")
 
 
 @on_every_store
 @in_event_loop
-async def test_new_app_and_its_copies_refuse_the_old_release(url, store, shell, tmp_path):
+async def test_new_app_and_its_copies_refuse_the_old_release(release, url, store, shell, tmp_path):
     async with app.run(url, ttl=PATIENCE, store=store):
         await Vote.at("1", timeout=PATIENCE).start(0)
-    assert REFUSAL in await start_of_old_worker(url, store)
+    assert release.refusal in await start_of_old_worker(release, url, store)
     await asyncio.to_thread(shell.run, f"export votes --store {store}", str(tmp_path / "new"))
-    assert "has version 3, and this release reads 2" in await old_command(f"{url}-a", "import", str(tmp_path / "new"))
+    refusal = f"has version 4, and this release reads {release.file_version}"
+    assert refusal in await old_command(release, f"{url}-a", "import", str(tmp_path / "new"))
 
-    await old_command(url, "export", str(tmp_path / "old"), "--store", store)
+    await old_command(release, url, "export", str(tmp_path / "old"), "--store", store)
     shell.url = f"{url}-b"
     await asyncio.to_thread(shell.run, "import votes", str(tmp_path / "old"))
-    assert REFUSAL in await start_of_old_worker(shell.url, "cluster")
+    assert release.refusal in await start_of_old_worker(release, shell.url, "cluster")
     if store != "cluster":
-        await old_command(f"{url}-c", "adopt", "--store", store)
-        assert REFUSAL in await start_of_old_worker(f"{url}-c", store)
+        await old_command(release, f"{url}-c", "adopt", "--store", store)
+        assert release.refusal in await start_of_old_worker(release, f"{url}-c", store)
 
 
 @in_event_loop
-async def test_export_of_the_old_release_is_not_finalized_by_its_import(url, shell, tmp_path):
-    assert await start_of_old_worker(url, "cluster") == "ready"
-    await old_command(url, "export", str(tmp_path / "old"))
+async def test_export_of_the_old_release_can_go_back_to_it_after_its_import(release, url, shell, tmp_path):
+    assert await start_of_old_worker(release, url, "cluster") == "ready"
+    await old_command(release, url, "export", str(tmp_path / "old"))
     shell.url = f"{url}-copy"
     await asyncio.to_thread(shell.run, "import votes", str(tmp_path / "old"))
     async with app.run(shell.url, ttl=PATIENCE, store="cluster"):
         await Vote.at("1", timeout=PATIENCE).start(0)
-    assert await start_of_old_worker(shell.url, "cluster") == "ready"
+    assert await start_of_old_worker(release, shell.url, "cluster") == "ready"
+
+
+@pytest.mark.parametrize("release", [("0.4", "825CC110", "0.5", 3)], indirect=True)
+@in_event_loop
+async def test_postgres_alone_rolls_back_until_it_is_finalized_and_old_commands_keep_that(release, shell):
+    with installed(PostgresServer, {"fsync": "off"}) as server:
+        url = shell.url = server.store_url()
+        assert await start_of_old_worker(release, url, "cluster") == "ready"
+        async with app.run(url, ttl=PATIENCE, store="cluster"):
+            await Vote.at("1", timeout=PATIENCE).start(0)
+        assert "is finalized" in await old_command(release, url, "finalize", "--yes")
+        assert await start_of_old_worker(release, url, "cluster") == "ready"
+
+        await asyncio.to_thread(shell.run, "finalize votes -y")
+        assert "finalized: yes" in await old_command(release, url, "status")
+        assert "is finalized" in await old_command(release, url, "finalize", "--yes")
+        assert release.refusal in await start_of_old_worker(release, url, "cluster")
+        async with app.run(url, ttl=PATIENCE, store="cluster") as running:
+            assert running.watcher.table.finalized_format == 5
+            assert await old_signal(release, url, "1", "no", "anna", "a") == "sent"
+            assert await Vote.at("1", timeout=PATIENCE).result(timeout=PATIENCE) == ["ANNA"]

@@ -19,14 +19,14 @@ import xxhash
 from quorate.app.admin.removal import REMOVING
 from quorate.app.core._core import slot_of
 from quorate.app.core.records.slots import Declaration
-from quorate.app.placement.table import ERASING_FORMAT, FORMAT, RUNS_FORMAT, without_markers
+from quorate.app.placement.table import ERASING_FORMAT, FORMAT, NEWEST_FORMAT, RUNS_FORMAT, without_markers
 from quorate.app.state.store import Row
 from quorate.errors import InvalidArgument, Unsupported
 from quorate.limits import SLOTS_MAX
 
 __all__ = ["Archive", "Checksum", "write_archive"]
 
-VERSIONS: Final = {FORMAT: 1, ERASING_FORMAT: 2, RUNS_FORMAT: 3}
+VERSIONS: Final = {FORMAT: 1, ERASING_FORMAT: 2, RUNS_FORMAT: 3, NEWEST_FORMAT: 4}
 """The version of a file by the format of its state. An older release refuses a version that it does not know."""
 VERSION: Final = max(VERSIONS.values())
 _FORMATS: Final = {version: format for format, version in VERSIONS.items()}

@@ -7,7 +7,7 @@ from typing import NamedTuple
 from quorate.app.admin.connection import Admin
 from quorate.app.admin.receipts import Released, release_receipts
 from quorate.app.placement.formats import FormatGuard
-from quorate.app.placement.table import ERASING_FORMAT, MARKERS, RUNS_FORMAT
+from quorate.app.placement.table import ERASING_FORMAT, MARKERS
 from quorate.app.stores.binding import CLUSTER, StoreRecord, open_catalog, store_of
 
 __all__ = ["Finalized", "finalize"]
@@ -31,6 +31,6 @@ async def finalize(admin: Admin, url: str) -> Finalized:
         elif is_database:
             raise record.other_store(admin.name)
         older = await FormatGuard(admin.name, admin.client, admin.watcher).finalize()
-        if catalog is not None and not older:  # there may be no worker to do it
-            await catalog.mark(record.cluster, MARKERS[RUNS_FORMAT])
+        if catalog is not None and (format := admin.table.finalized_format):  # there may be no worker to do it
+            await catalog.mark(record.cluster, MARKERS[format])
     return Finalized(older, None if admin.table.older_workers(ERASING_FORMAT) else await release_receipts(admin, url))

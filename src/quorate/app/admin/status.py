@@ -15,7 +15,7 @@ from quorate.app.admin.state import Document
 from quorate.app.health.monitor import RUNNING_MAX
 from quorate.app.health.status import Report, judge
 from quorate.app.placement.history import History
-from quorate.app.placement.table import RUNS_FORMAT, Table, Worker
+from quorate.app.placement.table import Table, Worker
 from quorate.app.stats.problems import read_problems
 from quorate.app.stats.traffic import Tally, Traffic
 from quorate.app.stores.binding import StoreRecord
@@ -59,10 +59,11 @@ async def read_status(admin: Admin) -> Document:
         for problem in reported
     ]  # fmt: skip
     failing.sort(key=lambda row: (row["component"], row["subject"], row["action"]))
-    is_pending = table.is_finalize_requested and not table.is_finalized
+    requested = table.requested_format
+    waits_for = table.older_workers(requested) if requested > table.finalized_format else None
     return {
         "name": admin.name, "workers": workers, "components": components, "failing": failing,
-        "finalized": table.is_finalized, "finalize_waits_for": table.older_workers(RUNS_FORMAT) if is_pending else None,
+        "finalized": table.is_finalized, "finalize_waits_for": waits_for, "rolls_back_to": table.rolls_back_to,
     }  # fmt: skip
 
 

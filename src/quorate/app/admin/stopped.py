@@ -28,6 +28,7 @@ from quorate.app.placement.table import (
     Table,
     component_key,
     put_declaration,
+    put_requests,
 )
 from quorate.app.stores.binding import RECORD, StoreRecord, postgres_of, read_record, store_of
 from quorate.app.stores.cluster import ClusterRows
@@ -61,8 +62,9 @@ class StoppedApp:
         for row in await app._client.range(prefix=COMPONENTS):
             table.put(row.key, row.value, row.create_revision, row.mod_revision, 0)
         app.components, app.format = table.declarations, max(table.format, FORMAT)
-        if await app._client.get(FINALIZE) is not None:  # no older worker is left to wait for
-            app.format = RUNS_FORMAT
+        for format, request in FINALIZE.items():
+            if await app._client.get(request) is not None:  # no older worker is left to wait for
+                app.format = max(app.format, format)
         receipts = await app._client.get(RECEIPTS)
         app.releases_receipts = receipts is not None and receipts.value == RELEASED
         record, app._revision = await read_record(app._client)
@@ -124,9 +126,9 @@ class StoppedApp:
         await commit_with_reserve(if_missing.then(op.put(SECRET, os.urandom(32))))
         if self.postpones_expiry:
             await self._write(op.put(IMPORTED, str(time.time()).encode()))
-        if self.format == RUNS_FORMAT:
-            await self._write(op.put(FINALIZE, b""))
-        if self.releases_receipts or self.format == RUNS_FORMAT:
+        if self.format >= RUNS_FORMAT:
+            await self._write(*put_requests(self.format))
+        if self.releases_receipts or self.format >= RUNS_FORMAT:
             await self._write(op.put(RECEIPTS, RELEASED))
         await self.update(unfinished="", checksum="", **changes)
 

@@ -8,7 +8,7 @@ import math
 from typing import Final, final
 
 from quorate.app.placement.formats import FormatGuard
-from quorate.app.placement.table import MARKERS, RUNS_FORMAT
+from quorate.app.placement.table import MARKERS, NEWEST_FORMAT, RELEASES
 from quorate.app.placement.watcher import TableWatcher
 from quorate.app.stores.binding import Binding
 from quorate.errors import QuorateError
@@ -30,34 +30,32 @@ class Finalizer:
         self._table = table = watcher.table
         self._binding = binding
         self._handled_changes = -1
-        self._is_in_store = False
-        self._reported: list[str] | None = [] if table.is_finalized or not table.declarations else None
-        """The older workers as the log last named them. It is empty for a finalized or new app."""
+        self._format_in_store = 0
+        self._known_format = table.finalized_format if table.declarations else NEWEST_FORMAT
+        self._known_older: list[str] = []
+        """What the log need not say again: the finalized format, also that of a new app, and the older workers."""
         watcher.listen(self._notice)
 
     def _notice(self) -> None:
-        if self._table.placement_changes != self._handled_changes and self._table.is_finalize_requested:
+        if self._table.placement_changes != self._handled_changes and self._table.requested_format:
             self.changed.set()
 
     async def update(self) -> float:
         """Finalize the app if that is requested and possible. Returns the seconds until the next attempt."""
         table, app = self._table, self._binding.app
         self._handled_changes = table.placement_changes
-        if not table.is_finalize_requested:
-            self._reported = None
-            return math.inf
         try:
-            older = await self._guard.finish_finalizing()
-            if not (older or self._is_in_store):
-                await self._binding.mark(MARKERS[RUNS_FORMAT])
-                self._is_in_store = True
+            older = await self._guard.finish_finalizing(table.requested_format) if table.requested_format else []
+            if (format := table.finalized_format) > self._format_in_store:
+                await self._binding.mark(MARKERS[format])
+                self._format_in_store = format
         except QuorateError as error:
             _log.warning("cannot finish finalizing the app %s, and will try again: %s", app, error)
             return RETRY_SECONDS
-        if older != self._reported:
-            self._reported = older
-            if older:
-                _log.info("the app %s will be finalized when these older workers have left: %s", app, ", ".join(older))
-            else:
-                _log.warning("the app %s is now finalized: workers of Quorate 0.3 and earlier cannot start", app)
+        if format > self._known_format:
+            release = RELEASES[format - 1]
+            _log.warning("the app %s is now finalized: workers of Quorate %s and earlier cannot start", app, release)
+        if older and older != self._known_older:
+            _log.info("the app %s will be finalized when these older workers have left: %s", app, ", ".join(older))
+        self._known_format, self._known_older = format, older
         return math.inf

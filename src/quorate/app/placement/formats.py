@@ -7,8 +7,9 @@ Releasing the receipts of messages is such a feature, because older workers do n
 app enables it with its first message. In an app that has had older workers, an operator must enable it, so that it can
 roll back.
 
-No feature enables the newest format by being used. An app has it once it is *finalized*: from its start if it is new,
-and otherwise when that has been requested and the last older worker has left. ``finalizer.py`` waits for that.
+No feature enables format 4 or 5 by being used. An app has one once it is *finalized* for it: from its start if it is
+new, and otherwise when that has been requested and the last older worker has left. ``finalizer.py`` waits for that.
+An operator requests format 5. A declaration that needs format 4 requests only that, and so keeps the way back to 0.4.
 """
 
 from __future__ import annotations
@@ -25,12 +26,14 @@ from quorate.app.placement.table import (
     FINALIZE,
     FORMAT,
     NEW_APP,
+    NEWEST_FORMAT,
     RECEIPTS,
     RELEASED,
     RELEASES,
     RUNS_FORMAT,
     component_key,
     put_declaration,
+    put_requests,
 )
 from quorate.app.placement.watcher import TableWatcher
 from quorate.app.state.store import Address
@@ -53,7 +56,8 @@ class FormatGuard:
         self._table = watcher.table
         self._checked_changes: dict[int, int] = {}
         self._marking = asyncio.Lock()
-        self._is_finalized, self._is_finalized_at = False, -1
+        self._finalized_format, self._finalized_at = 0, -1
+        """``Table.finalized_format``, which each new run reads, and the ``placement_changes`` for which it holds."""
 
     @property
     def has_erasing_format(self) -> bool:
@@ -65,10 +69,19 @@ class FormatGuard:
     @property
     def is_finalized(self) -> bool:
         """See :class:`Formats`. It is false again while an older worker runs that has only components of its own."""
-        table = self._table
-        if self._is_finalized_at != table.placement_changes:
-            self._is_finalized, self._is_finalized_at = table.is_finalized, table.placement_changes
-        return self._is_finalized
+        if self._finalized_at != self._table.placement_changes:
+            self._read_finalized_format()
+        return self._finalized_format >= RUNS_FORMAT
+
+    @property
+    def has_newest_forms(self) -> bool:
+        """See :class:`Formats`. Like :attr:`is_finalized`, it can become false again."""
+        if self._finalized_at != self._table.placement_changes:
+            self._read_finalized_format()
+        return self._finalized_format >= NEWEST_FORMAT
+
+    def _read_finalized_format(self) -> None:
+        self._finalized_format, self._finalized_at = self._table.finalized_format, self._table.placement_changes
 
     @property
     def releases_receipts(self) -> bool:
@@ -143,51 +156,56 @@ class FormatGuard:
 
     # Finalizing
 
-    @property
-    def has_newest_forms(self) -> bool:
-        """Whether the app may store what only this release can read."""
-        return self.is_finalized
-
-    async def require_newest_forms(self, feature: str) -> None:
-        """Return if the app may store what only this release can read, and otherwise raise Unsupported."""
-        await self.require_finalized(feature)
-
     async def require_finalized(self, feature: str) -> None:
         """See :class:`Formats`."""
-        if self.is_finalized:
-            return
+        if not self.is_finalized:
+            await self._require_request(RUNS_FORMAT, f"{feature} needs a finalized app")
+
+    async def require_newest_forms(self, feature: str) -> None:
+        """See :class:`Formats`."""
+        if not self.has_newest_forms:
+            need = f"{feature} needs an app that is finalized for Quorate {RELEASES[NEWEST_FORMAT]}"
+            await self._require_request(NEWEST_FORMAT, need)
+
+    async def _require_request(self, format: int, need: str) -> None:
+        """Carry out the request for a format. Raises Unsupported if there is none, or while it has to wait."""
         # The table may not show a request that has just been made.
-        if not self._table.is_finalize_requested and await self._client.get(FINALIZE) is None:
+        if self._table.requested_format < format and await self._client.get(FINALIZE[format]) is None:
             raise Unsupported(
-                f"{feature} needs a finalized app: run `quorate app finalize {self._app}`, after which the app cannot "
-                "go back to Quorate 0.3"
+                f"{need}: run `quorate app finalize {self._app}`, after which the app cannot go back to Quorate "
+                f"{RELEASES[NEWEST_FORMAT - 1]} or earlier"
             )
-        if older := await self.finish_finalizing():
+        if older := await self._finish(format):
             raise Unsupported(
-                f"{feature} needs a finalized app, and {self._app} still waits for its older workers: upgrade or stop "
-                f"{', '.join(older)}"
+                f"{need}, and {self._app} still waits for its older workers: upgrade or stop {', '.join(older)}"
             )
 
-    async def finalize(self) -> list[str]:
-        """Finalize the app, for an operator or for a program that declares a feature of the newest format.
+    async def finalize(self, format: int = NEWEST_FORMAT) -> list[str]:
+        """Finalize the app, for an operator or for a program that declares a feature of this format.
 
         Returns the older workers that have to leave first, without waiting for them. A worker then does the rest.
         """
-        if not self._table.has_finalize_row:
-            await commit_with_reserve(self._client.transaction().then(op.put(FINALIZE, b"")))
-        return await self.finish_finalizing()
+        if FINALIZE[format] not in self._table.requests:
+            await commit_with_reserve(self._client.transaction().then(*put_requests(format)))
+        return await self.finish_finalizing(format)
 
-    async def finish_finalizing(self) -> list[str]:
-        """Carry out a stored request to finalize, or return the older workers that prevent it."""
+    async def finish_finalizing(self, format: int) -> list[str]:
+        """Carry out a stored request as far as the workers allow, and return the older ones that prevent the rest."""
+        older = await self._finish(format)
+        if older and format > RUNS_FORMAT:  # workers of Quorate 0.4 do not hold back the features that they know
+            await self._finish(RUNS_FORMAT)
+        return older
+
+    async def _finish(self, format: int) -> list[str]:
         table = self._table
-        while not table.is_finalize_requested:
+        while table.requested_format < format:
             await self._watcher.change(POLL_SECONDS)
         try:
-            await self.require("finalizing", RUNS_FORMAT)
+            await self.require("finalizing", format)
             if not table.receipts:  # a new app releases them with its first message
                 await self.release_receipts()
         except Unsupported:
-            if older := table.older_workers(RUNS_FORMAT):
+            if older := table.older_workers(format):
                 return older
             raise
         return []

@@ -24,17 +24,17 @@ from quorate.app.core.records.wire import HandOver, Reply, SendAnswer
 from quorate.app.placement.plan import Placer, PlanWrite, has_successor
 from quorate.app.placement.table import (
     ERASING_FORMAT,
-    FINALIZE,
     FORMAT,
     NEW_APP,
+    NEWEST_FORMAT,
     PLANS,
     RECEIPTS,
     RELEASED,
-    RUNS_FORMAT,
     WORKERS,
     Worker,
     component_key,
     put_declaration,
+    put_requests,
 )
 from quorate.app.placement.watcher import TableWatcher
 from quorate.app.stores.reserve import commit_with_reserve
@@ -62,8 +62,8 @@ SESSION_KEYS_MAX: Final = 100_000
 """The highest value that the store accepts for its ``session_keys`` limit."""
 NAMES_MAX: Final = 1000
 """How many workers of one node can get a numbered name."""
-FINALIZES_NEW_APPS: Final = True
-"""Tests turn this off to get an app as Quorate 0.3 creates it."""
+NEW_APP_FORMAT: Final = NEWEST_FORMAT
+"""The format for which a new app is finalized. Tests lower it to get an app as an earlier release creates it."""
 
 AskToTakeOver: TypeAlias = Callable[[str, HandOver], Awaitable[Sequence[int]]]
 """See :meth:`Caller.hand_over`."""
@@ -201,16 +201,15 @@ class Membership:
         table = self._watcher.table
         new = {name: declaration for name, declaration in self._declarations.items() if name not in table.declarations}
         writes = [op.put(key, msgspec.json.encode(worker), owned=True)]
-        format = max(table.format, FORMAT if self._excludes_older else 1)
+        format = max(table.format, table.finalized_format, FORMAT if self._excludes_older else 1)
         if table.receipts == RELEASED:  # all marked components may have been removed
             format = max(format, ERASING_FORMAT)
-        if table.is_finalized:
-            format = RUNS_FORMAT
         if new and not (table.declarations or table.receipts):
             writes.append(op.put(RECEIPTS, NEW_APP))
-            if FINALIZES_NEW_APPS and not table.older_workers(RUNS_FORMAT):
-                writes.append(op.put(FINALIZE, b""))
-                format = RUNS_FORMAT
+            common_format = min([NEW_APP_FORMAT, *(other.format for other in table.workers.values())])
+            if requests := put_requests(common_format):
+                writes += requests
+                format = max(format, common_format)
         writes += [put_declaration(name, declaration, format) for name, declaration in new.items()]
         if_free = self._client.transaction().when(op.missing(key), *(op.missing(component_key(name)) for name in new))
         try:

@@ -11,6 +11,7 @@ Pure: the table is fed with rows and events. All its rows share one prefix, so t
     live/certificates/<number>          a certificate for connections between workers, if they are encrypted
     live/receipts                       whether the receipts of messages are released; see formats.py
     live/finalize                       empty; the app is finalized, or will be when its older workers have left
+    live/finalize-5                     empty; the same for format 5
     live/imported                       when the state was last imported, in seconds since 1970
 """
 
@@ -37,11 +38,13 @@ ERASING_FORMAT: Final = 3
 RUNS_FORMAT: Final = 4
 """The version that repairs of runs, the present meaning of a cancel, and attempts that outlast a move need.
 
-It is the newest one, and only a finalized app uses it.
+Only a finalized app uses it.
 """
-RELEASES: Final = {2: "0.2", 3: "0.3", 4: "0.4"}
+NEWEST_FORMAT: Final = 5
+"""The version that workers of Quorate 0.4 cannot read. An app that they have finalized is finalized again for it."""
+RELEASES: Final = {1: "0.1", 2: "0.2", 3: "0.3", 4: "0.4", 5: "0.5"}
 """The first release with each format."""
-MARKERS: Final = {format: f", for Quorate {release} and later" for format, release in RELEASES.items()}
+MARKERS: Final = {format: f", for Quorate {release} and later" for format, release in RELEASES.items() if format > 1}
 """Appended to the stored kind of a component that older workers must not host; see formats.py."""
 
 SECRET: Final = "secret"
@@ -62,7 +65,8 @@ CORDONS: Final = "live/cordons/"
 DRAINS: Final = "live/drains/"
 CERTIFICATES: Final = "live/certificates/"
 IMPORTED: Final = "live/imported"
-FINALIZE: Final = "live/finalize"
+FINALIZE: Final = {RUNS_FORMAT: "live/finalize", NEWEST_FORMAT: "live/finalize-5"}
+"""The row that requests each format. They are separate, because commands of Quorate 0.4 overwrite the first one."""
 RECEIPTS: Final = "live/receipts"
 NEW_APP: Final = b"new"
 RELEASED: Final = b"released"
@@ -120,9 +124,14 @@ def put_declaration(component: str, declaration: Declaration, format: int) -> op
     return op.put(component_key(component), msgspec.json.encode(_with_marker(declaration, format)))
 
 
+def put_requests(format: int) -> list[op.Operation[Any]]:
+    """Return the writes that ask to finalize an app for a format. Older releases see only the rows that they know."""
+    return [op.put(row, b"") for requested, row in FINALIZE.items() if requested <= format]
+
+
 def for_catalog(components: Mapping[str, Declaration], format: int) -> dict[str, Declaration]:
     """Return declarations as a database records them. It has only the marker of a finalized app, for ``adopt``."""
-    format = format if format == RUNS_FORMAT else 1
+    format = format if format >= RUNS_FORMAT else 1
     return {name: _with_marker(declaration, format) for name, declaration in components.items()}
 
 
@@ -139,7 +148,8 @@ def without_markers(components: Mapping[str, Declaration]) -> tuple[dict[str, De
 
 
 def _with_marker(declaration: Declaration, format: int) -> Declaration:
-    return Declaration(declaration.kind + MARKERS.get(format, ""), declaration.slots)
+    earlier = MARKERS[RUNS_FORMAT] if format > RUNS_FORMAT else ""  # so Quorate 0.4 still shows the app as finalized
+    return Declaration(declaration.kind + earlier + MARKERS.get(format, ""), declaration.slots)
 
 
 class Table:
@@ -151,7 +161,8 @@ class Table:
         self.declarations: dict[str, Declaration] = {}
         self.marked: dict[str, int] = {}
         """The format of each component whose declaration has a marker."""
-        self.has_finalize_row = False
+        self.requests: set[str] = set()
+        """The rows of ``FINALIZE`` that exist."""
         self.receipts = b""
         self.imported_at = 0.0
         self.plans: dict[str, SlotMap] = {}
@@ -184,14 +195,30 @@ class Table:
         return max(self.marked.values(), default=1)
 
     @property
-    def is_finalize_requested(self) -> bool:
-        """Whether the app is finalized or will be. A copy that an older command has made has only the markers."""
-        return self.has_finalize_row or self.format == RUNS_FORMAT
+    def requested_format(self) -> int:
+        """The highest format for which the app is finalized or will be, or 0.
+
+        A copy that an older command has made has only the markers.
+        """
+        marked = self.format
+        return max((format for format, row in FINALIZE.items() if row in self.requests or format <= marked), default=0)
+
+    @property
+    def finalized_format(self) -> int:
+        """The highest requested format below which no worker runs, or can start with one of these components; or 0."""
+        requested = [format for format in FINALIZE if format <= self.requested_format]
+        return max((one for one in requested if not (self.older_workers(one) or self.unmarked(one))), default=0)
 
     @property
     def is_finalized(self) -> bool:
         """Whether no worker of Quorate 0.3 or earlier runs, or can start with one of these components."""
-        return self.is_finalize_requested and not (self.older_workers(RUNS_FORMAT) or self.unmarked(RUNS_FORMAT))
+        return self.finalized_format >= RUNS_FORMAT
+
+    @property
+    def rolls_back_to(self) -> str | None:
+        """The earlier release to which the app can go back, or None. A single marker ends a way back."""
+        format = max(self.format, self.finalized_format, ERASING_FORMAT)
+        return None if format == NEWEST_FORMAT else RELEASES[format]
 
     def older_workers(self, format: int) -> list[str]:
         """Return the names of the workers that do not understand a format."""
@@ -246,8 +273,8 @@ class Table:
             self.marked.pop(component, None)
             if format in MARKERS:
                 self.marked[component] = format
-        elif name == FINALIZE:
-            self.has_finalize_row = True
+        elif name in FINALIZE.values():
+            self.requests.add(name)
         elif name == RECEIPTS:
             self.receipts = value
         elif name == IMPORTED:
@@ -279,8 +306,8 @@ class Table:
         elif name.startswith(COMPONENTS):
             self.declarations.pop(name[len(COMPONENTS) :], None)
             self.marked.pop(name[len(COMPONENTS) :], None)
-        elif name == FINALIZE:
-            self.has_finalize_row = False
+        elif name in FINALIZE.values():
+            self.requests.discard(name)
         elif name == RECEIPTS:
             self.receipts = b""
         elif name.startswith(CORDONS):

@@ -69,11 +69,14 @@ async def _statuses(name: str | None, url: str | None, timeout: float) -> list[d
 
 
 def _finalized(document: dict[str, Any]) -> str:
-    if document["finalized"]:
+    waits_for, release = document["finalize_waits_for"], document["rolls_back_to"]
+    if waits_for is not None:
+        state = "yes, for Quorate 0.4" if document["finalized"] else "not yet"
+        return f"{state}; waiting for {', '.join(waits_for) or 'a worker of this release'}"
+    if release is None:
         return "yes"
-    if document["finalize_waits_for"] is None:
-        return f"no; `quorate app finalize {document['name']}` gives up the rollback to Quorate 0.3"
-    return f"not yet; waiting for {', '.join(document['finalize_waits_for']) or 'a worker of this release'}"
+    state = f"yes, for Quorate {release}" if document["finalized"] else "no"
+    return f"{state}; `quorate app finalize {document['name']}` gives up the rollback to Quorate {release}"
 
 
 def _show_status(document: dict[str, Any]) -> None:

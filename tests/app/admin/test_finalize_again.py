@@ -1,0 +1,122 @@
+"""An app that Quorate 0.4 has finalized gets the newest forms only from one more ``quorate app finalize``."""
+
+import json
+import logging
+
+import pytest
+
+import quorate.app as q
+from app.admin.conftest import on_every_store
+from app.admin.test_finalize import FINALIZED, guard_of, in_database, old, run_once
+from app.support.fault_rig import until
+from quorate import Unsupported
+
+__all__ = ["old"]
+
+
+def standing(shell):
+    status = shell.json("status bank --timeout 2", code=None)["apps"][0]
+    return status["finalized"], status["finalize_waits_for"], status["rolls_back_to"]
+
+
+def test_new_app_has_the_newest_forms(worker, shell):
+    guard = guard_of(worker._reconnect())
+    assert guard.has_newest_forms
+    worker.call(guard.require_newest_forms("a deadline"))
+    assert standing(shell) == (True, None, None)
+
+
+@on_every_store
+def test_finalized_app_keeps_its_features_and_needs_one_more_command(finalized_once, worker, shell, store, caplog):
+    guard = guard_of(worker._reconnect())
+    assert (guard.is_finalized, guard.has_newest_forms) == (True, False)
+    worker.call(guard.require_finalized("a repair"))
+    with pytest.raises(Unsupported, match=r"a deadline needs .* Quorate 0\.5: run `quorate app finalize bank`"):
+        worker.call(guard.require_newest_forms("a deadline"))
+    assert standing(shell) == (True, None, "0.4")
+    assert "finalized: yes, for Quorate 0.4; `quorate app finalize bank`" in shell.run("status bank", code=None).stdout
+    assert "finalized" not in caplog.text
+
+    assert shell.json(f"finalize bank -y --store {store}") == FINALIZED
+    worker.call(guard.require_newest_forms("a deadline"))
+    assert (guard.is_finalized, guard.has_newest_forms) == (True, True)
+    assert standing(shell) == (True, None, None)
+    worker.call(until(lambda: caplog.text.count("now finalized: workers of Quorate 0.4 and earlier cannot start"), 1))
+
+
+def test_workers_of_the_last_release_hold_back_only_the_newest_forms(not_finalized, worker, shell, old, caplog):
+    caplog.set_level(logging.INFO, "quorate.app")
+    guard = guard_of(worker._reconnect())
+    old.join(4)
+    assert standing(shell) == (False, None, "0.3")
+    assert shell.json("finalize bank -y") == FINALIZED | {"finalized": False, "waiting_for": ["old"]}
+    worker.call(until(lambda: "will be finalized when these older workers have left: old" in caplog.text))
+    assert standing(shell) == (True, ["old"], "0.4")
+    assert "yes, for Quorate 0.4; waiting for old" in shell.run("status bank --timeout 2", code=None).stdout
+    worker.call(guard.require_finalized("a repair"))
+    with pytest.raises(Unsupported, match="bank still waits for its older workers: upgrade or stop old"):
+        worker.call(guard.require_newest_forms("a deadline"))
+    assert not guard.has_newest_forms
+
+    old.leave()
+    worker.call(until(lambda: "workers of Quorate 0.4 and earlier cannot start" in caplog.text))
+    assert guard.has_newest_forms
+    assert standing(shell) == (True, None, None)
+
+
+def test_newest_forms_pause_beside_an_old_worker_with_other_components(worker, old):
+    guard = guard_of(worker._reconnect())
+    old.join(4)
+    worker.call(until(lambda: guard.has_newest_forms, False))
+    assert guard.is_finalized
+    old.leave()
+    worker.call(until(lambda: guard.has_newest_forms))
+
+
+def test_declaring_a_limit_keeps_the_way_back_to_the_last_release(not_finalized, shell, url):
+    app = q.App("bank")
+    app.limit("tellers", concurrency=1)
+    assert run_once(url, app=app)
+    assert standing(shell) == (True, None, "0.4")
+
+
+def test_new_app_beside_a_worker_of_the_last_release_can_go_back_to_it(shell, url, old):
+    old.join(4)
+    assert run_once(url)
+    old.leave()
+    assert standing(shell) == (True, None, "0.4")
+
+
+@on_every_store
+@pytest.mark.parametrize(("release", "version"), [("0.4", 3), (None, 4)])
+def test_copies_keep_the_way_back(finalized_once, shell, url, store, tmp_path, release, version):
+    run_once(url, store)
+    if release is None:
+        shell.run(f"finalize bank -y --store {store}")
+    shell.run(f"export bank --store {store}", str(tmp_path / "bank"))
+    assert json.loads((tmp_path / "bank").read_text().splitlines()[0])["version"] == version
+    shell.run(f"migrate bank --store {store} --to-url {url}-migrated --to-store cluster")
+    shell.run(f"migrate bank --store {store} --slots Account=3")
+    assert standing(shell) == (True, None, release)
+    shell.url = f"{url}-migrated"
+    assert standing(shell) == (True, None, release)
+    shell.url = f"{url}-imported"
+    shell.run("import bank", str(tmp_path / "bank"))
+    assert run_once(shell.url)
+    assert standing(shell) == (True, None, release)
+
+
+@in_database
+@pytest.mark.parametrize("way", ["never", "command", "worker"])
+def test_adopted_database_keeps_the_way_back(finalized_once, shell, url, store, old, way):
+    run_once(url, store)
+    if way == "command":
+        shell.run(f"finalize bank -y --store {store}")
+    elif way == "worker":
+        old.join(4)
+        shell.run(f"finalize bank -y --store {store}")
+        old.leave()
+        run_once(url, store)
+    shell.url = f"{url}-new"
+    shell.run(f"adopt bank --store {store}")
+    assert standing(shell) == (True, None, "0.4" if way == "never" else None)
