@@ -20,21 +20,21 @@ from postgres.conftest import installed
 from quorate.testing import PostgresServer
 
 pytestmark = pytest.mark.slow
+REFUSAL = "for Quorate 0.5 and later"
 
 
 class Release(NamedTuple):
     name: str
     python: str
-    refusal: str
     file_version: int
 
 
-@pytest.fixture(params=[("0.3", "735118FA", "0.4", 2), ("0.4", "825CC110", "0.5", 3)], ids=lambda param: param[0])
+@pytest.fixture(params=[("0.3", "735118FA", 2), ("0.4", "825CC110", 3)], ids=lambda param: param[0])
 def release(request):
-    name, commit, next_name, file_version = request.param
+    name, commit, file_version = request.param
     if not (python := os.environ.get(f"QUORATE_{commit}_PYTHON")):
         pytest.skip(f"QUORATE_{commit}_PYTHON is not set")
-    return Release(name, python, f"for Quorate {next_name} and later", file_version)
+    return Release(name, python, file_version)
 
 
 @contextlib.asynccontextmanager
@@ -85,7 +85,7 @@ async def test_app_rolls_back_until_it_is_finalized(release, url, store, shell):
             assert (answer["finalized"], answer["waiting_for"]) == (False, ["old"])
             assert running.watcher.table.rolls_back_to == release.name
         await until(lambda: running.watcher.table.finalized_format, 5)
-        assert release.refusal in await start_of_old_worker(release, url, store)
+        assert REFUSAL in await start_of_old_worker(release, url, store)
 
         run = Vote.at("1", timeout=PATIENCE)
         assert await old_signal(release, url, "1", "yes", "anna", "a") == "sent"
@@ -105,7 +105,7 @@ async def test_app_rolls_back_until_it_is_finalized(release, url, store, shell):
 async def test_new_app_and_its_copies_refuse_the_old_release(release, url, store, shell, tmp_path):
     async with app.run(url, ttl=PATIENCE, store=store):
         await Vote.at("1", timeout=PATIENCE).start(0)
-    assert release.refusal in await start_of_old_worker(release, url, store)
+    assert REFUSAL in await start_of_old_worker(release, url, store)
     await asyncio.to_thread(shell.run, f"export votes --store {store}", str(tmp_path / "new"))
     refusal = f"has version 4, and this release reads {release.file_version}"
     assert refusal in await old_command(release, f"{url}-a", "import", str(tmp_path / "new"))
@@ -113,10 +113,10 @@ async def test_new_app_and_its_copies_refuse_the_old_release(release, url, store
     await old_command(release, url, "export", str(tmp_path / "old"), "--store", store)
     shell.url = f"{url}-b"
     await asyncio.to_thread(shell.run, "import votes", str(tmp_path / "old"))
-    assert release.refusal in await start_of_old_worker(release, shell.url, "cluster")
+    assert REFUSAL in await start_of_old_worker(release, shell.url, "cluster")
     if store != "cluster":
         await old_command(release, f"{url}-c", "adopt", "--store", store)
-        assert release.refusal in await start_of_old_worker(release, f"{url}-c", store)
+        assert REFUSAL in await start_of_old_worker(release, f"{url}-c", store)
 
 
 @in_event_loop
@@ -130,7 +130,7 @@ async def test_export_of_the_old_release_can_go_back_to_it_after_its_import(rele
     assert await start_of_old_worker(release, shell.url, "cluster") == "ready"
 
 
-@pytest.mark.parametrize("release", [("0.4", "825CC110", "0.5", 3)], indirect=True)
+@pytest.mark.parametrize("release", [("0.4", "825CC110", 3)], indirect=True)
 @in_event_loop
 async def test_postgres_alone_rolls_back_until_it_is_finalized_and_old_commands_keep_that(release, shell):
     with installed(PostgresServer, {"fsync": "off"}) as server:
@@ -144,7 +144,7 @@ async def test_postgres_alone_rolls_back_until_it_is_finalized_and_old_commands_
         await asyncio.to_thread(shell.run, "finalize votes -y")
         assert "finalized: yes" in await old_command(release, url, "status")
         assert "is finalized" in await old_command(release, url, "finalize", "--yes")
-        assert release.refusal in await start_of_old_worker(release, url, "cluster")
+        assert REFUSAL in await start_of_old_worker(release, url, "cluster")
         async with app.run(url, ttl=PATIENCE, store="cluster") as running:
             assert running.watcher.table.finalized_format == 5
             assert await old_signal(release, url, "1", "no", "anna", "a") == "sent"
