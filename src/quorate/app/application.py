@@ -37,8 +37,8 @@ from quorate.app.placement.table import Worker
 from quorate.app.running import Running, Target, WorkerOptions, check_labels
 from quorate.app.state.store import StateStore
 from quorate.app.sync import SyncRunning
-from quorate.app.workflows.journal.records import WorkflowStatus
-from quorate.app.workflows.operations.component import define_workflow, find_runs
+from quorate.app.workflows.operations.component import define_workflow
+from quorate.app.workflows.operations.listing import RunListing, find_runs
 from quorate.app.workflows.workflow import Workflow
 from quorate.errors import ConfigError, InvalidArgument
 from quorate.limits import SLOTS_MAX
@@ -250,13 +250,18 @@ class App:
         return decorate if cls is None else decorate(cls)
 
     def runs(
-        self, workflow: type[Workflow[Any, Any]], *, status: Status | None = None, group: str | None = None
-    ) -> Listing[WorkflowStatus]:
+        self, workflow: type[Workflow[Any, Any]], *, status: Status | None = None, group: str | None = None,
+        reverse: bool = False, limit: int | None = None, cursor: str | None = None,
+    ) -> RunListing:  # fmt: skip
         """Yield the runs of a ``workflow``, or those with one ``status`` or of one ``group``, by status and start time.
+
+        * ``reverse``: begin with the last run. With a ``status``, that is the newest one.
+        * ``limit``: the highest number of runs.
+        * ``cursor``: the ``cursor`` of an earlier listing with the same conditions, which this one continues.
 
         Raises InvalidArgument.
         """
-        return find_runs(workflow, status, group)
+        return find_runs(workflow, status=status, group=group, reverse=reverse, limit=limit, cursor=cursor)
 
     def limit(
         self, name: str, *, concurrency: int | None = None, per_group: int | None = None, rate: Rate | None = None

@@ -17,7 +17,7 @@ from quorate.app.values.annotations import name_of
 from quorate.app.values.terms import Scalar, Term, encode_part
 from quorate.errors import ConfigError, InvalidArgument
 
-__all__ = ["BoundIndex", "Index", "Matches", "indexes_of", "list_keys"]
+__all__ = ["BoundIndex", "Index", "Matches", "check_limit", "indexes_of", "list_keys"]
 
 K = TypeVar("K")
 V = TypeVar("V")
@@ -94,8 +94,7 @@ class BoundIndex(Generic[K, V]):
         Raises InvalidArgument. The iteration raises IndexNotReady while the index is not complete, and InvalidArgument
         for a condition whose type or position does not fit the rows that meet the earlier ones.
         """
-        if limit is not None and (isinstance(limit, bool) or not isinstance(limit, int) or limit < 0):
-            raise InvalidArgument(f"invalid limit={limit!r}: expected a number of matches, or None for all")
+        check_limit(limit)
         definition, query = self._query(first_parts, since, before, bool(reverse))
         return Matches(definition, self._index.type, query if cursor is None else query.resume(cursor), limit)
 
@@ -174,6 +173,12 @@ class Matches(Listing[tuple[K, V]]):
 
     def __repr__(self) -> str:
         return f"<Matches in {self._query.component}.{self._query.index}>"
+
+
+def check_limit(limit: int | None) -> None:
+    """Raise InvalidArgument unless this is the ``limit=`` of a search."""
+    if limit is not None and (isinstance(limit, bool) or not isinstance(limit, int) or limit < 0):
+        raise InvalidArgument(f"invalid limit={limit!r}: expected a number of matches, or None for all")
 
 
 def indexes_of(cls: type) -> dict[str, Index[Any]]:

@@ -11,16 +11,14 @@ from typing import Any, ClassVar, Final, TypeVar, get_args, get_origin
 import msgspec
 
 from quorate.app.core.durations import Duration, to_seconds
-from quorate.app.core.records.runs import INPUT, SCHEMA, Error, JournalEntry, RunRecord, Status
+from quorate.app.core.records.runs import INPUT, SCHEMA, Error, JournalEntry, RunRecord
 from quorate.app.core.records.slots import Declaration
 from quorate.app.core.records.wire import STEP
 from quorate.app.limits.limit import Limit
-from quorate.app.limits.records import check_group
 from quorate.app.model.component import Component
 from quorate.app.model.context import current
 from quorate.app.model.definition import Declarer, Definition
 from quorate.app.model.index import Index
-from quorate.app.model.listing import Listing
 from quorate.app.model.methods import call, get_mark, read, starts_run, stream
 from quorate.app.model.retry import Retry
 from quorate.app.runtime.activation import Activation
@@ -54,7 +52,7 @@ from quorate.errors import (
 )
 from quorate.limits import SLOTS_MAX
 
-__all__ = ["JournalPage", "Runs", "define_workflow", "find_runs"]
+__all__ = ["JournalPage", "Runs", "define_workflow"]
 
 IDLE_SECONDS: Final = 10.0
 """How long the record of a run that is not loaded stays in memory."""
@@ -570,23 +568,3 @@ def _check_class(cls: type[Workflow[Any, Any]]) -> tuple[Any, ...]:
             if get_origin(generic) is Workflow and not any(isinstance(type, TypeVar) for type in types):
                 return types
     raise ConfigError(f"{cls.__name__} does not name its types: write class {cls.__name__}(q.Workflow[Input, Result])")
-
-
-def find_runs(cls: type[Workflow[Any, Any]], status: Status | None, group: str | None) -> Listing[WorkflowStatus]:
-    """See :meth:`App.runs`."""
-    definition = vars(cls).get("__quorate__") if isinstance(cls, type) and issubclass(cls, Workflow) else None
-    if definition is None:
-        raise InvalidArgument(f"invalid workflow {cls!r}: expected a class that is decorated with @app.workflow")
-    if status is not None and status not in get_args(Status):
-        raise InvalidArgument(f"invalid status={status!r}: expected one of {', '.join(get_args(Status))}")
-
-    name = check_group(group)
-    has_index = name and "by_group" in definition.indexes
-    index, parts = (definition.cls.by_group, [name, status]) if has_index else (definition.cls.by_status, [status])
-
-    async def statuses() -> AsyncIterator[WorkflowStatus]:
-        async for id, record in index.find(*filter(None, parts)):
-            if name in ("", record.group):
-                yield WorkflowStatus.of(definition.name, id, record)
-
-    return Listing(statuses())

@@ -1,0 +1,67 @@
+"""Lists the runs of a workflow for a program, from the indexes of its component."""
+
+from __future__ import annotations
+
+from typing import Any, final, get_args
+
+from quorate.app.core.records.runs import RunRecord, Status
+from quorate.app.limits.records import check_group
+from quorate.app.model.index import Matches, check_limit
+from quorate.app.model.listing import Listing
+from quorate.app.workflows.journal.records import WorkflowStatus
+from quorate.app.workflows.workflow import Workflow
+from quorate.errors import InvalidArgument
+
+__all__ = ["RunListing", "find_runs"]
+
+
+@final
+class RunListing(Listing[WorkflowStatus]):
+    """The result of ``app.runs()``. Use ``async for``, or ``for`` in a plain ``def`` method."""
+
+    def __init__(self, workflow: str, matches: Matches[str, RunRecord], group: str, limit: int | None) -> None:
+        self._workflow = workflow
+        self._matches = matches
+        self._group = group
+        self._left = limit
+
+    @property
+    def cursor(self) -> str:
+        """A string that lets ``app.runs(cursor=)`` continue after the last run so far, even in another process."""
+        return self._matches.cursor
+
+    async def aclose(self) -> None:
+        """End the iteration early. Dropping the iterator does the same."""
+        await self._matches.aclose()
+
+    async def __anext__(self) -> WorkflowStatus:
+        while self._left != 0:
+            id, record = await anext(self._matches)
+            if self._group in ("", record.group):
+                if self._left is not None:
+                    self._left -= 1
+                return WorkflowStatus.of(self._workflow, id, record)
+        raise StopAsyncIteration
+
+    def __repr__(self) -> str:
+        return f"<Runs of {self._workflow}>"
+
+
+def find_runs(
+    cls: type[Workflow[Any, Any]], *, status: Status | None, group: str | None, reverse: bool, limit: int | None,
+    cursor: str | None,
+) -> RunListing:  # fmt: skip
+    """See :meth:`App.runs`."""
+    definition = vars(cls).get("__quorate__") if isinstance(cls, type) and issubclass(cls, Workflow) else None
+    if definition is None:
+        raise InvalidArgument(f"invalid workflow {cls!r}: expected a class that is decorated with @app.workflow")
+    if status is not None and status not in get_args(Status):
+        raise InvalidArgument(f"invalid status={status!r}: expected one of {', '.join(get_args(Status))}")
+    check_limit(limit)
+
+    name = check_group(group)
+    has_index = name and "by_group" in definition.indexes
+    index, parts = (definition.cls.by_group, [name, status]) if has_index else (definition.cls.by_status, [status])
+    rows_max = None if name and not has_index else limit  # the runs of other groups do not count
+    matches = index.find(*filter(None, parts), reverse=reverse, limit=rows_max, cursor=cursor)
+    return RunListing(definition.name, matches, name, limit)
