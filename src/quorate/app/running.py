@@ -52,6 +52,7 @@ from quorate.app.placement.certificates import load_encryption, uses_secret
 from quorate.app.placement.finalizer import Finalizer
 from quorate.app.placement.formats import FormatGuard
 from quorate.app.placement.membership import Membership
+from quorate.app.placement.signals import DeclaredSignals
 from quorate.app.placement.table import NEWEST_FORMAT, RUNS_FORMAT, SECRET, Worker, for_catalog
 from quorate.app.placement.watcher import TableWatcher
 from quorate.app.runtime.endpoint import Endpoint, Recipients, RemoteEndpoint
@@ -232,7 +233,8 @@ class Running:
         poison = PoisonDetector(environment, table, lambda: host.is_alive())
         inbox, scheduler = Inbox(table, poison), dispatcher.scheduler
         host: Host = Host(definitions, environment, storage, self.caller, self.provide, scheduler, inbox)
-        scheduler.register(Reminders(host, poison), Outbox(definitions, table, self.caller, problems), Sweeps())
+        outbox = Outbox(definitions, table, self.caller, problems, DeclaredSignals(self.watcher, self.clock))
+        scheduler.register(Reminders(host, poison), outbox, Sweeps())
         self.host, self.expiry = host, ExpiryScan(host, table, self.client)
         if self.app.jobs:
             jobs = {name: job.with_resources(self.resources) for name, job in self.app.jobs.items()}
@@ -278,6 +280,8 @@ class Running:
         offers = {definition.name: definition.offer() for definition in definitions.values()}
         if self.scheduler is not None:
             offers["jobs"] = self.scheduler.offer()
+        for program in programs:
+            offers[program.name] = msgspec.structs.replace(offers[program.name], signals=tuple(program.signals))
         listens = tuple(subscription.pattern for subscription in self.app.subscriptions)
         worker = msgspec.structs.replace(
             options.worker, address=advertised_address(advertise, address), offers=offers, topics=listens,

@@ -42,6 +42,7 @@ from quorate.app.delivery.work import (
 )
 from quorate.app.model.definition import Definition, describe
 from quorate.app.model.retry import Retry
+from quorate.app.placement.signals import DeclaredSignals
 from quorate.app.placement.table import FORMAT, Table
 from quorate.app.state.key import KeyState
 from quorate.app.state.store import Address, Entry
@@ -77,11 +78,15 @@ class Outbox(WorkKind):
     entry_kinds = ("message",)
     name_bytes = PAIR_BYTES
 
-    def __init__(self, definitions: Mapping[str, Definition], table: Table, caller: Caller, problems: Problems) -> None:
+    def __init__(
+        self, definitions: Mapping[str, Definition], table: Table, caller: Caller, problems: Problems,
+        signals: DeclaredSignals,
+    ) -> None:  # fmt: skip
         self._definitions = definitions
         self._table = table
         self._caller = caller
         self._problems = problems
+        self._signals = signals
         self._lost_at: dict[str, float] = {}
         """When a worker of each component last vanished during a delivery."""
 
@@ -219,6 +224,8 @@ class Outbox(WorkKind):
         if isinstance(error, CallFailed):
             if not error._has_run or error._is_prevented:
                 return Prevented(error, None if error._has_run else owner)
+        elif self._signals.must_wait(message.component, error, message.sent_at):
+            return Prevented(error)  # without the owner, because the other messages for this run can go on
         elif not isinstance(error, InvalidArgument):
             if changes:  # the receiver makes progress, and the message may only have arrived out of order
                 return Done(True)

@@ -34,6 +34,8 @@ class Offer(msgspec.Struct, frozen=True, omit_defaults=True):
     """For the component ``jobs``: the jobs that the worker knows. Workers of Quorate 0.1 announce none."""
     indexes: dict[str, int] = {}
     """The version of each index that the worker declares."""
+    signals: tuple[str, ...] = ()
+    """For a workflow: the signals that the worker declares. Workers of Quorate 0.4 and earlier announce none."""
 
 
 class Declaration(msgspec.Struct, frozen=True, omit_defaults=True):

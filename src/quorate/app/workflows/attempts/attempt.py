@@ -28,6 +28,7 @@ from quorate.app.model.context import current
 from quorate.app.model.extensions import CallInfo, Finish
 from quorate.app.model.functions import resolve
 from quorate.app.model.retry import GiveUp, Retry, RetryAfter, backoff
+from quorate.app.placement.signals import refused_signal
 from quorate.app.runtime.activation import Activation
 from quorate.app.state.runs import HOLD_SECONDS, caller_of
 from quorate.app.workflows.attempts.emitter import Emitter
@@ -342,7 +343,9 @@ class Attempt(BaseAttempt):
         except InvalidArgument as error:
             is_final = is_workflow(step.reference)  # it has another input, has ended, or does not exist
             refusal = CallFailed(str(error), type="InvalidArgument", text=str(error))
-            if is_final and step.is_compensation and step.method.name == "start":
+            if is_final and refused_signal(error) in step.reference.definition.cls.__quorate_program__.signals:
+                self._prevent(error)  # this worker declares it, so the receiver has other code
+            elif is_final and step.is_compensation and step.method.name == "start":
                 self._refuse(f"the compensation {step.name} was refused: {error}")
             elif is_final and step.is_compensation:
                 self._succeed(_NONE)

@@ -1,0 +1,66 @@
+"""Lets a signal wait for a newer worker: during a deployment, its run may belong to one that does not know it yet.
+
+The sender decides that, so it also works if the receiver runs Quorate 0.4. That release refuses an unknown signal with
+a plain InvalidArgument, and so all releases are recognized by the words of that refusal.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+from typing import Final, final
+
+from quorate.app.model.clock import Clock
+from quorate.app.placement.watcher import TableWatcher
+from quorate.errors import InvalidArgument, QuorateError
+
+__all__ = ["DeclaredSignals", "refused_signal"]
+
+GRACE_SECONDS: Final = 600.0
+"""How long a signal still waits after the last worker that declares it has left. That worker may only be restarting."""
+
+_REFUSAL: Final = re.compile(r"unknown signal '(\w+)': [\w-]+ has [\w, ]+$")
+
+
+def refused_signal(error: QuorateError) -> str | None:
+    """Return the name of the signal that the worker of a run does not know, or None for any other error.
+
+    >>> refused_signal(InvalidArgument("Order 'o1': unknown signal 'paid': Order has none"))
+    'paid'
+    """
+    refusal = _REFUSAL.search(str(error)) if isinstance(error, InvalidArgument) else None
+    return None if refusal is None else refusal[1]
+
+
+@final
+class DeclaredSignals:
+    """The signals that any worker has declared lately. The worker that delivers a message may have older code."""
+
+    def __init__(self, watcher: TableWatcher, clock: Clock) -> None:
+        self._table = watcher.table
+        self._clock = clock
+        self._watched_since = clock.now()
+        self._worker_changes = -1
+        self._live: list[tuple[str, str]] = []
+        self._left_at: dict[tuple[str, str], float] = {}
+        """When each workflow's signal was last declared. A change of the workers drops those that have expired."""
+        self._update()
+        watcher.listen(self._update)
+
+    def _update(self) -> None:
+        if self._worker_changes == self._table.worker_changes:
+            return
+        self._worker_changes, now = self._table.worker_changes, self._clock.now()
+        recent = {signal: left_at for signal, left_at in self._left_at.items() if now < left_at + GRACE_SECONDS}
+        self._left_at = recent | dict.fromkeys(self._live, now)
+        offers = (item for worker in self._table.workers.values() for item in worker.offers.items())
+        self._live = list(dict.fromkeys((workflow, name) for workflow, offer in offers for name in offer.signals))
+
+    def must_wait(self, workflow: str, error: QuorateError, sent_at: float) -> bool:
+        """Return whether an error refuses a signal that a newer worker may yet accept."""
+        if (name := refused_signal(error)) is None:
+            return False
+        # If the message is older than this worker, one that declares the signal may have left just before its start.
+        unwatched_until = self._watched_since if sent_at < self._watched_since else -math.inf
+        left_at = self._left_at.get((workflow, name), unwatched_until)
+        return (workflow, name) in self._live or self._clock.now() < left_at + GRACE_SECONDS
