@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Mapping, Sequence
 from typing import Final, Literal, TypeAlias, final, get_args
 
 import msgspec
@@ -11,18 +11,22 @@ import msgspec
 from quorate.app.admin.connection import Admin
 from quorate.app.admin.readers import Reader
 from quorate.app.core._core import slot_of
+from quorate.app.model.definition import Definition
 from quorate.app.model.resources import resource_names
 from quorate.app.state.scan import scan_keys
 from quorate.app.state.store import Address
 from quorate.app.workflows.operations.checking import BATCH_RUNS, Checker, Verdict, offline_runtime, read_head
+from quorate.app.workflows.operations.ignored import find_ignored
 from quorate.app.workflows.replay.program import Program
 
 __all__ = ["CheckReport", "RunCheck", "RunGroup"]
 
 PAGE_KEYS: Final = 256
 IDS_MAX: Final = 5
+IGNORED_GROUPS_MAX: Final = 100
+"""Their reasons quote the names of stored fields, of which there may be any number."""
 
-Outcome: TypeAlias = Literal["becomes_stuck", "stays_stuck", "undeclared", "unchecked", "stuck_but_matches"]
+Outcome: TypeAlias = Literal["becomes_stuck", "stays_stuck", "undeclared", "unchecked", "stuck_but_matches", "ignored"]
 
 
 class RunGroup(msgspec.Struct):
@@ -35,25 +39,38 @@ class RunGroup(msgspec.Struct):
     count: int = 0
     ids: list[str] = []
 
+    def add(self, address: Address) -> None:
+        """Count one more run."""
+        self.count += 1
+        if len(self.ids) < IDS_MAX:
+            self.ids.append(address.key.decode())
+
 
 class CheckReport(msgspec.Struct):
-    """The numbers of runs, and a group for all but those that run now and match the code."""
+    """The numbers of runs, and a group for all but those that run now, match the code, and lose no value."""
 
     open: int = 0
     would_be_stuck: int = 0
     unchecked: int = 0
     groups: list[RunGroup] = []
+    would_ignore: int = 0
 
 
 @final
 class RunCheck:
-    """One check of these workflows. Another thread may read ``open_runs`` and ``checker`` to follow it."""
+    """One check of these workflows. Another thread may read ``open_runs`` and ``checker`` to follow it.
 
-    def __init__(self, programs: Sequence[Program]) -> None:
+    ``definitions`` are the components of the code, whose types read the stored results of calls and children.
+    """
+
+    def __init__(self, programs: Sequence[Program], definitions: Mapping[str, Definition] | None = None) -> None:
         self.open_runs = 0
         self.checker: Checker | None = None
         self._programs = {program.name: program for program in programs}
         self._groups: dict[tuple[Outcome, str, str], RunGroup] = {}
+        self._definitions = definitions or {}
+        self._ignored: dict[tuple[str, str], RunGroup] = {}
+        self._would_ignore = 0
 
     async def run(self, admin: Admin, reader: Reader) -> CheckReport:
         """Check the runs in the store of an app."""
@@ -64,13 +81,14 @@ class RunCheck:
             elif declaration.kind.startswith("sharded"):
                 await self._find_undeclared(reader, batches)
         order = get_args(Outcome)
-        groups = sorted(self._groups.values(), key=lambda group: (order.index(group.outcome), -group.count))
+        groups = [*self._groups.values(), *self._ignored.values()]
+        groups.sort(key=lambda group: (order.index(group.outcome), -group.count))
 
         def count(*outcomes: Outcome) -> int:
             return sum(group.count for group in groups if group.outcome in outcomes)
 
         stuck = count("becomes_stuck", "stays_stuck", "undeclared")
-        return CheckReport(self.open_runs, stuck, count("unchecked"), groups)
+        return CheckReport(self.open_runs, stuck, count("unchecked"), groups, self._would_ignore)
 
     async def _check_workflow(self, program: Program, reader: Reader, batches: AsyncIterator[list[Address]]) -> None:
         self.checker = Checker(program, offline_runtime(program.extensions), {})
@@ -80,6 +98,9 @@ class RunCheck:
                 self.open_runs += 1
                 if (result := _classify(verdict, program.cls, resources)) is not None:
                     self._add(verdict.address, *result)
+                if not verdict.record.is_repairing:
+                    reasons = await find_ignored(reader, verdict.address, verdict.journal, program, self._definitions)
+                    self._add_ignored(verdict.address, reasons)
 
     async def _find_undeclared(self, reader: Reader, batches: AsyncIterator[list[Address]]) -> None:
         """Find the open runs of a component that the code does not declare as a workflow."""
@@ -98,10 +119,14 @@ class RunCheck:
 
     def _add(self, address: Address, outcome: Outcome, line: str, reason: str) -> None:
         new = RunGroup(outcome, address.component, line, reason)
-        group = self._groups.setdefault((outcome, address.component, line), new)
-        group.count += 1
-        if len(group.ids) < IDS_MAX:
-            group.ids.append(address.key.decode())
+        self._groups.setdefault((outcome, address.component, line), new).add(address)
+
+    def _add_ignored(self, address: Address, reasons: list[str]) -> None:
+        self._would_ignore += bool(reasons)
+        for reason in reasons:
+            key = address.component, reason
+            if key in self._ignored or len(self._ignored) < IGNORED_GROUPS_MAX:
+                self._ignored.setdefault(key, RunGroup("ignored", address.component, "", reason)).add(address)
 
 
 async def _batches(reader: Reader, component: str, slots: int) -> AsyncIterator[list[Address]]:
@@ -112,7 +137,7 @@ async def _batches(reader: Reader, component: str, slots: int) -> AsyncIterator[
 
 def _classify(verdict: Verdict, workflow: type, resources: set[str]) -> tuple[Outcome, str, str] | None:
     """Return the outcome, the line and the reason of a run, or None if there is nothing to say about it."""
-    _, record, fault = verdict
+    record, fault = verdict.record, verdict.fault
     if record.is_repairing:
         return "unchecked", "", "a repair is changing the journal: check again in a moment"
     if fault is None:

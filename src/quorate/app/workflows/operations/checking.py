@@ -49,6 +49,7 @@ class Verdict(NamedTuple):
     address: Address
     record: RunRecord
     fault: Fault | None
+    journal: Journal
 
 
 def offline_runtime(extensions: Extensions) -> Runtime:
@@ -124,7 +125,7 @@ class Checker:
                     verdicts.pop(address.key, None)
                 elif journal != suspects.get(address.key):
                     fault = None if journal.record.is_repairing else await self.find_fault(journal)
-                    verdicts[address.key] = Verdict(address, journal.record, fault)
+                    verdicts[address.key] = Verdict(address, journal.record, fault, journal)
                     if fault is not None:
                         suspects[address.key] = journal
                         unconfirmed.append(address)

@@ -198,7 +198,7 @@ class _WorkflowCheck:
             for batch in (due[start : start + size] for start in range(0, len(due), size)):
                 async with self._marked(worker, batch[0].key.decode() if is_careful else None):
                     verdicts = await self._checker.check(self._store, batch)
-                for address, record, fault in verdicts:
+                for address, record, fault, _ in verdicts:
                     if fault is not None and self._is_due(record) and is_ours(address):
                         self._add_finding(address, fault.line, fault.reason)
                 if len(self._findings) >= FINDINGS_MAX:

@@ -38,6 +38,7 @@ _HEADINGS: Final = {
     "undeclared": "would have no code",
     "unchecked": "not checked",
     "stuck_but_matches": "stuck already, but this code matches the journal",
+    "ignored": "would ignore a stored value",
 }
 
 
@@ -52,7 +53,8 @@ _HEADINGS: Final = {
 def check(program: str, replay_timeout: float, store: str, as_json: bool, **target: Any) -> None:
     """Find the open runs that this code would leave stuck.
 
-    The command replays their journals. It runs no step and no lifespan, and writes nothing.
+    The command replays their journals. It runs no step and no lifespan, and writes nothing. It also reports the unread
+    signals and the stored fields that this code would ignore.
 
     Exit codes: 1 if a run would be stuck, 3 if some could not be checked, and otherwise 0.
     """
@@ -71,7 +73,7 @@ def check(program: str, replay_timeout: float, store: str, as_json: bool, **targ
         workflows = programs_of(app.definitions)
         for workflow in workflows:
             workflow.check_types()
-        run_check = RunCheck(workflows)
+        run_check = RunCheck(workflows, app.definitions)
         report = _watch(replay_all, run_check, replay_timeout)
     if as_json:
         print_value(to_document(report))
@@ -134,4 +136,5 @@ def _print_report(report: CheckReport) -> None:
         click.echo(visible(f"  {group.reason}"))
         click.echo(visible(f"  ids: {', '.join(group.ids)}{more}") + "\n")
     unchecked = f", and {report.unchecked:,} could not be checked" if report.unchecked else ""
-    click.echo(f"{report.would_be_stuck:,} of {counted(report.open, 'open run')} would be stuck{unchecked}")
+    ignoring = f"; {report.would_ignore:,} would ignore a stored value" if report.would_ignore else ""
+    click.echo(f"{report.would_be_stuck:,} of {counted(report.open, 'open run')} would be stuck{unchecked}{ignoring}")
