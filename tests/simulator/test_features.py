@@ -30,6 +30,7 @@ NOT_GENERATED = {
     "exports to another library what statistics() and middleware, which are generated, also get": (
         "App.enable_metrics App.enable_tracing"
     ),
+    "only goes to find(), which tests/app/indexes tests": "App.runs(reverse) App.runs(limit) App.runs(cursor)",
     "stores nothing": "App.sharded(state) Running.health",
     "is fixed, because the laws' bounds follow from it": "App.run(ttl)",
 }

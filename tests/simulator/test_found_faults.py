@@ -134,6 +134,17 @@ STORIES = {
         {"A": Node("workflow", [Node("background", [SLOW_CLEAN_UP]), Node("step", seconds=0.5), Node("bug", until=2)])},
         [START, Event(1, "cancel", run="A/r1"), Event(1.5, "deploy"), Event(4, "stop")],
     ),
+    "an older worker refuses a new signal": Story(
+        {
+            "A": Node(
+                "workflow",
+                [Node("patch", [Node("child", how="start"), Node("child", how="signal", name="extra")], [])],
+                slots=4,
+            ),
+            "B": Node("workflow", [Node("sleep", seconds=3)], slots=4),
+        },
+        [Event(0, "deploy", is_canary=True), *(Event(1, "start", run=f"A/r{number}") for number in range(8))],
+    ),
 }  # fmt: skip
 
 

@@ -58,7 +58,6 @@ def _signs_of(judge, model, ask):
     children = judge.ledger.lives_of(ask.target, model.chapter.since, ask.entry.stored_at) if ask.target else []
     signs = {
         "id used again": len(children) > 1,
-        "new signal": ask.arguments[-1:] == ("extra",),
         "same child again": ask.target in awaited or "from_step" in (model.chapter.repair or ()),
     }
     return {name for name, holds in signs.items() if holds}
