@@ -13,19 +13,40 @@ from typing import Final, NamedTuple, TypeAlias
 
 import msgspec
 
-from quorate.app.core.records.runs import END, INPUT, JournalEntry
+from quorate.app.core.records.runs import END, INPUT, JournalEntry, RunRecord
 from quorate.app.workflows.journal.records import KEPT, shorten
 from quorate.app.workflows.journal.stored import StoredRun
 from quorate.app.workflows.replay.replay import Replay
 from quorate.errors import InvalidArgument
 
-__all__ = ["apply_repair", "find_position"]
+__all__ = ["Batch", "RepairPlan", "apply_repair", "find_position", "plan_repair"]
 
 Entries: TypeAlias = Mapping[str, JournalEntry]
 
 CLEAN_UP_STEPS_MAX: Final = 20
 """How many steps a failed run forgets that it has reached only because of the failure, as in a ``finally`` block."""
 _ATTEMPTED: Final = ("step", "call", "read")
+
+
+class Batch(NamedTuple):
+    """One commit of a repair."""
+
+    entries: dict[str, JournalEntry | None]
+    """The entries to write, or None to delete one."""
+    unread: list[JournalEntry]
+    """The outcomes of waits, the last one first. The signal of each goes in front of the unread ones."""
+    is_cancel_pending: bool
+
+
+class RepairPlan(NamedTuple):
+    """The writes of a repair: its ``batches`` in order, then the retraction of items, and then its end."""
+
+    batches: list[Batch]
+    items_from: int
+    kept: frozenset[str]
+    """The items that ``run`` has emitted from that position on are retracted, and those of all steps but these."""
+    last: str
+    """The key of the last outcome that stays, or of the input."""
 
 
 class _Result(NamedTuple):
@@ -66,40 +87,60 @@ def find_position(shown: str, entries: Entries, from_step: int | None) -> int:
     return next(position for position in failures if position > succeeded)
 
 
-async def apply_repair(
-    stored: StoredRun,
-    entries: Entries,
-    create_replay: Callable[[], Replay],
-    in_turn: Callable[[Callable[[], Awaitable[None]]], Awaitable[None]],
-) -> None:
-    """Carry out the last repair of a run that has no attempt under way. ``in_turn`` commits a function's writes."""
-    repair = stored.record.repairs[-1]
+def plan_repair(
+    record: RunRecord, entries: Entries, create_replay: Callable[[], Replay], entries_max: int, value_max: int
+) -> RepairPlan:
+    """Return the writes for the last repair of a run that has no attempt under way. The bounds are a commit's."""
+    repair = record.repairs[-1]
     if repair.from_step is None:
         changes = _plan_retries(entries, repair.position, create_replay)
     else:
         open_steps = [key for key, entry in entries.items() if entry.kind in _ATTEMPTED and not entry.position]
         outcomes = [key for key, entry in reversed(_outcomes(entries)) if entry.position >= repair.position]
         changes = dict.fromkeys(open_steps + outcomes)
-    batch: dict[str, JournalEntry | None] = {}
-    size = 0
+    batches, size = [Batch({}, [], False)], 0
     for key, replacement in changes.items():
-        if batch and (2 * len(batch) + 2 > stored.entries_max or size + entries[key].size > stored.value_max):
-            await in_turn(functools.partial(_rewrite, stored, entries, batch))
-            batch, size = {}, 0
-        batch[key], size = replacement, size + entries[key].size
-    await in_turn(functools.partial(_rewrite, stored, entries, batch))
-    last = next((key for key, _ in reversed(_outcomes(entries)) if key not in changes), INPUT)
+        entry, batch = entries[key], batches[-1]
+        rows = len(batch.entries) + len(batch.unread)
+        if rows and (rows + 2 > entries_max or size + entry.size > value_max):
+            batches.append(batch := Batch({}, [], False))
+            size = 0
+        batch.entries[key], size = replacement, size + entry.size
+        if entry.kind == "cancel":
+            batches[-1] = batch._replace(is_cancel_pending=True)
+        elif entry.kind == "signal" and entry.error is None:
+            batch.unread.append(entry)
+        elif entry.kind == "call" and entry.value and entry.name.endswith((".start", ".follow")):
+            # The child may have been erased since. Its outcome is in the journal under this key, or will arrive there.
+            kept = JournalEntry("child", entry.name, entry.started, digest=entry.digest, value=entry.value)
+            batch.entries[KEPT + key] = kept
+    kept_keys = [key for key, _ in _outcomes(entries) if key not in changes]
+    last = kept_keys[-1] if kept_keys else INPUT
+    items_from = min(repair.position, entries[last].position + 1)  # an earlier repair may have left a gap
+    return RepairPlan(batches, items_from, frozenset(kept_keys), last)
+
+
+async def apply_repair(
+    stored: StoredRun,
+    entries: Entries,
+    create_replay: Callable[[], Replay],
+    in_turn: Callable[[Callable[[], Awaitable[None]]], Awaitable[None]],
+) -> None:
+    """Write the plan for the last repair of a run. ``in_turn`` commits a function's writes."""
+    repair = stored.record.repairs[-1]
+    plan = plan_repair(stored.record, entries, create_replay, stored.entries_max, stored.value_max)
+    for batch in plan.batches:
+        await in_turn(functools.partial(_rewrite, stored, batch))
     if stored.outputs is not None:
-        position = min(repair.position, entries[last].position + 1)  # an earlier repair may have left a gap
-        await stored.outputs.repair(position, {key for key, _ in _outcomes(entries)} - changes.keys())
+        await stored.outputs.repair(plan.items_from, plan.kept)
 
     async def finish() -> None:
         if repair.from_step is not None:  # or a wait that has timed out would do so again at once
             # A run that has failed has queued for its limit since, and that time must not count toward a wait.
             has_queued = repair.status == "failed" and stored.record.limit
             resumed = stored.state.key.slot.storage.clock.now() if has_queued else repair.at
-            await stored.replace(last, msgspec.structs.replace(entries[last], resumed=resumed))
-        await stored.end_repair(entries[last].position)
+            await stored.replace(plan.last, msgspec.structs.replace(entries[plan.last], resumed=resumed))
+        await stored.end_repair(entries[plan.last].position)
 
     await in_turn(finish)
 
@@ -159,16 +200,10 @@ def _reopen(entry: JournalEntry) -> JournalEntry | None:
     )  # fmt: skip
 
 
-async def _rewrite(stored: StoredRun, entries: Entries, changes: Mapping[str, JournalEntry | None]) -> None:
-    for key, replacement in changes.items():
-        entry = entries[key]
-        await stored.replace(key, replacement)
-        if entry.kind == "cancel":
-            await stored.save(cancel="requested")
-        elif entry.kind == "signal" and entry.error is None:
-            await stored.unread_signal(entry)
-        elif entry.kind == "call" and entry.value and entry.name.endswith((".start", ".follow")):
-            # The child may have been erased since. Its outcome is in the journal under this key, or will arrive there.
-            await stored.write(
-                KEPT + key, JournalEntry("child", entry.name, entry.started, digest=entry.digest, value=entry.value)
-            )
+async def _rewrite(stored: StoredRun, batch: Batch) -> None:
+    for key, entry in batch.entries.items():
+        await stored.replace(key, entry)
+    for outcome in batch.unread:
+        await stored.unread_signal(outcome)
+    if batch.is_cancel_pending:
+        await stored.save(cancel="requested")
