@@ -101,7 +101,7 @@ def plan_repair(
     batches, size = [Batch({}, [], False)], 0
     for key, replacement in changes.items():
         entry, batch = entries[key], batches[-1]
-        rows = len(batch.entries) + len(batch.unread)
+        rows = 2 * len(batch.entries)
         if rows and (rows + 2 > entries_max or size + entry.size > value_max):
             batches.append(batch := Batch({}, [], False))
             size = 0
