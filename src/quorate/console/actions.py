@@ -3,13 +3,23 @@
 from __future__ import annotations
 
 import math
+from collections import Counter
 from collections.abc import Awaitable, Callable
 from typing import Final, NamedTuple
 
 from quorate.aio import Client
 from quorate.app.admin import operations
 from quorate.app.admin.limits import pause_limit
-from quorate.app.admin.runs import RESUMABLE, Resumption, RunFilter, control_runs, find_runs, read_signal, resume_runs
+from quorate.app.admin.runs import (
+    RESUMABLE,
+    Resumption,
+    RunFilter,
+    control_runs,
+    find_runs,
+    read_effects,
+    read_signal,
+    resume_runs,
+)
 from quorate.app.admin.state import Document, address_of
 from quorate.app.values.json import parse_word
 from quorate.app.workflows.operations.control import RunControl
@@ -95,8 +105,10 @@ async def plan_action(client: Client, apps: Apps, query: Query) -> Action:
                 link("component", app=query["app"], component=query["component"], key=query["key"]),
                 lambda: _retry(apps, query),
             )
-        case "signal" | "cancel" | "resume" | "end":
+        case "signal" | "cancel" | "end":
             return _plan_for_run(apps, query)
+        case "resume":
+            return await _plan_resume(apps, query)
         case "resume_all":
             return await _plan_resume_all(apps, query)
         case "resume_from":
@@ -146,14 +158,47 @@ def _plan_for_run(apps: Apps, query: Query) -> Action:
         case "cancel":
             consequence = "Canceled is raised in it, and its compensations run. A stuck run must also be resumed."
             return plan("Cancel", consequence, lambda runs: runs.cancel(workflow, id))
-        case "resume":
-            consequence = (
-                "It is replayed with the present code, and the steps that made it fail get fresh attempts. If the "
-                "cause remains, it soon stops again."
-            )
-            return plan("Resume", consequence, lambda runs: runs.resume(workflow, id))
     consequence = "None of its code runs again, and none of its steps is undone. It cannot be resumed."
     return plan("End", consequence, lambda runs: runs.end(workflow, id))
+
+
+def _read_deadline(query: Query) -> tuple[int | None, str]:
+    """Return the seconds of a new deadline, if the link has one, and the sentence that says so."""
+    if not query.get("deadline"):
+        return None, ""
+    return query.integer("deadline"), f" The new deadline is {query.integer('deadline'):,} s after the repair."
+
+
+async def _describe_effects(apps: Apps, query: Query, from_step: int | None) -> str:
+    """Return the sentences about the children of a repair, and about the clean-up that a plain one repeats."""
+    admin, sentences = (await apps.get(query["app"])).admin, ""
+    async for effects in read_effects(admin, query["workflow"], [query["id"]], from_step):
+        repeated = Counter(step.name for step in effects.repeated if from_step is None)
+        for beginning, names in (
+            ("These steps take effect again", [f"{name} ×{count:,}" for name, count in repeated.items()]),
+            ("These children are resumed too", effects.resumed),
+            ("These children begin again as new runs", effects.begun_again),
+        ):
+            more = f", and {len(names) - PREVIEW_ROWS:,} more" if len(names) > PREVIEW_ROWS else ""
+            sentences += f" {beginning}: {text(', '.join(names[:PREVIEW_ROWS]).encode())}{more}." if names else ""
+    return sentences
+
+
+async def _plan_resume(apps: Apps, query: Query) -> Action:
+    app, workflow, id, (deadline, note) = query["app"], query["workflow"], query["id"], _read_deadline(query)
+
+    async def resume() -> None:
+        admin = (await apps.get(app)).admin
+        await admin.check_may_write()
+        await control_runs(admin).resume(workflow, id, deadline=deadline)
+
+    return Action(
+        f"Resume the run {text(id.encode())} of {workflow}",
+        "It is replayed with the present code, and the steps that made it fail get fresh attempts. If the cause "
+        f"remains, it soon stops again.{await _describe_effects(apps, query, None)}{note}",
+        link("runs", app=app, workflow=workflow, id=id),
+        resume,
+    )
 
 
 async def _plan_resume_all(apps: Apps, query: Query) -> Action:
@@ -163,15 +208,16 @@ async def _plan_resume_all(apps: Apps, query: Query) -> Action:
     runs = await find_runs((await apps.get(app)).admin, filter)
     if not runs:
         raise InvalidArgument(f"no {status} run of {workflow} matches, so there is nothing to resume: widen the filter")
-    ids = [run.id for run in runs]
+    ids, (deadline, note) = [run.id for run in runs], _read_deadline(query)
 
     async def resume() -> BulkResult:
-        return BulkResult(app, workflow, await resume_runs((await apps.get(app)).admin, workflow, ids))
+        admin = (await apps.get(app)).admin
+        return BulkResult(app, workflow, await resume_runs(admin, workflow, ids, deadline=deadline))
 
     return Action(
         f"Resume {len(ids):,} {status} run{'s' * (len(ids) != 1)} of {workflow}",
         "Each is replayed with the present code, and the steps that made it fail get fresh attempts. Runs that match "
-        "only later are left alone, and a failed run that has run a compensation is refused.",
+        f"only later are left alone, and a failed run that has run a compensation is refused.{note}",
         link("runs", app=app, workflow=workflow, status=status),
         resume,
         {"filter": filter, "runs": runs[:PREVIEW_ROWS], "total": len(runs)},
@@ -190,6 +236,7 @@ async def _plan_resume_from(apps: Apps, query: Query) -> Action:
     if position > 1 and has_compensated(report):
         raise InvalidArgument(f"{run} has run a compensation: resume it from step 1")
     repeated = [step for step in report.steps if step.kind in ("step", "call") and not 0 < step.position < position]
+    deadline, note = _read_deadline(query)
 
     async def resume() -> None:
         admin = (await apps.get(app)).admin
@@ -198,12 +245,13 @@ async def _plan_resume_from(apps: Apps, query: Query) -> Action:
         current = await control.report(workflow, id)
         if (current.status.steps, current.repairs) != (report.status.steps, report.repairs):
             raise InvalidArgument(f"{run} has changed since its steps were listed, so it was not resumed: look again")
-        await control.resume(workflow, id, from_step=position)
+        await control.resume(workflow, id, from_step=position, deadline=deadline)
 
     return Action(
         f"Resume {run} from step {position}",
         "It forgets its outcomes from that step on, and nothing is undone. Signals that it has read since become "
-        "unread, and children that it has started keep their results.",
+        f"unread, and children that are open or have completed stay.{await _describe_effects(apps, query, position)}"
+        f"{note}",
         link("runs", app=app, workflow=workflow, id=id),
         resume,
         {"steps": repeated[:PREVIEW_ROWS], "total": len(repeated), "tallies": tally(repeated), "position": position},

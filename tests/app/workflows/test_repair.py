@@ -110,8 +110,8 @@ async def test_parent_keeps_the_failure_that_it_has_received(world):
     await child.resume()
     assert await child.result(timeout=PATIENCE) == "BROKEN"
     assert await world.status_of(run) == "failed"
-    with pytest.raises(InvalidArgument, match="from_step"):
-        await run.resume()
+    with pytest.raises(q.StepFailed):
+        await run.result()
 
 
 @in_world
@@ -164,7 +164,6 @@ async def test_resume_from_a_step_repeats_effects_under_new_ids_and_returns_sign
     for id in "abc":
         await run.signal(world.Flow.paid, Payment(id))
     await world.assert_stuck(run, "not callable")
-    await world.rig.clock.advance(3 * DAY)  # the child is erased
     world.scripts["run"] = script_with(lambda self: self.paid.wait())
     await run.resume(from_step=2)
     assert await run.result(timeout=PATIENCE) == [["a", "b"], 2, "CHILD", "c"]

@@ -19,13 +19,13 @@ from quorate.app.limits.records import check_group
 from quorate.app.placement.table import RUNS_FORMAT
 from quorate.app.values.json import from_json, parse_word
 from quorate.app.workflows.journal.records import WorkflowStatus, describe_queue, to_datetime
-from quorate.app.workflows.operations.control import RunControl, RunReport, workflows_of
+from quorate.app.workflows.operations.control import RunControl, StepReport, workflows_of
 from quorate.errors import Indeterminate, InvalidArgument, NotHappened, QuorateError, Unsupported
 
 __all__ = [
-    "RESUMABLE", "STATUSES", "Resumption", "RunFilter", "control_runs", "count_by_status", "count_runs",
-    "describe_status", "find_runs", "list_runs", "read_reports", "read_signal", "resume_runs", "scan_runs",
-    "to_document",
+    "RESUMABLE", "STATUSES", "Effects", "Resumption", "RunFilter", "control_runs", "count_by_status", "count_runs",
+    "describe_status", "find_runs", "list_runs", "read_effects", "read_signal", "resume_runs",
+    "scan_runs", "to_document",
 ]  # fmt: skip
 
 STATUSES: Final = ("stuck", "queued", "running", "completed", "failed", "canceled")
@@ -63,6 +63,17 @@ class Resumption(msgspec.Struct, frozen=True):
     id: str
     outcome: Literal["resumed", "refused", "unknown"]
     error: str = ""
+
+
+@dataclass(frozen=True)
+class Effects:
+    """What a repair of one run would do again, besides the steps that have failed."""
+
+    repeated: list[StepReport]
+    resumed: list[str]
+    """The children that are resumed with it, unless they have been already."""
+    begun_again: list[str]
+    """The children that begin again as new runs."""
 
 
 def control_runs(admin: Admin) -> RunControl:
@@ -156,23 +167,32 @@ async def find_runs(admin: Admin, filter: RunFilter) -> list[WorkflowStatus]:
     return [run async for run in runs if text in run.reason.casefold() and filter.line in ("", run.line)]
 
 
-async def read_reports(admin: Admin, workflow: str, ids: Sequence[str]) -> AsyncIterator[RunReport]:
-    """Yield these runs with their steps, except those that have been erased."""
+async def read_effects(
+    admin: Admin, workflow: str, ids: Sequence[str], from_step: int | None
+) -> AsyncIterator[Effects]:
+    """Yield what a repair would do to each of these runs, except those that have been erased."""
     control = control_runs(admin)
 
-    async def read(id: str) -> RunReport | None:
+    async def read(id: str) -> Effects | None:
         try:
-            return await control.report(workflow, id)
+            preview = await control.preview(workflow, id, from_step=from_step)
+            steps = (await control.report(workflow, id)).steps if preview.repeated or from_step else []
         except InvalidArgument:
             return None
+        if from_step is None:
+            positions = set(preview.repeated)
+            repeated = [step for step in steps if step.position in positions]
+        else:
+            repeated = [step for step in steps if step.kind in ("step", "call") and not 0 < step.position < from_step]
+        return Effects(repeated, preview.resumed, preview.begun_again)
 
     for start in range(0, len(ids), RESUMES_MAX):
-        for report in filter(None, await asyncio.gather(*map(read, ids[start : start + RESUMES_MAX]))):
-            yield report
+        for effects in filter(None, await asyncio.gather(*map(read, ids[start : start + RESUMES_MAX]))):
+            yield effects
 
 
 async def resume_runs(
-    admin: Admin, workflow: str, ids: Sequence[str], *, from_step: int | None = None
+    admin: Admin, workflow: str, ids: Sequence[str], *, from_step: int | None = None, deadline: float | None = None
 ) -> list[Resumption]:
     """Resume each run once, and return the outcomes in the order of ``ids``. A refusal does not stop the others.
 
@@ -184,15 +204,17 @@ async def resume_runs(
 
     async def resume_pending() -> None:
         for id in pending:
-            outcomes[id] = await _resume(control, workflow, id, from_step)
+            outcomes[id] = await _resume(control, workflow, id, from_step, deadline)
 
     await asyncio.gather(*(resume_pending() for _ in range(RESUMES_MAX)))
     return [outcomes[id] for id in dict.fromkeys(ids)]
 
 
-async def _resume(control: RunControl, workflow: str, id: str, from_step: int | None) -> Resumption:
+async def _resume(
+    control: RunControl, workflow: str, id: str, from_step: int | None, deadline: float | None
+) -> Resumption:
     try:
-        await control.resume(workflow, id, from_step=from_step)
+        await control.resume(workflow, id, from_step=from_step, deadline=deadline)
     except QuorateError as error:
         is_unknown = isinstance(error, Indeterminate) and not isinstance(error, NotHappened)
         return Resumption(id, "unknown" if is_unknown else "refused", str(error))

@@ -99,7 +99,7 @@ class Definition(BaseDefinition):
         self.has_reminders: Final = cls.on_reminder is not Component.on_reminder
         self.is_workflow: Final = hasattr(cls, "__quorate_program__")
         self.key_scopes: dict[str, Callable[..., str]] = {}
-        """By method, a function of a call's arguments that returns the scope of its ``idempotency_key``."""
+        """By method, a function of a head and a call's arguments that returns the scope of its ``idempotency_key``."""
         self._methods: dict[str, Method] | None = None
         self._warnings: set[str] = set()
 

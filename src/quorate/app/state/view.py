@@ -32,7 +32,7 @@ from quorate.app.state.maps import StoredMap
 from quorate.app.state.results import find_result, make_room, result_entry, spill
 from quorate.app.state.store import Entry
 from quorate.app.values.annotations import name_of
-from quorate.errors import ConfigError, InvalidArgument, Overloaded, QuorateError, Rejected, Unsupported
+from quorate.errors import CallFailed, ConfigError, InvalidArgument, Overloaded, QuorateError, Rejected, Unsupported
 
 __all__ = ["StateView"]
 
@@ -264,7 +264,7 @@ class StateView(BaseStateView, State):
         has_key = not (call_id.number or call_id.is_for_message or "/" in call_id.caller)
         if scopes and has_key and isinstance(invocation, BaseInvocation) and invocation.name in scopes:
             arguments = invocation.method.decode_arguments(invocation.call.arguments)
-            return self._find_in_scope(call_id, scopes[invocation.name](*arguments))
+            return self._find_in_scope(call_id, scopes[invocation.name](self.key.latest, *arguments))
         return find_result(self.key, call_id)
 
     async def _find_in_scope(self, call_id: CallId, scope: str) -> msgspec.Raw | None:
@@ -275,16 +275,24 @@ class StateView(BaseStateView, State):
         """
         scoped, conflict = msgspec.structs.replace(call_id, caller=fingerprint(call_id.caller, scope)), None
         try:
-            result = await find_result(self.key, call_id)
+            result = await self._find_unless_erased(call_id)
         except InvalidArgument as error:
             result, conflict = None, error
         if result is None:
-            result = await find_result(self.key, scoped)
+            result = await self._find_unless_erased(scoped)
         if result is None and self.key.slot.storage.formats.is_finalized:
             call_id.caller = scoped.caller
         elif result is None and conflict is not None:
             command = f"quorate app finalize {self.definition.app.name}"
             raise InvalidArgument(f"{conflict}. Different signals can share a key only after `{command}`")
+        return result
+
+    async def _find_unless_erased(self, call_id: CallId) -> msgspec.Raw | None:
+        """A key with a scope ends with the erasure, because the next run with that id has nothing to do with it."""
+        try:
+            result: msgspec.Raw | None = await find_result(self.key, call_id)
+        except CallFailed:
+            return None
         return result
 
     def _keep_apart(self, changes: Changes, result: Result) -> None:

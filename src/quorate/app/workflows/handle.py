@@ -38,6 +38,7 @@ from quorate.errors import (
     Indeterminate,
     InvalidArgument,
     Moved,
+    NoSuchRun,
     Overloaded,
     RequestTimeout,
     Unreachable,
@@ -224,12 +225,14 @@ class WorkflowHandle(_Reference, Generic[In, Out]):
         :param timeout: How long to wait for the end. The run goes on after that. None waits without a limit.
         :param group: See :meth:`start`, also for ``priority``, ``after`` and ``deadline``.
         :raises InvalidArgument: If the run was started with another input.
+        :raises NoSuchRun: If the run was erased before its outcome was read, even if its id has a new run.
         :raises RequestTimeout: If the run has not ended after ``timeout``.
         """
         seconds = math.inf if timeout is None else seconds_to_wait(timeout, "timeout")
-        if isinstance(current.get(), RunContext) or seconds <= HOLD_SECONDS:
+        if (is_in_run := isinstance(current.get(), RunContext)) or seconds <= HOLD_SECONDS:
             start = self.start(input, group=group, priority=priority, after=after, deadline=deadline)
-            return _one_after_another(start, self.result(timeout=timeout))
+            result = self.result(timeout=timeout) if is_in_run else self._wait_for_result(seconds, (input,))
+            return _one_after_another(start, result)
         if group is None and priority is None and after is None and deadline is None:
             return self._execute(input, seconds, None)
         options = _start_options(group=group, priority=priority, after=after, deadline=deadline)
@@ -246,7 +249,7 @@ class WorkflowHandle(_Reference, Generic[In, Out]):
             except Unsupported:  # a worker of Quorate 0.3
                 outcome = await self._call("start", input)
         if outcome is None:
-            return await self._wait_for_result(seconds - (time.monotonic() - began))
+            return await self._wait_for_result(seconds - (time.monotonic() - began), (input,))
         if outcome.error is not None:
             raise restore_error(outcome.error, self._program.extensions.exceptions)
         return self._decode_result(outcome.value)
@@ -276,8 +279,11 @@ class WorkflowHandle(_Reference, Generic[In, Out]):
         """Raise Canceled inside the run, once. Does nothing if it has ended, and raises NoSuchRun."""
         return self._call("cancel")  # type: ignore[no-any-return]
 
-    def resume(self, *, from_step: int | None = None) -> Coroutine[Any, Any, None]:
+    def resume(self, *, from_step: int | None = None, deadline: Duration | None = None) -> Coroutine[Any, Any, None]:
         """Continue a stuck run, or a failed one that has run no compensation. Its failed steps get fresh attempts.
+
+        The steps of its clean-up run again. If it has failed because of a child, that is resumed too. A failed run
+        whose deadline has passed needs a new ``deadline``, which counts from now.
 
         With ``from_step``, the run forgets its outcomes from that position of ``quorate app runs show`` on. Those steps
         and calls **take effect again**, under new ids. After a compensation has run, only 1 is allowed. This also
@@ -288,6 +294,9 @@ class WorkflowHandle(_Reference, Generic[In, Out]):
         """
         if from_step is not None and (type(from_step) is not int or from_step < 1):
             raise InvalidArgument(f"invalid from_step={from_step!r}: expected the position of a step, from 1")
+        if deadline is not None:
+            seconds = min(to_seconds(deadline, "deadline", may_be_infinite=True), FOREVER_SECONDS)
+            return self._call("resume_with", from_step, seconds)  # type: ignore[no-any-return]
         return self._call("resume") if from_step is None else self._call("repair", from_step)  # type: ignore[no-any-return]
 
     def status(self) -> Coroutine[Any, Any, WorkflowStatus]:
@@ -337,17 +346,32 @@ class WorkflowHandle(_Reference, Generic[In, Out]):
     def _decode_result(self, data: bytes) -> Any:
         return self._program.decode(data, self._program.result_type, "the result")
 
-    async def _wait_for_result(self, seconds: float) -> Any:
+    async def _check_sender(self, answer: JournalEntry, identity: str | None, input: Any) -> None:
+        """Raise NoSuchRun if an answer is from another run than the last one, or from a run with another input."""
+        if not answer.line or answer.line == identity:  # the app has to be finalized for that line
+            return
+        if identity or (
+            answer.digest != self._program.describe_input(input)[0] and not await self._call("has_input", input)
+        ):
+            raise NoSuchRun(f"{self!r} was erased before its outcome was read, and its id belongs to another run now")
+
+    async def _wait_for_result(self, seconds: float, started_with: tuple[Any] | None = None) -> Any:
+        """With the input of a start that has just returned, accept only the outcome of the run that it has found."""
         method, context = _outcome_method(self.definition.name), current.get()
         deadline = time.monotonic() + seconds
         if context is not None and context.deadline is not None:
             deadline = min(deadline, context.deadline)
+        identity: str | None = None
         while True:
-            wait = min(max(deadline - time.monotonic(), 0.0), POLL_SECONDS)
+            is_unknown = started_with is not None and identity is None  # so the first answer has to come soon
+            wait = min(max(deadline - time.monotonic(), 0.0), PAUSE_SECONDS if is_unknown else POLL_SECONDS)
             try:
                 entry: JournalEntry = await self.caller.call(
                     self._with(wait + ANSWER_SECONDS, None), method, (wait,), {}
                 )
+                if started_with is not None:
+                    await self._check_sender(entry, identity, *started_with)
+                    identity = entry.line
             except (Indeterminate, Moved, Overloaded, Unreachable) as error:
                 if time.monotonic() >= deadline:
                     if isinstance(error, ConnectionLost):  # the next owner may have been waiting since

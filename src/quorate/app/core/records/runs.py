@@ -108,6 +108,8 @@ class JournalEntry(msgspec.Struct, omit_defaults=True, gc=False):
     """Whether a cancel reaches every task as ``Task.cancel()`` does. Otherwise it has the meaning of Quorate 0.3."""
     resumed: float = 0.0
     """When a repair has forgotten all that followed this outcome or input. The code goes on from that time."""
+    saved_as: str = ""
+    """The entry from which this outcome was taken without an attempt; see ``workflows/journal/kept.py``."""
 
     @property
     def size(self) -> int:
@@ -211,6 +213,14 @@ class RunRecord(RunHead, frozen=True, omit_defaults=True, kw_only=True):
     """Whether a call has left its result in a row, which the erasure has to hide."""
     waits_for_clean_up: bool = False
     """Whether the run waits for all clean-up of its tasks when it ends. Otherwise it ends as in Quorate 0.4."""
+    creator: tuple[str, int, int] | None = None
+    """Of the parent that has created the run: its incarnation, the number of that start, and its ``renewals``."""
+    has_replaced: bool = False
+    """Whether the run has taken the place of one that was not erased, because its parent has begun that again."""
+    renewals: int = 0
+    """How often a repair has forgotten starts of children. It is a part of the name of each later subscription."""
+    earlier: int = 0
+    """How many outcomes of children the run has kept at restarts; see ``workflows/journal/earlier.py``."""
 
 
 def is_for_next_owner(name: bytes, due: float | None) -> bool:

@@ -32,6 +32,7 @@ from quorate.app.runtime.activation import Activation
 from quorate.app.state.runs import HOLD_SECONDS, caller_of
 from quorate.app.workflows.attempts.emitter import Emitter
 from quorate.app.workflows.attempts.engine import Engine
+from quorate.app.workflows.journal.earlier import with_earlier
 from quorate.app.workflows.journal.records import shorten
 from quorate.app.workflows.journal.stored import StoredRun
 from quorate.app.workflows.replay.program import Program, StepContext
@@ -333,7 +334,8 @@ class Attempt(BaseAttempt):
         step = self.step
         policy = step.method.retry or RETRY
         try:
-            answer = await self._send(step.arguments)
+            stored = self._site.stored
+            answer = await self._send(await with_earlier(stored.state, stored.record, step))
         except CallFailed as failure:
             if failure._has_run and not failure._is_prevented:
                 self._fail(failure, policy)

@@ -22,8 +22,9 @@ from quorate.app.limits.desk import Ticket
 from quorate.app.workflows.attempts.attempt import Attempt, Site
 from quorate.app.workflows.attempts.handover import RemoteAttempt
 from quorate.app.workflows.attempts.permits import Places
-from quorate.app.workflows.journal.records import KEPT
-from quorate.app.workflows.replay.replay import Replay, Step, is_workflow
+from quorate.app.workflows.journal.kept import find_kept, reuse
+from quorate.app.workflows.journal.records import STEPS_MAX
+from quorate.app.workflows.replay.replay import Replay, Step
 from quorate.errors import QuorateError
 
 __all__ = ["AnyAttempt", "OpenSteps"]
@@ -46,7 +47,9 @@ class OpenSteps(BaseOpenSteps):
     def restore(self, entries: Mapping[str, JournalEntry], replay: Replay, *, is_inherited: bool) -> None:
         """Take the open entries of a journal. ``is_inherited``: they may have been running when a worker died."""
         self._inherited = set(replay.steps) if is_inherited else set()
-        self._kept = {key[len(KEPT) :]: entry for key, entry in entries.items() if key.startswith(KEPT)}
+        self._kept = find_kept(entries)
+        targets = {name[0] for name in self._kept if isinstance(name, tuple)}  # only _launch_any reuses an outcome
+        self._inherited |= {f"{target}#{number + 1}" for target in targets for number in range(STEPS_MAX)}
         for key, entry in entries.items():
             if entry.runner is not None and key not in replay.steps:
                 replay.refuse(f"the code does not reach {entry.name} at {entry.line}, which is running", entry.line)
@@ -111,9 +114,8 @@ class OpenSteps(BaseOpenSteps):
         attempt = Attempt(site, instance, step, self.paused.pop(key, None), key in self._inherited)
         attempt.tickets = tickets
         self._inherited.discard(key)
-        kept = self._kept.pop(key, None)
-        if kept is not None and kept.digest == step.digest and is_workflow(step.reference):
-            attempt.entry.value = kept.value
+        if self._kept:
+            reuse(self._kept, step, attempt.entry)
         self.running[key] = attempt
         if (task := site.engine.environment.tasks.start_eagerly(self.follow(attempt, site))) is not None:
             attempt.task = task

@@ -2,27 +2,34 @@
 
 from __future__ import annotations
 
+import ast
+import re
 from datetime import datetime, timezone
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 
+from quorate.app.core.entropy import random_id
+from quorate.app.core.records.messages import StoredMessage
 from quorate.app.core.records.runs import Error, JournalEntry, RunRecord, Status
+from quorate.app.state.store import Address
 from quorate.app.values.exceptions import Exceptions, members_of
 from quorate.errors import CallFailed, Canceled, InvalidArgument, StepFailed, WaitTimeout
 
 __all__ = [
-    "CHILD", "KEPT", "STEPS_MAX", "Journal", "Parent", "StartOptions", "WorkflowStatus", "describe_queue",
-    "restore_error", "shorten", "store_error", "to_datetime",
+    "ATTEMPTED", "CHILD", "STEPS_MAX", "Journal", "Parent", "Rejoin", "StartOptions", "WorkflowStatus",
+    "describe_queue", "find_child", "identity_of", "is_child_failure", "is_subscription", "name_subscription",
+    "next_incarnation", "restore_error", "shorten", "split_subscription", "store_error", "to_datetime",
 ]  # fmt: skip
 
 STEPS_MAX: Final = 10_000
 TEXT_MAX: Final = 2000
 
 CHILD: Final = "child/"
-KEPT: Final = "kept/"
-"""Prefixes of names in the journal: for the outcomes that children have sent, and for the starts of children that a
-repair has forgotten."""
+"""The prefix of the names in a journal for the outcomes that children have sent. The key of a call follows."""
+ATTEMPTED: Final = ("step", "call", "read")
+"""The kinds of steps that have attempts."""
+_SUBSCRIPTION: Final = re.compile(r"""(.+?) ('.*'|".*")\.(?:start|follow)""")
 
 _QUEUED: Final = ("admission to the limit", "its start at")
 """What a queued run waits for. The name of no step or wait begins like this."""
@@ -37,6 +44,46 @@ def shorten(text: str) -> str:
 def to_datetime(seconds: float) -> datetime:
     """Return a stored time in UTC."""
     return datetime.fromtimestamp(seconds, timezone.utc)
+
+
+def identity_of(incarnation: str) -> str:
+    """Return the part of an incarnation that a run keeps through its restarts."""
+    return incarnation[-8:]
+
+
+def next_incarnation(incarnation: str) -> str:
+    """Return the incarnation after a restart."""
+    return random_id(8) + identity_of(incarnation)
+
+
+def name_subscription(key: str, record: RunRecord) -> str:
+    """Return the name under which a child sends its outcome to the call with a key."""
+    return f"{key}~{record.renewals}" if record.renewals else key
+
+
+def split_subscription(name: str) -> tuple[str, int]:
+    """Return the key of the call, and the ``renewals`` of the parent at that time."""
+    target, _, numbers = name.rpartition("#")
+    number, _, renewals = numbers.partition("~")
+    return f"{target}#{number}", int(renewals or 0)
+
+
+def is_subscription(entry: JournalEntry) -> bool:
+    """Return whether an entry may be a call that asks a child for its outcome. A component may have such a method."""
+    return entry.kind == "call" and entry.name.endswith((".start", ".follow"))
+
+
+def is_child_failure(key: str, entry: JournalEntry) -> bool:
+    """Return whether an entry is the failure that a child has sent, or a wait that has got it and not timed out."""
+    is_wait = entry.kind == "child" and entry.position > 0 and entry.until is None
+    return entry.error is not None and (is_wait or key.startswith(CHILD))
+
+
+def find_child(call: JournalEntry) -> tuple[str, bytes]:
+    """Return the workflow and the key of the child to which a call has subscribed. Only its name has them."""
+    match = _SUBSCRIPTION.fullmatch(call.name)
+    assert match is not None, "a replay has named it"
+    return match[1], ast.literal_eval(match[2]).encode()
 
 
 def store_error(error: BaseException, exceptions: Exceptions) -> Error | None:
@@ -84,7 +131,7 @@ class StartOptions(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Parent(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
-    """A run that is sent the outcome of another one. ``step`` is the name of the entry of the step that asked."""
+    """A run that is sent the outcome of another one. ``step`` is the name of the subscription."""
 
     workflow: str
     key: bytes
@@ -92,6 +139,34 @@ class Parent(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
     step: str
     options: StartOptions | None = None
     """For the child that this step starts."""
+    earlier: JournalEntry | None = None
+    """The outcome that the parent has kept at a restart. It gets that back if the id has no run."""
+
+    @classmethod
+    def of(cls, address: Address, record: RunRecord, key: str) -> Parent:
+        """Return a run as the parent whose call with a key subscribes now."""
+        return cls(address.component, address.key, record.incarnation, name_subscription(key, record))
+
+
+class Rejoin(NamedTuple):
+    """A request for the present outcome of the child that has sent ``outcome`` to the call with the key ``source``."""
+
+    workflow: str
+    key: bytes
+    source: str
+    outcome: JournalEntry
+    resumes: bool
+    """Whether the child is resumed if it is still failed."""
+
+    @classmethod
+    def of(cls, source: str, call: JournalEntry, outcome: JournalEntry, *, resumes: bool) -> Rejoin:
+        """Return the request for the child of a call."""
+        return cls(*find_child(call), source, outcome, resumes)
+
+    def to_message(self, address: Address, record: RunRecord, now: float) -> StoredMessage:
+        """Return the message from the parent with this address and record."""
+        arguments = msgspec.msgpack.encode((Parent.of(address, record, self.source), self.outcome, self.resumes))
+        return StoredMessage(random_id(12), self.workflow, self.key, "", "rejoin", arguments, now, record.headers)
 
 
 class Journal(msgspec.Struct, frozen=True):

@@ -24,10 +24,10 @@ from quorate.app.limits.records import PREFIX, name_run
 from quorate.app.model.clock import Clock
 from quorate.app.state.store import Entry as Row
 from quorate.app.state.view import StateView
-from quorate.app.workflows.journal import short_journal
+from quorate.app.workflows.journal import earlier, short_journal
 from quorate.app.workflows.journal.output_log import OutputLog
 from quorate.app.workflows.journal.reading import JournalReader, ReadingBudget, has_rows
-from quorate.app.workflows.journal.records import Parent
+from quorate.app.workflows.journal.records import Parent, next_incarnation
 from quorate.app.workflows.replay.program import Program
 from quorate.errors import Overloaded, QuorateError, Unsupported
 
@@ -173,13 +173,18 @@ class StoredRun(BaseStoredRun):
     async def restart(self, input: bytes) -> JournalEntry:
         """Begin a new incarnation, and return the entry of its input."""
         await self.prepare()
+        count = self.record.earlier
         if has_rows(self.state.key.latest, self.record):
+            if self.state.key.slot.storage.formats.has_newest_forms:
+                outcomes = await earlier.find_outcomes(self.state, self.entries_max - 4, self.value_max - len(input))
+                count = await earlier.add_earlier(self.state, count, outcomes)
             await self.state.map(JOURNAL, JournalEntry).clear()
         self.state.edit().fields["journal"], self._last_line = (), ""
         if self.outputs is not None:
             await self.outputs.restart()
         await self.save(
-            incarnation=random_id(12), status="running", is_waiting=False, steps=0, passed=-1, patches=(),
+            incarnation=next_incarnation(self.record.incarnation), earlier=count,
+            status="running", is_waiting=False, steps=0, passed=-1, patches=(),
             known_patches=self._program.patches, cancel="requested" if self.record.cancel == "requested" else "",
             timer=None, waits=(), reason="", line="", patch_marks={}, generation=0, repairs=(),
             has_ignored_cancel=self.record.has_ignored_cancel or self.record.cancel == "raised",
@@ -270,7 +275,7 @@ class StoredRun(BaseStoredRun):
     async def add_parent(self, parent: Parent) -> None:
         """Send the outcome to a parent, now or at the end."""
         if self.record.ended is not None:
-            await self._send(parent)
+            await self.send_outcome(parent, await self.outcome())
         elif self.record.parents >= PARENTS_MAX:
             raise Overloaded(f"{PARENTS_MAX:,} runs wait for {self.state.key.shown} already: try again after its end")
         else:
@@ -281,15 +286,16 @@ class StoredRun(BaseStoredRun):
         parents = self.state.map("parents", Parent)
         rows = [row async for row in parents.items(limit=limit)]
         for name, parent in rows:
-            await self._send(parent)
+            await self.send_outcome(parent, await self.outcome())
             await parents.delete(name)
         return len(rows)
 
-    async def _send(self, parent: Parent) -> None:
-        arguments = msgspec.msgpack.encode((parent.incarnation, parent.step, await self.outcome()))
-        id, now = random_id(12), self._clock.now()
+    async def send_outcome(self, parent: Parent, outcome: JournalEntry) -> None:
+        """Send an outcome to a parent. The key need not have a run."""
+        arguments = msgspec.msgpack.encode((parent.incarnation, parent.step, outcome))
+        id, now, headers = random_id(12), self._clock.now(), self.record.headers if self.exists else None
         await self.state.send(
-            StoredMessage(id, parent.workflow, parent.key, "", "child_ended", arguments, now, self.record.headers)
+            StoredMessage(id, parent.workflow, parent.key, "", "child_ended", arguments, now, headers)
         )
 
     # Signals

@@ -1,41 +1,57 @@
 """Changes the journal of a run that an operator or a program has resumed.
 
-``resume()`` only notes the repair in the record, because a journal may be too long for one commit. The driver then
-forgets outcomes from the last to the first, so that the next owner can start over after a crash at any point.
+``resume()`` only notes the repair in the record, because a journal may be too long for one commit. The plan then
+forgets outcomes from the last to the first, so that the next owner can plan again after a crash at any point.
+Only :func:`apply_repair` writes.
 """
 
 from __future__ import annotations
 
 import functools
-import sys
-from collections.abc import Awaitable, Callable, Container, Mapping
-from typing import Final, NamedTuple, TypeAlias
+from collections.abc import Awaitable, Callable, Iterator, Mapping
+from dataclasses import dataclass, field
+from typing import Any, Final, NamedTuple, TypeAlias
 
 import msgspec
 
 from quorate.app.core.records.runs import END, INPUT, JournalEntry, RunRecord
-from quorate.app.workflows.journal.records import KEPT, shorten
+from quorate.app.workflows.journal.kept import KEPT, SAVED, find_unused, save_outcome
+from quorate.app.workflows.journal.records import (
+    ATTEMPTED,
+    CHILD,
+    Rejoin,
+    is_child_failure,
+    is_subscription,
+    shorten,
+    to_datetime,
+)
 from quorate.app.workflows.journal.stored import StoredRun
-from quorate.app.workflows.replay.replay import Replay
+from quorate.app.workflows.replay.trial import Retries, Trial, find_retries
 from quorate.errors import InvalidArgument
 
-__all__ = ["Batch", "RepairPlan", "apply_repair", "find_position", "plan_repair"]
+__all__ = [
+    "Batch", "RepairPlan", "apply_repair", "check_deadline", "find_forgotten", "find_position", "find_starts",
+    "plan_repair",
+]  # fmt: skip
 
 Entries: TypeAlias = Mapping[str, JournalEntry]
 
-CLEAN_UP_STEPS_MAX: Final = 20
-"""How many steps a failed run forgets that it has reached only because of the failure, as in a ``finally`` block."""
-_ATTEMPTED: Final = ("step", "call", "read")
+DISPLACED_MAX: Final = 20
+"""How many displaced steps a plain ``resume()`` repeats in an app that cannot save their outcomes yet."""
 
 
-class Batch(NamedTuple):
+@dataclass
+class Batch:
     """One commit of a repair."""
 
-    entries: dict[str, JournalEntry | None]
+    entries: dict[str, JournalEntry | None] = field(default_factory=dict)
     """The entries to write, or None to delete one."""
-    unread: list[JournalEntry]
+    unread: list[JournalEntry] = field(default_factory=list)
     """The outcomes of waits, the last one first. The signal of each goes in front of the unread ones."""
-    is_cancel_pending: bool
+    rejoins: list[Rejoin] = field(default_factory=list)
+    """The messages to children."""
+    fields: dict[str, Any] = field(default_factory=dict)
+    """The changes of the record."""
 
 
 class RepairPlan(NamedTuple):
@@ -49,15 +65,20 @@ class RepairPlan(NamedTuple):
     """The key of the last outcome that stays, or of the input."""
 
 
-class _Result(NamedTuple):
-    """How a trial replay has ended. ``mismatch`` is the key of the outcome at which it has a fault, if it has one."""
+def check_deadline(shown: str, record: RunRecord, now: float) -> None:
+    """Raise InvalidArgument if a failed run would be canceled as soon as it is resumed, which is final."""
+    if record.status == "failed" and record.deadline is not None and record.deadline <= now:
+        raise InvalidArgument(
+            f"the deadline of {shown} has passed at {to_datetime(record.deadline):%Y-%m-%d %H:%M:%S} UTC, so it would "
+            "be canceled: resume it with a new deadline= (--deadline)"
+        )
 
-    mismatch: str | None
-    is_ending: bool
 
+def find_position(shown: str, entries: Entries, from_step: int | None, *, has_newest_forms: bool) -> int:
+    """Return the position from which a repair forgets outcomes. Raises InvalidArgument if it is not possible.
 
-def find_position(shown: str, entries: Entries, from_step: int | None) -> int:
-    """Return the position from which a repair forgets outcomes. Raises InvalidArgument if it is not possible."""
+    Without ``from_step``, that is the failure that has ended the run. The plan may find earlier ones.
+    """
     outcomes = _outcomes(entries)
     if from_step != 1 and any(entry.is_compensation for entry in entries.values()):
         raise InvalidArgument(
@@ -71,8 +92,9 @@ def find_position(shown: str, entries: Entries, from_step: int | None) -> int:
     assert error is not None, "the run has failed"
     failures = [
         entry.position
-        for _, entry in outcomes
-        if entry.kind in _ATTEMPTED and entry.error and error.kind == entry.error.kind == "StepFailed"
+        for key, entry in outcomes
+        if entry.error and entry.error.kind == error.kind
+        and (has_newest_forms if is_child_failure(key, entry) else error.kind == "StepFailed")
         and (entry.position == error.position or (not error.position and shorten(entry.error.message) == error.message))
     ]  # fmt: skip
     if not failures:
@@ -80,6 +102,8 @@ def find_position(shown: str, entries: Entries, from_step: int | None) -> int:
             f"{shown} has failed with {error.type if error.kind == 'declared' else error.kind}, and not because a step "
             "ran out of attempts: choose where it continues with from_step= (--from-step)"
         )
+    if error.kind != "StepFailed":
+        return failures[-1]
     # An error of Quorate 0.3 does not name its step. Equal ones without a success in between have failed together.
     succeeded = max(
         (entry.position for _, entry in outcomes if not entry.error and entry.position < failures[-1]), default=0
@@ -87,48 +111,155 @@ def find_position(shown: str, entries: Entries, from_step: int | None) -> int:
     return next(position for position in failures if position > succeeded)
 
 
+def find_forgotten(
+    entries: Entries, from_step: int | None, position: int, create_trial: Callable[[], Trial], *, has_newest_forms: bool
+) -> Retries:
+    """Return what a repair does with the entries of a journal."""
+    if from_step is not None:
+        forgotten = {
+            key
+            for key, entry in entries.items()
+            if entry.position >= position or (entry.kind in ATTEMPTED and not entry.position)
+        }
+        return Retries(set(), forgotten | set(find_unused(entries)), {}, set())
+    retries = find_retries(entries, position, create_trial, has_children=has_newest_forms)
+    if retries is not None and has_newest_forms:
+        return retries
+    if retries is not None and len(retries.displaced) <= DISPLACED_MAX:
+        return retries._replace(forgotten=retries.forgotten | retries.displaced.keys(), displaced={})
+    # The run is left to become stuck, because it cannot be told which steps may be repeated.
+    reopened = {
+        key
+        for key, entry in entries.items()
+        if entry.position >= position and entry.kind in ATTEMPTED
+        and entry.error and entry.error.kind in ("StepFailed", "Canceled")
+    }  # fmt: skip
+    return Retries(reopened, set(), {}, set())
+
+
+def find_starts(entries: Entries, forgotten: set[str], from_step: int | None) -> list[str]:
+    """Return the keys of the starts of children that a repair makes again, if the app has the newest forms."""
+    starts = [key for key in sorted(forgotten) if is_subscription(entries[key]) and ".start@" in key]
+    if from_step is not None:  # an earlier repair has kept these, and the code has not reached them since
+        kept = (name[len(KEPT) :] for name, entry in entries.items() if name.startswith(KEPT) and entry.value)
+        starts += [key for key in kept if ".start@" in key and key not in entries]
+    return starts
+
+
 def plan_repair(
-    record: RunRecord, entries: Entries, create_replay: Callable[[], Replay], entries_max: int, value_max: int
-) -> RepairPlan:
+    record: RunRecord, entries: Entries, create_trial: Callable[[], Trial], *, has_newest_forms: bool,
+    entries_max: int, value_max: int,
+) -> RepairPlan:  # fmt: skip
     """Return the writes for the last repair of a run that has no attempt under way. The bounds are a commit's."""
     repair = record.repairs[-1]
-    if repair.from_step is None:
-        changes = _plan_retries(entries, repair.position, create_replay)
-    else:
-        open_steps = [key for key, entry in entries.items() if entry.kind in _ATTEMPTED and not entry.position]
-        outcomes = [key for key, entry in reversed(_outcomes(entries)) if entry.position >= repair.position]
-        changes = dict.fromkeys(open_steps + outcomes)
-    batches, size = [Batch({}, [], False)], 0
-    for key, replacement in changes.items():
-        entry, batch = entries[key], batches[-1]
-        rows = 2 * len(batch.entries)
-        if rows and (rows + 2 > entries_max or size + entry.size > value_max):
-            batches.append(batch := Batch({}, [], False))
-            size = 0
-        batch.entries[key], size = replacement, size + entry.size
-        if entry.kind == "cancel":
-            batches[-1] = batch._replace(is_cancel_pending=True)
-        elif entry.kind == "signal" and entry.error is None:
-            batch.unread.append(entry)
-        elif entry.kind == "call" and entry.value and entry.name.endswith((".start", ".follow")):
-            # The child may have been erased since. Its outcome is in the journal under this key, or will arrive there.
-            kept = JournalEntry("child", entry.name, entry.started, digest=entry.digest, value=entry.value)
-            batch.entries[KEPT + key] = kept
-    kept_keys = [key for key, _ in _outcomes(entries) if key not in changes]
-    last = kept_keys[-1] if kept_keys else INPUT
-    items_from = min(repair.position, entries[last].position + 1)  # an earlier repair may have left a gap
-    return RepairPlan(batches, items_from, frozenset(kept_keys), last)
+    retries = find_forgotten(
+        entries, repair.from_step, repair.position, create_trial, has_newest_forms=has_newest_forms
+    )
+    changed = retries.reopened | retries.forgotten | retries.displaced.keys()
+    starts = find_starts(entries, retries.forgotten, repair.from_step) if has_newest_forms else []
+    first = Batch(fields={"renewals": record.renewals + 1} if starts else {})
+    position = min([repair.position, *(entries[key].position for key in changed if entries[key].position)])
+    if position < repair.position:
+        first.fields["repairs"] = (*record.repairs[:-1], msgspec.structs.replace(repair, position=position))
+        first.fields["patch_marks"] = {
+            name: mark for name, mark in record.patch_marks.items() if mark.position < position
+        }
+    if repair.from_step is None or not has_newest_forms:
+        children = retries.children
+    else:  # a child may have been repaired since it has sent its failure
+        children = {name[len(CHILD) :] for name in entries if name.startswith(CHILD)} - set(starts)
+    renewals = first.fields.get("renewals", record.renewals)
+    parts = [
+        first,
+        # Before the outcomes that say so, or the next replay would use these again.
+        *(Batch({name: None}) for name in sorted(_find_used(entries))),
+        *_rejoin(entries, children, resumes=repair.from_step is None),
+        *(_forget_start(key, entries, renewals) for key in starts if key not in entries),
+        *(
+            _forget_start(key, entries, renewals) if key in starts else _change(key, entries[key], retries, record)
+            for key in sorted(changed, key=lambda key: (-(entries[key].position or len(entries) << 20), key))
+        ),
+    ]
+    staying = [key for key, _ in _outcomes(entries) if key not in changed]
+    last = staying[-1] if staying else INPUT
+    items_from = min(position, entries[last].position + 1)  # an earlier repair may have left a gap
+    return RepairPlan(_join(parts, entries_max, value_max), items_from, frozenset((*staying, *retries.displaced)), last)
+
+
+def _outcomes(entries: Entries) -> list[tuple[str, JournalEntry]]:
+    return sorted((item for item in entries.items() if item[1].position), key=lambda item: item[1].position)
+
+
+def _find_used(entries: Entries) -> set[str]:
+    return {name for name in entries if name.startswith(SAVED)} - set(find_unused(entries))
+
+
+def _rejoin(entries: Entries, children: set[str], *, resumes: bool) -> Iterator[Batch]:
+    """Replace the stored failure of each child with a request for its present outcome."""
+    for source in sorted(children):
+        outcome, call = entries.get(CHILD + source), entries.get(source) or entries.get(KEPT + source)
+        if outcome is not None and outcome.error is not None and call is not None:
+            yield Batch({CHILD + source: None}, rejoins=[Rejoin.of(source, call, outcome, resumes=resumes)])
+
+
+def _forget_start(key: str, entries: Entries, renewals: int) -> Batch:
+    """Forget a start with the outcome of its child. One that is still on its way will be dropped."""
+    call = entries.get(key) or entries[KEPT + key]
+    mark = JournalEntry("child", call.name, call.started, generation=renewals)
+    return Batch({key: None, CHILD + key: None, KEPT + key: mark})
+
+
+def _change(key: str, entry: JournalEntry, retries: Retries, record: RunRecord) -> Batch:
+    batch = Batch({key: None})
+    if key in retries.reopened:
+        # A step keeps its id. A call gets a new one, because its receiver has recorded that the old one is skipped.
+        if entry.kind == "step":
+            batch.entries[key] = JournalEntry(
+                entry.kind, entry.name, entry.started, entry.line, entry.digest, entry.arguments,
+                failures=entry.failures, shape=entry.shape, generation=entry.generation,
+            )  # fmt: skip
+    elif is_subscription(entry) and entry.value:
+        # The child may have been erased since. Its outcome is in the journal under this key, or will arrive there.
+        kept = JournalEntry("child", entry.name, entry.started, digest=entry.digest, value=entry.value)
+        batch.entries[KEPT + key] = kept
+    elif (step := retries.displaced.get(key)) is not None:
+        batch.entries.update([save_outcome(entry, step.target, step.digest, record.generation)])
+    elif entry.kind == "cancel":
+        batch.fields["cancel"] = "requested"
+    elif entry.kind == "signal" and entry.error is None:
+        batch.unread.append(entry)
+    return batch
+
+
+def _join(parts: list[Batch], entries_max: int, value_max: int) -> list[Batch]:
+    """Return as few commits as hold these changes, in their order."""
+    batches, rows, size = [Batch()], 0, 0
+    for part in parts:
+        written = [*filter(None, part.entries.values()), *part.unread, *(one.outcome for one in part.rejoins)]
+        part_rows, part_size = len(part.entries) + 1, sum(entry.size for entry in written)
+        if rows and (rows + part_rows > entries_max or size + part_size > value_max):
+            batches.append(Batch())
+            rows = size = 0
+        batch, rows, size = batches[-1], rows + part_rows, size + part_size
+        batch.entries |= part.entries
+        batch.unread += part.unread
+        batch.rejoins += part.rejoins
+        batch.fields |= part.fields
+    return batches
 
 
 async def apply_repair(
     stored: StoredRun,
     entries: Entries,
-    create_replay: Callable[[], Replay],
+    create_trial: Callable[[], Trial],
     in_turn: Callable[[Callable[[], Awaitable[None]]], Awaitable[None]],
 ) -> None:
     """Write the plan for the last repair of a run. ``in_turn`` commits a function's writes."""
-    repair = stored.record.repairs[-1]
-    plan = plan_repair(stored.record, entries, create_replay, stored.entries_max, stored.value_max)
+    repair, storage = stored.record.repairs[-1], stored.state.key.slot.storage
+    plan = plan_repair(
+        stored.record, entries, create_trial, has_newest_forms=storage.formats.has_newest_forms,
+        entries_max=stored.entries_max, value_max=stored.value_max,
+    )  # fmt: skip
     for batch in plan.batches:
         await in_turn(functools.partial(_rewrite, stored, batch))
     if stored.outputs is not None:
@@ -138,72 +269,21 @@ async def apply_repair(
         if repair.from_step is not None:  # or a wait that has timed out would do so again at once
             # A run that has failed has queued for its limit since, and that time must not count toward a wait.
             has_queued = repair.status == "failed" and stored.record.limit
-            resumed = stored.state.key.slot.storage.clock.now() if has_queued else repair.at
+            resumed = storage.clock.now() if has_queued else repair.at
             await stored.replace(plan.last, msgspec.structs.replace(entries[plan.last], resumed=resumed))
         await stored.end_repair(entries[plan.last].position)
 
     await in_turn(finish)
 
 
-def _outcomes(entries: Entries) -> list[tuple[str, JournalEntry]]:
-    return sorted((item for item in entries.items() if item[1].position), key=lambda item: item[1].position)
-
-
-def _plan_retries(
-    entries: Entries, position: int, create_replay: Callable[[], Replay]
-) -> dict[str, JournalEntry | None]:
-    """Return the open entries that replace the failure at a position and what it has canceled, or None to delete."""
-    reopened = {
-        key: _reopen(entry)
-        for key, entry in reversed(_outcomes(entries))
-        if entry.position >= position and entry.kind in _ATTEMPTED
-        and entry.error and entry.error.kind in ("StepFailed", "Canceled")
-    }  # fmt: skip
-
-    def replay_without(forgotten: Container[str]) -> _Result:
-        replay, kept = create_replay(), {key: entry for key, entry in entries.items() if key not in forgotten}
-        for _ in replay.replay(entries[INPUT], kept, seen=sys.maxsize):
-            pass
-        is_ending = replay.is_ending
-        replay.unload()
-        mismatch = next((key for key in kept if kept[key].position == replay.position), "")
-        return _Result(None if replay.fault is None else mismatch, is_ending)
-
-    # If the code has changed, the run is left to become stuck, because it cannot be told which steps were a clean-up.
-    if replay_without(()).mismatch is not None or replay_without(reopened).mismatch is None:
-        return reopened
-    # A later failure that does not end the run was handled, and the steps that it has led to must not be repeated.
-    later = [key for key in reopened if entries[key].position > position and _has_failed(entries[key])]
-    for key in later[:CLEAN_UP_STEPS_MAX]:
-        if not replay_without(reopened.keys() - {key}).is_ending:
-            del reopened[key]
-    # Without the failure, the code no longer reaches the steps of its clean-up.
-    unreached: dict[str, JournalEntry | None] = {}
-    while (step := replay_without(reopened | unreached).mismatch) is not None:
-        if not step or entries[step].position < position or len(unreached) == CLEAN_UP_STEPS_MAX:
-            return reopened
-        unreached[step] = None
-    return dict(reversed(unreached.items())) | reopened
-
-
-def _has_failed(entry: JournalEntry) -> bool:
-    return entry.error is not None and entry.error.kind == "StepFailed"
-
-
-def _reopen(entry: JournalEntry) -> JournalEntry | None:
-    """A step keeps its id. A call gets a new one, because its receiver has recorded that the old one is skipped."""
-    if entry.kind != "step":
-        return None
-    return JournalEntry(
-        entry.kind, entry.name, entry.started, entry.line, entry.digest, entry.arguments, failures=entry.failures,
-        shape=entry.shape, generation=entry.generation,
-    )  # fmt: skip
-
-
 async def _rewrite(stored: StoredRun, batch: Batch) -> None:
+    if batch.fields:
+        await stored.save(**batch.fields)
     for key, entry in batch.entries.items():
         await stored.replace(key, entry)
     for outcome in batch.unread:
         await stored.unread_signal(outcome)
-    if batch.is_cancel_pending:
-        await stored.save(cancel="requested")
+    for rejoin in batch.rejoins:
+        await stored.state.send(
+            rejoin.to_message(stored.state.key.address, stored.record, stored.state.key.slot.storage.clock.now())
+        )

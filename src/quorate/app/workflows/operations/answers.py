@@ -1,7 +1,8 @@
-"""The answer of ``execute()``. The call only starts the run, and its answer waits for the outcome without a task.
+"""Answers that belong to one run, and not to its id: that of ``execute()``, of ``result()``, and of a repeated signal.
 
-An answer without an outcome tells the caller to ask for the result, as after ``start()``. So nothing is lost if the run
-waits, moves or takes long.
+The call of ``execute()`` only starts the run, and its answer waits for the outcome without a task. An answer without an
+outcome tells the caller to ask for the result, as after ``start()``. So nothing is lost if the run waits, moves or
+takes long.
 """
 
 from __future__ import annotations
@@ -12,16 +13,39 @@ from typing import Final, final
 import msgspec
 
 from quorate.app.core._core import Deadlines, divert_answer
+from quorate.app.core.records.head import Head
 from quorate.app.core.records.runs import JournalEntry
 from quorate.app.core.records.wire import Message, Reply
 from quorate.app.runtime.incoming import Incoming
+from quorate.app.workflows.journal.records import identity_of
+from quorate.app.workflows.journal.stored import StoredRun
 
-__all__ = ["HOLD_SECONDS", "HeldAnswer"]
+__all__ = ["HOLD_SECONDS", "HeldAnswer", "name_sender", "scope_of_signal"]
 
 HOLD_SECONDS: Final = 1.0
 """The longest time for which an answer waits. It also waits at most half of the call's timeout."""
 
+
+class _Record(msgspec.Struct, gc=False):
+    incarnation: str = ""
+    has_replaced: bool = False
+
+
 _encode: Final = msgspec.msgpack.Encoder().encode
+_decode: Final = msgspec.msgpack.Decoder(_Record).decode
+
+
+def name_sender(answer: JournalEntry, stored: StoredRun) -> JournalEntry:
+    """Return an answer of ``result`` whose ``line`` is the identity of the run, and ``digest`` that of its input."""
+    if not stored.state.key.slot.storage.formats.has_newest_forms:  # an older worker's restart changes the identity
+        return answer
+    return msgspec.structs.replace(answer, line=identity_of(stored.record.incarnation), digest=stored.record.digest)
+
+
+def scope_of_signal(head: Head, name: str) -> str:
+    """Return the scope of a signal's ``idempotency_key``. A run that replaces another one does not share its keys."""
+    record = _decode(head.value[0]) if head.value else None
+    return f"{name}/{identity_of(record.incarnation)}" if record is not None and record.has_replaced else name
 
 
 @final

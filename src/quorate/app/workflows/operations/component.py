@@ -28,13 +28,14 @@ from quorate.app.runtime.incoming import Incoming
 from quorate.app.runtime.invocation import Invocation, Refused
 from quorate.app.workflows.attempts.engine import Engine
 from quorate.app.workflows.handle import Signal, WorkflowHandle
+from quorate.app.workflows.journal.earlier import add_earlier
 from quorate.app.workflows.journal.output_log import OutputPage
-from quorate.app.workflows.journal.records import CHILD, Parent, StartOptions, WorkflowStatus
+from quorate.app.workflows.journal.records import CHILD, Parent, StartOptions, WorkflowStatus, identity_of
 from quorate.app.workflows.journal.stored import DEADLINE, StoredRun
 from quorate.app.workflows.machine import admission
 from quorate.app.workflows.machine.driver import Driver
-from quorate.app.workflows.machine.repair import find_position
-from quorate.app.workflows.operations.answers import HeldAnswer
+from quorate.app.workflows.operations import family
+from quorate.app.workflows.operations.answers import HeldAnswer, name_sender, scope_of_signal
 from quorate.app.workflows.outputs import Output
 from quorate.app.workflows.replay.program import POLICY, Program
 from quorate.app.workflows.workflow import Workflow
@@ -61,7 +62,7 @@ IDLE_SECONDS: Final = 10.0
 PAGE_BYTES: Final = 1 << 20
 _INTERNAL: Final = (
     "on_reminder", "child_ended", "entries", "resume", "repair", "terminate", "add_items", "last_items", "admit",
-    "record", "has_token",
+    "record", "has_token", "resume_with", "preview", "rejoin", "check_child", "begins_again", "has_input",
 )  # fmt: skip
 """Middleware and observers do not see these."""
 _LATER_NAMES: Final = {"resume", "events", "execute", "_execute", "__getattr__"}
@@ -234,14 +235,16 @@ class Runs(Component[str]):
                 self._driver = self._create_driver()
                 self._driver.start(entry)
                 return
-            first = await stored.entry(INPUT)
-            is_first = first is not None and first.started == stored.record.started  # or the run has restarted
-            difference = program.input_difference(input, stored.record, first.value if first and is_first else None)
-            if difference is not None:
+            if (difference := await self._input_difference(input)) is not None:
                 where = f" ({difference})" if difference else ""
                 raise InvalidArgument(
                     f"{self._activation} was started with another input{where}: use a new id for a new run"
                 )
+
+    async def _input_difference(self, input: Any) -> str | None:
+        record, first = await self._record(), await self._stored.entry(INPUT)
+        is_first = first is not None and first.started == record.started  # or the run has restarted
+        return self.__quorate_program__.input_difference(input, record, first.value if first and is_first else None)
 
     async def _answer_at_end(self) -> None:
         """Hold the answer of the running ``execute`` while the run has a driver. Middleware has to see ``result``."""
@@ -314,13 +317,14 @@ class Runs(Component[str]):
                 outcome = await self._stored.outcome()
             except (Indeterminate, NoQuorum, Overloaded, Unreachable) as error:  # a large one is read from the store
                 raise Refused(Unreachable(str(error))) from None
-            yield outcome
+            yield name_sender(outcome, self._stored)
             if has_waited and not self._waiters and self._activation.streams == 1:
                 self._activation.fail()  # deactivate: it is rarely read again, and young objects are cheap to collect
         else:
             doing = "it is stuck" if record.status == "stuck" else "it is still running"
             doing = "it is still queued" if record.is_queued else doing
-            yield JournalEntry("end", f"{doing} at {record.line}: {record.reason}" if record.reason else doing, 0.0)
+            doing = f"{doing} at {record.line}: {record.reason}" if record.reason else doing
+            yield name_sender(JournalEntry("end", doing, 0.0), self._stored)
 
     @stream
     async def events(self, output: str, after: int | None, seconds: float) -> AsyncIterator[OutputPage]:
@@ -350,24 +354,55 @@ class Runs(Component[str]):
         return log is None or record.incarnation != incarnation or await log.append(step, attempt, index, items)
 
     @call(idempotent=True)
-    async def follow(self, parent: Parent, arguments: bytes) -> bool:
-        """Send the outcome to a parent. With ``arguments``, start the run first, and return False if it existed."""
+    async def follow(self, parent: Parent, arguments: bytes) -> bool | None:
+        """Send the outcome to a parent. With ``arguments``, start the run first; see ``family.subscribe``."""
+        stored = await self._load()
         with _refusing():
             if arguments:
-                existed = (await self._load()).exists
+                has_replaced = await family.make_room(stored, parent)
+                is_new = not stored.exists
                 await self._start(self.__quorate__.methods["start"].decode_arguments(arguments)[0], parent.options)
-                if existed:
-                    return False
-            await self._record()
-            await self._stored.add_parent(msgspec.structs.replace(parent, options=None) if parent.options else parent)
+                return await family.subscribe(stored, parent, is_new=is_new, has_replaced=has_replaced)
+            if parent.earlier is not None and not stored.exists:
+                await stored.send_outcome(parent, parent.earlier)
+            else:
+                await self._record()
+                await stored.add_parent(msgspec.structs.replace(parent, options=None, earlier=None))
         return True
+
+    @call(idempotent=True, retry=Retry(attempts=None))
+    async def rejoin(self, parent: Parent, outcome: JournalEntry, resumes: bool) -> None:
+        """Send the outcome to a parent that has been repaired, and resume a failed run first if it says so."""
+        stored = await self._load()
+        with _refusing():
+            if await family.rejoin(stored, self.__quorate_program__, self.engine, parent, outcome, resumes=resumes):
+                await self._wake()
+
+    @read
+    async def check_child(self, parent: Parent, outcome: JournalEntry, was_new: bool) -> str:
+        """Return why a parent that has failed with this outcome cannot be resumed, or an empty text."""
+        stored = await self._load()
+        with _refusing():
+            return await family.check_child(stored, self.__quorate_program__, self.engine, parent, outcome, was_new)
+
+    @read
+    async def begins_again(self, parent: Parent) -> bool:
+        """Return whether a start by a parent would begin a new run."""
+        stored = await self._load()
+        return not stored.exists or family.would_begin_again(stored.record, parent)
 
     @call(idempotent=True, retry=Retry(attempts=None))
     async def child_ended(self, incarnation: str, step: str, outcome: JournalEntry) -> None:
         """Keep the outcome of a child, unless this run cannot ask for it any more."""
         stored = await self._load()
         self.__quorate_program__.extensions.resume(stored.record.headers if stored.exists else None)
-        if not stored.exists or stored.record.incarnation != incarnation:
+        if not stored.exists or identity_of(stored.record.incarnation) != identity_of(incarnation):
+            return
+        if stored.record.incarnation != incarnation:  # it has restarted since
+            if stored.state.key.slot.storage.formats.has_newest_forms:
+                await stored.save(earlier=await add_earlier(stored.state, stored.record.earlier, {step: outcome}))
+            return
+        if not (step := await family.accept_outcome(stored, step)):
             return
         if stored.record.status == "failed":  # it may be resumed, and the child sends its outcome only once
             await stored.write(CHILD + step, outcome)
@@ -434,33 +469,41 @@ class Runs(Component[str]):
     @call(idempotent=True)
     async def resume(self) -> None:
         """Try a stuck run again, or give a failed one fresh attempts."""
-        record = await self._record()
-        if record.status == "stuck":
-            await self._wake(
-                status="running", reason="", line="", repairs=self._stored.note_repair(None, record.steps + 1)
-            )
-        else:
-            await self._repair(None)
+        await self._repair(None)
+
+    @call(idempotent=True)
+    async def resume_with(self, from_step: int | None, deadline: float) -> None:
+        """Resume a run with a new deadline, in seconds from now. Workers before Quorate 0.5 lack this."""
+        with _refusing():
+            await (await self._load()).state.key.slot.storage.formats.require_newest_forms("resume(deadline=)")
+        await self._repair(from_step, deadline)
+
+    @read
+    async def preview(self, from_step: int | None) -> family.RepairPreview:
+        """Return what a repair would do. Workers before Quorate 0.5 lack this."""
+        await self._record()
+        with _refusing():
+            return await family.preview_repair(self._stored, self.__quorate_program__, self.engine, from_step)
 
     @call(idempotent=True)
     async def repair(self, from_step: int) -> None:
         """Let a stuck or failed run forget its outcomes from a position on. Workers before Quorate 0.4 lack this."""
         await self._repair(from_step)
 
-    async def _repair(self, from_step: int | None) -> None:
+    async def _repair(self, from_step: int | None, deadline: float | None = None) -> None:
         record, stored, shown = await self._record(), self._stored, repr(self._activation)
         is_stopped = record.status == "failed" or (await self._record(is_running=True)).status == "stuck"
         if not (is_stopped or (from_step is not None and await self._would_be_stuck())):
             raise Refused(InvalidArgument(f"{shown} is not stuck and has not failed, so nothing was changed"))
         with _refusing():
-            position = find_position(shown, await (await stored.reader()).read(), from_step)
-            await stored.state.key.slot.storage.formats.require_finalized("resuming a failed run or from a step")
-            if record.ended is not None and record.parents:
-                raise Overloaded(f"{shown} is still sending its failure to the runs that wait for it: try again")
-            await stored.begin_repair(from_step, position)
-            if record.ended is not None:
-                await admission.queue_again(stored, self.__quorate_program__, self.engine.clock.now())
-            await self._wake()
+            if record.status == "stuck" and from_step is None:
+                await family.move_deadline(stored, deadline, self.engine.clock.now())
+                await self._wake(
+                    status="running", reason="", line="", repairs=stored.note_repair(None, record.steps + 1)
+                )
+            else:
+                await family.begin_repair(stored, self.__quorate_program__, self.engine, from_step, deadline)
+                await self._wake()
 
     async def _would_be_stuck(self) -> bool:
         """Return whether the run waits, and this worker's code does not match its journal."""
@@ -526,7 +569,11 @@ def define_workflow(
         await self._start(input, options)
         await self._answer_at_end()
 
-    members: dict[str, Any] = {"__quorate_program__": program}
+    async def has_input(self: Runs, input: Any) -> bool:
+        return await self._input_difference(input) is None
+
+    has_input.__annotations__["input"] = program.input_type
+    members: dict[str, Any] = {"__quorate_program__": program, "has_input": read(starts_run(has_input))}
     methods: list[Any] = [start, start_with, execute, execute_with]
     for method, result in zip(methods, (None, None, JournalEntry | None, JournalEntry | None), strict=True):
         method.__annotations__ |= {"input": program.input_type, "return": result}
@@ -538,7 +585,7 @@ def define_workflow(
     definition = Definition(
         app, component, Declaration("sharded", slots), name=name, passivate=IDLE_SECONDS, where=where
     )
-    definition.key_scopes["signal"] = lambda signal, value: signal.name
+    definition.key_scopes["signal"] = lambda head, signal, value: scope_of_signal(head, signal.name)
     app.extensions.hidden.update((definition.name, method) for method in _INTERNAL)
     cls.__quorate__ = definition
     return definition

@@ -10,6 +10,7 @@ from typing import Any, Final, Literal, NoReturn, final
 import msgspec
 
 from quorate.app.calling.caller import Caller
+from quorate.app.core.durations import FOREVER_SECONDS, to_seconds
 from quorate.app.core.records.runs import END, INPUT, JournalEntry, Kind, Status
 from quorate.app.core.records.slots import Declaration
 from quorate.app.model.definition import Declarer, Definition
@@ -18,6 +19,7 @@ from quorate.app.placement.table import Table
 from quorate.app.workflows.journal.output_log import OutputPage
 from quorate.app.workflows.journal.records import Journal, Parent, WorkflowStatus, to_datetime
 from quorate.app.workflows.operations.component import JournalPage, Runs
+from quorate.app.workflows.operations.family import RepairPreview
 from quorate.app.workflows.outputs import Retried
 from quorate.errors import InvalidArgument, Unsupported
 
@@ -76,6 +78,7 @@ class RunReport(msgspec.Struct, frozen=True):
     unread_signals: dict[str, int]
     steps: list[StepReport]
     repairs: list[RepairReport]
+    deadline: datetime | None = None
 
 
 def workflows_of(table: Table) -> list[str]:
@@ -147,6 +150,7 @@ class RunControl:
             {name: stop - first for name, (first, stop) in record.signals.items()},
             steps,
             [RepairReport(to_datetime(one.at), one.status, one.from_step, one.position) for one in record.repairs],
+            None if record.deadline is None or record.deadline > _LAST_TIME else to_datetime(record.deadline),
         )
 
     async def outputs(self, workflow: str, id: str, count: int) -> dict[str, list[tuple[int, Any]]]:
@@ -173,10 +177,24 @@ class RunControl:
         """Raise Canceled inside a run. For a stuck run, the request stays pending until the run is resumed."""
         await self._at(workflow, id).cancel()
 
-    async def resume(self, workflow: str, id: str, *, from_step: int | None = None) -> None:
+    async def preview(self, workflow: str, id: str, *, from_step: int | None = None) -> RepairPreview:
+        """Return what :meth:`resume` would do now. A worker before Quorate 0.5 cannot tell, and it is empty then."""
+        try:
+            preview: RepairPreview = await self._at(workflow, id).preview(from_step)
+        except Unsupported:
+            return RepairPreview()
+        return preview
+
+    async def resume(
+        self, workflow: str, id: str, *, from_step: int | None = None, deadline: float | None = None
+    ) -> None:
         """Continue a stuck or failed run; see :meth:`WorkflowHandle.resume`. It may soon be stuck or fail again."""
         run = self._at(workflow, id)
-        await (run.resume() if from_step is None else run.repair(from_step))
+        if deadline is not None:
+            seconds = to_seconds(deadline, "deadline", may_be_infinite=True)
+            await run.resume_with(from_step, min(seconds, FOREVER_SECONDS))
+        else:
+            await (run.resume() if from_step is None else run.repair(from_step))
 
     async def end(self, workflow: str, id: str) -> None:
         """End a run as "canceled", without running any of its code or compensations."""

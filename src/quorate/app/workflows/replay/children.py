@@ -9,7 +9,7 @@ import msgspec
 
 from quorate.app.calling.reference import Reference
 from quorate.app.core.records.runs import RunRecord
-from quorate.app.workflows.journal.records import Parent, StartOptions
+from quorate.app.workflows.journal.records import Parent, StartOptions, name_subscription
 from quorate.app.workflows.replay.steps import Step, address_of
 
 __all__ = ["Children", "StepMaker"]
@@ -41,10 +41,11 @@ class Children:
         step.decode = msgspec.msgpack.decode
         if self._record.group or self._record.priority:
             options = (options or StartOptions()).for_child_of(self._record.group, self._record.priority)
-        parent = Parent(self._workflow, self._id.encode(), self._record.incarnation, step.key, options)
+        name = name_subscription(step.key, self._record)
+        parent = Parent(self._workflow, self._id.encode(), self._record.incarnation, name, options)
         step.method = step.reference.definition.methods["follow"]
         step.arguments = msgspec.msgpack.encode((parent, step.arguments))
-        if await self._steps.call(step) is not False:  # None: the child has been erased since
+        if await self._steps.call(step) is not False:  # None: it has found the child, or that has been erased since
             self._followed[f"{step.method.component}@{address_of(step.reference)}"] = step.key
 
     def result(self, reference: Reference, seconds: float | None, decode: Callable[[bytes], Any]) -> Any:

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import functools
 import sys
 from collections import Counter
+from collections.abc import Callable
 from datetime import datetime, timezone
 from typing import TYPE_CHECKING, Any, Final
 
@@ -14,18 +16,20 @@ from quorate.cli import visible
 from quorate.cli.commands.app.admin import app_argument, connect_admin
 from quorate.cli.commands.app.erase import yes_option
 from quorate.cli.inputs.connection import client_options
+from quorate.cli.inputs.options import Seconds
 from quorate.cli.output.formats import counted, print_json, report_done
 from quorate.cli.output.tables import console, fitted
 from quorate.errors import InvalidArgument
 
 if TYPE_CHECKING:  # the framework has optional dependencies
-    from quorate.app.admin.runs import Resumption, RunFilter
+    from quorate.app.admin.runs import Effects, Resumption, RunFilter
     from quorate.app.workflows.operations.control import RunReport, StepReport
 
 __all__ = ["resume"]
 
 REFUSALS_MAX: Final = 20
 """More are listed only in JSON."""
+CHILDREN_MAX: Final = 100
 
 
 def _parse_time(context: click.Context, option: click.Parameter, text: str | None) -> datetime | None:
@@ -51,13 +55,26 @@ def _parse_time(context: click.Context, option: click.Parameter, text: str | Non
     "--from-step", type=click.IntRange(min=1), metavar="N",
     help="Forget the outcomes from position N of `runs show` on. Those steps take effect again.",
 )  # fmt: skip
+@click.option(
+    "--deadline", type=Seconds(min=0), metavar="SECONDS",
+    help="Cancel the run this long from now. A failed run needs this if its deadline has passed.",
+)  # fmt: skip
 @yes_option
 @client_options
-def resume(workflow: str, id: str | None, from_step: int | None, yes: bool, as_json: bool, **target: Any) -> None:
+def resume(
+    workflow: str,
+    id: str | None,
+    from_step: int | None,
+    deadline: float | None,
+    yes: bool,
+    as_json: bool,
+    **target: Any,
+) -> None:
     """Continue a stuck or failed run, or all that match a filter.
 
     A filter selects stuck runs, unless it has --status failed. If the cause remains, a run is soon stuck or fails
-    again. With --from-step, the command lists the steps that will take effect again, and asks for confirmation.
+    again. The command lists the steps that will take effect again, such as those of a `finally` block, and the children
+    that are resumed or begin again. With --from-step, it then asks for confirmation.
 
     Exit codes with a filter: 1 if a run was not resumed, and otherwise 0.
     """
@@ -70,34 +87,41 @@ def resume(workflow: str, id: str | None, from_step: int | None, yes: bool, as_j
     if "" in conditions.values():  # probably a variable of the shell that is not set
         raise InvalidArgument("an empty --reason or --line would select every run: pass a text, or --status alone")
     if id is not None:
-        _resume_one(target, workflow, id, from_step, yes)
+        _resume_one(target, workflow, id, from_step, deadline, yes)
         report_done(as_json, f"resumed {workflow} {id}{_suffix(from_step)}", workflow=workflow, id=id)
     elif conditions:
         filter = RunFilter(workflow, **conditions)
-        _report_many(filter, _resume_many(target, filter, from_step, yes), from_step, as_json)
+        _report_many(filter, _resume_many(target, filter, from_step, deadline, yes), from_step, as_json)
     else:
         raise InvalidArgument("no run is selected: pass an ID, or a filter such as --status stuck")
 
 
-def _resume_one(target: dict[str, Any], workflow: str, id: str, from_step: int | None, yes: bool) -> None:
-    from quorate.app.admin.runs import control_runs
+def _resume_one(
+    target: dict[str, Any], workflow: str, id: str, from_step: int | None, deadline: float | None, yes: bool
+) -> None:
+    from quorate.app.admin.runs import control_runs, read_effects
 
-    async def survey() -> RunReport:
+    async def survey() -> list[Effects]:
         async with connect_admin(**target) as admin:
             await admin.check_may_write()
-            return await control_runs(admin).report(workflow, id)
+            if from_step is not None:
+                _check_repair(await control_runs(admin).report(workflow, id), from_step)
+            return [effects async for effects in read_effects(admin, workflow, [id], from_step)]
 
     async def run() -> None:
         async with connect_admin(**target) as admin:
             await admin.check_may_write()
-            await control_runs(admin).resume(workflow, id, from_step=from_step)
+            await control_runs(admin).resume(workflow, id, from_step=from_step, deadline=deadline)
 
+    surveyed = asyncio.run(survey())
+    rows = [[str(step.position or "open"), *_describe(step)] for effects in surveyed for step in effects.repeated]
+    children = [line for effects in surveyed for line in _describe_children(effects)]
+    list_effects = functools.partial(_list, ["#", "kind", "step", "line"], rows, children)
     if from_step is not None:
-        report = asyncio.run(survey())
-        _check_repair(report, from_step)
-        rows = [[str(step.position or "open"), *_describe(step)] for step in _repeated(report, from_step)]
-        _confirm(f"{workflow} {id}", from_step, ["#", "kind", "step", "line"], rows, yes)
+        _confirm(f"{workflow} {id}", from_step, list_effects, yes)
     asyncio.run(run())
+    if from_step is None and (rows or children):
+        list_effects()
 
 
 def _check_repair(report: RunReport, from_step: int) -> None:
@@ -115,37 +139,43 @@ def _check_repair(report: RunReport, from_step: int) -> None:
         )
 
 
-def _resume_many(target: dict[str, Any], filter: RunFilter, from_step: int | None, yes: bool) -> list[Resumption]:
-    from quorate.app.admin.runs import find_runs, read_reports, resume_runs
+def _resume_many(
+    target: dict[str, Any], filter: RunFilter, from_step: int | None, deadline: float | None, yes: bool
+) -> list[Resumption]:
+    from quorate.app.admin.runs import find_runs, read_effects, resume_runs
 
     repeats: Counter[tuple[str, str, str]] = Counter()
+    children: list[str] = []
 
     async def survey() -> list[str]:
         async with connect_admin(**target) as admin:
             await admin.check_may_write()
             ids = [run.id for run in await find_runs(admin, filter)]
-            if from_step is not None:
+            if from_step is not None or filter.status == "failed":
                 names: dict[tuple[str, str], tuple[str, str, str]] = {}  # the name of a call contains its key
-                async for report in read_reports(admin, filter.workflow, ids):
-                    steps = _repeated(report, from_step)
+                async for effects in read_effects(admin, filter.workflow, ids, from_step):
+                    steps = effects.repeated
                     repeats.update(names.setdefault((step.line, _method(step)), _describe(step)) for step in steps)
+                    children.extend(_describe_children(effects))
             return ids
 
     async def run() -> list[Resumption]:
         async with connect_admin(**target) as admin:
-            return await resume_runs(admin, filter.workflow, ids, from_step=from_step)
+            return await resume_runs(admin, filter.workflow, ids, from_step=from_step, deadline=deadline)
 
     ids = asyncio.run(survey())
+    rows = [[f"{count:,}", *step] for step, count in repeats.items()]
+    list_effects = functools.partial(_list, ["times", "kind", "step (first example)", "line"], rows, children)
     if ids and from_step is not None:
-        rows = [[f"{count:,}", *step] for step, count in repeats.items()]
-        subject = f"{counted(len(ids), f'{filter.status} run')} of {filter.workflow}"
-        _confirm(subject, from_step, ["times", "kind", "step (first example)", "line"], rows, yes)
+        _confirm(f"{counted(len(ids), f'{filter.status} run')} of {filter.workflow}", from_step, list_effects, yes)
+    elif rows or children:
+        list_effects()
     return asyncio.run(run()) if ids else []
 
 
-def _repeated(report: RunReport, from_step: int) -> list[StepReport]:
-    """Return the steps and calls that have an effect, and that a repair forgets."""
-    return [step for step in report.steps if step.kind in ("step", "call") and not 0 < step.position < from_step]
+def _describe_children(effects: Effects) -> list[str]:
+    resumed = [f"The child {child} is resumed too, if it is still failed." for child in effects.resumed]
+    return resumed + [f"The child {child} begins again as a new run." for child in effects.begun_again]
 
 
 def _describe(step: StepReport) -> tuple[str, str, str]:
@@ -156,14 +186,22 @@ def _method(step: StepReport) -> str:
     return step.name.rpartition(".")[2]
 
 
-def _confirm(subject: str, from_step: int, columns: list[str], rows: list[list[str]], yes: bool) -> None:
-    click.echo(visible(f"This makes {subject} forget the outcomes from step {from_step} on."), err=True)
+def _list(columns: list[str], rows: list[list[str]], children: list[str]) -> None:
     if rows:
         click.echo("Nothing is undone, and these take effect again if the code reaches them:", err=True)
         out, cells = console(stderr=True), [[visible(cell) for cell in row] for row in rows]
         out.print(fitted(out, columns, cells, left=len(columns), spare=["line"]))
-    else:
+    elif not children:
         click.echo("No step or call takes effect again.", err=True)
+    for line in children[:CHILDREN_MAX]:
+        click.echo(visible(line), err=True)
+    if len(children) > CHILDREN_MAX:
+        click.echo(f"and {len(children) - CHILDREN_MAX:,} more children", err=True)
+
+
+def _confirm(subject: str, from_step: int, list_effects: Callable[[], None], yes: bool) -> None:
+    click.echo(visible(f"This makes {subject} forget the outcomes from step {from_step} on."), err=True)
+    list_effects()
     if yes:
         return
     if sys.stdin is None or not sys.stdin.isatty():

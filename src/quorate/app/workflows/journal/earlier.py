@@ -1,0 +1,64 @@
+"""The outcomes of the children that a run has followed before a restart, for the case that those are erased.
+
+They are in two maps, by child. When one has got its share, the other one is cleared and takes its place.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+
+from quorate.app.core._core import Step
+from quorate.app.core.records.runs import JOURNAL, JournalEntry, RunRecord
+from quorate.app.state.view import StateView
+from quorate.app.workflows.journal.records import CHILD, Parent
+
+__all__ = ["add_earlier", "find_outcomes", "with_earlier"]
+
+OUTCOMES_PER_MAP: Final = 500
+
+
+def _map_name(number: int) -> str:
+    return f"earlier{number // OUTCOMES_PER_MAP % 2}"
+
+
+def _child_of(subscription: str) -> str:
+    """Return the same text for each call that subscribes to a child, from ``Bill.start@address#1``."""
+    method, _, address = subscription.rpartition("#")[0].rpartition("@")
+    return f"{method.rpartition('.')[0]}@{address}"
+
+
+async def find_outcomes(state: StateView, count_max: int, size_max: int) -> dict[str, JournalEntry]:
+    """Return the outcomes of children in a journal, oldest first. If they exceed the bounds, the newest ones."""
+    outcomes: list[tuple[str, JournalEntry]] = []
+    async for name, outcome in state.map(JOURNAL, JournalEntry).items(CHILD):
+        outcomes.append((name[len(CHILD) :], outcome))
+        outcomes.sort(key=lambda item: item[1].started)
+        while len(outcomes) > min(count_max, OUTCOMES_PER_MAP) or sum(one.size for _, one in outcomes) > size_max:
+            del outcomes[0]
+    return dict(outcomes)
+
+
+async def add_earlier(state: StateView, count: int, outcomes: dict[str, JournalEntry]) -> int:
+    """Keep outcomes by their subscriptions, and return the new ``earlier`` of the record."""
+    for number, (subscription, outcome) in enumerate(outcomes.items(), count):
+        kept = state.map(_map_name(number), JournalEntry)
+        if number >= 2 * OUTCOMES_PER_MAP and not number % OUTCOMES_PER_MAP:
+            await kept.clear()
+        await kept.put(_child_of(subscription), outcome)
+    return count + len(outcomes)
+
+
+async def with_earlier(state: StateView, record: RunRecord, step: Step) -> bytes:
+    """Return the arguments of a call. If it is the ``follow`` of a lone ``result()``, they get the kept outcome."""
+    key, arguments = step.key, step.arguments
+    if not (record.earlier and ".follow@" in key and step.reference.definition.is_workflow):
+        return arguments
+    for number in (record.earlier - 1, record.earlier - 1 + OUTCOMES_PER_MAP)[
+        : 1 + (record.earlier > OUTCOMES_PER_MAP)
+    ]:
+        if (outcome := await state.map(_map_name(number), JournalEntry).get(_child_of(key))) is not None:
+            parent, _ = msgspec.msgpack.decode(arguments, type=tuple[Parent, bytes])
+            return msgspec.msgpack.encode((msgspec.structs.replace(parent, earlier=outcome), b""))
+    return arguments
