@@ -324,8 +324,8 @@ async def test_key_of_a_signal_is_not_taken_for_a_repetition_in_the_next_run_wit
     await run.signal(world.Flow.paid, Payment("first"), idempotency_key="k")
     await world.rig.clock.advance(3600)
     await world.run(wait_for_payment)
-    with pytest.raises(CallFailed, match="erased"):
-        await run.signal(world.Flow.paid, Payment("first"), idempotency_key="k")
+    await run.signal(world.Flow.paid, Payment("first"), idempotency_key="k")
+    assert await run.result(timeout=PATIENCE) == "first"
 
 
 # Large runs

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Sequence
+import functools
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime
 from typing import Any, Final, Literal, get_args
@@ -201,20 +202,21 @@ async def resume_runs(
     await admin.check_may_write()
     control, pending = control_runs(admin), iter(dict.fromkeys(ids))
     outcomes: dict[str, Resumption] = {}
+    resume = functools.partial(control.resume, workflow, from_step=from_step)
+    if deadline is not None:
+        resume = functools.partial(resume, deadline=deadline)
 
     async def resume_pending() -> None:
         for id in pending:
-            outcomes[id] = await _resume(control, workflow, id, from_step, deadline)
+            outcomes[id] = await _resume(resume, id)
 
     await asyncio.gather(*(resume_pending() for _ in range(RESUMES_MAX)))
     return [outcomes[id] for id in dict.fromkeys(ids)]
 
 
-async def _resume(
-    control: RunControl, workflow: str, id: str, from_step: int | None, deadline: float | None
-) -> Resumption:
+async def _resume(resume: Callable[[str], Awaitable[None]], id: str) -> Resumption:
     try:
-        await control.resume(workflow, id, from_step=from_step, deadline=deadline)
+        await resume(id)
     except QuorateError as error:
         is_unknown = isinstance(error, Indeterminate) and not isinstance(error, NotHappened)
         return Resumption(id, "unknown" if is_unknown else "refused", str(error))

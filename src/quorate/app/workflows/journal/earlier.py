@@ -14,7 +14,7 @@ from quorate.app.core.records.runs import JOURNAL, JournalEntry, RunRecord
 from quorate.app.state.view import StateView
 from quorate.app.workflows.journal.records import CHILD, Parent
 
-__all__ = ["add_earlier", "find_outcomes", "with_earlier"]
+__all__ = ["add_earlier", "clear_earlier", "find_outcomes", "with_earlier"]
 
 OUTCOMES_PER_MAP: Final = 500
 
@@ -48,6 +48,12 @@ async def add_earlier(state: StateView, count: int, outcomes: dict[str, JournalE
             await kept.clear()
         await kept.put(_child_of(subscription), outcome)
     return count + len(outcomes)
+
+
+async def clear_earlier(state: StateView, count: int) -> None:
+    """Delete the outcomes that a run has kept."""
+    for number in range(0, min(count, 2 * OUTCOMES_PER_MAP), OUTCOMES_PER_MAP):
+        await state.map(_map_name(number), JournalEntry).clear()
 
 
 async def with_earlier(state: StateView, record: RunRecord, step: Step) -> bytes:

@@ -26,6 +26,7 @@ from quorate.app.workflows.journal.records import (
     to_datetime,
 )
 from quorate.app.workflows.journal.stored import StoredRun
+from quorate.app.workflows.replay.steps import is_workflow
 from quorate.app.workflows.replay.trial import Retries, Trial, find_retries
 from quorate.errors import InvalidArgument
 
@@ -210,7 +211,7 @@ def _forget_start(key: str, entries: Entries, renewals: int) -> Batch:
 
 
 def _change(key: str, entry: JournalEntry, retries: Retries, record: RunRecord) -> Batch:
-    batch = Batch({key: None})
+    batch, step = Batch({key: None}), retries.displaced.get(key)
     if key in retries.reopened:
         # A step keeps its id. A call gets a new one, because its receiver has recorded that the old one is skipped.
         if entry.kind == "step":
@@ -218,11 +219,11 @@ def _change(key: str, entry: JournalEntry, retries: Retries, record: RunRecord) 
                 entry.kind, entry.name, entry.started, entry.line, entry.digest, entry.arguments,
                 failures=entry.failures, shape=entry.shape, generation=entry.generation,
             )  # fmt: skip
-    elif is_subscription(entry) and entry.value:
+    elif is_subscription(entry) and entry.value and (step is None or is_workflow(step.reference)):
         # The child may have been erased since. Its outcome is in the journal under this key, or will arrive there.
         kept = JournalEntry("child", entry.name, entry.started, digest=entry.digest, value=entry.value)
         batch.entries[KEPT + key] = kept
-    elif (step := retries.displaced.get(key)) is not None:
+    elif step is not None:
         batch.entries.update([save_outcome(entry, step.target, step.digest, record.generation)])
     elif entry.kind == "cancel":
         batch.fields["cancel"] = "requested"

@@ -15,7 +15,9 @@ from typing import Any, Final, TypeVar
 import msgspec
 
 from quorate.app.core.records.runs import JOURNAL, JournalEntry, RunRecord
+from quorate.app.runtime.invocation import Refused
 from quorate.app.workflows.attempts.engine import Engine
+from quorate.app.workflows.journal.earlier import clear_earlier
 from quorate.app.workflows.journal.kept import KEPT
 from quorate.app.workflows.journal.reading import has_rows
 from quorate.app.workflows.journal.records import CHILD, Parent, find_child, identity_of, split_subscription
@@ -24,7 +26,7 @@ from quorate.app.workflows.machine import admission
 from quorate.app.workflows.machine.repair import check_deadline, find_forgotten, find_position, find_starts
 from quorate.app.workflows.replay.program import Program
 from quorate.app.workflows.replay.trial import Retries, Trial
-from quorate.errors import InvalidArgument, Overloaded
+from quorate.errors import Indeterminate, InvalidArgument, Moved, NoQuorum, Overloaded, Unreachable
 
 __all__ = [
     "RepairPreview", "accept_outcome", "begin_repair", "check_child", "make_room", "move_deadline", "preview_repair",
@@ -80,6 +82,7 @@ async def make_room(stored: StoredRun, parent: Parent) -> bool:
     if has_rows(stored.state.key.latest, stored.record):
         await stored.state.map(JOURNAL, JournalEntry).clear()
     await stored.state.map("signals", JournalEntry).clear()
+    await clear_earlier(stored.state, stored.record.earlier)
     stored.state.edit().fields["journal"], stored._last_line = (), ""
     if stored.outputs is not None:
         await stored.outputs.restart()
@@ -240,6 +243,9 @@ async def preview_repair(stored: StoredRun, program: Program, engine: Engine, fr
     renewed = msgspec.structs.replace(stored.record, renewals=stored.record.renewals + 1)
 
     async def begins_again(key: str) -> bool:
+        definition = engine._definitions.get(key.rpartition(".start@")[0])
+        if definition is None or not definition.is_workflow:  # a component has a method of that name
+            return False
         parent = Parent.of(stored.state.key.address, renewed, key)
         return bool(entries[key].value) and await _ask(engine, entries[key], "begins_again", parent)
 
@@ -273,7 +279,12 @@ async def _ask(engine: Engine, call: JournalEntry, method: str, *arguments: Any)
             f"the child {call.name.rpartition('.')[0]} has no workflow in this code: declare it again"
         )
     reference = engine.caller.reference(definition, key, definition.slot_of(key), ASK_SECONDS)
-    return await engine.caller.call(reference, definition.methods[method], arguments, {})
+    try:
+        return await engine.caller.call(reference, definition.methods[method], arguments, {})
+    except (Indeterminate, Moved, NoQuorum, Unreachable) as error:
+        raise Refused(
+            Unreachable(f"the child {reference!r} could not be asked, so nothing was changed: {error}")
+        ) from None
 
 
 async def _ask_all(ask: Callable[[str], Awaitable[T]], keys: Sequence[str]) -> list[T]:

@@ -35,7 +35,7 @@ TRIALS_MAX: Final = 24
 ROUNDS_MAX: Final = 20
 PLACEHOLDERS_MAX: Final = 5000
 """How often a trial lets all open steps succeed, and after how many steps it stops earlier."""
-_PLACEHOLDERS: Final = tuple(msgspec.msgpack.encode(value) for value in ("?", True, 1, [], {}, None))
+_PLACEHOLDERS: Final = tuple(map(msgspec.msgpack.encode, ("?", True, 1, [], {}, None)))
 
 
 class Retries(NamedTuple):
@@ -304,7 +304,8 @@ class _Search:
         rounds = placeholders = 0
         while not trial.is_over and rounds < ROUNDS_MAX and placeholders < PLACEHOLDERS_MAX:
             steps = [*trial.steps.values(), *trial.waits.values()]
-            ready = [(step, key) for step in steps if (key := find_outcome(step)) is not None]
+            ready = [(step, find_outcome(step)) for step in steps]
+            ready = [(step, key) for step, key in ready if key is not None]
             if not ready:  # the newest steps come first, because they are those of the handlers
                 guessed = [step for step in reversed(steps) if step.kind not in WAITS or step.kind == "child"]
                 guessed = guessed or sorted(steps, key=lambda step: (step.name == "timer", step.until or 0.0))[:1]
@@ -313,14 +314,14 @@ class _Search:
                     rounds + 1,
                     placeholders + len(guessed),
                 )
-            for step, key in ready:
+            for step, name in ready:
                 if trial.find_open(step.key) is step and not trial.is_over:
                     entry = JournalEntry(step.kind, step.name, 0.0, digest=step.digest, position=position)
-                    if key is None:
+                    if name is None:
                         entry.value = _choose_placeholder(step)
                     else:
-                        entry.value, entry.error = self._entries[key].value, self._entries[key].error
-                        delivered.append(key)
+                        entry.value, entry.error = self._entries[name].value, self._entries[name].error
+                        delivered.append(name)
                     trial.deliver(step.key, entry)
 
 

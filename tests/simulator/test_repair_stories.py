@@ -1,0 +1,33 @@
+"""Stories of repairs that seeds rarely draw: families, and steps that a repair displaces."""
+
+import pytest
+
+from simulator.known_faults import unexpected
+from simulator.play import judge
+from simulator.story import Event, Node, Story
+
+START = Event(0, "start", run="A/r1")
+FAILS = Node("step", plan=("fail",), attempts=1)
+CHAIN = {
+    "A": Node("workflow", [Node("child")]),
+    "B": Node("workflow", [Node("step"), Node("child")]),
+    "C": Node("workflow", [Node("step"), FAILS]),
+}
+ITEM = Node("locked", [Node("finally", [FAILS], [Node("step", seconds=0.1)])])
+BEHIND = Node("locked", [Node("step", seconds=0.1), Node("call"), Node("child")])
+STORIES = {
+    "a chain is resumed from its top": Story(CHAIN, [START, Event(3, "resume", run="A/r1")]),
+    "a failed child begins again": Story(CHAIN, [START, Event(3, "resume", run="A/r1", from_step=1)]),
+    "only the result is forgotten": Story(CHAIN, [START, Event(3, "resume", run="A/r1", from_step=2)]),
+    "steps behind a lock keep their outcomes": Story(
+        {"A": Node("workflow", [Node("gather", [ITEM], [BEHIND], return_exceptions=True, reraises=True)])}
+        | {"B": Node("workflow", [])},
+        [START, Event(3, "resume", run="A/r1")],
+        accounts={},
+    ),
+}
+
+
+@pytest.mark.parametrize("name", STORIES)
+def test_story_keeps_the_laws(name):
+    assert unexpected(judge(STORIES[name]).violations) == []
