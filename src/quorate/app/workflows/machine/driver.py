@@ -49,7 +49,7 @@ from quorate.app.workflows.machine.repair import apply_repair
 from quorate.app.workflows.machine.waits import Waits, entry_of
 from quorate.app.workflows.replay.program import Program
 from quorate.app.workflows.replay.replay import Fault, Replay
-from quorate.app.workflows.replay.trial import Trial
+from quorate.app.workflows.replay.trial import TrialReplay
 from quorate.errors import Indeterminate, Moved, QuorateError
 
 __all__ = ["Driver"]
@@ -306,9 +306,9 @@ class Driver(BaseDriver):
                 await apply_repair(self._stored, entries, self._create_trial, self._in_turn)
                 self._engine.environment.problems.remove_key(self._activation.owned, self._activation.key)
 
-    def _create_trial(self) -> Trial:
+    def _create_trial(self) -> TrialReplay:
         id, resources = self._activation.key.decode(), self._engine.resources[self._program]
-        return Trial(self._program, id, self._stored.record, self._engine.runtime, resources)
+        return TrialReplay(self._program, id, self._stored.record, self._engine.runtime, resources)
 
     # Commits
 

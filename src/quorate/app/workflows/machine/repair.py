@@ -27,11 +27,11 @@ from quorate.app.workflows.journal.records import (
 )
 from quorate.app.workflows.journal.stored import StoredRun
 from quorate.app.workflows.replay.steps import is_workflow
-from quorate.app.workflows.replay.trial import Retries, Trial, find_retries
+from quorate.app.workflows.replay.trial import Retries, TrialReplay, find_retries
 from quorate.errors import InvalidArgument
 
 __all__ = [
-    "Batch", "RepairPlan", "apply_repair", "check_deadline", "find_forgotten", "find_position", "find_starts",
+    "RepairBatch", "RepairPlan", "apply_repair", "check_deadline", "find_forgotten", "find_position", "find_starts",
     "plan_repair",
 ]  # fmt: skip
 
@@ -42,7 +42,7 @@ DISPLACED_MAX: Final = 20
 
 
 @dataclass
-class Batch:
+class RepairBatch:
     """One commit of a repair."""
 
     entries: dict[str, JournalEntry | None] = field(default_factory=dict)
@@ -58,7 +58,7 @@ class Batch:
 class RepairPlan(NamedTuple):
     """The writes of a repair: its ``batches`` in order, then the retraction of items, and then its end."""
 
-    batches: list[Batch]
+    batches: list[RepairBatch]
     items_from: int
     kept: frozenset[str]
     """The items that ``run`` has emitted from that position on are retracted, and those of all steps but these."""
@@ -113,7 +113,12 @@ def find_position(shown: str, entries: Entries, from_step: int | None, *, has_ne
 
 
 def find_forgotten(
-    entries: Entries, from_step: int | None, position: int, create_trial: Callable[[], Trial], *, has_newest_forms: bool
+    entries: Entries,
+    from_step: int | None,
+    position: int,
+    create_trial: Callable[[], TrialReplay],
+    *,
+    has_newest_forms: bool,
 ) -> Retries:
     """Return what a repair does with the entries of a journal."""
     if from_step is not None:
@@ -148,7 +153,7 @@ def find_starts(entries: Entries, forgotten: set[str], from_step: int | None) ->
 
 
 def plan_repair(
-    record: RunRecord, entries: Entries, create_trial: Callable[[], Trial], *, has_newest_forms: bool,
+    record: RunRecord, entries: Entries, create_trial: Callable[[], TrialReplay], *, has_newest_forms: bool,
     entries_max: int, value_max: int,
 ) -> RepairPlan:  # fmt: skip
     """Return the writes for the last repair of a run that has no attempt under way. The bounds are a commit's."""
@@ -158,7 +163,7 @@ def plan_repair(
     )
     changed = retries.reopened | retries.forgotten | retries.displaced.keys()
     starts = find_starts(entries, retries.forgotten, repair.from_step) if has_newest_forms else []
-    first = Batch(fields={"renewals": record.renewals + 1} if starts else {})
+    first = RepairBatch(fields={"renewals": record.renewals + 1} if starts else {})
     position = min([repair.position, *(entries[key].position for key in changed if entries[key].position)])
     if position < repair.position:
         first.fields["repairs"] = (*record.repairs[:-1], msgspec.structs.replace(repair, position=position))
@@ -173,7 +178,7 @@ def plan_repair(
     parts = [
         first,
         # Before the outcomes that say so, or the next replay would use these again.
-        *(Batch({name: None}) for name in sorted(_find_used(entries))),
+        *(RepairBatch({name: None}) for name in sorted(_find_used(entries))),
         *_rejoin(entries, children, resumes=repair.from_step is None),
         *(_forget_start(key, entries, renewals) for key in starts if key not in entries),
         *(
@@ -195,23 +200,23 @@ def _find_used(entries: Entries) -> set[str]:
     return {name for name in entries if name.startswith(SAVED)} - set(find_unused(entries))
 
 
-def _rejoin(entries: Entries, children: set[str], *, resumes: bool) -> Iterator[Batch]:
+def _rejoin(entries: Entries, children: set[str], *, resumes: bool) -> Iterator[RepairBatch]:
     """Replace the stored failure of each child with a request for its present outcome."""
     for source in sorted(children):
         outcome, call = entries.get(CHILD + source), entries.get(source) or entries.get(KEPT + source)
         if outcome is not None and outcome.error is not None and call is not None:
-            yield Batch({CHILD + source: None}, rejoins=[Rejoin.of(source, call, outcome, resumes=resumes)])
+            yield RepairBatch({CHILD + source: None}, rejoins=[Rejoin.of(source, call, outcome, resumes=resumes)])
 
 
-def _forget_start(key: str, entries: Entries, renewals: int) -> Batch:
+def _forget_start(key: str, entries: Entries, renewals: int) -> RepairBatch:
     """Forget a start with the outcome of its child. One that is still on its way will be dropped."""
     call = entries.get(key) or entries[KEPT + key]
     mark = JournalEntry("child", call.name, call.started, generation=renewals)
-    return Batch({key: None, CHILD + key: None, KEPT + key: mark})
+    return RepairBatch({key: None, CHILD + key: None, KEPT + key: mark})
 
 
-def _change(key: str, entry: JournalEntry, retries: Retries, record: RunRecord) -> Batch:
-    batch, step = Batch({key: None}), retries.displaced.get(key)
+def _change(key: str, entry: JournalEntry, retries: Retries, record: RunRecord) -> RepairBatch:
+    batch, step = RepairBatch({key: None}), retries.displaced.get(key)
     if key in retries.reopened:
         # A step keeps its id. A call gets a new one, because its receiver has recorded that the old one is skipped.
         if entry.kind == "step":
@@ -232,14 +237,14 @@ def _change(key: str, entry: JournalEntry, retries: Retries, record: RunRecord) 
     return batch
 
 
-def _join(parts: list[Batch], entries_max: int, value_max: int) -> list[Batch]:
+def _join(parts: list[RepairBatch], entries_max: int, value_max: int) -> list[RepairBatch]:
     """Return as few commits as hold these changes, in their order."""
-    batches, rows, size = [Batch()], 0, 0
+    batches, rows, size = [RepairBatch()], 0, 0
     for part in parts:
         written = [*filter(None, part.entries.values()), *part.unread, *(one.outcome for one in part.rejoins)]
         part_rows, part_size = len(part.entries) + 1, sum(entry.size for entry in written)
         if rows and (rows + part_rows > entries_max or size + part_size > value_max):
-            batches.append(Batch())
+            batches.append(RepairBatch())
             rows = size = 0
         batch, rows, size = batches[-1], rows + part_rows, size + part_size
         batch.entries |= part.entries
@@ -252,7 +257,7 @@ def _join(parts: list[Batch], entries_max: int, value_max: int) -> list[Batch]:
 async def apply_repair(
     stored: StoredRun,
     entries: Entries,
-    create_trial: Callable[[], Trial],
+    create_trial: Callable[[], TrialReplay],
     in_turn: Callable[[Callable[[], Awaitable[None]]], Awaitable[None]],
 ) -> None:
     """Write the plan for the last repair of a run. ``in_turn`` commits a function's writes."""
@@ -277,7 +282,7 @@ async def apply_repair(
     await in_turn(finish)
 
 
-async def _rewrite(stored: StoredRun, batch: Batch) -> None:
+async def _rewrite(stored: StoredRun, batch: RepairBatch) -> None:
     if batch.fields:
         await stored.save(**batch.fields)
     for key, entry in batch.entries.items():

@@ -25,7 +25,7 @@ from quorate.app.workflows.journal.stored import DEADLINE, PARENTS_MAX, StoredRu
 from quorate.app.workflows.machine import admission
 from quorate.app.workflows.machine.repair import check_deadline, find_forgotten, find_position, find_starts
 from quorate.app.workflows.replay.program import Program
-from quorate.app.workflows.replay.trial import Retries, Trial
+from quorate.app.workflows.replay.trial import Retries, TrialReplay
 from quorate.errors import Indeterminate, InvalidArgument, Moved, NoQuorum, Overloaded, Unreachable
 
 __all__ = [
@@ -264,9 +264,9 @@ def _find_forgotten(
     stored: StoredRun, program: Program, engine: Engine, entries: Mapping[str, JournalEntry], from_step: int | None,
     position: int,
 ) -> Retries:  # fmt: skip
-    def create_trial() -> Trial:
+    def create_trial() -> TrialReplay:
         id = stored.state.key.address.key.decode()
-        return Trial(program, id, stored.record, engine.runtime, engine.resources[program])
+        return TrialReplay(program, id, stored.record, engine.runtime, engine.resources[program])
 
     return find_forgotten(entries, from_step, position, create_trial, has_newest_forms=_has_newest_forms(stored))
 

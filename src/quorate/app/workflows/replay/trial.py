@@ -27,7 +27,7 @@ from quorate.app.workflows.replay.replay import Replay
 from quorate.app.workflows.replay.steps import WAITS, Ending, Step
 from quorate.errors import QuorateError
 
-__all__ = ["Retries", "Trial", "find_retries"]
+__all__ = ["Retries", "TrialReplay", "find_retries"]
 
 EXACT_TRIALS: Final = 6
 """Each of these finds one failure. Each later one also finds those that the code has treated in the same way."""
@@ -69,7 +69,7 @@ class _TrialLoop(RunLoop):  # type: ignore[misc]
 
 
 @final
-class Trial(Replay):  # type: ignore[misc]
+class TrialReplay(Replay):  # type: ignore[misc]
     """A replay that notes in which ``except`` or ``finally`` block each step begins, and what ``run`` raises."""
 
     loop: _TrialLoop
@@ -114,7 +114,7 @@ def _unwrap(error: BaseException | None) -> list[BaseException]:
 
 
 def find_retries(
-    entries: Mapping[str, JournalEntry], position: int, create_trial: Callable[[], Trial], *, has_children: bool
+    entries: Mapping[str, JournalEntry], position: int, create_trial: Callable[[], TrialReplay], *, has_children: bool
 ) -> Retries | None:
     """Return what a run has to forget that has failed at a position, or None if the code does not match its journal.
 
@@ -126,7 +126,9 @@ def find_retries(
 
 @final
 class _Search:
-    def __init__(self, entries: Mapping[str, JournalEntry], create: Callable[[], Trial], has_children: bool) -> None:
+    def __init__(
+        self, entries: Mapping[str, JournalEntry], create: Callable[[], TrialReplay], has_children: bool
+    ) -> None:
         self._create = create
         self._stored = entries
         self._outcomes = sorted((key for key in entries if entries[key].position), key=lambda k: entries[k].position)
@@ -154,7 +156,7 @@ class _Search:
         self._unhandled: set[str] = set()
 
     @contextlib.contextmanager
-    def _start(self) -> Iterator[Trial]:
+    def _start(self) -> Iterator[TrialReplay]:
         trial = self._create()
         try:
             # This runs the code until it first waits, and delivers nothing.
@@ -192,7 +194,7 @@ class _Search:
             self._unhandled.update(self._find_cause(trial, self._outcomes)[:1])
         return True
 
-    def _find_cause(self, trial: Trial, delivered: list[str]) -> list[str]:
+    def _find_cause(self, trial: TrialReplay, delivered: list[str]) -> list[str]:
         """Return the failures that may be the error of a trial, the most likely one first."""
         if (raised := trial.raised) is None:
             return []
@@ -261,7 +263,7 @@ class _Search:
             return False
         return not (self._is_undone(key) or self._is_clean_up(key) or key in self._after_cancel)
 
-    def _is_open(self, trial: Trial, key: str) -> bool:
+    def _is_open(self, trial: TrialReplay, key: str) -> bool:
         """Return whether a trial awaits the same step under a key as the run did."""
         if (step := trial.find_open(key)) is None or self._is_clean_up(key):
             return False
@@ -269,7 +271,7 @@ class _Search:
             return True
         return step.digest == self._steps[key].digest and bool(trial.begun[key][1]) == (key in self._handles)
 
-    def _replay_rest(self, trial: Trial, delivered: list[str]) -> list[str]:
+    def _replay_rest(self, trial: TrialReplay, delivered: list[str]) -> list[str]:
         """Deliver the outcomes that still fit without the unhandled failures, and return the others."""
         left = []
         for key in self._outcomes:
@@ -282,7 +284,7 @@ class _Search:
                 left.append(key)
         return left
 
-    def _look_ahead(self, trial: Trial, left: list[str], delivered: list[str]) -> None:
+    def _look_ahead(self, trial: TrialReplay, left: list[str], delivered: list[str]) -> None:
         """Go on as the resumed run would if no further step failed."""
         saved: defaultdict[tuple[str, bytes], list[str]] = defaultdict(list)
         for key in reversed(left):
