@@ -18,7 +18,7 @@ KNOBS = {
     "workflows.machine.commits.LINGER_STEPS": 1,
     "workflows.attempts.permits.UNLOAD_SECONDS": 0.05,
     "workflows.journal.reading.FIRST_PAGE_ROWS": 2,
-    "workflows.operations.component.IDLE_SECONDS": 0.2,
+    "workflows.definition.IDLE_SECONDS": 0.2,
     "core._core.SHORT_JOURNAL_BYTES_MAX": 100,
     "core._core.NEW_KEYS_MIN": 0,
     "delivery.receipts.RELEASE_SECONDS": 2.0,

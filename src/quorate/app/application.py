@@ -37,7 +37,7 @@ from quorate.app.placement.table import Worker
 from quorate.app.running import Running, Target, WorkerOptions, check_labels
 from quorate.app.state.store import StateStore
 from quorate.app.sync import SyncRunning
-from quorate.app.workflows.operations.component import define_workflow
+from quorate.app.workflows.definition import define_workflow
 from quorate.app.workflows.operations.listing import RunListing, find_runs
 from quorate.app.workflows.workflow import Workflow
 from quorate.errors import ConfigError, InvalidArgument

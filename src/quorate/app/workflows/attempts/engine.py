@@ -30,6 +30,7 @@ from quorate.app.workflows.journal.retention import Retention
 from quorate.app.workflows.operations.deadlock import DeadlockFinder
 from quorate.app.workflows.replay.program import Program
 from quorate.app.workflows.replay.replay import Replay, runtime_for_runs
+from quorate.app.workflows.replay.trial import TrialReplay
 
 __all__ = ["Engine", "programs_of"]
 
@@ -92,7 +93,7 @@ class Engine:
         self.threads: Final = {program: asyncio.Semaphore(THREADS) for program in programs}
         self.step_failures = {program: Failures() for program in programs}
         self.run_failures = {program: Failures() for program in programs}
-        self._definitions = host.definitions
+        self.definitions: Final = host.definitions
         self._is_alive = host.is_alive
         self._worker_name = worker_name
         self._formats = host.storage.formats
@@ -117,6 +118,10 @@ class Engine:
     def new_code(self, program: Program, id: str, record: RunRecord) -> Replay:
         """See :class:`Surroundings`."""
         return Replay(program, id, record, self.runtime, self.resources[program])
+
+    def new_trial(self, program: Program, id: str, record: RunRecord) -> TrialReplay:
+        """See :class:`Surroundings`."""
+        return TrialReplay(program, id, record, self.runtime, self.resources[program])
 
     def schedule(self, run: BusyRun) -> None:
         """Advance a run in the next pass of the event loop, outside of any task."""
@@ -182,7 +187,7 @@ class Engine:
 
     async def find_deadlock(self, limit: str, group: str | None = None) -> str:
         """Return the description of a deadlock, or an empty text. The search may lead back to the run that asks."""
-        search = DeadlockFinder(self.caller, self._definitions).find(limit, group)
+        search = DeadlockFinder(self.caller, self.definitions).find(limit, group)
         task = self.environment.tasks.new_context().run(asyncio.ensure_future, search)
         try:
             return task.result() if (await asyncio.wait([task], timeout=SEARCH_SECONDS))[0] else ""

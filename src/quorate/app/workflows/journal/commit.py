@@ -36,6 +36,8 @@ class Commit(msgspec.Struct, eq=False, gc=False):
     erases: bool = False
     clears_journal: bool = False
     """Whether all entries and all items of outputs are dropped."""
+    cleared: tuple[str, ...] = ()
+    """Other maps whose rows are dropped."""
     record: RunRecord | None = None
     """None if it stays as it is. Only such a commit may be written outside of the key's turn."""
     replaced: tuple[tuple[str, JournalEntry | None], ...] = ()
@@ -58,6 +60,8 @@ class Wanted(NamedTuple):
     parents: int = 0
     """How many of the waiting parents."""
     outcome: bool = False
+    children_bytes: int = 0
+    """How many bytes of the newest outcomes that children have sent."""
 
 
 class Rows(NamedTuple):
@@ -67,6 +71,7 @@ class Rows(NamedTuple):
     child: JournalEntry | None
     parents: list[tuple[str, Parent]]
     outcome: JournalEntry | None
+    children: dict[str, JournalEntry]
 
 
-NO_ROWS: Final = Rows({}, None, [], None)
+NO_ROWS: Final = Rows({}, None, [], None, {})

@@ -16,6 +16,7 @@ from quorate.app.state.store import Entry
 from quorate.app.state.view import StateView
 from quorate.app.workflows.journal import short_journal
 from quorate.app.workflows.journal.commit import PARENTS, SIGNALS, Commit, Rows, Wanted
+from quorate.app.workflows.journal.earlier import find_outcomes
 from quorate.app.workflows.journal.output_log import OutputLog
 from quorate.app.workflows.journal.reading import JournalReader, ReadingBudget, has_rows
 from quorate.app.workflows.journal.records import CHILD, Parent
@@ -88,7 +89,10 @@ class StoredRun(BaseStoredRun):
         parents = []
         if wanted.parents:
             parents = [row async for row in self.state.map(PARENTS, Parent).items(limit=wanted.parents)]
-        return Rows(signals, child, parents, await self.outcome() if wanted.outcome else None)
+        children = {}
+        if wanted.children_bytes and has_rows(self.state.key.latest, self.record):
+            children = await find_outcomes(self.state, self.entries_max - 4, wanted.children_bytes)
+        return Rows(signals, child, parents, await self.outcome() if wanted.outcome else None, children)
 
     # Writing
 
@@ -134,6 +138,8 @@ class StoredRun(BaseStoredRun):
         changes = self.state.edit()
         if commit.clears_journal:
             self._clear_journal(changes)
+        for map in commit.cleared:
+            self._clear_map(changes, map)
         if commit.record is not None:
             self.add_record(changes, commit.record)
         for name, replacement in commit.replaced:
@@ -157,7 +163,7 @@ class StoredRun(BaseStoredRun):
         head = self.state.key.latest
         if has_rows(head, self.record):
             self._clear_map(changes, JOURNAL)
-        changes.fields["journal"], self._last_line = (), ""
+        changes.fields["journal"], self._last_line, self.last_entry = (), "", None
         if self.outputs is not None and (row := self.outputs.restart()) is not None:
             self._clear_map(changes, row[0])
             self.add_row(changes, *row)

@@ -5,13 +5,15 @@ from __future__ import annotations
 from math import inf
 from typing import Final
 
+from quorate.app.core.records.runs import JournalEntry
+from quorate.app.workflows.journal.kept import reuse
 from quorate.app.workflows.machine import repairing
 from quorate.app.workflows.machine.commits import is_cancel_due, must_leave_limit, set_position, store_results
 from quorate.app.workflows.machine.decision import Detach, FindAgain, StartAttempt, StoreItems, Warn
 from quorate.app.workflows.machine.run import ASK_FOR_TURN, Run, phase_of
 from quorate.app.workflows.machine.steps import OpenStep, OpenSteps
 from quorate.app.workflows.machine.waits import Waits
-from quorate.app.workflows.replay.replay import Replay, is_workflow
+from quorate.app.workflows.replay.replay import Replay, Step
 
 __all__ = ["advance", "is_code_behind", "leave", "waits_of"]
 
@@ -105,14 +107,19 @@ def _start_attempts(run: Run, code: Replay) -> None:
     for open in steps.due:
         step = open.step
         assert step is not None, "only the code makes a step due"
-        action = StartAttempt(step, code, open.entry, open.is_inherited)
-        kept = steps.kept.get(open.key) if steps.kept else None
-        if kept is not None and kept.digest == step.digest and is_workflow(step.reference):
-            action.value = kept.value
+        if steps.kept:
+            _reuse_outcome(run, open, step)
         open.state = "running"
-        run.actions.append(action)
+        run.actions.append(StartAttempt(step, code, open.entry, open.is_inherited))
     steps.running += len(steps.due)
     steps.due = []
+
+
+def _reuse_outcome(run: Run, open: OpenStep, step: Step) -> None:
+    """An attempt whose entry has an outcome already runs no code."""
+    entry = open.entry = open.entry or JournalEntry(step.kind, step.name, run.now, generation=run.record.generation)
+    entry.digest = step.digest
+    reuse(run.steps.kept, step, entry)
 
 
 def _store_or_wait(run: Run, code: Replay) -> None:

@@ -16,7 +16,8 @@ import msgspec
 from quorate.app.core.records.runs import END, INPUT, Error, JournalEntry
 from quorate.app.limits.records import PREFIX, name_run
 from quorate.app.workflows.journal.commit import DEADLINE, PARENTS, SIGNALS, START, Commit, Message, Rows
-from quorate.app.workflows.journal.records import STEPS_MAX, Parent
+from quorate.app.workflows.journal.earlier import add_earlier
+from quorate.app.workflows.journal.records import STEPS_MAX, Parent, identity_of
 from quorate.app.workflows.machine.decision import CountEnd, DropAttempts, ForgetAttempt, LogStuck, Warn
 from quorate.app.workflows.machine.events import Turn
 from quorate.app.workflows.machine.run import NO_PROBLEMS, Run
@@ -63,7 +64,7 @@ def commit_turn(run: Run, code: Replay, turn: Turn) -> None:
         _store_events(run, code, turn.rows)
         _store_progress(run, code, turn.queued)
     elif ending.is_restart:
-        _restart(run, ending.value)
+        _restart(run, ending.value, turn.rows)
     else:
         _end_by_code(run, code, ending, turn.rows)
 
@@ -212,11 +213,13 @@ def become_stuck(run: Run, fault: Fault) -> None:
 # Restarting and ending
 
 
-def _restart(run: Run, input: bytes) -> None:
+def _restart(run: Run, input: bytes, rows: Rows) -> None:
     """Begin a new incarnation with an empty journal."""
     record, entry = run.record, JournalEntry("input", INPUT, run.now, value=input)
     commit = run.change(
-        incarnation=run.world.new_id(12), status="running", is_waiting=False, steps=0, passed=-1, patches=(),
+        incarnation=run.world.new_id(8) + identity_of(record.incarnation),
+        earlier=add_earlier(run.write(), record.earlier, rows.children), status="running", is_waiting=False, steps=0,
+        passed=-1, patches=(),
         known_patches=run.program.patches, cancel="requested" if record.cancel == "requested" else "", timer=None,
         waits=(), reason="", line="", patch_marks={}, generation=0, repairs=(), left_limit_at=None,
         has_ignored_cancel=record.has_ignored_cancel or record.cancel == "raised",
@@ -305,8 +308,11 @@ def tell_parents(run: Run, parents: Sequence[tuple[str, Parent]], outcome: Journ
 
 def send_outcome(run: Run, parent: Parent, outcome: JournalEntry) -> None:
     """Send the outcome to a parent."""
-    arguments = parent.incarnation, parent.step, outcome
-    run.write().messages += (Message(parent.workflow, parent.key, "child_ended", arguments, run.record.headers),)
+    arguments, headers = (
+        (parent.incarnation, parent.step, outcome),
+        None if run.phase == "absent" else run.record.headers,
+    )
+    run.write().messages += (Message(parent.workflow, parent.key, "child_ended", arguments, headers),)
 
 
 def tell_limit(run: Run, method: str, *arguments: object) -> None:

@@ -14,7 +14,8 @@ from quorate.app.workflows.replay.replay import Fault, Replay
 __all__ = [
     "Abort", "Admit", "AttemptResult", "AttemptsEnded", "Cancel", "ChildEnded", "Close", "CloseOverdue", "Committed",
     "DeadlinePassed", "DelayEnded", "Detached", "Event", "Follow", "ItemsStored", "JournalRead", "Loaded",
-    "PermitsChanged", "Remind", "Request", "Resume", "Signal", "Start", "Terminate", "Tick", "Turn",
+    "PermitsChanged", "Remind", "Request", "Resume", "ReturnOutcome",
+    "Signal", "Start", "Terminate", "Tick", "Turn",
 ]  # fmt: skip
 
 
@@ -30,13 +31,14 @@ class Request(Event):
 
 
 class Start(Request):
-    """``start()`` or ``execute()``. ``input`` is encoded, and ``options`` is None for a start without any."""
+    """``start()`` or ``execute()``. ``input`` is encoded, and ``parent`` is the run that starts this one."""
 
     input: bytes
     digest: bytes
     shape: bytes
     headers: dict[str, str] | None
     options: StartOptions | None
+    parent: Parent | None = None
 
 
 class Signal(Request):
@@ -67,14 +69,14 @@ class Admit(Request):
 
 
 class Resume(Request):
-    """``resume()``. ``entries`` is the journal if the run can be repaired.
+    """``resume()``. ``position`` is the first one to forget, or 0 if there is nothing to repair.
 
-    ``is_mismatched`` says that the run waits, and that this worker's code does not match its journal.
+    A run that waits has one only if this worker's code does not match its journal. ``deadline`` is in seconds from now.
     """
 
     from_step: int | None
-    entries: dict[str, JournalEntry]
-    is_mismatched: bool = False
+    position: int
+    deadline: float | None = None
 
 
 class Terminate(Request):
@@ -88,12 +90,23 @@ class Follow(Request):
     outcome: JournalEntry | None
 
 
+class ReturnOutcome(Request):
+    """A parent asks for a run with this id that is gone, and gets back its own copy of the outcome."""
+
+    parent: Parent
+    outcome: JournalEntry
+
+
 class ChildEnded(Request):
-    """A child sends its outcome to the ``step`` of the ``incarnation`` that has asked for it."""
+    """A child sends its outcome to the ``subscription`` of an ``incarnation``.
+
+    ``forgotten_before``: a repair has forgotten the subscriptions of that call with fewer renewals than this.
+    """
 
     incarnation: str
-    step: str
+    subscription: str
     outcome: JournalEntry
+    forgotten_before: int = 0
 
 
 class Remind(Request):

@@ -9,8 +9,9 @@ from typing import Final
 
 from quorate.app.core.records.runs import JournalEntry
 from quorate.app.stats.problems import FailingStep
+from quorate.app.workflows.journal.kept import find_kept
 from quorate.app.workflows.journal.output_log import TOO_MANY
-from quorate.app.workflows.journal.records import CHILD, KEPT
+from quorate.app.workflows.journal.records import CHILD
 from quorate.app.workflows.machine import repairing
 from quorate.app.workflows.machine.advancing import advance, is_code_behind, leave, waits_of
 from quorate.app.workflows.machine.commits import commit_turn, drop_steps, is_cancel_due, store_cancel
@@ -195,7 +196,7 @@ def _take_code(run: Run, event: Loaded) -> None:
 
 def _restore_steps(run: Run, code: Replay, entries: dict[str, JournalEntry]) -> None:
     steps = run.steps
-    steps.kept = {name[len(KEPT) :]: entry for name, entry in entries.items() if name.startswith(KEPT)}
+    steps.kept = find_kept(entries)
     for key, entry in entries.items():
         if entry.runner is not None:
             if key not in code.steps:

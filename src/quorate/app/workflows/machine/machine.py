@@ -38,6 +38,8 @@ def wanted_rows(run: Run) -> Wanted | None:
         return Wanted(parents=PARENTS_AT_ONCE, outcome=True) if record.parents else None
     if code is None or run.phase == "closing":
         return None
+    if code.ending is not None and code.ending.is_restart:
+        return Wanted(children_bytes=max(run.value_max - code.ending.size, 0)) if run.world.has_newest_forms else None
     if code.ending is not None:
-        return Wanted(parents=1) if record.parents and not code.ending.is_restart else None
+        return Wanted(parents=1) if record.parents else None
     return waits_of(run).wanted_rows(record) if code.waits else None

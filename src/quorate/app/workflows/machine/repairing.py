@@ -12,12 +12,12 @@ from collections.abc import Mapping
 
 import msgspec
 
-from quorate.app.core.records.runs import INPUT, JournalEntry
-from quorate.app.workflows.journal.commit import SIGNALS
-from quorate.app.workflows.journal.records import KEPT
+from quorate.app.core.records.runs import JournalEntry
+from quorate.app.workflows.journal.commit import SIGNALS, Message
+from quorate.app.workflows.journal.records import Parent
 from quorate.app.workflows.machine.commits import enqueue, store_results
-from quorate.app.workflows.machine.decision import ReadJournal, RetractItems
-from quorate.app.workflows.machine.repair import _ATTEMPTED, _outcomes, _plan_retries
+from quorate.app.workflows.machine.decision import Action, ReadJournal, RetractItems
+from quorate.app.workflows.machine.repair import RepairBatch, plan_repair
 from quorate.app.workflows.machine.run import ASK_FOR_TURN, NO_PROBLEMS, Run
 
 __all__ = ["commit_next", "go_on", "plan"]
@@ -33,8 +33,9 @@ def go_on(run: Run) -> None:
         run.wait_for(ReadJournal())
     elif not run.repair:
         run.load()
-    elif isinstance(run.repair[0], RetractItems):
-        run.wait_for(run.repair.popleft())
+    elif isinstance(action := run.repair[0], Action):
+        run.repair.popleft()
+        run.wait_for(action)
     else:
         run.wait_for(ASK_FOR_TURN)
 
@@ -42,7 +43,9 @@ def go_on(run: Run) -> None:
 def commit_next(run: Run) -> None:
     """Make the next commit of the plan, in the key's turn."""
     assert run.repair, "the run has asked for the turn"
-    run.repair.popleft()(run)
+    change = run.repair.popleft()
+    assert not isinstance(change, Action), "it would not have asked"
+    change(run)
 
 
 def plan(run: Run, entries: Mapping[str, JournalEntry]) -> None:
@@ -58,25 +61,13 @@ def plan(run: Run, entries: Mapping[str, JournalEntry]) -> None:
     if left_at is not None and left_at >= repair.position - (repair.from_step is not None):
         run.repair = deque([_queue_again])
         return
-    if repair.from_step is None:
-        changes = _plan_retries(entries, repair.position, lambda: run.world.new_code(run.program, run.id, run.record))
-    else:
-        open_steps = [key for key, entry in entries.items() if entry.kind in _ATTEMPTED and not entry.position]
-        outcomes = [key for key, entry in reversed(_outcomes(entries)) if entry.position >= repair.position]
-        changes = dict.fromkeys(open_steps + outcomes)
-    run.repair = deque()
-    batch: dict[str, JournalEntry | None] = {}
-    size = 0
-    for key, replacement in changes.items():
-        if batch and (2 * len(batch) + 2 > run.entries_max or size + entries[key].size > run.value_max):
-            run.repair.append(functools.partial(_rewrite, entries, batch))
-            batch, size = {}, 0
-        batch[key], size = replacement, size + entries[key].size
-    run.repair.append(functools.partial(_rewrite, entries, batch))
-    last = next((key for key, _ in reversed(_outcomes(entries)) if key not in changes), INPUT)
+    batches, items_from, kept, last = plan_repair(
+        run.record, entries, lambda: run.world.new_trial(run.program, run.id, run.record),
+        has_newest_forms=run.world.has_newest_forms, entries_max=run.entries_max, value_max=run.value_max,
+    )  # fmt: skip
+    run.repair = deque(functools.partial(_rewrite, batch) for batch in batches)
     if run.program.outputs:
-        position = min(repair.position, entries[last].position + 1)
-        run.repair.append(RetractItems(position, {key for key, _ in _outcomes(entries)} - changes.keys()))
+        run.repair.append(RetractItems(items_from, kept))
     run.repair.append(functools.partial(_finish, last, entries[last]))
 
 
@@ -88,17 +79,16 @@ def _queue_again(run: Run) -> None:
         enqueue(run, run.now)
 
 
-def _rewrite(entries, changes, run: Run) -> None:
-    for key, replacement in changes.items():
-        entry = entries[key]
-        run.write().replaced += ((key, replacement),)
-        if entry.kind == "cancel":
-            run.change(cancel="requested")
-        elif entry.kind == "signal" and entry.error is None:
-            _unread_signal(run, entry)
-        elif entry.kind == "call" and entry.value and entry.name.endswith((".start", ".follow")):
-            kept = JournalEntry("child", entry.name, entry.started, digest=entry.digest, value=entry.value)
-            run.write().entries.append((KEPT + key, kept, False))
+def _rewrite(batch: RepairBatch, run: Run) -> None:
+    if batch.fields:
+        run.change(**batch.fields)
+    if batch.entries:
+        run.write().replaced += tuple(batch.entries.items())
+    for outcome in batch.unread:
+        _unread_signal(run, outcome)
+    for workflow, key, source, outcome, resumes in batch.rejoins:
+        arguments = Parent.of(run.program.name, run.id, run.record, source), outcome, resumes
+        run.write().messages += (Message(workflow, key, "rejoin", arguments, run.record.headers),)
 
 
 def _unread_signal(run: Run, outcome: JournalEntry) -> None:

@@ -11,7 +11,8 @@ from typing import Final
 from quorate.app.core._core import TooLarge
 from quorate.app.core.records.runs import END, INPUT, VERSION, Error, JournalEntry, Repair, RunRecord
 from quorate.app.workflows.journal.commit import DEADLINE, PARENTS, SIGNALS, START, Commit
-from quorate.app.workflows.journal.records import CHILD, StartOptions
+from quorate.app.workflows.journal.earlier import add_earlier, earlier_maps
+from quorate.app.workflows.journal.records import CHILD, Parent, StartOptions, identity_of, split_subscription
 from quorate.app.workflows.machine.advancing import waits_of
 from quorate.app.workflows.machine.commits import (
     end,
@@ -33,11 +34,11 @@ from quorate.app.workflows.machine.events import (
     Remind,
     Request,
     Resume,
+    ReturnOutcome,
     Signal,
     Start,
     Terminate,
 )
-from quorate.app.workflows.machine.repair import find_position
 from quorate.app.workflows.machine.run import (
     CLOSING,
     LOOK_AGAIN,
@@ -51,7 +52,7 @@ from quorate.app.workflows.machine.run import (
 )
 from quorate.errors import InvalidArgument, Moved, NoSuchRun, Overloaded, RunEnded
 
-__all__ = ["refuse_absent", "refuse_ended"]
+__all__ = ["check_parents", "is_crowded", "refuse_absent", "refuse_ended", "would_begin_again"]
 
 UNREAD_MAX: Final = 1000
 PARENTS_MAX: Final = 10_000
@@ -108,7 +109,40 @@ for _request in Request.__subclasses__():
 
 # Start, and the time until a run begins
 
-ignore(Start, *QUEUED, "asleep", *WORKING, *STUCK, *OVER)  # it keeps its first input and options
+ignore(Start, *QUEUED, "asleep", *WORKING, *STUCK)  # it keeps its first input and options
+
+
+def would_begin_again(record: RunRecord, parent: Parent | None) -> bool:
+    """Return whether a start replaces a run. It does if a repair has forgotten the start that has created the run."""
+    if parent is None or record.creator is None or record.status not in ("failed", "canceled"):
+        return False
+    incarnation, number, renewals = _creator_of(parent)
+    first_incarnation, first_number, first_renewals = record.creator
+    return incarnation == first_incarnation and number <= first_number and renewals > first_renewals
+
+
+def _creator_of(parent: Parent) -> tuple[str, int, int]:
+    key, renewals = split_subscription(parent.step)
+    return parent.incarnation, int(key.rpartition("#")[2]), renewals
+
+
+def check_parents(run: Run) -> None:
+    """Raise Overloaded if an ended run may not go on or be replaced yet."""
+    if run.record.ended is not None and run.record.parents:
+        raise Overloaded(f"{run.shown} is still sending its failure to the runs that wait for it: try again")
+
+
+@on(Start, *OVER)
+def _begin_again(run: Run, event: Start) -> None:
+    if not would_begin_again(run.record, event.parent):
+        return
+    check_parents(run)
+    if run.awaits is not None:
+        raise Overloaded(f"{run.shown} has only just ended: try again")
+    cleared = (SIGNALS, *earlier_maps(run.record.earlier))
+    _start(run, event)
+    commit = run.change(has_replaced=True)
+    commit.clears_journal, commit.cleared = True, cleared
 
 
 @on(Start, "absent")
@@ -121,11 +155,14 @@ def _start(run: Run, event: Start) -> None:
         waits_for_clean_up=world.has_newest_forms,
     )  # fmt: skip
     input = JournalEntry("input", INPUT, now, value=event.input)
+    run.phase, run.is_late = "starting", False
     run.commit = Commit(record=run.record, entries=[(INPUT, input, False)])
+    if event.parent is not None and world.has_newest_forms:
+        run.change(creator=_creator_of(event.parent))
     if event.options is not None or program.limit is not None:
         _apply_options(run, event.options or StartOptions())
-    if run.phase == "absent":
-        run.phase, run.awaits, run.outcomes = "starting", run.commit, [(INPUT, input)]
+    if run.phase == "starting":
+        run.awaits, run.outcomes = run.commit, [(INPUT, input)]
 
 
 def _apply_options(run: Run, options: StartOptions) -> None:
@@ -287,6 +324,11 @@ def _keep_signal(run: Run, event: Signal) -> None:
 # Parents and children
 
 
+def is_crowded(record: RunRecord) -> bool:
+    """Return whether a further start must not subscribe, so as to leave room for the runs that ask for the result."""
+    return record.ended is None and record.parents >= PARENTS_MAX // 2
+
+
 @on(Follow, *QUEUED, "asleep", *WORKING, *STUCK)
 def _add_parent(run: Run, event: Follow) -> None:
     count = run.record.parents
@@ -301,19 +343,31 @@ def _answer_parent(run: Run, event: Follow) -> None:
     send_outcome(run, event.parent, event.outcome)
 
 
+@on(ReturnOutcome, "absent", *QUEUED, "asleep", *WORKING, *STUCK, *OVER)
+def _return_outcome(run: Run, event: ReturnOutcome) -> None:
+    send_outcome(run, event.parent, event.outcome)
+
+
 ignore(ChildEnded, "absent", "ended")
 
 
 @on(ChildEnded, *QUEUED, "asleep", *WORKING, *STUCK, "failed")
 def _keep_outcome_of_child(run: Run, event: ChildEnded) -> None:
     """A failed run keeps it too: it may be resumed, and the child sends its outcome only once."""
-    if event.incarnation != run.record.incarnation:
+    record = run.record
+    if event.incarnation != record.incarnation:
+        has_restarted = identity_of(event.incarnation) == identity_of(record.incarnation)
+        if has_restarted and run.world.has_newest_forms:
+            run.change(earlier=add_earlier(run.write(), record.earlier, {event.subscription: event.outcome}))
         return
-    run.write().entries.append((CHILD + event.step, event.outcome, False))
+    key, renewals = split_subscription(event.subscription)
+    if renewals < event.forgotten_before:
+        return
+    run.write().entries.append((CHILD + key, event.outcome, False))
     if run.phase != "failed":
         _wake(run)
     if run.code is not None:
-        waits_of(run).add_child(event.step, event.outcome)
+        waits_of(run).add_child(key, event.outcome)
 
 
 # Reminders
@@ -362,7 +416,7 @@ def _refuse_resume(run: Run, event: Resume) -> None:
 @on(Resume, "asleep")
 def _repair_waiting(run: Run, event: Resume) -> None:
     """A run that would be stuck when it wakes can be repaired before that."""
-    if event.from_step is None or not event.is_mismatched:
+    if not event.position:
         _refuse_resume(run, event)
     _begin_repair(run, event)
     _wake(run)
@@ -371,6 +425,7 @@ def _repair_waiting(run: Run, event: Resume) -> None:
 @on(Resume, *STUCK)
 def _resume_stuck(run: Run, event: Resume) -> None:
     if event.from_step is None:
+        _move_deadline(run, event)
         run.change(repairs=_with_repair(run, None, run.record.steps + 1), status="running", reason="", line="")
     else:
         _begin_repair(run, event)
@@ -388,23 +443,30 @@ def _resume_stuck(run: Run, event: Resume) -> None:
 @on(Resume, "failed")
 def _resume_failed(run: Run, event: Resume) -> None:
     _begin_repair(run, event)
-    record = run.record
-    if record.deadline is not None:
-        run.write().reminders += ((DEADLINE, record.deadline),)
-    if run.program.limit is not None and record.left_limit_at is None:
+    run.is_late = False
+    if run.record.deadline is not None:
+        run.write().reminders += ((DEADLINE, run.record.deadline),)
+    if run.program.limit is not None and run.record.left_limit_at is None:
         enqueue(run, run.now)
         return
-    if _is_late(run) and not record.cancel:
-        run.change(cancel="requested")  # its steps would race with the reminder
     run.phase = "asleep"
     _wake(run)
 
 
+def _move_deadline(run: Run, event: Resume) -> None:
+    """An open run keeps a deadline that has passed, and so gets its cancel."""
+    record = run.record
+    if event.deadline is not None and (
+        record.ended is not None or record.deadline is None or run.now < record.deadline
+    ):
+        run.change(deadline=run.now + event.deadline).reminders += ((DEADLINE, run.now + event.deadline),)
+
+
 def _begin_repair(run: Run, event: Resume) -> None:
     """Only note the repair, because a journal may be too long for one commit. The run's retention stops."""
-    record, position = run.record, find_position(run.shown, event.entries, event.from_step)
-    if record.ended is not None and record.parents:
-        raise Overloaded(f"{run.shown} is still sending its failure to the runs that wait for it: try again")
+    check_parents(run)
+    _move_deadline(run, event)
+    record, position = run.record, event.position
     marks = record.patch_marks
     if event.from_step is None:  # without the failure, the code does not reach the patches in its handlers
         marks = {name: mark for name, mark in marks.items() if mark.position < position}

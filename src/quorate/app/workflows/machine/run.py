@@ -49,6 +49,7 @@ from quorate.app.workflows.machine.steps import OpenStep, OpenSteps
 from quorate.app.workflows.machine.waits import Waits
 from quorate.app.workflows.replay.program import Program
 from quorate.app.workflows.replay.replay import Replay
+from quorate.app.workflows.replay.trial import TrialReplay
 
 __all__ = [
     "ACTIVE", "ASK_FOR_TURN", "CLOSING", "DECISIONS", "LOADED", "LOOK_AGAIN", "NO_PROBLEMS", "OVER", "QUEUED", "STUCK",
@@ -141,6 +142,9 @@ class Surroundings(Protocol):
 
     def new_code(self, program: Program, id: str, record: RunRecord) -> Replay:
         """Return an execution of ``run`` that has not begun."""
+
+    def new_trial(self, program: Program, id: str, record: RunRecord) -> TrialReplay:
+        """Return one that finds out what a repair has to forget."""
 
 
 class Run:

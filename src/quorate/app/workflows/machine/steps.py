@@ -20,7 +20,7 @@ from __future__ import annotations
 import heapq
 import math
 from collections.abc import Iterator
-from typing import Literal, TypeAlias
+from typing import Any, Literal, TypeAlias
 
 from quorate.app.core.records.runs import AttemptToken, JournalEntry
 from quorate.app.workflows.machine.decision import AbandonAttempt, Action, CollectAttempt, StopAttempt
@@ -66,8 +66,8 @@ class OpenSteps:
         self.queued = self.running = 0
         """How many are queued, and how many are running or stopping."""
         self.expects_grant = False
-        self.kept: dict[str, JournalEntry] = {}
-        """The starts of children that a repair has forgotten."""
+        self.kept: dict[Any, list[JournalEntry]] = {}
+        """The outcomes that a repair has kept for steps that the code reaches again; see ``journal/kept.py``."""
         self._pauses: list[tuple[float, str]] = []
         """A heap with the end of each pause."""
 

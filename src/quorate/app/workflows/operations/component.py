@@ -1,44 +1,38 @@
-"""The hidden component of a workflow. Its keys are run ids, and its methods only store changes and wake the driver."""
+"""The hidden component of a workflow. Its keys are run ids, and its methods pass requests to their machines."""
 
 from __future__ import annotations
 
-import inspect
+import contextlib
 from collections.abc import AsyncIterator
-from typing import Any, ClassVar, Final, TypeVar, get_args, get_origin
+from typing import Any, ClassVar, Final
 
 import msgspec
 
-from quorate.app.core.durations import Duration, to_seconds
 from quorate.app.core.records.runs import INPUT, SCHEMA, JournalEntry, RunRecord
-from quorate.app.core.records.slots import Declaration
 from quorate.app.core.records.wire import STEP
 from quorate.app.core.transient import is_transient
-from quorate.app.limits.limit import Limit
 from quorate.app.model.component import Component
 from quorate.app.model.context import current
-from quorate.app.model.definition import Declarer, Definition
 from quorate.app.model.index import Index
-from quorate.app.model.methods import call, get_mark, read, starts_run, stream
+from quorate.app.model.methods import call, read, stream
 from quorate.app.model.retry import Retry
 from quorate.app.runtime.activation import Activation
 from quorate.app.runtime.incoming import Incoming
 from quorate.app.runtime.invocation import Invocation, Refused
 from quorate.app.workflows.attempts.engine import Engine
-from quorate.app.workflows.handle import Signal, WorkflowHandle
 from quorate.app.workflows.journal.commit import DEADLINE, NO_ROWS, START
+from quorate.app.workflows.journal.kept import KEPT
 from quorate.app.workflows.journal.output_log import OutputPage
-from quorate.app.workflows.journal.records import Parent, StartOptions, WorkflowStatus
+from quorate.app.workflows.journal.records import Parent, StartOptions, WorkflowStatus, split_subscription
 from quorate.app.workflows.journal.stored import StoredRun
 from quorate.app.workflows.machine import events
-from quorate.app.workflows.machine.requests import refuse_absent, refuse_ended
+from quorate.app.workflows.machine.requests import is_crowded, refuse_absent, refuse_ended, would_begin_again
 from quorate.app.workflows.machine.run import OVER, STUCK
-from quorate.app.workflows.operations.answers import HeldAnswer, Waiters
+from quorate.app.workflows.operations import family
+from quorate.app.workflows.operations.answers import HeldAnswer, Waiters, name_sender
 from quorate.app.workflows.operations.driver import Driver
-from quorate.app.workflows.outputs import Output
-from quorate.app.workflows.replay.program import POLICY, Program
-from quorate.app.workflows.workflow import Workflow
+from quorate.app.workflows.replay.program import Program
 from quorate.errors import (
-    ConfigError,
     InvalidArgument,
     LimitExceeded,
     Moved,
@@ -48,21 +42,11 @@ from quorate.errors import (
     Unreachable,
     Unsupported,
 )
-from quorate.limits import SLOTS_MAX
 
-__all__ = ["JournalPage", "Runs", "define_workflow"]
+__all__ = ["JournalPage", "Runs"]
 
-IDLE_SECONDS: Final = 10.0
-"""How long the record of a run that is not loaded stays in memory."""
 PAGE_BYTES: Final = 1 << 20
-_INTERNAL: Final = (
-    "on_reminder", "child_ended", "entries", "resume", "repair", "terminate", "add_items", "last_items", "admit",
-    "record", "has_token",
-)  # fmt: skip
-"""Middleware and observers do not see these."""
 _OPTIONS: Final = "a start with group=, priority=, after= or deadline="
-_LATER_NAMES: Final = {"leave_limit", "resume", "events", "execute", "_execute", "__getattr__"}
-"""Methods of the handle and of workflows that Quorate 0.3 did not have, so that a step may have their names."""
 
 
 class _SignalName(msgspec.Struct):
@@ -146,7 +130,8 @@ class Runs(Component[str]):
 
     # For programs
 
-    async def _start(self, input: Any, options: StartOptions | None = None) -> None:
+    async def _start(self, input: Any, options: StartOptions | None = None, parent: Parent | None = None) -> bool:
+        """Start the run, and return whether it is new."""
         program, driver, context = self.__quorate_program__, self._driver or await self._load(), current.get()
         stored = driver.stored
         if context is not None and context.call_id is not None:
@@ -154,9 +139,13 @@ class Runs(Component[str]):
                 raise Refused(Rejected("this is a late copy of a call that has been answered; it was not run again"))
             self.engine.retention.note_caller(context.call_id.caller, context.call_id.lowest)
         with _refusing():
-            if stored.record is not None:
-                await self._check_input(input)
-                return
+            if stored.record is not None and not would_begin_again(stored.record, parent):
+                if (difference := await self._input_difference(input)) is not None:
+                    where = f" ({difference})" if difference else ""
+                    raise InvalidArgument(
+                        f"{self._activation} was started with another input{where}: use a new id for a new run"
+                    )
+                return False
             data = program.encode(input, program.input_type, "the input")
             if options is not None or program.limit is not None:  # a worker of Quorate 0.3 would ignore them
                 feature = f"the limit of {program.name}" if program.limit else _OPTIONS
@@ -164,18 +153,14 @@ class Runs(Component[str]):
             if not self.engine.is_finalized:
                 await stored.state.prepare("a workflow", format=3)
             digest, shape = program.describe_input(input)
-            await driver.request(events.Start(data, digest, shape, program.extensions.outgoing_headers(), options))
+            headers = program.extensions.outgoing_headers()
+            await driver.request(events.Start(data, digest, shape, headers, options, parent))
+        return True
 
-    async def _check_input(self, input: Any) -> None:
-        stored = self._driver.stored
-        first = await stored.entry(INPUT)
-        is_first = first is not None and first.started == stored.record.started  # or the run has restarted
-        stored_input = first.value if first and is_first else None
-        if (difference := self.__quorate_program__.input_difference(input, stored.record, stored_input)) is not None:
-            where = f" ({difference})" if difference else ""
-            raise InvalidArgument(
-                f"{self._activation} was started with another input{where}: use a new id for a new run"
-            )
+    async def _input_difference(self, input: Any) -> str | None:
+        record, first = await self._record(), await self._driver.stored.entry(INPUT)
+        is_first = first is not None and first.started == record.started  # or the run has restarted
+        return self.__quorate_program__.input_difference(input, record, first.value if first and is_first else None)
 
     async def _answer_at_end(self) -> None:
         """Hold the answer of the running ``execute`` while the run is in memory. Middleware has to see ``result``."""
@@ -222,13 +207,14 @@ class Runs(Component[str]):
                 if not is_transient(error):
                     raise
                 raise Refused(Unreachable(str(error))) from None
-            yield outcome
+            yield name_sender(outcome, driver.stored)
             if has_waited and not waiters.results and self._activation.streams == 1:
                 self._activation.fail()  # deactivate: it is rarely read again, and young objects are cheap to collect
         else:
             doing = "it is stuck" if record.status == "stuck" else "it is still running"
             doing = "it is still queued" if record.is_queued else doing
-            yield JournalEntry("end", f"{doing} at {record.line}: {record.reason}" if record.reason else doing, 0.0)
+            doing = f"{doing} at {record.line}: {record.reason}" if record.reason else doing
+            yield name_sender(JournalEntry("end", doing, 0.0), driver.stored)
 
     @stream
     async def events(self, output: str, after: int | None, seconds: float) -> AsyncIterator[OutputPage]:
@@ -261,26 +247,65 @@ class Runs(Component[str]):
         return log is None or record.incarnation != incarnation or await log.append(step, attempt, index, items)
 
     @call(idempotent=True)
-    async def follow(self, parent: Parent, arguments: bytes) -> bool:
-        """Send the outcome to a parent. With ``arguments``, start the run first, and return False if it existed."""
-        stored = (await self._load()).stored
+    async def follow(self, parent: Parent, arguments: bytes) -> bool | None:
+        """Send the outcome to a parent. With ``arguments``, start the run first.
+
+        A start returns True if it has created the run, None if it has found it, and False if it has to ask again later.
+        """
+        stored, is_new = (await self._load()).stored, True
         if arguments:
-            existed = stored.record is not None
             with _refusing():
                 input = self.__quorate__.methods["start"].decode_arguments(arguments)[0]
-            await self._start(input, parent.options)
-            if existed:
+            is_new = await self._start(input, parent.options, parent)
+            if not is_new and is_crowded(stored.record):
                 return False
-        outcome = await stored.outcome() if self._driver.run.phase in OVER else None
-        parent = msgspec.structs.replace(parent, options=None) if parent.options else parent
+        if parent.earlier is not None and stored.record is None:
+            await self._request(events.ReturnOutcome(parent, parent.earlier))
+        else:
+            await self._subscribe(msgspec.structs.replace(parent, options=None, earlier=None))
+        return is_new or None
+
+    async def _subscribe(self, parent: Parent) -> None:
+        outcome = await self._driver.stored.outcome() if self._driver.run.phase in OVER else None
         await self._request(events.Follow(parent, outcome))
-        return True
+
+    @call(idempotent=True, retry=Retry(attempts=None))
+    async def rejoin(self, parent: Parent, outcome: JournalEntry, resumes: bool) -> None:
+        """Subscribe a parent again that has been repaired, and resume a failed run first if it says so.
+
+        If the run that has sent ``outcome`` is gone, or cannot be resumed any more, the parent gets the failure again.
+        """
+        driver = await self._load()
+        if not family.is_same_run(driver.stored, outcome):
+            await self._request(events.ReturnOutcome(parent, outcome))
+            return
+        if resumes and driver.run.phase == "failed":
+            with _refusing(), contextlib.suppress(InvalidArgument):
+                position = await family.check_repair(driver, self.engine, None, has_deadline=False)
+                await driver.request(events.Resume(None, position))
+        await self._subscribe(parent)
+
+    @read
+    async def check_child(self, parent: Parent, outcome: JournalEntry, was_new: bool) -> str:
+        """Return why a parent that has failed with this outcome cannot be resumed, or an empty text."""
+        driver = await self._load()
+        with _refusing():
+            return await family.check_child(driver, self.engine, parent, outcome, was_new)
+
+    @read
+    async def begins_again(self, parent: Parent) -> bool:
+        """Return whether a start by a parent would begin a new run."""
+        record = (await self._load()).stored.record
+        return record is None or would_begin_again(record, parent)
 
     @call(idempotent=True, retry=Retry(attempts=None))
     async def child_ended(self, incarnation: str, step: str, outcome: JournalEntry) -> None:
         """Keep the outcome of a child, unless this run cannot ask for it any more."""
         await self._resume_trace()
-        await self._request(events.ChildEnded(incarnation, step, outcome))
+        stored, (key, renewals) = self._driver.stored, split_subscription(step)
+        may_be_forgotten = stored.record is not None and renewals < stored.record.renewals
+        mark = await stored.entry(KEPT + key) if may_be_forgotten else None
+        await self._request(events.ChildEnded(incarnation, step, outcome, 0 if mark is None else mark.generation))
 
     # For limits
 
@@ -343,17 +368,30 @@ class Runs(Component[str]):
         """Let a stuck or failed run forget its outcomes from a position on. Workers before Quorate 0.4 lack this."""
         await self._resume(from_step)
 
-    async def _resume(self, from_step: int | None) -> None:
-        """Read what the machine needs for a repair, if this is one."""
-        driver, entries = await self._load(), {}
+    @call(idempotent=True)
+    async def resume_with(self, from_step: int | None, deadline: float) -> None:
+        """Resume a run with a new deadline, in seconds from now. Workers before Quorate 0.5 lack this."""
+        formats = (await self._load()).stored.state.key.slot.storage.formats
+        with _refusing():
+            await formats.require_newest_forms("resume(deadline=)")
+        await self._resume(from_step, deadline)
+
+    @read
+    async def preview(self, from_step: int | None) -> family.RepairPreview:
+        """Return what a repair would do. Workers before Quorate 0.5 lack this."""
+        await self._record()
+        with _refusing():
+            return await family.preview_repair(self._driver, self.engine, from_step)
+
+    async def _resume(self, from_step: int | None, deadline: float | None = None) -> None:
+        """If this is a repair, check it first, and find its position."""
+        driver, position = await self._load(), 0
         phase = driver.run.phase
-        is_mismatched = from_step is not None and phase == "asleep" and await self._is_mismatched()
-        if phase == "failed" or is_mismatched or (from_step is not None and phase in STUCK):
-            formats = driver.stored.state.key.slot.storage.formats
+        may_forget = from_step is not None and (phase in STUCK or (phase == "asleep" and await self._is_mismatched()))
+        if phase == "failed" or may_forget:
             with _refusing():
-                entries = await (await driver.stored.reader()).read()
-                await formats.require_finalized("resuming a failed run or from a step")
-        await self._request(events.Resume(from_step, entries, is_mismatched))
+                position = await family.check_repair(driver, self.engine, from_step, has_deadline=deadline is not None)
+        await self._request(events.Resume(from_step, position, deadline))
 
     async def _is_mismatched(self) -> bool:
         """Return whether the run waits, and this worker's code does not match its journal."""
@@ -374,97 +412,3 @@ def _is_message() -> bool:
     """Return whether the running call has come from an outbox, and not from a caller or another run."""
     context = current.get()
     return isinstance(context, Invocation) and context.kind == "message" and context.extra.message != STEP
-
-
-def define_workflow(
-    app: Declarer, cls: type[Workflow[Any, Any]], name: str | None, retention: Duration, slots: int,
-    where: tuple[str, ...], limit: Limit | None,
-) -> Definition:  # fmt: skip
-    """Return the component of a workflow. Raises ConfigError."""
-    types = _check_class(cls)
-    if not isinstance(slots, int) or not 1 <= slots <= SLOTS_MAX:
-        raise ConfigError(f"invalid slots={slots!r}: expected an integer from 1 to {SLOTS_MAX}")
-    signals = {member.name: member.type for _, member in inspect.getmembers(cls) if isinstance(member, Signal)}
-    seconds = to_seconds(retention, "retention", may_be_infinite=True)
-    outputs = {member.name: member.type for _, member in inspect.getmembers(cls) if isinstance(member, Output)}
-    name = str.__str__(name) if isinstance(name, str) else name  # as Definition does, which refuses any other
-    program = Program(name or cls.__name__, cls, app.extensions, types, signals, seconds, outputs, limit)
-    _check_limits(program)
-
-    async def start(self: Runs, input: Any) -> None:
-        await self._start(input)
-
-    async def execute(self: Runs, input: Any) -> None:
-        await self._start(input)
-        await self._answer_at_end()
-
-    async def start_with(self: Runs, input: Any, options: StartOptions) -> None:
-        await self._start(input, options)
-
-    async def execute_with(self: Runs, input: Any, options: StartOptions) -> None:
-        await self._start(input, options)
-        await self._answer_at_end()
-
-    members: dict[str, Any] = {"__quorate_program__": program}
-    methods: list[Any] = [start, start_with, execute, execute_with]
-    for method, result in zip(methods, (None, None, JournalEntry | None, JournalEntry | None), strict=True):
-        method.__annotations__ |= {"input": program.input_type, "return": result}
-        is_plain = limit is None and method is execute  # a repeated start() has never needed a commit
-        members[method.__name__] = call(idempotent=True)(starts_run(method, expects_new_key=is_plain))
-    if limit is not None or program.step_limits:  # other workflows rarely have groups, and do not pay for the index
-        members["by_group"] = Index(RunRecord, _group_term)
-    component = type(cls.__name__, (Runs,), members)
-    definition = Definition(
-        app, component, Declaration("sharded", slots), name=name, passivate=IDLE_SECONDS, where=where
-    )
-    definition.key_scopes["signal"] = lambda signal, value: signal.name
-    app.extensions.hidden.update((definition.name, method) for method in _INTERNAL)
-    cls.__quorate__ = definition
-    return definition
-
-
-def _check_limits(program: Program) -> None:
-    """Raise ConfigError if a workflow or one of its steps cannot use its limit."""
-    limit = program.limit
-    if limit is not None and not isinstance(limit, Limit):
-        raise ConfigError(f"invalid limit={limit!r}: pass the result of app.limit(NAME, concurrency=...)")
-    for one in filter(None, (limit, *program.step_limits.values())):
-        if one.definition.app.extensions is not program.extensions:
-            raise ConfigError(
-                f"{program.name} uses the limit {one.name} of another app, {one.definition.app.name}: declare it with "
-                "limit() of its own app"
-            )
-    for step, one in program.step_limits.items():
-        if one is limit and (one.bounds.concurrency or one.bounds.per_group):
-            raise ConfigError(
-                f"{program.name} and its step {step}() share the limit {one.name}, so the runs would hold the places "
-                "that their steps wait for: declare two limits"
-            )
-
-
-def _group_term(record: RunRecord) -> tuple[str, str, float] | None:
-    return (record.group, "queued" if record.is_queued else record.status, record.started) if record.group else None
-
-
-def _check_class(cls: type[Workflow[Any, Any]]) -> tuple[Any, ...]:
-    """Return the types of the input and of the result."""
-    if not (isinstance(cls, type) and issubclass(cls, Workflow)):
-        raise ConfigError(f"{cls!r} is not a workflow: derive the class from q.Workflow[Input, Result]")
-    if cls.run is Workflow.run or not inspect.iscoroutinefunction(inspect.unwrap(cls.run)):
-        raise ConfigError(f"{cls.__name__} has nothing to run: write `async def run(self, input)`")
-    reserved = {*dir(Workflow), *vars(WorkflowHandle)} - _LATER_NAMES
-    for name, member in inspect.getmembers(cls, inspect.isfunction):
-        if hasattr(member, POLICY) and name in reserved:
-            raise ConfigError(f"{cls.__name__}.{name} cannot be a step, because workflows use that name: rename it")
-        if get_mark(member) is not None:
-            raise ConfigError(f"{cls.__name__}.{name} cannot be called from outside: use @q.step or a q.Signal")
-    for name in sorted({*dir(Workflow)} - _LATER_NAMES):
-        if isinstance(getattr(cls, name, None), (Signal, Output)):
-            role = "a signal" if isinstance(getattr(cls, name), Signal) else "an output"
-            raise ConfigError(f"{cls.__name__}.{name} cannot be {role}, because workflows use that name: rename it")
-    for base in cls.__mro__:
-        for generic in vars(base).get("__orig_bases__", ()):
-            types = get_args(generic)
-            if get_origin(generic) is Workflow and not any(isinstance(type, TypeVar) for type in types):
-                return types
-    raise ConfigError(f"{cls.__name__} does not name its types: write class {cls.__name__}(q.Workflow[Input, Result])")

@@ -1,0 +1,135 @@
+"""Checks the class of a workflow, and declares the hidden component that serves its runs."""
+
+from __future__ import annotations
+
+import inspect
+from typing import Any, Final, TypeVar, get_args, get_origin
+
+from quorate.app.core.durations import Duration, to_seconds
+from quorate.app.core.records.runs import JournalEntry, RunRecord
+from quorate.app.core.records.slots import Declaration
+from quorate.app.limits.limit import Limit
+from quorate.app.model.definition import Declarer, Definition
+from quorate.app.model.index import Index
+from quorate.app.model.methods import call, get_mark, read, starts_run
+from quorate.app.workflows.handle import Signal, WorkflowHandle
+from quorate.app.workflows.journal.records import StartOptions
+from quorate.app.workflows.operations.answers import scope_of_signal
+from quorate.app.workflows.operations.component import Runs
+from quorate.app.workflows.outputs import Output
+from quorate.app.workflows.replay.program import POLICY, Program
+from quorate.app.workflows.workflow import Workflow
+from quorate.errors import (
+    ConfigError,
+)
+from quorate.limits import SLOTS_MAX
+
+__all__ = ["define_workflow"]
+
+IDLE_SECONDS: Final = 10.0
+"""How long the record of a run that is not loaded stays in memory."""
+_INTERNAL: Final = (
+    "on_reminder", "child_ended", "entries", "resume", "repair", "terminate", "add_items", "last_items", "admit",
+    "record", "has_token", "resume_with", "preview", "rejoin", "check_child", "begins_again", "has_input",
+)  # fmt: skip
+"""Middleware and observers do not see these."""
+_LATER_NAMES: Final = {"leave_limit", "resume", "events", "execute", "_execute", "__getattr__"}
+"""Methods of the handle and of workflows that Quorate 0.3 did not have, so that a step may have their names."""
+
+
+def define_workflow(
+    app: Declarer, cls: type[Workflow[Any, Any]], name: str | None, retention: Duration, slots: int,
+    where: tuple[str, ...], limit: Limit | None,
+) -> Definition:  # fmt: skip
+    """Return the component of a workflow. Raises ConfigError."""
+    types = _check_class(cls)
+    if not isinstance(slots, int) or not 1 <= slots <= SLOTS_MAX:
+        raise ConfigError(f"invalid slots={slots!r}: expected an integer from 1 to {SLOTS_MAX}")
+    signals = {member.name: member.type for _, member in inspect.getmembers(cls) if isinstance(member, Signal)}
+    seconds = to_seconds(retention, "retention", may_be_infinite=True)
+    outputs = {member.name: member.type for _, member in inspect.getmembers(cls) if isinstance(member, Output)}
+    name = str.__str__(name) if isinstance(name, str) else name  # as Definition does, which refuses any other
+    program = Program(name or cls.__name__, cls, app.extensions, types, signals, seconds, outputs, limit)
+    _check_limits(program)
+
+    async def start(self: Runs, input: Any) -> None:
+        await self._start(input)
+
+    async def execute(self: Runs, input: Any) -> None:
+        await self._start(input)
+        await self._answer_at_end()
+
+    async def start_with(self: Runs, input: Any, options: StartOptions) -> None:
+        await self._start(input, options)
+
+    async def execute_with(self: Runs, input: Any, options: StartOptions) -> None:
+        await self._start(input, options)
+        await self._answer_at_end()
+
+    async def has_input(self: Runs, input: Any) -> bool:
+        return await self._input_difference(input) is None
+
+    has_input.__annotations__["input"] = program.input_type
+    members: dict[str, Any] = {"__quorate_program__": program, "has_input": read(starts_run(has_input))}
+    methods: list[Any] = [start, start_with, execute, execute_with]
+    for method, result in zip(methods, (None, None, JournalEntry | None, JournalEntry | None), strict=True):
+        method.__annotations__ |= {"input": program.input_type, "return": result}
+        is_plain = limit is None and method is execute  # a repeated start() has never needed a commit
+        members[method.__name__] = call(idempotent=True)(starts_run(method, expects_new_key=is_plain))
+    if limit is not None or program.step_limits:  # other workflows rarely have groups, and do not pay for the index
+        members["by_group"] = Index(RunRecord, _group_term)
+    component = type(cls.__name__, (Runs,), members)
+    definition = Definition(
+        app, component, Declaration("sharded", slots), name=name, passivate=IDLE_SECONDS, where=where
+    )
+    definition.key_scopes["signal"] = lambda head, signal, value: scope_of_signal(head, signal.name)
+    app.extensions.hidden.update((definition.name, method) for method in _INTERNAL)
+    cls.__quorate__ = definition
+    return definition
+
+
+def _check_limits(program: Program) -> None:
+    """Raise ConfigError if a workflow or one of its steps cannot use its limit."""
+    limit = program.limit
+    if limit is not None and not isinstance(limit, Limit):
+        raise ConfigError(f"invalid limit={limit!r}: pass the result of app.limit(NAME, concurrency=...)")
+    for one in filter(None, (limit, *program.step_limits.values())):
+        if one.definition.app.extensions is not program.extensions:
+            raise ConfigError(
+                f"{program.name} uses the limit {one.name} of another app, {one.definition.app.name}: declare it with "
+                "limit() of its own app"
+            )
+    for step, one in program.step_limits.items():
+        if one is limit and (one.bounds.concurrency or one.bounds.per_group):
+            raise ConfigError(
+                f"{program.name} and its step {step}() share the limit {one.name}, so the runs would hold the places "
+                "that their steps wait for: declare two limits"
+            )
+
+
+def _group_term(record: RunRecord) -> tuple[str, str, float] | None:
+    return (record.group, "queued" if record.is_queued else record.status, record.started) if record.group else None
+
+
+def _check_class(cls: type[Workflow[Any, Any]]) -> tuple[Any, ...]:
+    """Return the types of the input and of the result."""
+    if not (isinstance(cls, type) and issubclass(cls, Workflow)):
+        raise ConfigError(f"{cls!r} is not a workflow: derive the class from q.Workflow[Input, Result]")
+    if cls.run is Workflow.run or not inspect.iscoroutinefunction(inspect.unwrap(cls.run)):
+        raise ConfigError(f"{cls.__name__} has nothing to run: write `async def run(self, input)`")
+    reserved = {*dir(Workflow), *vars(WorkflowHandle)} - _LATER_NAMES
+    for name, member in inspect.getmembers(cls, inspect.isfunction):
+        if hasattr(member, POLICY) and name in reserved:
+            raise ConfigError(f"{cls.__name__}.{name} cannot be a step, because workflows use that name: rename it")
+        if get_mark(member) is not None:
+            raise ConfigError(f"{cls.__name__}.{name} cannot be called from outside: use @q.step or a q.Signal")
+    for name in sorted({*dir(Workflow)} - _LATER_NAMES):
+        if isinstance(getattr(cls, name, None), (Signal, Output)):
+            role = "a signal" if isinstance(getattr(cls, name), Signal) else "an output"
+            raise ConfigError(f"{cls.__name__}.{name} cannot be {role}, because workflows use that name: rename it")
+    for base in cls.__mro__:
+        for generic in vars(base).get("__orig_bases__", ()):
+            types = get_args(generic)
+            if get_origin(generic) is Workflow and not any(isinstance(type, TypeVar) for type in types):
+                return types
+    raise ConfigError(f"{cls.__name__} does not name its types: write class {cls.__name__}(q.Workflow[Input, Result])")

@@ -1,0 +1,183 @@
+"""What a repair has to know of a run and its children before the machine gets it. Nothing here writes.
+
+A parent *subscribes* to the outcome of a child with a ``start``, or with the ``follow`` of a lone ``result()``. The
+child sends the outcome under the name of that call. A repair of the parent either makes the call again, or *rejoins*
+the child: it asks for the present outcome, and gets its own copy back if the child is gone.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from typing import Any, Final, TypeVar
+
+import msgspec
+
+from quorate.app.core.records.runs import JournalEntry, RunRecord
+from quorate.app.core.transient import is_transient
+from quorate.app.runtime.invocation import Refused
+from quorate.app.workflows.attempts.engine import Engine
+from quorate.app.workflows.journal.records import CHILD, Parent, find_child, identity_of
+from quorate.app.workflows.journal.stored import StoredRun
+from quorate.app.workflows.machine.repair import check_deadline, find_forgotten, find_position, find_starts
+from quorate.app.workflows.machine.requests import check_parents
+from quorate.app.workflows.operations.driver import Driver
+from quorate.app.workflows.replay.trial import Retries
+from quorate.errors import InvalidArgument, QuorateError, Unreachable
+
+__all__ = ["RepairPreview", "check_child", "check_repair", "is_same_run", "preview_repair"]
+
+T = TypeVar("T")
+
+ASKS_MAX: Final = 16
+"""How many children a run asks at a time."""
+ASK_SECONDS: Final = 5.0
+
+
+class RepairPreview(msgspec.Struct, frozen=True):
+    """What a repair would do now."""
+
+    repeated: list[int] = msgspec.field(default_factory=list)
+    """The positions of the steps and calls that would be forgotten, and so take effect again."""
+    resumed: list[str] = msgspec.field(default_factory=list)
+    """The children whose failure would be forgotten. Those that are still failed are resumed."""
+    begun_again: list[str] = msgspec.field(default_factory=list)
+    """The children that would begin again as new runs."""
+
+
+# The child
+
+
+def is_same_run(stored: StoredRun, outcome: JournalEntry) -> bool:
+    """Return whether the run is the one that has sent an outcome. A later one has started after that."""
+    return stored.record is not None and stored.record.started <= outcome.started
+
+
+def _is_own_child(record: RunRecord, parent: Parent, *, was_new: bool) -> bool:
+    """Return whether a parent has created a run. ``was_new`` is its own word, for a run without a ``creator``."""
+    return was_new if record.creator is None else identity_of(record.creator[0]) == identity_of(parent.incarnation)
+
+
+async def check_child(driver: Driver, engine: Engine, parent: Parent, outcome: JournalEntry, was_new: bool) -> str:
+    """Return why the repair of a parent cannot go on with this run, or an empty text."""
+    stored, shown = driver.stored, driver.run.shown
+    if not is_same_run(stored, outcome):
+        return f"{shown} has been erased"
+    if not _is_own_child(stored.record, parent, was_new=was_new):
+        return f"{shown} was not started by this run"
+    if stored.record.status == "canceled":
+        return f"{shown} was canceled"
+    try:
+        if stored.record.status == "failed":
+            await check_repair(driver, engine, None, has_deadline=False)
+    except InvalidArgument as refusal:
+        return str(refusal)
+    return ""
+
+
+# The parent
+
+
+async def check_repair(driver: Driver, engine: Engine, from_step: int | None, *, has_deadline: bool) -> int:
+    """Return the position of a repair if the run, and each child that it needs, can go on. It changes nothing.
+
+    Raises InvalidArgument, Unsupported, Overloaded, or the error with which a child could not be asked.
+    """
+    stored, run, shown = driver.stored, driver.run, driver.run.shown
+    entries = await (await stored.reader()).read()
+    position = find_position(shown, entries, from_step, has_newest_forms=engine.has_newest_forms)
+    if not has_deadline:
+        check_deadline(shown, stored.record, engine.clock.now())
+    await stored.state.key.slot.storage.formats.require_finalized("resuming a failed run or from a step")
+    check_parents(run)
+    if from_step is not None or not any(name.startswith(CHILD) and entry.error for name, entry in entries.items()):
+        return position
+    children = _find_forgotten(driver, engine, entries, None, position).children
+    if not children and any(entry.position == position and entry.kind == "child" for entry in entries.values()):
+        raise InvalidArgument(
+            f"{shown} has failed because of a child, and the code does not match its journal: deploy code that does, "
+            "or choose where it continues with from_step= (--from-step)"
+        )
+
+    async def check(source: str) -> str:
+        call, outcome = entries[source], entries.get(CHILD + source)
+        if outcome is None or outcome.error is None:
+            return ""
+        parent = Parent.of(run.program.name, run.id, stored.record, source)
+        was_new = ".start@" in source and msgspec.msgpack.decode(call.value) is True
+        refusal: str = await _ask(engine, call, "check_child", parent, outcome.summary(), was_new)
+        return refusal
+
+    if refusal := next(filter(None, await _ask_all(check, sorted(children))), ""):
+        raise InvalidArgument(
+            f"{shown} has failed because of its child, and nothing was changed: {refusal}. Repair the child first, or "
+            "resume this run with from_step= (--from-step)"
+        )
+    return position
+
+
+async def preview_repair(driver: Driver, engine: Engine, from_step: int | None) -> RepairPreview:
+    """Return what a repair would do. It is empty for a repair that forgets nothing, or that the run would refuse."""
+    stored, run = driver.stored, driver.run
+    if from_step is None and stored.record.status != "failed":
+        return RepairPreview()
+    entries, is_newest = await (await stored.reader()).read(), engine.has_newest_forms
+    try:
+        position = find_position("", entries, from_step, has_newest_forms=is_newest)
+    except InvalidArgument:
+        return RepairPreview()
+    retries = _find_forgotten(driver, engine, entries, from_step, position)
+    starts = [key for key in find_starts(entries, retries.forgotten, from_step) if is_newest and key in entries]
+    renewed = msgspec.structs.replace(stored.record, renewals=stored.record.renewals + 1)
+
+    async def begins_again(key: str) -> bool:
+        definition = engine.definitions.get(key.rpartition(".start@")[0])
+        if definition is None or not definition.is_workflow:  # a component has a method of that name
+            return False
+        parent = Parent.of(run.program.name, run.id, renewed, key)
+        return bool(entries[key].value) and await _ask(engine, entries[key], "begins_again", parent)
+
+    def show(key: str) -> str:
+        return entries[key].name.rpartition(".")[0]
+
+    forgotten = (entries[key] for key in retries.forgotten)
+    return RepairPreview(
+        sorted(entry.position for entry in forgotten if entry.position and entry.kind in ("step", "call")),
+        sorted({show(key) for key in retries.children}),
+        sorted({show(key) for key, is_new in zip(starts, await _ask_all(begins_again, starts), strict=True) if is_new}),
+    )
+
+
+def _find_forgotten(
+    driver: Driver, engine: Engine, entries: Mapping[str, JournalEntry], from_step: int | None,
+    position: int,
+) -> Retries:  # fmt: skip
+    run = driver.run
+    create_trial = functools.partial(engine.new_trial, run.program, run.id, run.record)
+    return find_forgotten(entries, from_step, position, create_trial, has_newest_forms=engine.has_newest_forms)
+
+
+async def _ask(engine: Engine, call: JournalEntry, method: str, *arguments: Any) -> Any:
+    """Call a method of the child to which a call has subscribed."""
+    workflow, key = find_child(call)
+    if (definition := engine.definitions.get(workflow)) is None:
+        raise InvalidArgument(
+            f"the child {call.name.rpartition('.')[0]} has no workflow in this code: declare it again"
+        )
+    reference = engine.caller.reference(definition, key, definition.slot_of(key), ASK_SECONDS)
+    try:
+        return await engine.caller.call(reference, definition.methods[method], arguments, {})
+    except QuorateError as error:
+        if not is_transient(error):
+            raise
+        raise Refused(
+            Unreachable(f"the child {reference!r} could not be asked, so nothing was changed: {error}")
+        ) from None
+
+
+async def _ask_all(ask: Callable[[str], Awaitable[T]], keys: Sequence[str]) -> list[T]:
+    answers: list[T] = []
+    for start in range(0, len(keys), ASKS_MAX):
+        answers += await asyncio.gather(*map(ask, keys[start : start + ASKS_MAX]))
+    return answers
