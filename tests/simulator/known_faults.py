@@ -36,11 +36,6 @@ KNOWN_FAULTS = [
         ("a run is stuck only for a reason of the manual",),
         ("wait in a clean-up",),
     ),
-    KnownFault(
-        "a parent gets the outcome of another child",
-        ("a child's outcome is that of the run that was started",),
-        ("same child again", "id used again"),
-    ),
     KnownFault("a failure overtakes a cancel in a move", ("a cancel reaches the code",), ("fails after a move",)),
     KnownFault("the key of a signal outlives its run", ("a request for a run is not refused for an earlier run",)),
     KnownFault("a resumed run fails again with an old failure", ("one resume() is enough",), ("handler",)),

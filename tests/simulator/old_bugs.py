@@ -18,6 +18,7 @@ OUTPUT_LOG = "quorate.app.workflows.journal.output_log"
 POISON = "quorate.app.delivery.poison"
 PROGRAM = "quorate.app.workflows.replay.program"
 REPAIR = "quorate.app.workflows.machine.repair"
+TRIAL = "quorate.app.workflows.replay.trial"
 REPLAY = "quorate.app.workflows.replay.replay"
 STORED = "quorate.app.workflows.journal.stored"
 WAITS = "quorate.app.workflows.machine.waits"
@@ -382,7 +383,7 @@ REPAIRS = (
         "resume-repeats-handled-failure",
         "resume() also repeats a step whose failure the run has caught, and its fallback.",
         "4697a188",
-        (Edit(REPAIR, "del reopened[key]", "pass"),),
+        (Edit(TRIAL, "if not others:\n            return set()", "if True:\n            return set(others)"),),
         WORKFLOW_TESTS + "test_repair.py::test_failure_that_the_run_has_handled_keeps_its_fallback",
     ),
     Mutation(
@@ -419,7 +420,7 @@ OUTPUTS = (
         "repair-behind-gap-loses-items",
         "Items of a run are lost by a repair behind a gap that an earlier repair has left in the positions.",
         "77da930b",
-        (Edit(REPAIR, "min(repair.position, entries[last].position + 1)", "repair.position"),),
+        (Edit(REPAIR, "min(position, entries[last].position + 1)", "position"),),
         WORKFLOW_TESTS + "test_outputs.py::test_no_item_is_lost_by_a_repair_behind_a_gap_in_the_positions",
     ),
     Mutation(
@@ -731,7 +732,7 @@ OTHERS = (
         "repair-repeats-log",
         "resume() of a failed run writes lines of q.logger from its trial replays.",
         "83f9c3f3",
-        (Edit(REPAIR, "kept, seen=sys.maxsize)", "kept)"),),
+        (Edit(TRIAL, "self._stored, seen=sys.maxsize)", "self._stored)"),),
     ),
     Mutation(
         "reload-repeats-log",

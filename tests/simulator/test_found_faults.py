@@ -8,6 +8,8 @@ from simulator import search
 from simulator.play import judge
 from simulator.story import Event, Node, Story
 
+FAILS = Node("step", plan=("fail",), attempts=1)
+RELEASE = [Node("step", seconds=0.3)]
 START = Event(0, "start", run="A/r1")
 RELEASE = [Node("step", seconds=0.3)]
 SLOW_CLEAN_UP = Node("finally", [Node("step", seconds=100)], [Node("step", seconds=4)])
@@ -144,6 +146,41 @@ STORIES = {
             "B": Node("workflow", [Node("sleep", seconds=3)], slots=4),
         },
         [Event(0, "deploy", is_canary=True), *(Event(1, "start", run=f"A/r{number}") for number in range(8))],
+    ),
+    "a parent gets the outcome of another child: a shared id": Story(
+        {
+            "A": Node("workflow", [Node("repeat", [Node("child", is_shared=True), Node("sleep", seconds=4)])]),
+            "B": Node("workflow", [Node("step", seconds=1)], retention=0.5),
+        },
+        [START, Event(0, "start", run="B/daily", cue="erased", delay=2.7)],
+    ),
+    "a parent gets the outcome of another child: a repair": Story(
+        {
+            "A": Node("workflow", [Node("step"), Node("child"), Node("decline")]),
+            "B": Node("workflow", [Node("step", seconds=1)], retention=0.5),
+        },
+        [START, Event(4, "resume", run="A/r1", from_step=1)],
+    ),
+    "the key of a signal outlives its run": Story(
+        {"A": Node("workflow", [Node("signal")], retention=0.5)},
+        [
+            START,
+            Event(1, "signal", run="A/r1", key=1),
+            Event(4, "start", run="A/r1"),
+            Event(5, "signal", run="A/r1", key=1),
+        ],
+    ),
+    "a resumed run fails again with an old failure: its handler has failed too": Story(
+        {"A": Node("workflow", [Node("try", [FAILS], [FAILS], raises=True)])}, [START, Event(1, "resume", run="A/r1")]
+    ),
+    "a resumed run fails again with an old failure: q.map": Story(
+        {
+            "A": Node(
+                "workflow",
+                [Node("map", [Node("finally", [FAILS], RELEASE)], count=5)],
+            )
+        },
+        [START, Event(3, "resume", run="A/r1")],
     ),
 }  # fmt: skip
 
