@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib
 import itertools
 import signal
 import subprocess
@@ -14,6 +15,7 @@ import pytest
 
 from api.faces import shared_node, url_of
 from app.support.event_loop import LONGEST_WAIT
+from app.support.interpreted import interpreted
 from app.support.paths import APPS
 from quorate.app.placement import membership
 from quorate.testing import ProcessCluster, apps
@@ -118,3 +120,10 @@ def start_workers(url: str) -> Iterator[Callable[..., list[WorkerProcess]]]:
     yield start
     for worker in started:
         worker.kill()
+
+
+@pytest.fixture
+def driver_class() -> Iterator[type]:
+    """The class ``Driver``, interpreted, so that a test can patch its methods."""
+    with interpreted():
+        yield importlib.import_module("quorate.app.workflows.operations.driver").Driver

@@ -15,26 +15,21 @@ from quorate.app.core import _core
 CORE = Path(__file__).parents[2] / "src/quorate/app/core"
 SUBCLASSES = {
     "BaseActivation": "runtime.activation:Activation",
-    "BaseAttempt": "workflows.attempts:Attempt",
     "BaseCaller": "calling.caller:Caller",
     "BaseClusterStore": "stores.cluster:ClusterStore",
     "BaseConnection": "transport.connection:Connection",
     "BaseDefinition": "model.definition:Definition",
-    "BaseDriver": "workflows.driver:Driver",
     "BaseEndpoint": "runtime.endpoint:RemoteEndpoint",
-    "BaseEngine": "workflows.engine:Engine",
     "BaseHost": "runtime.host:Host",
     "BaseIncomingMessage": "delivery.inbox:IncomingMessage",
     "BaseIndexer": "state.indexer:Indexer",
     "BaseInvocation": "runtime.incoming:Incoming",
     "BaseKeyState": "state.key:KeyState",
     "BaseMethod": "model.methods:Method",
-    "BaseOpenSteps": "workflows.open_steps:OpenSteps",
     "BasePeer": "transport.peers:Peer",
-    "BaseReplay": "workflows.replay:Replay",
-    "BaseRunLoop": "workflows.loop:RunLoop",
+    "BaseReplay": "workflows.replay.replay:Replay",
+    "BaseRunLoop": "workflows.replay.loop:RunLoop",
     "BaseStateView": "state.view:StateView",
-    "BaseStoredRun": "workflows.stored:StoredRun",
 }
 
 NOT_CODE = re.compile(r'""".*?"""|# [^\n]*', re.DOTALL)

@@ -118,8 +118,8 @@ class Caller:
     async def cancel(self, run):
         await self._at(run).cancel()
 
-    async def resume(self, run, from_step=None):
-        await self._at(run).resume(from_step=from_step)
+    async def resume(self, run, from_step=None, deadline=None):
+        await self._at(run).resume(from_step=from_step, deadline=deadline)
 
     async def status(self, run):
         return (await self._at(run).status()).status

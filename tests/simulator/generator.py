@@ -40,6 +40,12 @@ def generate(seed):
         plot.runs += runs
     events += _draw_events(features, plot)
     _complete(settings, features, workflows, events)
+    for workflow in workflows.values():
+        if workflow.options.get("limit") and features.happens(0.3):
+            workflow.blocks[0].insert(features.dice.randrange(len(workflow.blocks[0]) + 1), Node("leave"))
+    for event in events:
+        if event.action == "resume" and features.has("deadline", 0.3):
+            event.options["deadline"] = features.duration()
     return Story(workflows, sorted(events, key=lambda event: event.at), **settings)
 
 

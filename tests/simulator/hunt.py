@@ -8,7 +8,6 @@ import functools
 
 from simulator import search
 from simulator.generator import generate
-from simulator.known_faults import unexpected
 from simulator.mutations import Mutation, MutationError, applied
 
 
@@ -18,12 +17,12 @@ def caught_by(mutations, seed):
     caught = {}
     for group in _groups(tuple(mutations)):
         caught |= _culprits(group, story)
-    return {} if caught and unexpected(search.violations_of(story)) else caught
+    return {} if caught and search.violations_of(story) else caught
 
 
 def _culprits(mutations, story):
     with applied(_together(mutations)):
-        violations = unexpected(search.violations_of(story))
+        violations = search.violations_of(story)
     if not violations:
         return {}
     if len(mutations) == 1:

@@ -3,6 +3,7 @@
 A mutation edits the text of a module in memory, and gives the edited functions their new code. Each reference to such a
 function sees the change, also in a decorator or in the compiled core. A call that is under way keeps its code, and so
 does a nested function that exists already. So apply a mutation before the app is declared.
+The machine of runs is interpreted meanwhile.
 """
 
 import ast
@@ -13,6 +14,8 @@ import inspect
 from pathlib import Path
 from types import CodeType
 from typing import NamedTuple
+
+from app.support.interpreted import interpreted
 
 
 class Edit(NamedTuple):
@@ -46,10 +49,10 @@ def applied(mutation):
     """Put a bug back during a block. Raises MutationError, and then changes nothing."""
     if not mutation.edits:
         raise MutationError(f"{mutation.name} has no edits: {mutation.needs}")
-    swaps = []
-    for module in dict.fromkeys(edit.module for edit in mutation.edits):
-        swaps += _compile_edits(module, tuple(edit for edit in mutation.edits if edit.module == module))
-    with contextlib.ExitStack() as stack:
+    with interpreted(), contextlib.ExitStack() as stack:
+        swaps = []
+        for module in dict.fromkeys(edit.module for edit in mutation.edits):
+            swaps += _compile_edits(module, tuple(edit for edit in mutation.edits if edit.module == module))
         for function, code in swaps:
             stack.callback(setattr, function, "__code__", function.__code__)
             function.__code__ = code

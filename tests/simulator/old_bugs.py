@@ -1,15 +1,19 @@
 """The bugs of runs, messages and limits that were fixed between 735118fa and 825cc110, as mutations of today's code.
 
 Each one brings back the original behavior, and no cruder one. Where a later fix would hide a bug, its mutation undoes
-that fix too. A fix that now lives in the compiled core is undone in the Python code around it.
+that fix too. A fix that lives in the compiled core is undone in the Python code around it.
 """
 
 from simulator.mutations import Edit, Mutation
 
-ADMISSION = "quorate.app.workflows.machine.admission"
+ADVANCING = "quorate.app.workflows.machine.advancing"
 ATTEMPTS = "quorate.app.workflows.attempts.attempt"
 COMPONENT = "quorate.app.workflows.operations.component"
-DRIVER = "quorate.app.workflows.machine.driver"
+COMMITS = "quorate.app.workflows.machine.commits"
+DEFINITION = "quorate.app.workflows.definition"
+DRIVER = "quorate.app.workflows.operations.driver"
+HAPPENINGS = "quorate.app.workflows.machine.happenings"
+REQUESTS_OF_RUNS = "quorate.app.workflows.machine.requests"
 HANDLE = "quorate.app.workflows.handle"
 HANDLER = "quorate.app.admin.handler"
 LIMIT_SERVER = "quorate.app.limits.server"
@@ -30,7 +34,7 @@ _MAP_TAKES_NEXT_ITEM = Edit(
     MAPPING, "in self._pending:\n            if self._must_stop(task):", "in self._pending:\n            if False:"
 )
 _MAP_STOPS = "if self._must_stop(task):\n                    raise asyncio.CancelledError from error"
-_SETTLING_SHARES_NO_COMMIT = Edit(DRIVER, "not (self.is_loaded and self.steps == self._position)", "False")
+_SETTLING_SHARES_NO_COMMIT = Edit(ADVANCING, "run.code is None or run.steps_done != run.position", "False")
 _IS_REFUSAL = "if not is_transient(error):"
 
 CANCELS = (
@@ -75,9 +79,9 @@ CANCELS = (
         "83f9c3f3",
         (
             Edit(
-                DRIVER,
-                "self._deliver(key, entry)",
-                'self._deliver(key, entry) if self.replay.fault is None or entry.kind == "cancel" else None',
+                HAPPENINGS,
+                "if code.fault is None or code.can_cancel_bug():",
+                'if code.fault is None or entry.kind == "cancel":',
             ),
         ),
     ),
@@ -150,14 +154,14 @@ TIME = (
         "stored-signal-loses-to-timeout",
         "A wait times out although its signal was stored before the run reached that wait.",
         "9c7db4d6",
-        (Edit(WAITS, "if step.position > stored.record.passed:", "if False:"),),
+        (Edit(WAITS, "if step.position > record.passed:", "if False:"),),
         WORKFLOW_TESTS + "test_run_waits.py::test_signal_wins_by_its_time_or_if_the_run_has_not_reached_its_wait",
     ),
     Mutation(
         "timeout-shares-commit-with-sleep",
         "After an outage, a timeout around a sleep and a wait fires although the signal or child had arrived in time.",
         "56900779",
-        (Edit(WAITS, "min(ended, now) if self._stored.record.signals or self._children else now", "now"),),
+        (Edit(WAITS, "min(ended, now) if record.signals or self._children else now", "now"),),
         WORKFLOW_TESTS
         + "test_run_costs.py::test_timeout_that_has_passed_in_an_outage_loses_against_what_was_stored_in_time",
     ),
@@ -166,9 +170,11 @@ TIME = (
         "A run whose deadline has passed before it begins still executes its code.",
         "79a41030",
         (
-            Edit(ADMISSION, "if options.after or _is_late(stored, now):", "if options.after:"),
-            Edit(ADMISSION, "stored.record.limit or _is_late(stored, now):", "stored.record.limit:"),
-            Edit(ADMISSION, "if _is_late(stored, now):", "if False:"),
+            Edit(
+                REQUESTS_OF_RUNS,
+                "return record.deadline is not None and record.deadline <= run.now",
+                "return False and record.deadline <= run.now",
+            ),
         ),
         WORKFLOW_TESTS + "test_queued_runs.py::test_run_whose_deadline_has_passed_starts_no_step",
     ),
@@ -176,20 +182,16 @@ TIME = (
         "resumed-run-starts-after-deadline",
         "A failed run that is resumed after its deadline starts steps.",
         "32b1ec30",
-        (),
-        needs="an edit of core/runs/driver.pxi, which now looks at the deadline before each step",
+        (
+            Edit(REPAIR, "record.deadline is not None and record.deadline <= now", "False"),
+            Edit("quorate.app.workflows.machine.run", "self.is_late = record.deadline <= now", "self.is_late = False"),
+        ),
     ),
     Mutation(
         "long-run-misses-timer-behind-limit",
         "A run with a long journal gets its timer up to ten seconds late while one of its steps waits for a place.",
         "3e2a04d2",
-        (
-            Edit(
-                DRIVER,
-                "if self._steps.permits and (timer := self._stored.record.timer) is not None:",
-                "if timer := None:",
-            ),
-        ),
+        (Edit(COMMITS, "if steps.queued and run.record.timer is not None:", "if False:"),),
         WORKFLOW_TESTS + "test_step_limits.py::test_timer_of_a_long_run_fires_while_a_step_waits_for_a_place",
     ),
 )
@@ -208,9 +210,9 @@ DEPLOYMENTS = (
         "0518c513",
         (
             Edit(
-                DRIVER,
-                "for name in stored.record.known_patches if name in known",
-                "for name in stored.record.known_patches",
+                COMMITS,
+                "for name in run.record.known_patches if name in run.program.patches",
+                "for name in run.record.known_patches",
             ),
             Edit(REPLAY, "self.position <= self._stored and not self.steps.keys() >= self._open_steps", "False"),
         ),
@@ -301,21 +303,17 @@ MOVES = (
         "deactivation-loses-outcomes",
         "A planned move repeats steps that have ended, if it meets a transaction of their run that has just begun.",
         "18f36ec3",
-        (Edit(DRIVER, "Moved) and self._activation.ending is not None", 'Moved) and self.state == "settling"'),),
+        (Edit(DRIVER, "if not (is_closing and isinstance(error, Moved)):", "if True:"),),
     ),
     Mutation(
         "run-goes-on-after-slot-is-lost",
         "A run starts a step, or leaves a ticket in a limit's queue, just after its worker has lost the slot.",
         "a8e488cd",
-        (  # the compiled advance() still calls close(), but without an argument
+        (
             Edit(
-                DRIVER, "def close(self) -> None:", "def close(self, *is_told) -> None:\n        if not is_told: return"
-            ),
-            Edit(DRIVER, "self.close()", "self.close(True)"),
-            Edit(
-                "quorate.app.runtime.invocation",
-                "self.holder.close()",
-                'self.holder.close(True) if hasattr(self.holder, "advance") else self.holder.close()',
+                DRIVER,
+                "self._activation.ending is not None and not self._is_closing:",
+                'getattr(self, "_gone", None) is not None and not self._is_closing:',
             ),
         ),
         WORKFLOW_TESTS
@@ -335,14 +333,20 @@ REPAIRS = (
         "failed-parent-drops-outcome-of-child",
         "A resumed run waits forever for a child that has ended while the run was failed.",
         "98768909",
-        (Edit(COMPONENT, 'if stored.record.status == "failed":', "if False:"),),
+        (
+            Edit(
+                REQUESTS_OF_RUNS,
+                "if renewals < event.forgotten_before:",
+                'if renewals < event.forgotten_before or run.phase == "failed":',
+            ),
+        ),
         WORKFLOW_TESTS + "test_repair.py::test_resumed_run_gets_the_result_of_a_child_that_ended_while_it_was_failed",
     ),
     Mutation(
         "patch-in-handler-blocks-resume",
         "A resumed run is stuck because it has called patched() in an except or finally block of its failure.",
         "09ce483b",
-        (Edit(STORED, "marks.items() if mark.position < position}", "marks.items()}"),),
+        (Edit(REQUESTS_OF_RUNS, "marks.items() if mark.position < position}", "marks.items()}"),),
         WORKFLOW_TESTS + "test_repair.py::test_patch_in_the_handler_of_a_failure_does_not_hold_up_the_resumed_run",
     ),
     Mutation(
@@ -351,9 +355,9 @@ REPAIRS = (
         "9584b15d",
         (
             Edit(
-                DRIVER,
-                "self._begin(outcomes[0][1])",
-                "kept = self._steps._kept; self._begin(outcomes[0][1]); self._steps._kept = kept",
+                HAPPENINGS,
+                "        run.steps = OpenSteps()",
+                "        kept, run.steps = run.steps.kept, OpenSteps(); run.steps.kept = kept",
             ),
         ),
         WORKFLOW_TESTS + "test_repair.py::test_run_that_restarts_after_a_repair_starts_its_child_again",
@@ -362,7 +366,13 @@ REPAIRS = (
         "loaded-run-ignores-repair",
         "resume(from_step=) is accepted, but a new owner that has just loaded the stuck run keeps the old journal.",
         "98acc65d",
-        (Edit(DRIVER, 'if self.state == "resuming" and self._stored.record.is_repairing:', "if False:"),),
+        (
+            Edit(
+                REQUESTS_OF_RUNS,
+                'elif run.phase == "retrying" and event.from_step is None:',
+                'elif run.phase == "retrying":',
+            ),
+        ),
         WORKFLOW_TESTS + "test_repair.py::test_repair_is_carried_out_if_a_new_owner_has_just_loaded_the_stuck_run",
     ),
     Mutation(
@@ -376,7 +386,7 @@ REPAIRS = (
         "repaired-wait-times-out-at-once",
         "A run that has failed with WaitTimeout fails again at once when it is resumed at that wait.",
         "4697a188",
-        (Edit(REPAIR, "resumed=resumed", "resumed=0.0"),),
+        (Edit("quorate.app.workflows.machine.repairing", "resumed=resumed", "resumed=0.0"),),
         WORKFLOW_TESTS + "test_repair.py::test_wait_that_has_timed_out_gets_its_whole_time_again",
     ),
     Mutation(
@@ -396,7 +406,7 @@ REPAIRS = (
         "repair-runs-code-of-queued-run",
         "resume(from_step=) executes the code of a queued run, which has no place yet.",
         "f9ea979a",
-        (Edit(COMPONENT, "or self._stored.record.is_queued or", "or"),),
+        (Edit(COMPONENT, '(phase == "asleep" and await', '(phase in ("asleep", "queued", "delayed") and await'),),
         LIMIT_TESTS + "test_mishaps.py::test_repair_of_a_queued_run_is_refused_without_running_its_code",
     ),
 )
@@ -408,11 +418,10 @@ OUTPUTS = (
         "77da930b",
         (
             Edit(
-                OUTPUT_LOG,
-                "if replay.fault is not None:",
-                "if replay.fault is not None and not replay.can_cancel_bug():",
+                ADVANCING,
+                "is None:\n        _store_items(run, code)\n    elif",
+                "is None or code.emitted and code.can_cancel_bug():\n        _store_items(run, code)\n    elif",
             ),
-            Edit(OUTPUT_LOG, "if summary.marks:", "if summary.marks and replay.fault is None:"),
         ),
         WORKFLOW_TESTS + "test_outputs.py::test_item_that_a_bug_causes_does_not_replace_the_right_one",
     ),
@@ -454,7 +463,7 @@ REQUESTS = (
         (
             Edit(
                 COMPONENT,
-                "HeldAnswer(invocation, self.engine.environment.deadlines, await self._stored.outcome())",
+                "HeldAnswer(invocation, self.engine.environment.deadlines, await driver.stored.outcome())",
                 "pass",
             ),
         ),
@@ -464,7 +473,7 @@ REQUESTS = (
         "execute-shows-end-that-is-not-durable",
         "execute() raises Canceled for an operator's end of the run that has not been stored.",
         "fb613ca2",
-        (Edit(COMPONENT, "has_ended = self._stored.record.ended is not None and", "has_ended ="),),
+        (Edit(DRIVER, "self.stored.last_entry if self.stored.is_durable() else None", "self.stored.last_entry"),),
         WORKFLOW_TESTS + "test_answers.py::test_execute_does_not_answer_with_an_end_that_an_operator_has_not_stored",
     ),
     Mutation(
@@ -492,7 +501,7 @@ REQUESTS = (
         "repeated-start-needs-commit",
         "After many new ids, a repeated start() tries a commit, and so waits or fails while the store takes no writes.",
         "10ef06ee",
-        (Edit(COMPONENT, "and method is execute", "and method in (start, execute)"),),
+        (Edit(DEFINITION, "and method is execute", "and method in (start, execute)"),),
         WORKFLOW_TESTS + "test_new_ids.py::test_plain_start_and_observed_apps_always_load",
         needs="a count of commits: the start is only slower, and breaks no law",
     ),
@@ -516,9 +525,9 @@ REQUESTS = (
         "6a0a05cf",
         (
             Edit(
-                COMPONENT,
-                "self.engine.environment.problems.remove_key(self._activation.owned, self._activation.key)",
-                "pass",
+                COMMITS,
+                "math.inf, (), NO_PROBLEMS",
+                "math.inf, (), NO_PROBLEMS if run.code and run.code.ending else None",
             ),
         ),
         WORKFLOW_TESTS + "test_interruptions.py::test_run_that_an_operator_ends_leaves_no_problem",
@@ -603,7 +612,13 @@ LIMITS = (
         "stuck-run-keeps-tickets",
         "A run that becomes stuck while a step waits for a limit is still granted places, which stay unused.",
         "3e2a04d2",
-        (Edit(DRIVER, "self._engine.parking.release(self._activation.owned, self._activation.key)", "pass"),),
+        (
+            Edit(
+                DRIVER,
+                "engine.parking.release(owned, key, holds.permits)",
+                'engine.parking.release(owned, key, holds.permits) if self.run.record.status != "stuck" else None',
+            ),
+        ),
         WORKFLOW_TESTS + "test_step_limits.py::test_parked_run_that_a_signal_makes_stuck_takes_no_place",
     ),
     Mutation(
@@ -640,7 +655,7 @@ MESSAGES = (
         "signal-message-to-ended-run-fails",
         "A signal that is sent as a message to a run that has ended is retried, and then set aside as failed.",
         "9c7db4d6",
-        (Edit(COMPONENT, "is not None and _is_message():", "is not None and False:"),),
+        (Edit(COMPONENT, "bytes(value), _is_message())", "bytes(value), False)"),),
         WORKFLOW_TESTS
         + "test_step_decisions.py::test_signal_for_a_run_that_is_gone_raises_and_as_a_message_is_dropped",
     ),
@@ -676,25 +691,16 @@ MESSAGES = (
     ),
 )
 
-_STORE_IN_HEAD = """\
-def _add_row(self, changes: Changes, name: str, data: bytes | None) -> None:
-        key, entry = self.state.key, data and msgspec.msgpack.decode(data, type=JournalEntry)
-        uses_rows = JOURNAL in (key.latest.generations or ()) or JOURNAL in changes.generations
-        if entry and (name == END or (not uses_rows and (entry.position or name == INPUT))):
-            items, item = changes.fields.get("journal", key.latest.journal), pack_entry(name, entry, self.record)
-            fits = len(entry.value) <= 1024 and len(item) + (name != END) * sum(map(len, items)) <= 2048
-            if fits and self.record.version > 1 and (key.transaction is None or key.transaction is changes):
-                changes.fields["journal"] = (*items, item)
-                return"""
-
 OTHERS = (
     Mutation(
         "journal-overflows-small-head",
         "A run cannot store its steps or its end in a store that takes only small values.",
         "fb613ca2",
-        (  # the compiled add() has the bound, so this puts the entries that it has turned away into the head
+        (
             Edit(
-                STORED, "def _add_row(self, changes: Changes, name: str, data: bytes | None) -> None:", _STORE_IN_HEAD
+                STORED,
+                "        BaseStoredRun.__init__(self, state, retention, clock)",
+                "        BaseStoredRun.__init__(self, state, retention, clock); self.head_bytes_max = 2048",
             ),
         ),
         WORKFLOW_TESTS + "test_answers.py::test_run_ends_in_a_store_that_takes_only_small_heads",
@@ -724,7 +730,7 @@ OTHERS = (
         "db4f3398",
         (
             Edit("quorate.app.model.definition", "str.__str__(name or cls.__name__)", "name or cls.__name__"),
-            Edit(COMPONENT, "str.__str__(name) if isinstance(name, str) else name", "name"),
+            Edit(DEFINITION, "str.__str__(name) if isinstance(name, str) else name", "name"),
         ),
         "tests/app/core/test_compiled_calls.py::test_name_may_be_a_member_of_an_enum_that_is_formatted_with_its_class",
     ),

@@ -218,6 +218,9 @@ class Program:
     def _write_log(self, depth, number, options):
         self._add(depth, f"log.info('l{number} %s %s', at, last)")
 
+    def _write_leave(self, depth, number, options):
+        self._add(depth, "await self.leave_limit()")
+
     def _write_now(self, depth, number, options):
         self._add(depth, "last += f'{q.now():%M:%S.%f} {Decimal(1) / 3}'")
 

@@ -3,7 +3,6 @@
 import contextlib
 
 from simulator.generator import generate
-from simulator.known_faults import fault_of, unexpected
 from simulator.laws.judge import Violation
 from simulator.play import judge
 from simulator.program import Program
@@ -24,19 +23,18 @@ def violations_of(story):
 
 
 def first_failure(seeds):
-    """Return the first seed that breaks a law in a way that is not known, with that violation, or None."""
+    """Return the first seed that breaks a law, with that violation, or None."""
     for seed in seeds:
-        if found := unexpected(violations_of(generate(seed))):
+        if found := violations_of(generate(seed)):
             return seed, found[0]
     return None
 
 
 def shorten(story, violation):
-    """Return a short story that breaks the same rule, for the same known fault or for none."""
+    """Return a short story that breaks the same rule."""
 
     def still_fails(candidate):
-        found = violations_of(candidate)
-        return any((one.rule, fault_of(one)) == (violation.rule, fault_of(violation)) for one in found)
+        return any(one.rule == violation.rule for one in violations_of(candidate))
 
     return shrink(story, still_fails)
 
@@ -51,7 +49,7 @@ def tell(story, command=""):
     happened = [f"{time:10.3f} s  {name:<6} {text[:200]}" for time, name, text in transcript]
     if len(happened) > LINES_MAX:
         happened[LINES_MAX:] = [f"and {len(happened) - LINES_MAX} more lines"]
-    broken = [f"{one}" + (f"\n    known: {name}" if (name := fault_of(one)) else "") for one in violations_of(story)]
+    broken = list(map(str, violations_of(story)))
     parts = {
         "The program": Program(story).source().strip("\n"),
         "The world": ", ".join(f"{name}={value!r}" for name, value in story.settings.items()) or "the default",

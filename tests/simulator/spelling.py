@@ -29,7 +29,7 @@ OPTIONS = {
     "gather": "return_exceptions reraises",
     "map": "count window return_exceptions reraises",
     **dict.fromkeys(
-        ("emit", "log", "now", "decline", "rounds", "finally", "locked", "group", "race", "background"), ""
+        ("emit", "log", "now", "leave", "decline", "rounds", "finally", "locked", "group", "race", "background"), ""
     ),
 }
 """For each kind of node."""

@@ -11,7 +11,6 @@ from simulator.story import Event, Node, Story
 FAILS = Node("step", plan=("fail",), attempts=1)
 RELEASE = [Node("step", seconds=0.3)]
 START = Event(0, "start", run="A/r1")
-RELEASE = [Node("step", seconds=0.3)]
 SLOW_CLEAN_UP = Node("finally", [Node("step", seconds=100)], [Node("step", seconds=4)])
 
 
@@ -181,6 +180,23 @@ STORIES = {
             )
         },
         [START, Event(3, "resume", run="A/r1")],
+    ),
+    "unloading runs a finally block under an attempt": Story(
+        workflow(Node("step", seconds=3), sets_tenant=True), [START, Event(1, "deploy")]
+    ),
+    "a declared error that cannot be stored is retried": Story(
+        workflow(Node("step", plan=("decline with a huge error",))), [START]
+    ),
+    "a declared error with half an emoji is retried": Story(
+        workflow(Node("step", plan=("decline with half an emoji",))), [START]
+    ),
+    "a failed run drops a signal": Story(
+        workflow(FAILS, Node("signal")), [START, Event(1, "send", run="A/r1", how="signal")], accounts={}
+    ),
+    "a failure overtakes a cancel in a move": Story(
+        workflow(Node("gather", [FAILS], RELEASE, return_exceptions=True, reraises=True)),
+        [START, Event(0, "cancel", run="A/r1", cue="attempt"), Event(0, "stop", cue="attempt", delay=0.2)],
+        store="database", commit_latency=0.15,
     ),
 }  # fmt: skip
 

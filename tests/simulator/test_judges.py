@@ -2,13 +2,11 @@
 
 import pytest
 
+from app.support.interpreted import interpreted
 from quorate import op
 from quorate.app.cleanup import sweeps
 from quorate.app.stores import cluster
-from quorate.app.workflows.attempts.attempt import Attempt
 from quorate.app.workflows.journal.output_log import OutputLog
-from quorate.app.workflows.machine import admission
-from quorate.app.workflows.operations.driver import Driver
 from simulator import hunt, search
 from simulator.generator import generate
 from simulator.mutations import applied
@@ -65,10 +63,10 @@ def test_judge_sees_an_old_bug(law):
         assert law in broken_laws(story)
 
 
-def go_on_before_the_commit(driver):
-    driver._storing = driver._add_attempt(changes := driver._stored.state.edit())
-    driver._stored.state._submit(changes)
-    return driver._follow_stored()
+def go_on_before_the_commit(driver, commit):
+    driver.stored.submit(commit)
+    driver._after_write(commit)
+    driver._on_commit(commit, None)
 
 
 async def leave_call_open(attempt, error):
@@ -79,16 +77,19 @@ async def hold_nothing(state, name):
     return None
 
 
-async def ignore_options(stored, program, options):
+def ignore_options(run, options):
     return None
 
 
+WORKFLOWS = "quorate.app.workflows"
 NEW_BUGS = {
     "a step follows an outcome that is not stored": (
-        (Driver, "_store_one", go_on_before_the_commit), "durable first", story([Node("step"), Node("step")], START),
+        (f"{WORKFLOWS}.operations.driver.Driver._submit", go_on_before_the_commit),
+        "durable first",
+        story([Node("step"), Node("step")], START),
     ),
     "a call that is given up is not settled": (
-        (Attempt, "_skip", leave_call_open),
+        (f"{WORKFLOWS}.attempts.attempt.Attempt._skip", leave_call_open),
         "once",
         story([Node("call", seconds=1.0)], START, Event(0.5, "cancel", run="A/r1"), accounts={}),
     ),
@@ -101,10 +102,12 @@ NEW_BUGS = {
         ),
     ),
     "a start loses its deadline": (
-        (admission, "apply_options", ignore_options), "truth", story([], Event(0, "start", run="A/r1", deadline=1)),
+        (f"{WORKFLOWS}.machine.requests._apply_options", ignore_options),
+        "truth",
+        story([], Event(0, "start", run="A/r1", deadline=1)),
     ),
     "a child does not wait for after=": (
-        (admission, "apply_options", ignore_options),
+        (f"{WORKFLOWS}.machine.requests._apply_options", ignore_options),
         "time",
         Story({"A": Node("workflow", [Node("child", after=5)]), "B": Node("workflow", [])}, [START]),
     ),
@@ -128,8 +131,9 @@ NEW_BUGS = {
 def test_judge_sees_a_new_bug(name, monkeypatch):
     patch, law, story = NEW_BUGS[name]
     assert broken_laws(story) == set()
-    monkeypatch.setattr(*patch)
-    assert law in broken_laws(story)
+    with interpreted():
+        monkeypatch.setattr(*patch)
+        assert law in broken_laws(story)
 
 
 @pytest.mark.parametrize("name", [mutation.name for mutation in OLD_BUGS if mutation.edits])

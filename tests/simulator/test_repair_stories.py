@@ -2,7 +2,6 @@
 
 import pytest
 
-from simulator.known_faults import unexpected
 from simulator.play import judge
 from simulator.story import Event, Node, Story
 
@@ -30,4 +29,4 @@ STORIES = {
 
 @pytest.mark.parametrize("name", STORIES)
 def test_story_keeps_the_laws(name):
-    assert unexpected(judge(STORIES[name]).violations) == []
+    assert judge(STORIES[name]).violations == []

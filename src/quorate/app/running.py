@@ -71,6 +71,7 @@ from quorate.app.transport.addresses import advertised_address, choose_addresses
 from quorate.app.transport.peers import Peer, Peers
 from quorate.app.transport.server import Server
 from quorate.app.workflows.attempts.engine import Engine, programs_of
+from quorate.app.workflows.operations.deadlock import find_deadlocks
 from quorate.app.workflows.operations.deployment import DeploymentCheck
 from quorate.app.workflows.operations.stuck import count_stuck_runs
 from quorate.errors import ConfigError
@@ -267,7 +268,8 @@ class Running:
         self.monitor = monitor = HealthMonitor(host, self.watcher, lambda: count_stuck_runs(table, runtime))
         monitor.limits = clients.loads
         if self.engine is not None:
-            monitor.recent_failures, monitor.find_deadlocks = self.engine.recent_failures, self.engine.find_deadlocks
+            monitor.recent_failures = self.engine.recent_failures
+            monitor.find_deadlocks = functools.partial(find_deadlocks, self.engine)
         if self.engine is not None and options.worker.version:
             self.deployment = DeploymentCheck(host, self.engine, self.client, table, options.worker.version)
             monitor.forecasts = self.deployment.forecasts

@@ -6,7 +6,6 @@ import quorate.app as q
 from app.support.apps.scripted_workflow_app import in_world
 from app.support.fault_rig import PATIENCE, TappedStore
 from quorate import Indeterminate, RequestTimeout
-from quorate.app.workflows.operations.driver import Driver
 
 pytestmark = pytest.mark.portable
 
@@ -89,13 +88,13 @@ async def test_outcome_before_a_bug_is_stored(world):
 
 
 @in_world
-async def test_outcome_is_stored_if_the_key_is_deactivated_just_before_the_end(world, monkeypatch):
+async def test_outcome_is_stored_if_the_key_is_deactivated_just_before_the_end(world, monkeypatch, driver_class):
     def deactivate_first(self):
         monkeypatch.undo()
         world.rig.running.host._deactivate(self._activation, "idle")
         self._engine.schedule(self)
 
-    monkeypatch.setattr(Driver, "_take_turn", deactivate_first)
+    monkeypatch.setattr(driver_class, "_take_turn", deactivate_first)
     run = await world.run(lambda self, input: self.do("only"))
     await world.rig.clock.advance(60)
     assert (await run.result(timeout=PATIENCE), world.log) == ("ONLY", ["only"])

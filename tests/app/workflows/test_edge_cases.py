@@ -13,7 +13,6 @@ from quorate import InvalidArgument, Rejected
 from quorate.app.admin.handler import erase_key
 from quorate.app.delivery import poison
 from quorate.app.workflows.machine import requests
-from quorate.app.workflows.operations.driver import Driver
 
 pytestmark = pytest.mark.portable
 
@@ -101,7 +100,7 @@ async def test_long_steps_overlap_again_after_two_workers_have_died(world, monke
 
 
 @in_world
-async def test_run_that_knows_a_patch_keeps_it_between_two_outcomes_of_one_commit(world, monkeypatch):
+async def test_run_that_knows_a_patch_keeps_it_between_two_outcomes_of_one_commit(world, monkeypatch, driver_class):
     async def one(self, name):
         await self.do(name)
         answers.append(self.patched("new"))
@@ -113,9 +112,9 @@ async def test_run_that_knows_a_patch_keeps_it_between_two_outcomes_of_one_commi
         self._wants_turn = False
         return held.append(self)
 
-    answers, held, take_turn = [], [], Driver._take_turn
+    answers, held, take_turn = [], [], driver_class._take_turn
     monkeypatch.setattr(world.Flow.__quorate__.cls.__quorate_program__, "patches", ("new",))
-    monkeypatch.setattr(Driver, "_take_turn", hold_patch)
+    monkeypatch.setattr(driver_class, "_take_turn", hold_patch)
     run = await world.start(lambda self, input: asyncio.gather(one(self, "a"), one(self, "b")))
     await until(lambda: (len(answers), len(held)), (2, 1))  # or the next worker would be held instead
     await world.rig.crash(run)

@@ -8,7 +8,6 @@ import quorate.app as q
 from app.support.apps.scripted_workflow_app import DAY, Declined, Payment, in_world
 from app.support.fault_rig import PATIENCE, until
 from quorate import InvalidArgument
-from quorate.app.workflows.operations.driver import Driver
 from quorate.errors import NoSuchRun, RunEnded
 
 pytestmark = pytest.mark.portable
@@ -194,7 +193,7 @@ async def test_delivered_cancel_becomes_pending_again(world):
 
 @pytest.mark.parametrize("commits", [0, 1, 2])
 @in_world(workers=1)
-async def test_repair_of_a_long_journal_goes_on_after_a_crash(world, commits, monkeypatch):
+async def test_repair_of_a_long_journal_goes_on_after_a_crash(world, commits, monkeypatch, driver_class):
     async def script(self, input):
         values = [await self.go.wait() for _ in range(20)]
         await asyncio.gather(*(self.do("step", number) for number in range(40)))
@@ -208,8 +207,8 @@ async def test_repair_of_a_long_journal_goes_on_after_a_crash(world, commits, mo
                 return None
         return real_take_turn(driver)
 
-    is_mended, rewrites, real_take_turn = False, [], Driver._take_turn
-    monkeypatch.setattr(Driver, "_take_turn", take_turn)
+    is_mended, rewrites, real_take_turn = False, [], driver_class._take_turn
+    monkeypatch.setattr(driver_class, "_take_turn", take_turn)
     monkeypatch.setattr("quorate.app.core._core.OTHER_ENTRIES", world.rig.running.store.entries_max - 40)
     run = await world.run(script)
     for number in range(20):
@@ -279,7 +278,7 @@ async def test_run_that_restarts_after_a_repair_starts_its_child_again(world):
 
 
 @in_world(workers=1)
-async def test_repair_is_carried_out_if_a_new_owner_has_just_loaded_the_stuck_run(world, monkeypatch):
+async def test_repair_is_carried_out_if_a_new_owner_has_just_loaded_the_stuck_run(world, monkeypatch, driver_class):
     async def script(self, input):
         await self.do("first")
         return results[len(world.log)]
@@ -296,7 +295,7 @@ async def test_repair_is_carried_out_if_a_new_owner_has_just_loaded_the_stuck_ru
     results = {2: "repaired"}
     run = await world.run(script)
     await world.assert_stuck(run, "KeyError")
-    monkeypatch.setattr(Driver, "_take_turn", take_turn_later)
+    monkeypatch.setattr(driver_class, "_take_turn", take_turn_later)
     await world.rig.kill(world.rig.running)
     starting = asyncio.ensure_future(world.rig.start_worker())
     await world.gates["commit"].reached()

@@ -16,7 +16,6 @@ from quorate.app.core import _core
 from quorate.app.core.records.wire import Call
 from quorate.app.workflows.journal import reading, retention
 from quorate.app.workflows.operations import answers
-from quorate.app.workflows.operations.driver import Driver
 from quorate.testing import replay
 
 pytestmark = pytest.mark.portable
@@ -63,10 +62,10 @@ async def test_execute_takes_one_request_and_one_commit_more_than_its_steps(worl
 
 
 @in_world
-async def test_usual_run_starts_no_task(world, patient_answers, monkeypatch):
+async def test_usual_run_starts_no_task(world, patient_answers, monkeypatch, driver_class):
     await world.run(three_steps, "first")
     started, world.scripts["run"] = [], three_steps
-    monkeypatch.setattr(Driver, "_start", lambda driver, work: started.append(work))
+    monkeypatch.setattr(driver_class, "_start", lambda driver, work: started.append(work))
     assert await world.Flow.at("run", timeout=PATIENCE).execute(None) == ["A", "B", "C"]
     assert not started
 

@@ -12,7 +12,6 @@ from cli.alerts import check_alerts, needs_promtool, value
 from quorate.app.workflows.attempts import permits
 from quorate.app.workflows.machine.commits import LINGER_STEPS
 from quorate.app.workflows.operations.control import RunControl
-from quorate.app.workflows.operations.driver import Driver
 
 pytestmark = pytest.mark.portable
 
@@ -140,7 +139,9 @@ async def test_parked_run_that_cannot_use_its_permit_returns_it(world, end):
 
 @pytest.mark.parametrize("moment", ["outcome stored", "resting"])
 @limited({"concurrency": 1})
-async def test_run_starts_no_step_and_leaves_no_ticket_right_after_its_slot_is_lost(world, monkeypatch, moment):
+async def test_run_starts_no_step_and_leaves_no_ticket_right_after_its_slot_is_lost(
+    world, monkeypatch, driver_class, moment
+):
     async def script(self, input):
         await self.do("first")
         await self.do("second")
@@ -155,8 +156,8 @@ async def test_run_starts_no_step_and_leaves_no_ticket_right_after_its_slot_is_l
         advance(driver)
         return left_behind.update(steps=len(world.log) - steps, parked=count_parked(world))
 
-    worker, advance, left_behind = world.rig.running, Driver.advance, {}
-    monkeypatch.setattr(Driver, "advance", lose_slots_and_advance)
+    worker, advance, left_behind = world.rig.running, driver_class.advance, {}
+    monkeypatch.setattr(driver_class, "advance", lose_slots_and_advance)
     await world.model.pause(float("inf"))
     run = await world.start(world.Flow, "run", script=script)
     await until(lambda: bool(left_behind))

@@ -104,9 +104,7 @@ def _check_effect(judge, life, acknowledged_at):
         wall_time = first.wall_time if has_returned else max((entry.ended for entry in seen), default=0.0)
         if acknowledged_at < ended_at:
             text = f"{life.name} has {end.write.status}, although its cancel was acknowledged before run() {first.how}"
-            has_moved = any(write.process is not first.process for write in chapter.writes if write.record.cancel)
-            signs = frozenset(["fails after a move"] * (has_moved and not has_returned))
-            yield Violation(LAW, "a cancel reaches the code", text, signs)
+            yield Violation(LAW, "a cancel reaches the code", text)
         elif (late := wall_time - deadline) > (_backward_steps(judge) if has_returned else judge.stage.clock_spread):
             text = f"{life.name} has {end.write.status}, although run() {first.how} {late:.3f} s after its deadline"
             yield Violation(LAW, "a deadline reaches the code", text)

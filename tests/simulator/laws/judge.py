@@ -6,12 +6,11 @@ from simulator.model import Model
 
 
 class Violation(NamedTuple):
-    """``rule`` is the part of the law that is broken. ``signs`` are circumstances by which a known fault is told."""
+    """``rule`` is the part of the law that is broken."""
 
     law: str
     rule: str
     text: str
-    signs: frozenset = frozenset()
 
     def __str__(self):
         return f"{self.law}: {self.rule}\n    {self.text}"
@@ -170,9 +169,3 @@ class Judge:
                 return True
             seconds += 10 * self.story.commit_latency
         return seconds >= options.get("timeout", 600) - 1e-3
-
-    def signs(self, model):
-        """Return the circumstances of a model that known faults need."""
-        signs = {
-        }  # fmt: skip
-        return frozenset(name for name, holds in signs.items() if holds)

@@ -121,8 +121,7 @@ def _due_rows(judge):
                 elif name[:PAIR_BYTES] not in refused:
                     text = f"{component}/{key.decode()} still has a message for {receiver}.{method}, after {failures} "
                     text += f"failures and {len(judge.ledger.effects)} effects"
-                    signs = judge.signs(None) if "limit:" in component + receiver else frozenset()
-                    yield Violation(LAW, "a stored message is delivered", text, signs)
+                    yield Violation(LAW, "a stored message is delivered", text)
             elif component == "Branch":  # a daemon's reminders wait for its own worker
                 continue
             elif kind == "reminder" and judge.witness.reminders.get(name.decode(), math.inf) < wall_time + SOON_SECONDS:
@@ -154,7 +153,7 @@ def _due_in_run(judge, life):
             return [Violation("cancel", "a deadline ends a queued run", f"{name} is still queued")]
         if record.limit:
             is_full = _is_full(judge, "gate", permits.holders_of_gate(judge), record.group)
-            violation = Violation("permits", "a queued run is admitted", f"{name} is queued", judge.signs(None))
+            violation = Violation("permits", "a queued run is admitted", f"{name} is queued")
             return [] if is_full else [violation]
         return [Violation(LAW, "after= ends", f"{name} is queued")] if record.begins < now + SOON_SECONDS else []
     if record.is_repairing:
@@ -162,12 +161,12 @@ def _due_in_run(judge, life):
     if (model := judge.model(chapter)) is None or judge.difference(model) is not None:  # another law reports that
         return []
     if model.ending is not None or (model.bug_at is not None and not model.is_ending) or not model.waiting:
-        return [Violation(LAW, "a run ends when its code has", f"{name} is running", judge.signs(model))]
+        return [Violation(LAW, "a run ends when its code has", f"{name} is running")]
     is_canceled = record.cancel == "requested" or (
         not record.cancel and (record.deadline or math.inf) < now + SOON_SECONDS
     )
     if is_canceled and not model.is_ending and not record.has_ignored_cancel:
-        return [Violation("cancel", "a cancel reaches the code", f"{name} has not got its cancel", judge.signs(model))]
+        return [Violation("cancel", "a cancel reaches the code", f"{name} has not got its cancel")]
     return [violation for ask in model.waiting if (violation := _due_ask(judge, model, ask, name, now))]
 
 
@@ -182,7 +181,7 @@ def _due_ask(judge, model, ask, name, now):
     elif ask.kind == "child":
         child = judge.ledger.life(*ask.target.split("/", 1))
         rule = (child is None or child.last.status in ENDED) and "a parent wakes when its child has ended"
-    return rule and Violation(LAW, rule, f"{name} waits for {ask}", judge.signs(model))
+    return rule and Violation(LAW, rule, f"{name} waits for {ask}")
 
 
 def _due_step(judge, model, ask, name):
@@ -195,7 +194,7 @@ def _due_step(judge, model, ask, name):
     ]
     text, options = f"{name} waits for {ask}, after {len(attempts)} attempts", judge.program.steps.get(ask.name, {})
     if ask.is_abandoned:
-        return Violation(LAW, "a step that is given up ends", text, judge.signs(model))
+        return Violation(LAW, "a step that is given up ends", text)
     if any(attempt in running for attempt in attempts):
         return None
     uses_pool = options.get("limit") and judge.declares(judge.stage, "pool")
@@ -207,8 +206,8 @@ def _due_step(judge, model, ask, name):
         ):
             return None
     if uses_pool or "concurrency" in options:
-        return Violation("permits", "no step waits while its permits are free", text, judge.signs(model))
-    return Violation(LAW, "an open step is attempted", text, judge.signs(model))
+        return Violation("permits", "no step waits while its permits are free", text)
+    return Violation(LAW, "an open step is attempted", text)
 
 
 def _is_full(judge, limit, holders, group):

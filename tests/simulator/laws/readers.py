@@ -77,6 +77,6 @@ def _check_items(judge, model):
             elif ask.entry.error is not None and (ask.is_abandoned or attempt is attempts[-1] or is_disturbed):
                 allowed.update(attempt.items)
     if missing := needed - valid:
-        yield Violation(LAW, "no item is lost", f"{life.name} lacks {sorted(missing)}", judge.signs(model))
+        yield Violation(LAW, "no item is lost", f"{life.name} lacks {sorted(missing)}")
     if extra := valid - needed - allowed:
-        yield Violation(LAW, "void items are retracted", f"{life.name} has kept {sorted(extra)}", judge.signs(model))
+        yield Violation(LAW, "void items are retracted", f"{life.name} has kept {sorted(extra)}")

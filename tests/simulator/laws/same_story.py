@@ -15,7 +15,7 @@ def check(judge):
             continue
         if (difference := judge.difference(model)) is not None:
             text = f"{chapter.life.name}: {difference}"
-            yield Violation(LAW, "the run follows the model", text, judge.signs(model))
+            yield Violation(LAW, "the run follows the model", text)
             continue
         yield from _check_patches(judge, model)
         yield from _check_signals_win(judge, model)
@@ -68,9 +68,7 @@ def _check_repair(judge, model):
         for entry in chapter.outcomes():
             if entry.position == end.error["position"] and entry.stored_at < chapter.since and entry.kind != "child":
                 text = f"{chapter.life.name} was resumed, and has failed again with outcome {entry.position}"
-                nodes = judge.story.workflows[chapter.life.workflow].walk()
-                signs = frozenset("handler" for node in nodes if node.kind in ("finally", "try"))
-                yield Violation(LAW, "one resume() is enough", text, signs)
+                yield Violation(LAW, "one resume() is enough", text)
 
 
 def _check_log(judge, model):
@@ -88,7 +86,7 @@ def _check_log(judge, model):
         collections.Counter(text for _, text in model.logged),
     )
     for text in sorted(counts.keys() - expected.keys()) if chapter.repair else ():
-        yield Violation(LAW, "a replay is silent", f"the repair of {name} has logged {text!r}", judge.signs(model))
+        yield Violation(LAW, "a replay is silent", f"the repair of {name} has logged {text!r}")
     owners = len({one.process for one in executions})
     for position, text in model.logged:
         is_old = any(entry.position > position and entry.stored_at < chapter.since for entry in chapter.outcomes())
@@ -98,7 +96,7 @@ def _check_log(judge, model):
             yield Violation(LAW, "a replay is silent", f"{name} has logged {text!r} {counts[text]} times")
         is_over = "end" in chapter.entries and not judge.was_cut_short(chapter) and chapter.repair is None
         if is_over and not counts[text] and not chapter.has_restarted:
-            yield Violation(LAW, "a line of the log is not lost", f"{name} has not logged {text!r}", judge.signs(model))
+            yield Violation(LAW, "a line of the log is not lost", f"{name} has not logged {text!r}")
 
 
 def _check_calls(judge):

@@ -49,7 +49,7 @@ def _check_wait(judge, model, ask):
             is_calm = not judge.stage.had_trouble(before.at, admission.at)
             if is_calm and waited < ask.seconds - spread - ADMISSION_SECONDS:
                 text = f"{name}: {ask} has ended {waited:.3f} s after the run's admission"
-                yield Violation(LAW, "time in a queue does not count toward a later wait", text, judge.signs(model))
+                yield Violation(LAW, "time in a queue does not count toward a later wait", text)
 
 
 def _check_delays(judge):

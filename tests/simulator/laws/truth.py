@@ -39,7 +39,7 @@ def check(judge):
                 if lie := find_lie(judge, model, ask):
                     outcome = ask.entry.error["message"] if ask.entry.error else ask.entry.value
                     text = f"{model.chapter.life.name}: {ask} has ended with {outcome!r:.200}"
-                    yield Violation(LAW, lie, text, judge.signs(model) | _signs_of(judge, model, ask))
+                    yield Violation(LAW, lie, text)
 
 
 def _check_options(judge):
@@ -51,16 +51,6 @@ def _check_options(judge):
         if asked and stored not in asked:
             text = f"{life.name} has the group and the deadline {stored}, and not {asked[0]}"
             yield Violation(LAW, "a run has the options of its start", text)
-
-
-def _signs_of(judge, model, ask):
-    awaited = [one.target for one in model.asks[: model.asks.index(ask)] if one.kind == "child"]
-    children = judge.ledger.lives_of(ask.target, model.chapter.since, ask.entry.stored_at) if ask.target else []
-    signs = {
-        "id used again": len(children) > 1,
-        "same child again": ask.target in awaited or "from_step" in (model.chapter.repair or ()),
-    }
-    return {name for name, holds in signs.items() if holds}
 
 
 def _is_alone(judge, request):

@@ -16,7 +16,6 @@ from quorate.app.delivery.dispatcher import Dispatcher
 from quorate.app.delivery.poison import PoisonDetector
 from quorate.app.delivery.scheduler import RETRY_SECONDS, RETRY_SECONDS_MAX
 from quorate.app.limits.client import LimitClients
-from quorate.app.limits.records import PREFIX
 from quorate.app.model.definition import Definition
 from quorate.app.model.resources import Resources
 from quorate.app.placement.table import RUNS_FORMAT
@@ -27,7 +26,6 @@ from quorate.app.workflows.attempts.failing import Failures
 from quorate.app.workflows.attempts.permits import Parking
 from quorate.app.workflows.journal.reading import ReadingBudget
 from quorate.app.workflows.journal.retention import Retention
-from quorate.app.workflows.operations.deadlock import DeadlockFinder
 from quorate.app.workflows.replay.program import Program
 from quorate.app.workflows.replay.replay import Replay, runtime_for_runs
 from quorate.app.workflows.replay.trial import TrialReplay
@@ -37,7 +35,6 @@ __all__ = ["Engine", "programs_of"]
 LOADING_MAX: Final = 32
 """How many runs one worker reads and replays at a time."""
 FINISH_POLL_SECONDS: Final = 0.02
-SEARCH_SECONDS: Final = 2.0
 
 
 class BusyRun(Protocol):
@@ -179,17 +176,3 @@ class Engine:
         """Return the recent attempts and the recent ends of runs, each by workflow."""
         now, both = self.clock.now(), (self.step_failures, self.run_failures)
         return tuple({program.name: one.recent(now) for program, one in counts.items()} for counts in both)
-
-    async def find_deadlocks(self) -> dict[str, str]:
-        """Return the deadlocks of the limits of workflows, by the limit's component."""
-        limits = {program.limit.name for program in self.resources if program.limit is not None}
-        return {PREFIX + name: await self.find_deadlock(name) for name in limits}
-
-    async def find_deadlock(self, limit: str, group: str | None = None) -> str:
-        """Return the description of a deadlock, or an empty text. The search may lead back to the run that asks."""
-        search = DeadlockFinder(self.caller, self.definitions).find(limit, group)
-        task = self.environment.tasks.new_context().run(asyncio.ensure_future, search)
-        try:
-            return task.result() if (await asyncio.wait([task], timeout=SEARCH_SECONDS))[0] else ""
-        finally:
-            task.cancel()

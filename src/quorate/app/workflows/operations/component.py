@@ -30,6 +30,7 @@ from quorate.app.workflows.machine.requests import is_crowded, refuse_absent, re
 from quorate.app.workflows.machine.run import OVER, STUCK
 from quorate.app.workflows.operations import family
 from quorate.app.workflows.operations.answers import HeldAnswer, Waiters, name_sender
+from quorate.app.workflows.operations.deadlock import find_deadlock
 from quorate.app.workflows.operations.driver import Driver
 from quorate.app.workflows.replay.program import Program
 from quorate.errors import (
@@ -188,7 +189,7 @@ class Runs(Component[str]):
         """Return the status."""
         status = WorkflowStatus.of(self.__quorate_program__.name, self.key, record := await self._record())
         if record.is_queued:
-            reason = record.limit and await self.engine.find_deadlock(record.limit, record.group)
+            reason = record.limit and await find_deadlock(self.engine, record.limit, record.group)
             return msgspec.structs.replace(status, reason=reason).for_any_caller()
         return msgspec.structs.replace(status, steps=self._driver.run.steps_done)
 

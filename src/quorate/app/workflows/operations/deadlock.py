@@ -7,6 +7,7 @@ snapshot, but a real deadlock does not change.
 from __future__ import annotations
 
 import ast
+import asyncio
 import contextlib
 import functools
 from collections.abc import Mapping
@@ -18,10 +19,12 @@ from quorate.app.limits.records import PREFIX, split_run
 from quorate.app.model.definition import Definition
 from quorate.app.model.methods import Method, read
 from quorate.app.values.codec import Codec
+from quorate.app.workflows.attempts.engine import Engine
 from quorate.errors import QuorateError
 
-__all__ = ["DeadlockFinder"]
+__all__ = ["find_deadlock", "find_deadlocks"]
 
+SEARCH_SECONDS: Final = 2.0
 ASK_SECONDS: Final = 2.0
 ASKS_MAX: Final = 1000
 """A search that needs more requests finds nothing."""
@@ -96,3 +99,19 @@ class DeadlockFinder:
             if wait.kind != "child" or not await self._is_blocked(child, ast.literal_eval(shown_id)):
                 return False
         return True
+
+
+async def find_deadlocks(engine: Engine) -> dict[str, str]:
+    """Return the deadlocks of the limits of workflows, by the limit's component."""
+    limits = {program.limit.name for program in engine.resources if program.limit is not None}
+    return {PREFIX + name: await find_deadlock(engine, name) for name in sorted(limits)}
+
+
+async def find_deadlock(engine: Engine, limit: str, group: str | None = None) -> str:
+    """Return the description of a deadlock, or an empty text. The search may lead back to the run that asks."""
+    search = DeadlockFinder(engine.caller, engine.definitions).find(limit, group)
+    task = engine.environment.tasks.new_context().run(asyncio.ensure_future, search)
+    try:
+        return task.result() if (await asyncio.wait([task], timeout=SEARCH_SECONDS))[0] else ""
+    finally:
+        task.cancel()

@@ -218,6 +218,8 @@ class Replay(BaseReplay):
                 return
             yield key
             done = self._deliver_many(outcomes, done, PASS_OUTCOMES)
+            if len(self.new_waits) > len(self.waits):  # one that has ended would keep its result in memory
+                self.new_waits = [step for step in self.new_waits if self.waits.get(step.key) is step]
         for key, entry in items[:open_count]:
             if entry.kind == "call":  # it may have taken effect, so it has to be settled
                 self._match(key, entry)
