@@ -9,7 +9,6 @@ from app.support.apps.limited_app import limited, wait_for_go
 from app.support.fault_rig import until
 from quorate import AccessDenied, CallFailed, NotHappened, RequestTimeout, Unreachable
 from quorate.app.workflows import handle
-from quorate.app.workflows.journal.commit import DEADLINE
 from quorate.app.workflows.operations.control import RunControl
 
 pytestmark = pytest.mark.portable
@@ -152,24 +151,14 @@ async def test_result_waits_while_the_store_cannot_read_a_large_outcome(world):
 
 @limited()
 async def test_run_that_is_resumed_after_its_deadline_starts_no_step(world):
-    async def refuse():
-        raise Unreachable("away")
-
-    def commit(one):
-        if not any(entry.name == DEADLINE and entry.value is None for entry in one.entries):
-            return write(one)
-        store.commit = write
-        return refuse()
-
     world.acts["a"] = fail
     run = await world.start(world.Flow, "run", script=lambda self, input: self.do("a"), deadline=5)
     await world.rig.clock.advance(10)
     del world.acts["a"]
-    store = world.rig.running.store
-    write, store.commit = store.commit, commit
-    await run.resume()
+    with pytest.raises(errors.InvalidArgument, match="resume it with a new deadline="):
+        await run.resume()
     await world.rig.clock.advance(100)
-    assert ((await run.status()).status, world.log) == ("canceled", ["a"])
+    assert ((await run.status()).status, world.log) == ("failed", ["a"])
 
 
 @limited()

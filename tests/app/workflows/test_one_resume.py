@@ -11,7 +11,6 @@ from app.support.fault_rig import PATIENCE, until
 from app.workflows.test_repair import fail
 from quorate import InvalidArgument
 from quorate.app.placement.formats import FormatGuard
-from quorate.app.workflows.machine import repair
 from quorate.errors import Unsupported
 
 pytestmark = pytest.mark.portable
@@ -149,16 +148,17 @@ async def test_items_that_went_on_behind_the_failure_are_not_repeated(world):
 
 @pytest.mark.parametrize("commits", [1, 3, 6])
 @in_world(workers=1)
-async def test_repair_is_planned_again_after_a_crash(world, commits, monkeypatch):
-    async def rewrite(stored, batch):
-        if len(rewrites) == commits:
-            rewrites.append("held")
-            await asyncio.Event().wait()
-        rewrites.append("done")
-        await real_rewrite(stored, batch)
+async def test_repair_is_planned_again_after_a_crash(world, commits, monkeypatch, driver_class):
+    def take_turn(driver):
+        if driver.run.phase == "repairing" and "held" not in rewrites:
+            rewrites.append("held" if len(rewrites) == commits else "done")
+            if "held" in rewrites:
+                driver._wants_turn = False
+                return None
+        return real_take_turn(driver)
 
-    rewrites, real_rewrite = [], repair._rewrite
-    monkeypatch.setattr(repair, "_rewrite", rewrite)
+    rewrites, real_take_turn = [], driver_class._take_turn
+    monkeypatch.setattr(driver_class, "_take_turn", take_turn)
     monkeypatch.setattr("quorate.app.core._core.OTHER_ENTRIES", world.rig.running.store.entries_max - 10)
     run = await fail(world, work_in_turn(12), **{"work 0": 3, "work 1": 3, "work 8": 3})
     await run.resume()

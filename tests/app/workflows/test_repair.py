@@ -2,12 +2,15 @@
 
 import asyncio
 
+import msgspec
 import pytest
 
 import quorate.app as q
 from app.support.apps.scripted_workflow_app import DAY, Declined, Payment, in_world
 from app.support.fault_rig import PATIENCE, until
 from quorate import InvalidArgument
+from quorate.app.workflows.journal.records import restore_error
+from quorate.app.workflows.replay import replay
 from quorate.errors import NoSuchRun, RunEnded
 
 pytestmark = pytest.mark.portable
@@ -55,10 +58,11 @@ async def test_steps_that_failed_together_or_were_canceled_get_fresh_attempts(wo
         if "resumed" not in world.log:
             raise q.RetryAfter(DAY)
 
+    def restore_without_position(error, exceptions):
+        return restore_error(msgspec.structs.replace(error, position=0), exceptions)
+
     if is_of_old_release:
-        monkeypatch.setattr(
-            "quorate.app.core.records.runs.JournalEntry.set_position", lambda self, at: setattr(self, "position", at)
-        )
+        monkeypatch.setattr(replay, "restore_error", restore_without_position)
     world.scripts["later"] = later
     run = await fail(world, script, broken=9)
     world.log.append("resumed")

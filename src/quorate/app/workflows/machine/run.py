@@ -78,15 +78,15 @@ NO_PROBLEMS: Final[Mapping[str, FailingStep]] = MappingProxyType({})
 
 _replace: Final = msgspec.structs.replace
 
-E = TypeVar("E", bound=Event)
+D = TypeVar("D", bound="Callable[[Run, Any], None]")
 DECISIONS: Final[dict[type[Event], dict[Phase, Callable[[Run, Any], None]]]] = {}
 """For each event and phase, the function that decides. A test fails for a pair without one."""
 
 
-def on(event: type[E], *phases: Phase) -> Callable[[Callable[[Run, Any], None]], Callable[[Run, Any], None]]:
+def on(event: type[Event], *phases: Phase) -> Callable[[D], D]:
     """Return the decorator that makes a function the decision for an event in these phases."""
 
-    def register(decide: Callable[[Run, Any], None]) -> Callable[[Run, Any], None]:
+    def register(decide: D) -> D:
         decisions = DECISIONS.setdefault(event, {})
         assert decisions.keys().isdisjoint(phases), "a pair has one decision"
         decisions.update(dict.fromkeys(phases, decide))
