@@ -21,6 +21,11 @@ class _SourceFinder:
         return importlib.util.spec_from_file_location(name, self.sources[name]) if name in self.sources else None
 
 
+def _is_compiled(module):
+    """A source tree that has not been built has only the declarations."""
+    return not module.__file__.endswith(".py") or Path(module.__file__).with_suffix(".pxd").exists()
+
+
 def _split(name):
     package, _, attribute = name.rpartition(".")
     return sys.modules[package], attribute
@@ -32,7 +37,7 @@ def _copies():
     originals = {
         name: module
         for name, module in sys.modules.items()
-        if name.startswith(PACKAGE + "machine.") or (name.startswith(PACKAGE) and not module.__file__.endswith(".py"))
+        if name.startswith(PACKAGE + "machine.") or (name.startswith(PACKAGE) and _is_compiled(module))
     }
     sources = {name: Path(module.__file__).with_name(f"{_split(name)[1]}.py") for name, module in originals.items()}
     for name in originals:

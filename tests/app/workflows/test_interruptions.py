@@ -10,6 +10,7 @@ from app.support.fault_rig import until
 from quorate import AccessDenied, CallFailed, NotHappened, RequestTimeout, Unreachable
 from quorate.app.workflows import handle
 from quorate.app.workflows.operations.control import RunControl
+from quorate.errors import InvalidArgument
 
 pytestmark = pytest.mark.portable
 
@@ -155,7 +156,7 @@ async def test_run_that_is_resumed_after_its_deadline_starts_no_step(world):
     run = await world.start(world.Flow, "run", script=lambda self, input: self.do("a"), deadline=5)
     await world.rig.clock.advance(10)
     del world.acts["a"]
-    with pytest.raises(errors.InvalidArgument, match="resume it with a new deadline="):
+    with pytest.raises(InvalidArgument, match="resume it with a new deadline="):
         await run.resume()
     await world.rig.clock.advance(100)
     assert ((await run.status()).status, world.log) == ("failed", ["a"])
