@@ -31,7 +31,7 @@ def server_of(world):
 async def test_calls_share_the_permits_and_a_wait_may_time_out(world):
     holder = asyncio.ensure_future(world.Desk.at("a", timeout=PATIENCE).ask("gate"))
     await world.gates["gate"].reached()
-    with pytest.raises(Exception, match="WaitTimeout: the limit model had no free place within 0 s"):
+    with pytest.raises(Exception, match="WaitTimeout: the limit model had no free permit within 0 s"):
         await world.Desk.at("b", timeout=PATIENCE).ask("late", 0)
     waiter = asyncio.ensure_future(world.Desk.at("b", timeout=PATIENCE).ask("second"))
     await world.expect(world.model, waiting_steps=1)

@@ -126,11 +126,11 @@ class LimitBlock:
         clients = limit.clients.get(runtime.threads)
         if clients is None or runtime.loop is not asyncio.get_running_loop():
             raise ConfigError(
-                f"a place of the limit {limit.name} belongs to a worker's session: use acquire() in a call, a job or "
+                f"a permit of the limit {limit.name} belongs to a worker's session: use acquire() in a call, a job or "
                 "the event loop of `async with app.run(...)`"
             )
         if self._ticket is not None:
-            raise ConfigError(f"this place of the limit {limit.name} is in use: call acquire() for each block")
+            raise ConfigError(f"this permit of the limit {limit.name} is in use: call acquire() for each block")
         granted: asyncio.Future[None] = runtime.loop.create_future()
 
         def notify() -> None:
@@ -145,7 +145,7 @@ class LimitBlock:
         try:
             seconds = None if self._seconds == math.inf else max(self._seconds, TIMEOUT_SECONDS_MIN)
             if not (await asyncio.wait([granted], timeout=seconds))[0] and not granted.done():
-                raise WaitTimeout(f"the limit {limit.name} had no free place within {self._seconds:g} s")
+                raise WaitTimeout(f"the limit {limit.name} had no free permit within {self._seconds:g} s")
         except BaseException:
             if not granted.done():
                 clients.waiting_contexts.remove(context)

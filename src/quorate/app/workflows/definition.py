@@ -102,7 +102,7 @@ def _check_limits(program: Program) -> None:
     for step, one in program.step_limits.items():
         if one is limit and (one.bounds.concurrency or one.bounds.per_group):
             raise ConfigError(
-                f"{program.name} and its step {step}() share the limit {one.name}, so the runs would hold the places "
+                f"{program.name} and its step {step}() share the limit {one.name}, so the runs would hold the permits "
                 "that their steps wait for: declare two limits"
             )
 

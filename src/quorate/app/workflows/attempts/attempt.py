@@ -1,6 +1,6 @@
 """One attempt at a step, a call or a read. It runs outside the turn of its key, and returns a journal entry.
 
-An entry with ``ended`` is an outcome. Any other one says when the next attempt is due, and the driver sets the run's
+An entry with ``ended`` is an outcome. Any other one says when the next attempt is due, and the machine sets the run's
 reminder to that time.
 """
 

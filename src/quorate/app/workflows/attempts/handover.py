@@ -62,7 +62,7 @@ class RemoteAttempt:
             self._interrupt()
 
     def stop(self) -> None:
-        """Stop waiting. The attempt goes on, and the next driver finds its token."""
+        """Stop waiting. The attempt goes on, and the run finds its token when it is loaded again."""
         self.is_stopped = True
         self._interrupt()
 

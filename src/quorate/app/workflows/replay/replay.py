@@ -1,4 +1,4 @@
-"""Runs the code of one run against outcomes. It does no I/O: the driver, or a test, says what has happened.
+"""Runs the code of one run against outcomes. It does no I/O: the machine, or a test, says what has happened.
 
 Outcomes are delivered one at a time, and the code then runs until all its tasks wait. So the same outcomes in the same
 order lead to the same steps, whether they are new or come from the journal.
@@ -166,7 +166,7 @@ class Replay(BaseReplay):
             self._patches = Patches(self.loop, self._record)
         return self._patches
 
-    # For the driver
+    # For the machine
 
     def can_cancel_bug(self) -> bool:
         """Return whether the fault is a bug that a cancel with ``cancels_tasks`` would end, with the compensations."""
@@ -592,7 +592,7 @@ class Replay(BaseReplay):
             self._warn_of_going_on(f"goes on with {step.name}", step.line)
 
     def _abandon(self, step: Step) -> None:
-        """Abandon a step. A wait ends at once, and any other step stays open until the driver has settled it."""
+        """Abandon a step. A wait ends at once, and any other step stays open until the machine has settled it."""
         self.waits.pop(step.key, None)
         if step.key in self.steps and not step.is_abandoned:
             step.is_abandoned = True

@@ -1,4 +1,4 @@
-"""What the code of a run awaits, and how a run ends or gets stuck. The driver reads these from the replay."""
+"""What the code of a run awaits, and how a run ends or gets stuck. The machine reads these from the replay."""
 
 from __future__ import annotations
 
