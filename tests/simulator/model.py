@@ -422,6 +422,9 @@ class Model:
         self.patches.setdefault(name, self.position)
         return name in self.chapter.record.patches
 
+    async def leave_limit(self):
+        """It takes no position, and does not wait."""
+
     def restart(self, order):
         self._restart = order.round
         raise asyncio.CancelledError

@@ -124,10 +124,10 @@ class Runs(Component[str]):
             return
         driver.stored.state.reminding = None  # the machine says when a reminder ends
         if name.encode() in (START, DEADLINE):
-            await driver.request(events.DelayEnded() if name.encode() == START else events.DeadlinePassed())
+            await self._request(events.DelayEnded() if name.encode() == START else events.DeadlinePassed())
         else:
             rows = await driver.read_rows() if driver.run.phase in OVER else NO_ROWS
-            await driver.request(events.Remind(rows, is_store_failing=self.engine.failing_since is not None))
+            await self._request(events.Remind(rows, is_store_failing=self.engine.failing_since is not None))
 
     # For programs
 
@@ -191,7 +191,7 @@ class Runs(Component[str]):
         if record.is_queued:
             reason = record.limit and await find_deadlock(self.engine, record.limit, record.group)
             return msgspec.structs.replace(status, reason=reason).for_any_caller()
-        return msgspec.structs.replace(status, steps=self._driver.run.steps_done)
+        return status if record.ended else msgspec.structs.replace(status, steps=self._driver.run.steps_done)
 
     @stream
     async def result(self, seconds: float) -> AsyncIterator[JournalEntry]:
