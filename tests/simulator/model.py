@@ -540,6 +540,7 @@ class _Interface:
 
         class Workflow:
             on_failure, patched, restart = model.on_failure, model.patched, model.restart
+            leave_limit = model.leave_limit
 
             def __init__(self, id):
                 self.id = id
