@@ -138,3 +138,11 @@ async def test_replay_holds_few_large_results_of_children(world):
     finally:
         tracemalloc.stop()
     assert peak < 8 * reading.PAGE_BYTES < count * size
+
+
+@in_world
+async def test_declared_error_of_run_that_cannot_be_stored_names_that_cause(world):
+    async def script(self, input):
+        raise Declined("x" * 1_500_000)
+
+    await world.assert_stuck(await world.run(script), "run() raised Declined, which cannot be stored")

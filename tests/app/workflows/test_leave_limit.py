@@ -1,5 +1,8 @@
 """``leave_limit()`` returns a run's permit before its end, and the cancel of a run that is queued again."""
 
+import asyncio
+import contextlib
+
 import pytest
 
 import quorate.app as q
@@ -112,3 +115,119 @@ async def test_run_keeps_its_permit_until_the_app_is_finalized_again(world, fina
     first = await world.start(world.Job, "first", script=leave_and_wait)
     second = await world.start(world.Job, "second", script=wait_for_go)
     assert await statuses(world, first, second) == ["running", "queued"]
+
+
+async def hold_the_permit(world):
+    holder = await world.start(world.Job, "holder", script=wait_for_go)
+    assert await statuses(world, holder) == ["running"]
+    return holder
+
+
+@limited(None, ONE)
+async def test_repair_behind_the_cancel_of_a_deadline_does_not_stay_queued(world):
+    async def script(self, input):
+        await self.leave_limit()
+        try:
+            await self.go.wait()
+        except q.Canceled:
+            assert not bugs
+            raise
+
+    bugs = ["in the handler"]
+    run = await world.start(world.Job, "run", script=script, deadline=10)
+    await world.rig.clock.advance(20)
+    assert await statuses(world, run) == ["stuck"]
+    bugs.clear()
+    await run.resume(from_step=1)
+    assert await statuses(world, run) == ["canceled"]
+    await hold_the_permit(world)
+
+
+@limited(None, ONE)
+async def test_run_that_has_caught_its_cancel_without_a_permit_queues_at_its_restart(world):
+    async def script(self, input):
+        await self.leave_limit()
+        with contextlib.suppress(q.Canceled):
+            await self.go.wait()
+        self.restart(input)
+
+    run = await world.start(world.Job, "run", script=script)
+    await hold_the_permit(world)
+    await run.signal(world.Job.go, None)
+    assert await statuses(world, run) == ["queued"]
+    await run.cancel()
+    assert await statuses(world, run) == ["queued"]
+
+
+@limited(None, ONE)
+async def test_second_cancel_does_not_skip_the_queue(world):
+    async def script(self, input):
+        with contextlib.suppress(q.Canceled):
+            await self.go.wait()
+        await self.do("flaky")
+
+    world.acts["flaky"] = fail
+    run = await world.start(world.Job, "run", script=script)
+    await world.rig.settle()
+    await run.cancel()
+    await hold_the_permit(world)
+    await run.resume()
+    await run.cancel()
+    assert await statuses(world, run) == ["queued"]
+
+
+async def fail_during_a_clean_up(self, input):
+    async def clean_up():
+        try:
+            await self.go.wait()
+        finally:
+            await self.sleep(100)
+
+    task = asyncio.ensure_future(clean_up())
+    return await self.do("flaky"), task.cancel()
+
+
+@limited(None, ONE)
+async def test_resumed_run_with_a_pending_cancel_needs_no_permit(world):
+    world.acts["flaky"] = fail
+    run = await world.start(world.Job, "run", script=fail_during_a_clean_up)
+    await world.rig.settle()
+    await run.cancel()  # too late: run() has raised
+    await world.rig.clock.advance(200)
+    await hold_the_permit(world)
+    await run.resume()
+    await world.rig.clock.advance(200)
+    assert await statuses(world, run) == ["canceled"]
+
+
+@pytest.mark.parametrize("from_step", [None, 1])
+@pytest.mark.parametrize(("is_canceled", "status"), [(False, "completed"), (True, "canceled")])
+@limited()
+async def test_new_deadline_takes_back_only_the_cancel_of_the_old_one(world, from_step, is_canceled, status):
+    world.acts["flaky"] = fail
+    run = await world.start(world.Flow, "run", script=fail_during_a_clean_up, deadline=10)
+    await world.rig.clock.advance(20)
+    if is_canceled:
+        await run.cancel()
+    await world.rig.clock.advance(200)
+    assert await statuses(world, run) == ["failed"]
+    del world.acts["flaky"]
+    await run.resume(from_step=from_step, deadline=3600)
+    await world.rig.clock.advance(200)
+    assert await statuses(world, run) == [status]
+
+
+@limited(ONE)
+async def test_operator_frees_the_ticket_of_a_compensation_behind_a_bug(world):
+    async def script(self, input):
+        self.on_failure(self.ask, "undo")
+        raise KeyError(await self.do("work"))
+
+    await world.model.pause(float("inf"))
+    run = await world.start(world.Flow, "run", script=script)
+    assert await statuses(world, run) == ["stuck"]
+    await run.cancel()
+    await run.resume()
+    await world.expect(world.model, waiting_steps=1)
+    await run._call("terminate")
+    await world.expect(world.model, waiting_steps=0)

@@ -207,6 +207,8 @@ class RunRecord(RunHead, frozen=True, omit_defaults=True, kw_only=True):
     """Whether a call has left its result in a row, which the erasure has to hide."""
     waits_for_clean_up: bool = False
     """Whether the run waits for all clean-up of its tasks when it ends. Otherwise it ends as in Quorate 0.4."""
+    is_cancel_by_deadline: bool = False
+    """Whether only the deadline has asked for ``cancel``, so that a repair with a new deadline takes it back."""
     left_limit_at: int | None = None
     """After how many outcomes ``leave_limit()`` has returned the run's permit."""
     creator: tuple[str, int, int] | None = None

@@ -27,7 +27,8 @@ from quorate.app.workflows.replay.replay import Ending, Fault, Replay
 
 __all__ = [
     "become_stuck", "commit_turn", "drop_steps", "end", "enqueue", "erasure_time", "is_cancel_due", "leave_limit",
-    "must_leave_limit", "send_outcome", "set_position", "store_cancel", "store_results", "tell_limit", "tell_parents",
+    "must_leave_limit", "must_queue", "pending_cancel",
+    "send_outcome", "set_position", "store_cancel", "store_results", "tell_limit", "tell_parents",
 ]  # fmt: skip
 
 LINGER_STEPS: Final = 32
@@ -106,10 +107,17 @@ def store_results(run: Run, is_code_behind: bool = False) -> None:
             _add_outcome(run, open.key, entry, step is not None and step.scalars is not None and open.runner is None)
 
 
+def pending_cancel(run: Run) -> dict[str, Any]:
+    """Return the fields for a cancel that has not reached the code, unless a new deadline has taken its cause away."""
+    record = run.record
+    is_void = record.is_cancel_by_deadline and record.deadline is not None and run.now < record.deadline
+    return {"cancel": "", "is_cancel_by_deadline": False} if is_void else {"cancel": "requested"}
+
+
 def store_cancel(run: Run, code: Replay, *, is_code_behind: bool = False) -> None:
     """Add the cancel as the next outcome."""
     if not run.record.cancel:  # the deadline has passed, and its reminder must not cancel the run again
-        run.write().reminders += ((DEADLINE, None),)
+        run.change(is_cancel_by_deadline=True).reminders += ((DEADLINE, None),)
     run.change(cancel="raised")
     entry = code.cancel_entry(run.now, cancels_tasks=run.world.is_finalized)
     entry.shares_commit = is_code_behind
@@ -231,7 +239,7 @@ def _restart(run: Run, input: bytes, rows: Rows) -> None:
         run.actions.append(Warn(_IGNORED_CANCEL))
     run.unload()
     run.is_late = False  # a run that has caught its cancel and restarted gets no second one
-    if record.left_limit_at is not None and run.program.limit is not None and not run.record.cancel:
+    if (record.admitted or record.left_limit_at is not None) and run.world.has_newest_forms and must_queue(run):
         enqueue(run, run.now)
     else:
         run.phase, run.outcomes = "starting", [(INPUT, entry)]
@@ -319,6 +327,12 @@ def tell_limit(run: Run, method: str, *arguments: object) -> None:
     """Send a message about this run to the server of its limit."""
     name = name_run(run.program.name, run.record.token, run.id)
     run.write().messages += (Message(PREFIX + run.record.limit, b"", method, (name, *arguments)),)
+
+
+def must_queue(run: Run) -> bool:
+    """Return whether a run that goes on after a restart or a repair needs a permit. A pending cancel needs none."""
+    is_exempt = run.record.cancel == "requested" and run.world.has_newest_forms
+    return run.program.limit is not None and not run.record.limit and not is_exempt
 
 
 def enqueue(run: Run, since: float) -> None:

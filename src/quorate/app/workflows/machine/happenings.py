@@ -188,7 +188,7 @@ def _take_code(run: Run, event: Loaded) -> None:
     for name, entry in entries.items():
         if name.startswith(CHILD):
             waits_of(run).add_child(name[len(CHILD) :], entry)
-    run.permits = () if code.fault is not None else code.steps
+    run.permits = code.steps
     # A failure whose commit was lost is not in the step's entry, and is not listed any more.
     run.problems = {entry.name: _problem_of(entry) for entry in run.steps.paused.values() if entry.failures}
     run.actions.append(LOOK_AGAIN)

@@ -15,7 +15,7 @@ import msgspec
 from quorate.app.core.records.runs import JournalEntry
 from quorate.app.workflows.journal.commit import SIGNALS, Message
 from quorate.app.workflows.journal.records import Parent
-from quorate.app.workflows.machine.commits import enqueue, store_results
+from quorate.app.workflows.machine.commits import enqueue, must_queue, pending_cancel, store_results
 from quorate.app.workflows.machine.decision import Action, ReadJournal, RetractItems
 from quorate.app.workflows.machine.repair import RepairBatch, plan_repair
 from quorate.app.workflows.machine.run import ASK_FOR_TURN, NO_PROBLEMS, Run
@@ -75,13 +75,13 @@ def _queue_again(run: Run) -> None:
     """The repair forgets ``leave_limit()``. It is planned again when the run has been admitted."""
     run.change(left_limit_at=None)
     run.repair = None
-    if run.program.limit is not None and run.record.cancel != "requested":
+    if must_queue(run):
         enqueue(run, run.now)
 
 
 def _rewrite(batch: RepairBatch, run: Run) -> None:
     if batch.fields:
-        run.change(**batch.fields)
+        run.change(**batch.fields | (pending_cancel(run) if "cancel" in batch.fields else {}))
     if batch.entries:
         run.write().replaced += tuple(batch.entries.items())
     for outcome in batch.unread:

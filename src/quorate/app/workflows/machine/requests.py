@@ -19,6 +19,8 @@ from quorate.app.workflows.machine.commits import (
     enqueue,
     erasure_time,
     leave_limit,
+    must_queue,
+    pending_cancel,
     send_outcome,
     tell_limit,
     tell_parents,
@@ -98,13 +100,21 @@ def refuse_ended(run: Run, event: object = None) -> None:
     raise RunEnded(f"{run.shown} has ended as {run.record.status}, so nothing was changed")
 
 
+@on(Cancel, *CLOSING)
+@on(Start, *CLOSING)
+@on(Signal, *CLOSING)
+@on(Resume, *CLOSING)
+@on(Terminate, *CLOSING)
+@on(Admit, *CLOSING)
+@on(Follow, *CLOSING)
+@on(ReturnOutcome, *CLOSING)
+@on(ChildEnded, *CLOSING)
+@on(Remind, *CLOSING)
+@on(DelayEnded, *CLOSING)
+@on(DeadlinePassed, *CLOSING)
 def _refuse_while_moving(run: Run, event: Request) -> None:
     """A run that is moving takes no request, not even a cancel. The sender repeats it, and the next owner decides."""
     raise Moved(f"{run.shown} is being deactivated")
-
-
-for _request in Request.__subclasses__():
-    on(_request, *CLOSING)(_refuse_while_moving)
 
 
 # Start, and the time until a run begins
@@ -170,7 +180,7 @@ def _apply_options(run: Run, options: StartOptions) -> None:
     commit = run.change(group=options.group, priority=options.priority or 0, deadline=deadline)
     if deadline is not None:
         commit.reminders += ((DEADLINE, deadline),)
-    if options.after or _is_late(run):
+    if options.after or _awaits_deadline_reminder(run):
         run.phase = "delayed"
         run.change(is_queued=True, is_waiting=True, begins=run.now + options.after)
         commit.reminders += ((START, run.record.begins),)
@@ -178,16 +188,17 @@ def _apply_options(run: Run, options: StartOptions) -> None:
         enqueue(run, run.now)
 
 
-def _is_late(run: Run) -> bool:
-    """Return whether the deadline has passed. Such a run stays queued until the deadline's reminder cancels it."""
+def _awaits_deadline_reminder(run: Run) -> bool:
+    """Return whether the deadline has passed, and its reminder has yet to cancel the run, which must not begin."""
     record = run.record
-    return record.deadline is not None and record.deadline <= run.now and not record.has_ignored_cancel
+    has_passed = record.deadline is not None and record.deadline <= run.now
+    return has_passed and not (record.cancel or record.has_ignored_cancel)
 
 
 @on(DelayEnded, "delayed")
 def _end_delay(run: Run, event: DelayEnded) -> None:
     _forget_delay(run, event)
-    if _is_late(run):
+    if _awaits_deadline_reminder(run):
         return
     if run.program.limit is None:
         _begin(run)
@@ -206,7 +217,7 @@ ignore(Admit, "absent", "delayed", "asleep", *WORKING, *STUCK, *OVER)  # it has 
 @on(Admit, "queued")
 def _admit(run: Run, event: Admit) -> None:
     record, limit = run.record, run.program.limit
-    if record.token != event.token or _is_late(run):
+    if record.token != event.token or _awaits_deadline_reminder(run):
         return
     if limit is not None and limit.name != record.limit:  # a deployment has given the workflow another limit
         tell_limit(run, "leave")
@@ -234,12 +245,14 @@ def _cancel_queued(run: Run, event: Cancel | DeadlinePassed) -> None:
     """A run that has never begun ends at once, without running any code.
 
     One that is queued again, after a repair or a restart, may have something to undo. It leaves the queue, and gets the
-    cancel as a running one does, without a permit.
+    cancel as a running one does, without a permit. Until the app has the newest forms, it ends at once too.
     """
-    if (run.record.admitted or run.record.repairs) and run.world.has_newest_forms:
-        leave_limit(run)
-        _begin(run)
-        _request_cancel(run, event)
+    has_begun = run.record.admitted or run.record.repairs
+    if has_begun and run.world.has_newest_forms:
+        if not run.record.cancel:  # a second cancel does nothing
+            leave_limit(run)
+            _begin(run)
+            _request_cancel(run, event)
     else:
         reason = " because its deadline has passed" if isinstance(event, DeadlinePassed) else ""
         run.change(cancel="raised")
@@ -254,8 +267,10 @@ def _request_cancel(run: Run, event: Cancel | DeadlinePassed) -> None:
     the record, so it also reaches the next owner of a run that begins to move before its code has got it.
     """
     if not run.record.cancel:
-        run.change(cancel="requested")
+        run.change(cancel="requested", is_cancel_by_deadline=isinstance(event, DeadlinePassed))
         _wake(run)
+    elif run.record.is_cancel_by_deadline and isinstance(event, Cancel):
+        run.change(is_cancel_by_deadline=False)  # so that a new deadline does not take it back
 
 
 @on(DeadlinePassed, "absent", *OVER)
@@ -444,9 +459,11 @@ def _resume_stuck(run: Run, event: Resume) -> None:
 def _resume_failed(run: Run, event: Resume) -> None:
     _begin_repair(run, event)
     run.is_late = False
+    if run.record.cancel == "requested":
+        run.change(**pending_cancel(run))
     if run.record.deadline is not None:
         run.write().reminders += ((DEADLINE, run.record.deadline),)
-    if run.program.limit is not None and run.record.left_limit_at is None:
+    if run.record.left_limit_at is None and must_queue(run):
         enqueue(run, run.now)
         return
     run.phase = "asleep"

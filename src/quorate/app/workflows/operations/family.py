@@ -111,8 +111,8 @@ async def check_repair(driver: Driver, engine: Engine, from_step: int | None, *,
 
     if refusal := next(filter(None, await _ask_all(check, sorted(children))), ""):
         raise InvalidArgument(
-            f"{shown} has failed because of its child, and nothing was changed: {refusal}. Repair the child first, or "
-            "resume this run with from_step= (--from-step)"
+            f"{shown} has failed because of its child, and nothing was changed: {refusal}. Resume this run with "
+            "from_step= (--from-step), after you have repaired that child if it can be"
         )
     return position
 

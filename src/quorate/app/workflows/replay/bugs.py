@@ -42,6 +42,11 @@ def describe_bug(program: Program, error: BaseException, subject: str) -> Fault:
         error = next(member for member in members if store_error(member, exceptions) is None)
     line = program.line_in(reversed(list(traceback.walk_tb(error.__traceback__))))
     reason = f"{subject} raised {type(error).__name__}: {exceptions.text_of(error)}".removesuffix(": ")
+    if exceptions.is_declared(error):
+        reason = (
+            f"{subject} raised {type(error).__name__}, which cannot be stored because its arguments or attributes are "
+            "too large or cannot be encoded: correct them, and resume the run"
+        )
     if type(error) is RuntimeError and _is_from_asyncio(error):
         reason += "; if it awaits an object of the worker's event loop, move that into a @q.step"
     return Fault(shorten(reason), line or program.first_line, error)
