@@ -382,10 +382,17 @@ class Model:
     async def map(self, function, items, *, window, return_exceptions=False):
         """However it ends, it cancels each open item once, and waits for all of them."""
         tasks, pending = [], collections.deque(items)
+
+        async def begin(item):
+            """The manual says that no item begins after the first error."""
+            if not return_exceptions and any(task.done() and (task.cancelled() or task.exception()) for task in tasks):
+                raise asyncio.CancelledError
+            return await _call(function, item)
+
         try:
             while pending or not all(task.done() for task in tasks):
                 while pending and sum(not task.done() for task in tasks) < window:
-                    tasks.append(self._loop.create_task(_call(function, pending.popleft())))
+                    tasks.append(self._loop.create_task(begin(pending.popleft())))
                 open_tasks = [task for task in tasks if not task.done()]
                 await asyncio.wait(open_tasks, return_when=asyncio.FIRST_COMPLETED)
                 for task in open_tasks:

@@ -146,13 +146,12 @@ class RunningAttempts:
         if self.permits is not None:
             self.permits.release_all(keys)
 
-    def park_permits(self) -> None:
-        """Leave the waiting steps to the worker, because the run is unloaded."""
+    def park_permits(self, keys: Container[str]) -> None:
+        """Leave these waiting steps to the worker, because the run is unloaded."""
+        self.keep_permits(keys)
         permits, self.permits = self.permits, None
         if permits:
             permits.park(self.stored.record.timer)
-        elif permits is not None:
-            permits.release_all()
 
     def queued_entries(self, steps: dict[str, Step]) -> Iterator[tuple[str, JournalEntry]]:
         """Yield what an operator sees of the steps that wait for permits."""

@@ -121,6 +121,9 @@ class Driver:
         if self._commit is not None:
             self._watch_request()
         while (event := self._next_event()) is not None:
+            if self._has_turn and type(event) is events.Committed:  # only now, so that no request overtakes this event
+                self._engine.failing_since = None
+                self._end_turn()
             try:
                 decision = self._decide(event)
                 if decision.commit is not None:
@@ -223,7 +226,7 @@ class Driver:
             engine.environment.problems.set_steps(owned, key, holds.problems)
         if not holds.is_active and self._attempts is not None and self._hold is not None:
             if self._attempts.permits is not None:
-                self._attempts.park_permits()
+                self._attempts.park_permits(holds.permits or ())
             self._activation.release_hold(self._hold)
             self._attempts = self._hold = None  # leaves no cycle
             if self._gone is not None and not self._gone.done():
@@ -274,10 +277,6 @@ class Driver:
 
     def _on_commit(self, commit: Commit, error: BaseException | None) -> None:
         self._send(events.Committed(commit) if error is None else events.Abort(error))
-        if self._has_turn:
-            self._end_turn()
-            if error is None:
-                self._engine.failing_since = None
 
     def _watch_request(self) -> None:
         async def wait(commit: Commit) -> None:
