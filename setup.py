@@ -142,7 +142,7 @@ def extensions() -> list[Extension]:
         compiler_directives=directives | unchecked,
         **options,
     )
-    typed = [str(path.with_suffix(".py")) for path in sorted(Path("src/quorate/app").rglob("*.pxd"))]
+    typed = [str(path.with_suffix(".py")) for path in sorted(Path("src/quorate/app/workflows").rglob("*.pxd"))]
     modules += cythonize(
         typed,
         # This is Python, so it keeps the checks and the arithmetic of Python.

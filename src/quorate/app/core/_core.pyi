@@ -126,6 +126,15 @@ class Context(Steps):
     has_written: bool
     def __init__(self, name: str) -> None: ...
 
+@final
+class StepContext(Context):
+    program: Any
+    run_id: str
+    step_id: str
+    attempt: int
+    mistake: tuple[str, str] | None
+    emit: Callable[[str, bytes], Coroutine[Any, Any, None]]
+
 # The caller
 
 @disjoint_base
@@ -190,6 +199,7 @@ class BaseMethod:
     _decode_result: Callable[[Any], Any]
     def encode_arguments(self, arguments: _Arguments, named: _Named) -> bytes: ...
     def encode_message(self, arguments: _Arguments, named: _Named) -> bytes: ...
+    def start_encoded(self, component: Any, data: bytes) -> Any: ...
     def decode_result(self, data: msgspec.Raw | bytes) -> Any: ...
     def decode_arguments(self, data: msgspec.Raw | bytes) -> _Arguments: ...
     def start(self, component: Any, arguments: _Arguments) -> Any: ...

@@ -10,19 +10,13 @@ cdef class Context(Steps):
     code does.
     """
 
-    cdef public object name
-    cdef public object runtime  # set when the code starts
-    cdef public object deadline  # a time, or None
-    cdef public tuple chain  # the components that wait for it, outermost first; calling one of them would never end
-    cdef public object task  # None during the first step
-    cdef public object call_id
-    cdef public object barrier  # set if it can see changes that are not durable yet; waits until they are
-    cdef public object refusal  # why its writes are refused
-    cdef public int open_calls  # how many of its nested idempotent calls may still be running
-    cdef public bint is_read, is_stream, has_called, has_written
-
     def __init__(self, name):
         self.name, self.chain = name, ()
+
+
+@cython.final
+cdef class StepContext(Context):
+    """The context of one attempt at a ``@step``."""
 
 
 cdef inline Context current_context():

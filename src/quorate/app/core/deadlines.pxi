@@ -12,11 +12,6 @@ cdef class Deadlines:
     dict entry.
     """
 
-    cdef readonly object loop
-    cdef readonly dict _waiting
-    cdef double next_at
-    cdef object timer
-
     def __init__(self, loop):
         self.loop, self._waiting, self.next_at = loop, {}, INFINITY
 

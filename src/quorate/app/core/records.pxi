@@ -7,7 +7,6 @@
 cdef extern from *:
     """
     #include <structmember.h>
-    typedef struct { PyObject_HEAD PyObject *slots[]; } Record;
     typedef Record AddressRecord, CallRecord, CallIdRecord, ClaimRecord, CommitRecord, EntryRecord, HeadRecord;
     typedef Record ExtraRecord, ReceiptRecord, ReplyRecord, ResultRecord, StoredMessageRecord;
     static uint8_t ADDRESS[32], CALL[32], CALL_ID[32], CLAIM[32], COMMIT[32], ENTRY[32], HEAD[32], REPLY[32], RESULT[32];

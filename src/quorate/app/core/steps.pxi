@@ -68,8 +68,6 @@ cdef class Steps:
     machine with its result.
     """
 
-    cdef object awaiting  # the iterator that the machine waits for; None before the start and after the end
-
     cdef object proceed(self, object value):
         """Go on with the result of what was awaited, or with None at the start."""
         raise NotImplementedError

@@ -80,6 +80,16 @@ cdef class BaseMethod:
             decoded = self.decode_arguments(data)
         return self._without_dropped(data, decoded, self._bind(arguments, named)) if self._has_records else data
 
+    def start_encoded(self, component, data):
+        """Do what ``decode_arguments`` and then ``start`` do."""
+        try:
+            arguments = self._decode_exact(data)
+        except msgspec.DecodeError:
+            arguments = None
+        if arguments is None or self.keywords:
+            return self.start(component, self.decode_arguments(data))
+        return PyObject_CallObject(self.function, (component,) + <tuple?>arguments)
+
     def decode_result(self, data):
         """Decode a result into the annotated type. Raises CallFailed otherwise, because the method has run."""
         return self.unpack(data)

@@ -15,6 +15,8 @@ cdef extern from *:
     object swap_finalizer(object hook)
 
 cdef object SET_RUNNING_LOOP = asyncio._set_running_loop, CURRENT_TASK = asyncio.current_task
+if sys.version_info < (3, 12):  # there it is a Python function around this table
+    CURRENT_TASK = asyncio.tasks._current_tasks.get
 cdef object GET_ERROR = sys.exc_info, GET_FRAME = sys._getframe
 
 CALLBACKS_MAX = 200_000  # between two outcomes; code that polls with asyncio.sleep(0) would block its worker
@@ -24,9 +26,6 @@ cdef str KEEPS_YIELDING = "run() keeps yielding without a step: wait for a step,
 @cython.final
 cdef class Callback:
     """Takes the place of an ``asyncio.Handle``."""
-
-    cdef object function, variables
-    cdef tuple arguments
 
     def cancel(self):
         """See ``asyncio.Handle``."""
@@ -39,21 +38,6 @@ cdef class Callback:
 
 cdef class BaseRunLoop:
     """Runs callbacks only inside :meth:`drain`."""
-
-    cdef readonly dict tasks  # the unfinished ones, in the order of their creation
-    cdef readonly list failed  # the tasks that have ended with an exception which nothing had asked for by then
-    cdef readonly list watchers
-    cdef readonly object outer_frame  # while the code runs: the innermost frame of the worker
-    cdef public double now
-    cdef public bint is_draining, is_quiet, tracks_clean_up
-    cdef readonly object refuse, _start_timer
-    cdef public int64_t _next_hash  # of a task; runs differ, because asyncio keeps the tasks of all loops in one set
-    cdef public list _interrupted  # the callbacks of canceled futures that have yet to be sorted, or None
-    cdef readonly list _ready
-    cdef readonly Py_ssize_t _done  # how many callbacks at its front have been taken
-    cdef readonly object _outer_error
-    cdef object outer, outer_task, outer_first_iteration, outer_finalizer
-    cdef Py_ssize_t callbacks_max
 
     _create_other_task = _call_watched = _close_generator = call_exception_handler = abstract
 

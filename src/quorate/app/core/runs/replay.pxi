@@ -24,17 +24,6 @@ cdef bint are_scalars(tuple arguments) except -1:
 cdef class Step:
     """Something that the code of a run awaits. ``key`` identifies it in the journal."""
 
-    cdef public str kind, name, target, line, key
-    cdef public str source  # the signal, or the step that has asked a child for its outcome
-    cdef public bytes arguments, shape
-    cdef public object decode  # for its outcome; None if its method does that
-    cdef public object headers, future, method, policy, reference, until
-    cdef public double since
-    cdef public int64_t position  # how many outcomes the code had seen when it began the step
-    cdef public bint is_abandoned, is_compensation
-    cdef readonly tuple scalars  # its arguments, if ``digest_of_scalars`` gives their digest
-    cdef bytes known_digest
-
     def __init__(self, str kind, str name, str line, decode):
         self.describe(kind, name, line, decode)
 
@@ -60,10 +49,6 @@ cdef class Step:
 cdef class Ending:
     """How a run has ended: with a result, with an error, or with the input of a restart."""
 
-    cdef readonly object value, error
-    cdef readonly bint is_restart
-    cdef readonly Py_ssize_t size  # of its value or of its declared error
-
     def __init__(self, value=b"", error=None, bint is_restart=False):
         self.value, self.error, self.is_restart = value, error, is_restart
         self.size = len(value) + (0 if error is None else len(error.declared))
@@ -72,30 +57,6 @@ cdef class Ending:
 @cython.nonecheck(True)
 cdef class BaseReplay:
     """One execution of ``run``, and its steps."""
-
-    cdef readonly object program, instance
-    cdef readonly str id
-    cdef readonly BaseRunLoop loop
-    cdef readonly dict steps, waits  # those without an outcome
-    cdef public list changed  # the keys of new and of abandoned steps
-    cdef public list new_waits
-    cdef public list held  # until the last outcome is durable: the functions that log what the code has logged since
-    cdef public list emitted  # the items that the driver has not taken yet, each with its last_emit, output and line
-    cdef public int64_t position
-    cdef public bint is_canceled, is_ending, is_unloaded, _has_ended_tasks
-    cdef public object fault
-    cdef public object warning  # a mistake that does no harm to the run
-    cdef public object must_not_complete  # None, or a function that says whether a cancel waits for the code
-    cdef public Ending ending
-    cdef public object _patches, _timers, _cancellation, _settled, _restart  # each is None until the run needs it
-    cdef public int64_t _begun
-    cdef readonly dict _counts
-    cdef readonly list _compensations
-    cdef readonly RunRecord _record
-    cdef readonly object _main
-    cdef Context context
-    cdef dict methods, lines
-    cdef int64_t begun_max
 
     line = refuse = can_cancel_bug = _run = _prepare = _await = _may_begin = _deliver_any = _check_tasks = abstract
     _refuse_outcome = _refuse_call = _start_timer = _load_patches = _unload_tasks = abstract
@@ -178,7 +139,7 @@ cdef class BaseReplay:
 
     # For the driver
 
-    cpdef begin(self, JournalEntry input):
+    def begin(self, JournalEntry input not None):
         """Run the code until it first waits."""
         self.loop.now = max(<double>(input.resumed or input.started), <double>self._record.admitted)
         BaseReplay._start_main(self, self._run(input.value))
@@ -199,7 +160,7 @@ cdef class BaseReplay:
         finally:
             PyContext_Exit(variables)
 
-    cpdef unload(self):
+    def unload(self):
         """End the tasks without any effect. Returns a fault if they cannot be ended."""
         self.is_unloaded = self.loop.is_quiet = True
         if (self.loop.tasks or self.loop.watchers) and (fault := self._unload_tasks()) is not None:
@@ -208,12 +169,15 @@ cdef class BaseReplay:
         self.context.barrier = self._timers = self._cancellation = self._main = self.must_not_complete = None
         (<object>self.context).replay = None  # leaves no cycle
 
-    cpdef bint has_new_patches(self) except -1:
+    def has_new_patches(self):
         """Return whether ``take_patches`` has something new to store."""
         return self._patches is not None and self._patches.has_changed
 
-    cpdef deliver(self, str key, JournalEntry entry):
+    def deliver(self, str key, JournalEntry entry not None):
         """Deliver an outcome, and run the code until it waits again. After a bug, all must still be delivered."""
+        self.deliver_one(key, entry)
+
+    cdef deliver_one(self, str key, JournalEntry entry):
         cdef dict open_steps = self.steps if self._timers is not None or key in self.steps else self.waits
         cdef Step step = open_steps.get(key)
         if self.fault is None or entry.kind == "cancel":
@@ -252,7 +216,7 @@ cdef class BaseReplay:
                 key, entry = <tuple>outcomes[at]
                 if at > start and (self.fault is not None or not (entry.value or entry.error)):
                     return at
-                BaseReplay.deliver(self, key, entry)
+                self.deliver_one(key, entry)
         finally:
             self.loop.leave()
         return end

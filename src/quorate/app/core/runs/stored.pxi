@@ -36,18 +36,13 @@ cdef bint leaves_result_row() except -1:
     return not (context.call_id.number or isinstance(context, BaseIncomingMessage))
 
 
+cdef inline BaseKeyState key_of(BaseStoredRun stored):
+    return (<BaseStateView?>stored.state).key
+
+
 @cython.nonecheck(True)
 cdef class BaseStoredRun:
     """One run in the state of its key. The methods that add to changes need a key that ``is_prepared``."""
-
-    cdef readonly BaseStateView state
-    cdef public RunRecord record  # None unless the run exists
-    cdef readonly Py_ssize_t value_max  # the size of the largest input, result or signal
-    cdef readonly object entries_max  # how many entries of the journal fit into a commit
-    cdef readonly object _clock
-    cdef object retention
-    cdef public str _last_line
-    cdef Py_ssize_t head_bytes_max
 
     def __init__(self, BaseStateView state not None, retention, clock):
         store = state.key.store
@@ -60,15 +55,16 @@ cdef class BaseStoredRun:
 
     cpdef bint is_prepared(self) except -1:
         """Return whether a write need not wait for ``prepare``."""
-        return self.state.key.is_loaded and not self.state.key.latest.has_bundle
+        return key_of(self).is_loaded and not key_of(self).latest.has_bundle
 
     cpdef bint is_durable(self) except -1:
         """Return whether all that this instance has written is durable."""
-        return not self.state.key.transaction and self.state.pending is None and self.state.refusal is None
+        cdef BaseStateView state = self.state
+        return not state.key.transaction and state.pending is None and state.refusal is None
 
     def is_absent(self):
         """Return whether it is known without waiting that the key has no run."""
-        return self.state.key.is_loaded and not (self.state.key.queue or self.state.key.latest.value)
+        return key_of(self).is_loaded and not (key_of(self).queue or key_of(self).latest.value)
 
     # The record
 
@@ -79,8 +75,8 @@ cdef class BaseStoredRun:
             record = REPLACE(record, has_results=True)
         value = (RAW(ENCODE(record)),)
         changes.fields["schema"], changes.fields["value"] = SCHEMA, value
-        if (indexer := self.state.key.slot.indexer) is not None:  # so that the commit need not decode it
-            indexer.check(SCHEMA, value, self.state.key.shown, record)
+        if (indexer := key_of(self).slot.indexer) is not None:  # so that the commit need not decode it
+            indexer.check(SCHEMA, value, key_of(self).shown, record)
         due = due_time(record)
         if due or due != due_time(old):  # a time is written again, because its reminder may have just been delivered
             changes.add(reminder(TIMER, due))
@@ -100,7 +96,7 @@ cdef class BaseStoredRun:
         Once a journal has a row, all its entries but the last get one, because they may replace a row. An open
         transaction has the head to itself.
         """
-        cdef BaseKeyState key = self.state.key
+        cdef BaseKeyState key = key_of(self)
         cdef bint is_end = name == END_NAME
         cdef bint has_rows = JOURNAL_MAP in (key.latest.generations or ()) or JOURNAL_MAP in changes.generations
         cdef Py_ssize_t size
@@ -123,11 +119,11 @@ cdef class BaseStoredRun:
                 if short_form is not None:
                     self._last_line = entry.line
                 return
-        BaseStoredRun.add_row(self, changes, JOURNAL_MAP, name, ENCODE(entry))
+        self.add_row(changes, JOURNAL_MAP, name, ENCODE(entry))
 
-    cpdef add_row(self, Changes changes, str map, str name, bytes data):
+    def add_row(self, Changes changes not None, str map not None, str name not None, bytes data):
         """Add a row of a map to changes, or its deletion."""
-        cdef BaseKeyState key = self.state.key
+        cdef BaseKeyState key = key_of(self)
         generation = changes.generations.get(map, key.latest.generation(map))
         if map not in (key.latest.generations or ()):
             changes.generations[map] = generation

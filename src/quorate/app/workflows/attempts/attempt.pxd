@@ -1,13 +1,33 @@
 cimport cython
 
+from quorate.app.core._core cimport JournalEntry, Step, StepContext
+from quorate.app.workflows.attempts.engine cimport Engine
+from quorate.app.workflows.journal.stored cimport StoredRun
+
+cdef object current
+
+
+cdef class Site:
+    cdef readonly Engine engine
+    cdef readonly StoredRun stored
+    cdef readonly object program, extensions, activation
+
 
 @cython.final
 cdef class Attempt:
-    cdef readonly object entry, key, step, instance, fault
+    cdef readonly JournalEntry entry
+    cdef readonly Step step
+    cdef readonly object key, instance, fault
     cdef public object task
     cdef readonly bint is_inherited, has_result, is_executing, is_stopped
-    cdef object _site, _id, _tickets, _interruptible, _trial
-    cdef bint _is_abandoned, _is_late
+    cdef Site _site
+    cdef object _id, _tickets, _trial, _threads, _finishes
+    cdef bint _is_abandoned, _is_interruptible, _is_late
 
-    cdef _run_step(self)
+    cdef _succeed(self, bytes value)
+    cdef bint _needs_trial(self)
+    cdef StepContext _open_context(self)
+    cdef _close_context(self, StepContext context, failure)
+    cdef _take_result(self, StepContext context, result)
+    cdef _start_code(self, StepContext context)
     cdef _encode_result(self, result)

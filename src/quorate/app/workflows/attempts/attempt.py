@@ -7,16 +7,15 @@ reminder to that time.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import functools
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from types import MappingProxyType
-from typing import Any, Final, Protocol
+from typing import Any, Final
 
 import msgspec
 
-from quorate.app.core._core import MESSAGE_SECONDS
+from quorate.app.core._core import MESSAGE_SECONDS, Step, StepContext
 from quorate.app.core.records.call_id import fingerprint
 from quorate.app.core.records.failures import ENCODING_ERRORS
 from quorate.app.core.records.runs import AttemptFailure, Error, JournalEntry
@@ -37,8 +36,8 @@ from quorate.app.workflows.attempts.engine import Engine
 from quorate.app.workflows.journal.commit import Commit
 from quorate.app.workflows.journal.records import shorten
 from quorate.app.workflows.journal.stored import StoredRun
-from quorate.app.workflows.replay.program import STORED_BYTES_MAX, Program, StepContext
-from quorate.app.workflows.replay.replay import Fault, Step, different_arguments, is_workflow
+from quorate.app.workflows.replay.program import STORED_BYTES_MAX, Program
+from quorate.app.workflows.replay.replay import Fault, different_arguments, is_workflow
 from quorate.errors import CallFailed, InvalidArgument, QuorateError, Unreachable
 
 __all__ = ["Attempt", "Site"]
@@ -56,24 +55,33 @@ def _id_within_run(key: str, generation: int) -> str:
     return (fingerprint(key, generation) if generation else fingerprint(key))[:16]
 
 
-class Site(Protocol):
-    """What the attempts of a loaded run share. ``running.py`` implements it."""
+class Site:
+    """What the attempts of a loaded run share. ``running.py`` completes it."""
 
-    engine: Engine
-    program: Program
-    activation: Activation
-    stored: StoredRun
+    __slots__ = ("activation", "engine", "extensions", "program", "stored")
 
-    def on_end(self, attempt: Attempt) -> None: ...
-    def on_error(self, attempt: Attempt, error: QuorateError) -> None: ...
+    def __init__(self, engine: Engine, program: Program, activation: Activation, stored: StoredRun) -> None:
+        self.engine = engine
+        self.program = program
+        self.extensions = program.extensions
+        self.activation = activation
+        self.stored = stored
+
+    def on_end(self, attempt: Attempt) -> None:
+        """Note that an attempt has ended."""
+        raise NotImplementedError
+
+    def on_error(self, attempt: Attempt, error: QuorateError) -> None:
+        """Note that an attempt could not write to the run's store."""
+        raise NotImplementedError
 
 
 class Attempt:
     """The next attempt at a step. ``is_inherited``: the step may have been running when a worker died."""
 
     __slots__ = (
-        "_id", "_interruptible", "_is_abandoned", "_is_late", "_site", "_tickets", "_trial", "entry", "fault",
-        "has_result", "instance", "is_executing", "is_inherited", "is_stopped", "key", "step", "task",
+        "_finishes", "_id", "_is_abandoned", "_is_interruptible", "_is_late", "_site", "_threads", "_tickets", "_trial",
+        "entry", "fault", "has_result", "instance", "is_executing", "is_inherited", "is_stopped", "key", "step", "task",
     )  # fmt: skip
 
     def __init__(
@@ -103,7 +111,10 @@ class Attempt:
         self._id = f"{record.incarnation}-{_id_within_run(step.key, entry.generation)}"
         self._tickets = tickets
         self._is_abandoned = step.is_abandoned  # the flag of the step cannot serve, because unloading sets it too
-        self._interruptible: asyncio.Task[Any] | None = None
+        self._is_interruptible = False
+        self._threads: asyncio.Semaphore | None = None
+        """The semaphore for the workflow's threads, while the attempt holds it."""
+        self._finishes: Sequence[Finish] = ()
         self._trial: Trial | None = None
 
     @property
@@ -118,8 +129,8 @@ class Attempt:
 
     def _interrupt(self) -> None:
         """Cancel the user's code or the wait for a reply. A thread cannot be canceled, so the attempt waits for it."""
-        if self._interruptible is not None:
-            self._interruptible.cancel()
+        if self._is_interruptible:
+            self.task.cancel()
 
     def abandon(self) -> None:
         """Interrupt the attempt once, because the run has given its step up. It still gets a result."""
@@ -136,17 +147,28 @@ class Attempt:
         """Make the attempt, set ``has_result`` if ``entry`` has one, and tell the site."""
         site, step, entry = self._site, self.step, self.entry
         try:
-            if site.program.extensions.injectors:
-                site.program.extensions.resume(step.headers)
+            if site.extensions.injectors:
+                site.extensions.resume(step.headers)
             if not (self.is_stopped or self._is_abandoned or entry.error or entry.value):
-                self._interruptible = asyncio.current_task()
+                self._is_interruptible = True
                 try:
-                    await (self._run_step() if step.kind == "step" else self._run_call())
+                    if step.kind != "step":
+                        await self._run_call()
+                    elif not (self._needs_trial() or step.method.uses_thread) or await self._wait_for_start():
+                        context = self._open_context()
+                        try:
+                            result = await self._start_code(context)
+                        except BaseException as raised:
+                            self._take_error(context, raised)
+                        else:
+                            self._take_result(context, result)
                 except asyncio.CancelledError:
                     if not (self.is_stopped or self._is_abandoned):
                         raise
                 finally:
-                    self._interruptible, self.is_executing = None, False
+                    self._is_interruptible = self.is_executing = False
+                    if self._threads is not None:
+                        self._threads.release()
             if not entry.value and not self.is_stopped:
                 await self._settle_failure()
             if entry.until is None and (entry.value or (entry.error and not self.is_stopped)):
@@ -229,18 +251,20 @@ class Attempt:
 
     # Steps
 
-    def _run_step(self) -> Awaitable[None]:
+    def _needs_trial(self) -> bool:
         entry = self.entry
-        needs_trial = bool(self.is_inherited or entry.epoch or entry.is_alone or entry.level or entry.rounds)
-        return self._wait_and_invoke(needs_trial) if needs_trial or self.step.method.uses_thread else self._invoke()
+        return bool(self.is_inherited or entry.epoch or entry.is_alone or entry.level or entry.rounds)
 
-    async def _wait_and_invoke(self, needs_trial: bool) -> None:
+    async def _wait_for_start(self) -> bool:
+        """Wait for a thread and for the trial, as the step needs them. Return whether its code may run."""
         site = self._site
-        async with site.engine.threads[site.program] if self.step.method.uses_thread else contextlib.nullcontext():
-            if site.engine.is_stopping or (needs_trial and not await self._begin_trial()):
-                return
-            self.entry.started = site.engine.clock.now()
-            await self._invoke()
+        if self.step.method.uses_thread:
+            await site.engine.threads[site.program].acquire()
+            self._threads = site.engine.threads[site.program]
+        if site.engine.is_stopping or (self._needs_trial() and not await self._begin_trial()):
+            return False
+        self.entry.started = site.engine.clock.now()
+        return True
 
     def _set_mark(self, mark: TrialMark) -> None:
         entry = self.entry
@@ -260,13 +284,13 @@ class Attempt:
             return False
         await trial.begin(is_patient=True)
         self._trial, trial.on_cleared = trial, self._clear_mark
-        task, self._interruptible = self._interruptible, None  # interrupting a write would replace the instance
+        self._is_interruptible = False  # interrupting a write would replace the instance
         try:
             await self._store_mark()
         except BaseException:
             self.end_trial()
             raise
-        self._interruptible = task
+        self._is_interruptible = True
         return not (self.is_stopped or self._is_abandoned or site.engine.is_stopping)
 
     async def _store_mark(self) -> None:
@@ -288,61 +312,79 @@ class Attempt:
         self._trial = None
         self._set_mark(TrialMark())
 
-    async def _invoke(self) -> None:
-        site, step = self._site, self.step
-        program, engine = site.program, site.engine
-        finishes: list[Finish] = []
-        failure: CallFailed | None = None
-        decision: RetryAfter | GiveUp | None = None
-        context, is_declared = StepContext(step.name), False
+    def _open_context(self) -> StepContext:
+        """Enter the context of the step's code, and start its time."""
+        step, program, engine = self.step, self._site.program, self._site.engine
+        context = StepContext(step.name)
         context.runtime, context.deadline = engine.environment.runtime, time.monotonic() + step.policy.timeout
         context.program, context.run_id, context.step_id = program, self.instance.id, self._id
-        context.attempt, context.mistake = self.entry.attempts + 1, None
+        context.attempt = self.entry.attempts + 1
         current.set(context)
         if step.headers is not None:
             current_headers.set(step.headers)
-        engine.environment.deadlines.add(context.deadline, Attempt._time_out, self)
+        engine.deadlines.add(context.deadline, Attempt._time_out, self)
         engine.step_failures[program].total += 1
         self.is_executing = True
-        try:
-            result = await self._start_code(context, finishes)
-        except GeneratorExit:
-            raise
-        except (RetryAfter, GiveUp) as error:
-            decision, failure = error, CallFailed(str(error), type=type(error).__name__, text=str(error))
-        except BaseException as error:
-            where = f"{program.name} {self.instance.id!r}: the step {step.name}()"
-            if isinstance(error, asyncio.CancelledError) and (self.is_stopped or self._is_abandoned):
-                failure = CallFailed(f"{where} was interrupted", type="CancelledError")
-                raise
-            if isinstance(error, asyncio.CancelledError) and self._is_late:
-                error = TimeoutError(f"it took longer than {step.policy.timeout:g} s")
-            failure = program.extensions.exceptions.capture(error, where, has_caller=True)
-            is_declared = program.extensions.exceptions.is_declared(error)
-        finally:
-            engine.environment.deadlines.remove(self)
-            context.deadline = None  # tasks that the code leaves behind have none
-            for finish in finishes:
-                finish(failure)
+        return context
+
+    def _close_context(self, context: StepContext, failure: CallFailed | None) -> None:
+        self._site.engine.deadlines.remove(self)
+        context.deadline = None  # tasks that the code leaves behind have none
+        for finish in self._finishes:
+            finish(failure)
+
+    def _take_result(self, context: StepContext, result: Any) -> None:
+        self._close_context(context, None)
         current.set(None)
         if context.mistake is not None:
             self._refuse(*context.mistake)
-        elif failure is None:
+        else:
             self.entry.attempts += 1
             self._encode_result(result)
-        elif isinstance(decision, RetryAfter):
-            self.entry.until = engine.clock.now() + decision.seconds
+
+    def _take_error(self, context: StepContext, error: BaseException) -> None:
+        """Note how the code has failed. An interruption is raised again."""
+        step, program, engine = self.step, self._site.program, self._site.engine
+        where = f"{program.name} {self.instance.id!r}: the step {step.name}()"
+        failure, is_declared = None, False
+        try:
+            if isinstance(error, GeneratorExit):
+                raise error
+            if isinstance(error, asyncio.CancelledError) and (self.is_stopped or self._is_abandoned):
+                failure = CallFailed(f"{where} was interrupted", type="CancelledError")
+                raise error
+            if isinstance(error, asyncio.CancelledError) and self._is_late:
+                error = TimeoutError(f"it took longer than {step.policy.timeout:g} s")
+            if isinstance(error, (RetryAfter, GiveUp)):
+                failure = CallFailed(str(error), type=type(error).__name__, text=str(error))
+            else:
+                failure = program.extensions.exceptions.capture(error, where, has_caller=True)
+                is_declared = program.extensions.exceptions.is_declared(error)
+        finally:
+            self._close_context(context, failure)
+        current.set(None)
+        if context.mistake is not None:
+            self._refuse(*context.mistake)
+        elif isinstance(error, RetryAfter):
+            self.entry.until = engine.clock.now() + error.seconds
         elif failure._is_prevented:
             self._prevent(failure)
         else:
             if not (is_declared or failure._declared):
                 text = f"{step.name}: {failure.original.type}: {failure.original.text}"
                 engine.step_failures[program].add(shorten(text), engine.clock.now())
-            self._fail(failure, step.policy.retry, is_last=decision is not None, is_declared=is_declared)
+            self._fail(failure, step.policy.retry, is_last=isinstance(error, GiveUp), is_declared=is_declared)
 
-    def _start_code(self, context: StepContext, finishes: list[Finish]) -> Awaitable[Any]:
+    def _start_code(self, context: StepContext) -> Awaitable[Any]:
         site, step = self._site, self.step
-        program, extensions = site.program, site.program.extensions
+        if self._tickets or site.program.outputs or site.extensions.middleware or site.extensions.observers:
+            return self._start_wrapped(context)
+        started: Awaitable[Any] = step.method.start_encoded(self.instance, step.arguments)
+        return started
+
+    def _start_wrapped(self, context: StepContext) -> Awaitable[Any]:
+        site, step = self._site, self.step
+        program, extensions = site.program, site.extensions
         arguments = step.method.decode_arguments(step.arguments)
         proceed: Callable[[], Awaitable[Any]] = functools.partial(step.method.start, self.instance, arguments)
         if self._tickets:  # last, because middleware and the emitter may wait, and a rate counts from here
@@ -353,7 +395,7 @@ class Attempt:
         if not (extensions.middleware or extensions.observers):
             return proceed()
         call = CallInfo("step", program.name, self.instance.id, step.name, MappingProxyType(step.headers or {}))
-        finishes += extensions.observe(call)
+        self._finishes = extensions.observe(call)
         return resolve(extensions.around(call, proceed))
 
     def _start_tickets(self, proceed: Callable[[], Awaitable[Any]]) -> Awaitable[Any]:

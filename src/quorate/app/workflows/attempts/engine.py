@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable, Container, Mapping, Sequence
-from typing import Final, Protocol, final
+from typing import Final, Protocol
 
 from quorate.app.calling.caller import Caller
 from quorate.app.core._core import THREADS
@@ -55,7 +55,6 @@ def programs_of(definitions: Mapping[str, Definition]) -> list[Program]:
     return [program for program in programs if program is not None]
 
 
-@final
 class Engine:
     """The parts of a worker that runs need, and the machine's ``Surroundings``. Raises ConfigError for a resource."""
 
@@ -65,6 +64,8 @@ class Engine:
     ) -> None:  # fmt: skip
         self.environment: Final = host.environment
         self.clock: Final = host.environment.runtime.clock
+        self.deadlines: Final = host.environment.deadlines
+        self.tasks: Final = host.environment.tasks
         self.busy: Final[dict[BusyRun, None]] = {}
         """The runs that have work to do now. A test waits for them."""
         self.is_stopping = False
@@ -121,7 +122,7 @@ class Engine:
     def schedule(self, run: BusyRun) -> None:
         """Advance a run in the next pass of the event loop, outside of any task."""
         if not self._ready:
-            self.environment.tasks.loop.call_soon(self._advance_ready, context=self._variables)
+            self.tasks.loop.call_soon(self._advance_ready, context=self._variables)
         self._ready.append(run)
 
     def _advance_ready(self) -> None:

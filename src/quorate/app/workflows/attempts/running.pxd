@@ -1,15 +1,16 @@
 cimport cython
 
-from quorate.app.workflows.attempts.attempt cimport Attempt
+from quorate.app.core._core cimport Step
+from quorate.app.workflows.attempts.attempt cimport Attempt, Site
 
 
 @cython.final
-cdef class RunningAttempts:
-    cdef readonly object engine, program, activation, stored, notify, permits, error
+cdef class RunningAttempts(Site):
+    cdef readonly object notify, permits, error
     cdef readonly dict by_key
     cdef public list ended, queued, granted
     cdef public bint has_permit_news
     cdef list _dropped
 
-    cpdef start(self, step, instance, entry, bint is_inherited, bytes value)
+    cpdef start(self, Step step, instance, entry, bint is_inherited, bytes value)
     cpdef keep_permits(self, keys)

@@ -7,16 +7,16 @@ from typing import TypeAlias
 
 import msgspec
 
+from quorate.app.core._core import Step
 from quorate.app.core.records.runs import JournalEntry
 from quorate.app.limits.client import Ticket
 from quorate.app.runtime.activation import Activation
-from quorate.app.workflows.attempts.attempt import Attempt
+from quorate.app.workflows.attempts.attempt import Attempt, Site
 from quorate.app.workflows.attempts.engine import Engine
 from quorate.app.workflows.attempts.handover import RemoteAttempt
 from quorate.app.workflows.attempts.permits import RunPermits
 from quorate.app.workflows.journal.stored import StoredRun
 from quorate.app.workflows.replay.program import Program
-from quorate.app.workflows.replay.replay import Step
 from quorate.errors import QuorateError
 
 __all__ = ["AnyAttempt", "RunningAttempts"]
@@ -24,21 +24,15 @@ __all__ = ["AnyAttempt", "RunningAttempts"]
 AnyAttempt: TypeAlias = Attempt | RemoteAttempt
 
 
-class RunningAttempts:
+class RunningAttempts(Site):
     """``notify`` is called when there is news: in ``ended``, ``queued``, ``granted`` or ``error``."""
 
-    __slots__ = (
-        "_dropped", "activation", "by_key", "ended", "engine", "error", "granted", "has_permit_news", "notify",
-        "permits", "program", "queued", "stored",
-    )  # fmt: skip
+    __slots__ = ("_dropped", "by_key", "ended", "error", "granted", "has_permit_news", "notify", "permits", "queued")
 
     def __init__(
         self, engine: Engine, program: Program, activation: Activation, stored: StoredRun, notify: Callable[[], None]
     ) -> None:
-        self.engine = engine
-        self.program = program
-        self.activation = activation
-        self.stored = stored
+        Site.__init__(self, engine, program, activation, stored)
         self.notify = notify
         self.by_key: dict[str, AnyAttempt] = {}
         self.ended: list[AnyAttempt] = []
@@ -73,7 +67,7 @@ class RunningAttempts:
         attempt = self.by_key[step.key] = Attempt(self, instance, step, entry, is_inherited, tickets or ())
         if value:
             attempt.entry.value = value
-        attempt.task = self.engine.environment.tasks.start_eagerly(attempt.run())
+        attempt.task = self.engine.tasks.start_eagerly(attempt.run())
 
     def collect(self, key: str, entry: JournalEntry, is_abandoned: bool) -> None:
         """Wait for an attempt that goes on in another worker."""

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any, Final, NamedTuple, final
-
-import msgspec
+from typing import Any, Final, NamedTuple
 
 from quorate.app.core.records.runs import JournalEntry, RunRecord
 from quorate.app.workflows.journal.records import Parent
@@ -29,23 +27,35 @@ class Message(NamedTuple):
     headers: dict[str, str] | None = None
 
 
-@final
-class Commit(msgspec.Struct, eq=False, gc=False):
+class Commit:
     """Changes that become durable together. They are made in the order of these fields."""
 
-    erases: bool = False
-    clears_journal: bool = False
-    """Whether all entries and all items of outputs are dropped."""
-    record: RunRecord | None = None
-    """None if it stays as it is. Only such a commit may be written outside of the key's turn."""
-    replaced: tuple[tuple[str, JournalEntry | None], ...] = ()
-    """Entries that may have an outcome already, by name. None deletes one."""
-    entries: list[tuple[str, JournalEntry, bool]] = []
-    """Entries without an outcome so far. Each has its name, and says whether its arguments give its digest."""
-    rows: tuple[tuple[str, str, JournalEntry | Parent | None], ...] = ()
-    """Rows of other maps, by map and name. None deletes one."""
-    reminders: tuple[tuple[bytes, float | None], ...] = ()
-    messages: tuple[Message, ...] = ()
+    __slots__ = (
+        "cleared", "clears_journal", "entries", "erases", "messages", "record", "reminders", "replaced", "rows",
+    )  # fmt: skip
+
+    def __init__(
+        self, *, erases: bool = False, clears_journal: bool = False, cleared: tuple[str, ...] = (),
+        record: RunRecord | None = None, replaced: tuple[tuple[str, JournalEntry | None], ...] = (),
+        entries: list[tuple[str, JournalEntry, bool]] | None = None,
+        rows: tuple[tuple[str, str, JournalEntry | Parent | None], ...] = (),
+        reminders: tuple[tuple[bytes, float | None], ...] = (), messages: tuple[Message, ...] = (),
+    ) -> None:  # fmt: skip
+        self.erases = erases
+        self.clears_journal = clears_journal
+        """Whether all entries and all items of outputs are dropped."""
+        self.cleared = cleared
+        """Other maps whose rows are dropped."""
+        self.record = record
+        """None if it stays as it is. Only such a commit may be written outside of the key's turn."""
+        self.replaced = replaced
+        """Entries that may have an outcome already, by name. None deletes one."""
+        self.entries = [] if entries is None else entries
+        """Entries without an outcome so far. Each has its name, and says whether its arguments give its digest."""
+        self.rows = rows
+        """Rows of other maps, by map and name. None deletes one."""
+        self.reminders = reminders
+        self.messages = messages
 
 
 class Wanted(NamedTuple):

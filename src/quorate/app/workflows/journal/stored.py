@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from typing import Final, final
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 
@@ -26,14 +26,14 @@ __all__ = ["StoredRun"]
 _encode: Final = msgspec.msgpack.Encoder().encode
 
 
-@final
 class StoredRun(BaseStoredRun):
     """The record of a run, its journal, its unread signals, and the parents that wait for its outcome."""
 
     __slots__ = ("last_entry", "outputs")
 
-    state: StateView
-    _clock: Clock
+    if TYPE_CHECKING:
+        state: StateView
+        _clock: Clock
 
     def __init__(self, state: StateView, retention: float, has_outputs: bool, clock: Clock) -> None:
         BaseStoredRun.__init__(self, state, retention, clock)

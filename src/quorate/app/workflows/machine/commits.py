@@ -13,6 +13,7 @@ from typing import Any, Final
 
 import msgspec
 
+from quorate.app.core._core import Ending
 from quorate.app.core.records.runs import END, INPUT, Error, JournalEntry
 from quorate.app.limits.records import PREFIX, name_run
 from quorate.app.workflows.journal.commit import DEADLINE, PARENTS, SIGNALS, START, Commit, Message, Rows
@@ -22,7 +23,7 @@ from quorate.app.workflows.machine.events import Turn
 from quorate.app.workflows.machine.run import NO_PROBLEMS, Run
 from quorate.app.workflows.machine.steps import OpenStep, OpenSteps
 from quorate.app.workflows.machine.waits import entry_of
-from quorate.app.workflows.replay.replay import Ending, Fault, Replay
+from quorate.app.workflows.replay.replay import Fault, Replay
 
 __all__ = [
     "become_stuck", "commit_turn", "drop_steps", "end", "enqueue", "erasure_time", "is_cancel_due", "leave_limit",
@@ -81,13 +82,15 @@ def set_position(run: Run, entry: JournalEntry) -> None:
 def _add_outcome(run: Run, key: str, entry: JournalEntry, has_scalars: bool = False) -> None:
     set_position(run, entry)
     run.position += 1
-    run.write().entries.append((key, entry, has_scalars))
+    commit: Commit = run.write()
+    commit.entries.append((key, entry, has_scalars))
     run.outcomes.append((key, entry))
 
 
 def store_results(run: Run, is_code_behind: bool = False) -> None:
     """Add the results of as many finished steps as fit. ``is_code_behind``: it has not got all earlier outcomes."""
-    finished, entries = run.steps.finished, run.write().entries
+    commit: Commit = run.write()
+    finished, entries = run.steps.finished, commit.entries
     size = sum([entry.size for _, entry, _ in entries]) if entries else 0
     while finished and (not run.storing or len(entries) < run.entries_max):
         open: OpenStep = finished[0]
@@ -249,7 +252,8 @@ def end(
     run: Run, value: bytes, error: Error | None, parents: Sequence[tuple[str, Parent]] = (), note: Fault | None = None
 ) -> None:
     """Store the outcome, and give up all that the run holds. Its timer is due at once if further parents wait."""
-    record, now, commit = run.record, run.now, run.write()
+    commit: Commit = run.write()
+    record, now = run.record, run.now
     outcome = JournalEntry("end", END, now, ended=now, value=value, error=error)
     commit.entries.append((END, outcome, False))
     if record.limit or record.is_queued:

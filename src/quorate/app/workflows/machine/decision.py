@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Container, Mapping
-from typing import final
+from typing import Final
 
 import msgspec
 
@@ -24,32 +24,39 @@ class Action(msgspec.Struct, eq=False, gc=False):
     """Something for the shell to do at once. No attempt, item or line of a log follows from what is not durable."""
 
 
-@final
-class Holdings(msgspec.Struct, frozen=True, gc=False):
+class Holdings:
     """What a run holds. The shell releases whatever it has held before, and does not hold now.
 
     Its reminders are not here, because they are stored: they follow from its record in the same way.
     """
 
-    is_active: bool
-    """Whether it keeps its key in memory."""
-    is_busy: bool
-    """Whether it has work to do, for which a test or a stopping worker waits."""
-    alarm: float
-    """When it needs a ``Tick``; infinite for never."""
-    permits: Container[str] | None
-    """The steps that may wait for permits, also while it is not active. None leaves them as they are."""
-    problems: Mapping[str, FailingStep] | None
-    """Its steps that fail, by name. None leaves them as they are."""
+    __slots__ = ("alarm", "is_active", "is_busy", "permits", "problems")
+
+    def __init__(
+        self, is_active: bool, is_busy: bool, alarm: float, permits: Container[str] | None,
+        problems: Mapping[str, FailingStep] | None,
+    ) -> None:  # fmt: skip
+        self.is_active: Final = is_active
+        """Whether it keeps its key in memory."""
+        self.is_busy: Final = is_busy
+        """Whether it has work to do, for which a test or a stopping worker waits."""
+        self.alarm: Final = alarm
+        """When it needs a ``Tick``; infinite for never."""
+        self.permits: Final = permits
+        """The steps that may wait for permits, also while it is not active. None leaves them as they are."""
+        self.problems: Final = problems
+        """Its steps that fail, by name. None leaves them as they are."""
 
 
-@final
-class Decision(msgspec.Struct, gc=False):
+class Decision:
     """The answer to one event. What follows from ``commit`` is in the answer to its ``Committed``."""
 
-    commit: Commit | None
-    actions: list[Action]
-    holds: Holdings
+    __slots__ = ("actions", "commit", "holds")
+
+    def __init__(self, commit: Commit | None, actions: list[Action], holds: Holdings) -> None:
+        self.commit: Final = commit
+        self.actions: Final = actions
+        self.holds: Final = holds
 
 
 # Actions that are answered by an event

@@ -236,7 +236,8 @@ def _note_results(run: Run, event: AttemptsEnded) -> None:
 
 
 def _note_result(run: Run, open: OpenStep, result: AttemptResult) -> None:
-    steps, entry, fault = run.steps, result.entry, result.fault
+    entry: JournalEntry = result.entry
+    steps, fault = run.steps, result.fault
     if fault is not None and run.code is not None:
         run.code.refuse(fault.reason, fault.line)
     if result.has_result:

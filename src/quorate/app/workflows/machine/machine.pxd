@@ -1,5 +1,9 @@
+from quorate.app.workflows.machine.decision cimport Decision, Holdings
 from quorate.app.workflows.machine.run cimport Run
 
-cpdef step(Run run, event, double now)
-cpdef holdings_of(Run run)
+cdef dict DECISIONS
+cdef frozenset _ACTIVE
+
+cpdef Decision step(Run run, event, double now)
+cpdef Holdings holdings_of(Run run)
 cpdef wanted_rows(Run run)

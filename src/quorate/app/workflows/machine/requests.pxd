@@ -1,1 +1,2 @@
+from quorate.app.workflows.journal.commit cimport Commit
 from quorate.app.workflows.machine.run cimport Run

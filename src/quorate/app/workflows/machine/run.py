@@ -213,7 +213,7 @@ class Run:
 
     def change(self, **fields: Any) -> Commit:
         """Change the record in the commit of this decision, which must be made in the key's turn."""
-        commit = self.commit = self.commit or Commit()
+        commit: Commit = self.write()
         commit.record = self.record = _replace(self.record, **fields)
         return commit
 

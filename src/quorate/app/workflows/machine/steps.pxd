@@ -1,10 +1,14 @@
 cimport cython
 
+from quorate.app.core._core cimport BaseReplay, JournalEntry, Step
+
 
 @cython.final
 cdef class OpenStep:
-    cdef public object key, step, entry, runner
-    cdef public str state
+    cdef public str key, state
+    cdef public Step step
+    cdef public JournalEntry entry
+    cdef public object runner
     cdef public bint is_inherited
 
 
@@ -17,5 +21,5 @@ cdef class OpenSteps:
     cdef list _pauses
 
     cpdef bint has_work(self)
-    cpdef find_due(self, code, double now, list actions)
-    cpdef finish(self, OpenStep open, entry)
+    cpdef find_due(self, BaseReplay code, double now, list actions)
+    cpdef finish(self, OpenStep open, JournalEntry entry)

@@ -22,9 +22,10 @@ import math
 from collections.abc import Iterator
 from typing import Literal, TypeAlias
 
+from quorate.app.core._core import Step
 from quorate.app.core.records.runs import AttemptToken, JournalEntry
 from quorate.app.workflows.machine.decision import AbandonAttempt, Action, CollectAttempt, StopAttempt
-from quorate.app.workflows.replay.replay import Replay, Step
+from quorate.app.workflows.replay.replay import Replay
 
 __all__ = ["OpenStep", "OpenSteps", "StepState"]
 

@@ -181,8 +181,7 @@ class Driver:
             self._hold = self._activation.hold(self)
         for action in decision.actions:
             _PERFORMERS[type(action)](self, action)
-        if holds != self._held:
-            self._hold_only(holds)
+        self._hold_only(holds)
 
     def _start(self, work: Coroutine[Any, Any, object]) -> None:
         """Do something that waits in a task. If it fails, the machine is told."""
@@ -208,19 +207,19 @@ class Driver:
     def _hold_only(self, holds: Holdings) -> None:
         """Release what the run has held, and does not hold any more."""
         held, self._held = self._held, holds
-        engine, owned, key = self._engine, self._activation.owned, self._activation.key
-        if holds.is_busy:
+        engine, activation = self._engine, self._activation
+        if holds.is_busy and not held.is_busy:
             engine.busy[self] = None
-        else:
+        elif held.is_busy and not holds.is_busy:
             engine.busy.pop(self, None)
         if holds.alarm != held.alarm:
             self._set_alarm(holds.alarm)
         if holds.permits is not held.permits and holds.permits is not None:
-            engine.parking.release(owned, key, holds.permits)
+            engine.parking.release(activation.owned, activation.key, holds.permits)
             if self._attempts is not None:
                 self._attempts.keep_permits(holds.permits)
         if holds.problems is not held.problems and holds.problems is not None:
-            engine.environment.problems.set_steps(owned, key, holds.problems)
+            engine.environment.problems.set_steps(activation.owned, activation.key, holds.problems)
         if not holds.is_active and self._attempts is not None and self._hold is not None:
             if self._attempts.permits is not None:
                 self._attempts.park_permits()
@@ -249,12 +248,11 @@ class Driver:
     # Commits and turns
 
     def _submit(self, commit: Commit) -> None:
-        on_end = functools.partial(self._on_commit, commit)
         try:
             if not self.stored.can_write(commit):
                 self._start(self._write(commit))
                 return
-            self.stored.submit(commit).callbacks.append(on_end)
+            self.stored.submit(commit).callbacks.append(functools.partial(self._on_commit, commit))
         except BaseException:
             self.stored.state.mark_stale()
             raise
@@ -423,7 +421,8 @@ class Driver:
     def _start_attempt(self, action: actions.StartAttempt) -> None:
         if self.stored.outputs is not None:
             self.stored.outputs.keep_marks(action.code.steps)
-        self._running.start(action.step, action.code.instance, action.entry, action.is_inherited, action.value)
+        assert self._attempts is not None, "the run is active"
+        self._attempts.start(action.step, action.code.instance, action.entry, action.is_inherited, action.value)
 
     def _interrupt(self, action: actions.AbandonAttempt | actions.StopAttempt) -> None:
         if (attempt := self._running.by_key.get(action.key)) is not None:  # otherwise it has just ended

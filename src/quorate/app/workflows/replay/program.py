@@ -9,16 +9,16 @@ import inspect
 import itertools
 import os
 import traceback
-from collections.abc import Callable, Coroutine, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from types import FrameType
 from typing import Any, Final, Literal, NamedTuple, final
 
 import msgspec
 
+from quorate.app.core._core import StepContext
 from quorate.app.core.records.failures import ENCODING_ERRORS
 from quorate.app.core.records.runs import JournalEntry, RunRecord
 from quorate.app.limits.limit import Limit
-from quorate.app.model.context import Context
 from quorate.app.model.extensions import Extensions
 from quorate.app.model.methods import Method
 from quorate.app.model.retry import Retry
@@ -45,20 +45,6 @@ class StepPolicy(NamedTuple):
     concurrency: int | None
     on_exhausted: Literal["fail", "stuck"]
     limit: Limit | None
-
-
-class StepContext(Context):
-    """The context of one attempt at a ``@step``. ``mistake`` is a reason for the run to be stuck, with its line."""
-
-    __slots__ = ("attempt", "emit", "mistake", "program", "run_id", "step_id")
-
-    program: Program
-    run_id: str
-    step_id: str
-    attempt: int
-    mistake: tuple[str, str] | None
-    emit: Callable[[str, bytes], Coroutine[Any, Any, None]]
-    """Adds an encoded item to an output. It is set only if the workflow has outputs."""
 
 
 @final

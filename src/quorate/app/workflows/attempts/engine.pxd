@@ -1,0 +1,16 @@
+cimport cython
+
+from quorate.app.core._core cimport Deadlines
+
+
+@cython.final
+cdef class Engine:
+    cdef dict __dict__  # has all that a step does not need
+    cdef readonly object environment, clock, tasks, parking
+    cdef readonly Deadlines deadlines
+    cdef readonly dict busy, step_failures
+    cdef public object failing_since
+    cdef public bint is_stopping, replays_always
+    cdef list _ready
+
+    cpdef schedule(self, run)

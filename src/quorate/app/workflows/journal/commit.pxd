@@ -1,0 +1,9 @@
+cimport cython
+
+
+@cython.final
+cdef class Commit:
+    cdef public bint erases, clears_journal
+    cdef public object record
+    cdef public list entries
+    cdef public tuple cleared, replaced, rows, reminders, messages

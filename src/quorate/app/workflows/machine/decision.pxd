@@ -1,0 +1,17 @@
+cimport cython
+
+from quorate.app.workflows.journal.commit cimport Commit
+
+
+@cython.final
+cdef class Holdings:
+    cdef readonly bint is_active, is_busy
+    cdef readonly double alarm
+    cdef readonly object permits, problems
+
+
+@cython.final
+cdef class Decision:
+    cdef readonly Commit commit
+    cdef readonly list actions
+    cdef readonly Holdings holds
