@@ -180,3 +180,4 @@ cdef class BaseStoredRun:  # runs/stored.pxi
 
     cpdef bint is_prepared(self) except -1
     cpdef bint is_durable(self) except -1
+    cpdef add(self, to, str name, JournalEntry entry, bint has_scalars=*)

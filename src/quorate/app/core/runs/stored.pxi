@@ -90,12 +90,13 @@ cdef class BaseStoredRun:
 
     # The journal
 
-    def add(self, Changes changes not None, str name not None, JournalEntry entry not None, bint has_scalars=False):
+    cpdef add(self, to, str name, JournalEntry entry, bint has_scalars=False):
         """Add an entry to changes: to the head if it is final and there is room, and otherwise as a row.
 
         Once a journal has a row, all its entries but the last get one, because they may replace a row. An open
         transaction has the head to itself.
         """
+        cdef Changes changes = <Changes?>to
         cdef BaseKeyState key = key_of(self)
         cdef bint is_end = name == END_NAME
         cdef bint has_rows = JOURNAL_MAP in (key.latest.generations or ()) or JOURNAL_MAP in changes.generations

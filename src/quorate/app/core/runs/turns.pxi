@@ -5,15 +5,10 @@
 cdef class Background(BaseInvocation):
     """Lets ``tasks.pxi`` start a coroutine that belongs to no key."""
 
-    cdef object coroutine
-
     cdef object proceed(self, object value):
-        coroutine, self.coroutine = self.coroutine, None
-        return None if coroutine is None else self.wait(coroutine)
+        return None
 
     cdef object recover(self, object error):
-        if self.coroutine is not None:  # it was canceled before its first step
-            self.coroutine.close()
         raise error
 
 
@@ -23,7 +18,7 @@ def start_eagerly(Starter starter not None, coroutine):
     No task may be running.
     """
     cdef Background background = Background.__new__(Background)
-    background.coroutine = coroutine
+    background.awaiting = coroutine
     return starter.start(background)
 
 

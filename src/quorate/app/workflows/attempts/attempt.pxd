@@ -3,6 +3,7 @@ cimport cython
 from quorate.app.core._core cimport JournalEntry, Step, StepContext
 from quorate.app.workflows.attempts.engine cimport Engine
 from quorate.app.workflows.journal.stored cimport StoredRun
+from quorate.app.workflows.machine.events cimport AttemptResult
 
 cdef object current
 
@@ -14,12 +15,11 @@ cdef class Site:
 
 
 @cython.final
-cdef class Attempt:
-    cdef readonly JournalEntry entry
+cdef class Attempt(AttemptResult):
     cdef readonly Step step
-    cdef readonly object key, instance, fault
+    cdef readonly object instance
     cdef public object task
-    cdef readonly bint is_inherited, has_result, is_executing, is_stopped
+    cdef readonly bint is_executing, is_stopped
     cdef Site _site
     cdef object _id, _tickets, _trial, _threads, _finishes
     cdef bint _is_abandoned, _is_interruptible, _is_late

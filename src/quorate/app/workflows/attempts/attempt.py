@@ -36,6 +36,7 @@ from quorate.app.workflows.attempts.engine import Engine
 from quorate.app.workflows.journal.commit import Commit
 from quorate.app.workflows.journal.records import shorten
 from quorate.app.workflows.journal.stored import StoredRun
+from quorate.app.workflows.machine.events import AttemptResult
 from quorate.app.workflows.replay.program import STORED_BYTES_MAX, Program
 from quorate.app.workflows.replay.replay import Fault, different_arguments, is_workflow
 from quorate.errors import CallFailed, InvalidArgument, QuorateError, Unreachable
@@ -76,12 +77,12 @@ class Site:
         raise NotImplementedError
 
 
-class Attempt:
-    """The next attempt at a step. ``is_inherited``: the step may have been running when a worker died."""
+class Attempt(AttemptResult):
+    """The next attempt at a step. Once it has ended, the machine reads its result."""
 
     __slots__ = (
         "_finishes", "_id", "_is_abandoned", "_is_interruptible", "_is_late", "_site", "_threads", "_tickets", "_trial",
-        "entry", "fault", "has_result", "instance", "is_executing", "is_inherited", "is_stopped", "key", "step", "task",
+        "instance", "is_executing", "is_stopped", "step", "task",
     )  # fmt: skip
 
     def __init__(
@@ -103,8 +104,7 @@ class Attempt:
         self.instance = instance
         self.is_inherited = is_inherited
         self.has_result = self.is_executing = self.is_stopped = self._is_late = False
-        self.fault: Fault | None = None
-        """Why the run has to be stuck."""
+        self.fault = None
         self.task: Any = None
         """None until it has had to wait."""
         self._site = site

@@ -18,6 +18,7 @@ from quorate.app.core.records.runs import AttemptToken, JournalEntry
 from quorate.app.core.records.wire import ADMIN, Call, Reply
 from quorate.app.workflows.attempts.detached import Collect, Collected, Forget
 from quorate.app.workflows.attempts.engine import Engine
+from quorate.app.workflows.machine.events import AttemptResult
 from quorate.app.workflows.replay.replay import Fault
 from quorate.errors import QuorateError
 
@@ -28,7 +29,7 @@ RETRY_SECONDS: Final = 0.2
 
 
 @final
-class RemoteAttempt:
+class RemoteAttempt(AttemptResult):
     """Stands for the attempt in its run's present owner. It has the interface of :class:`Attempt`."""
 
     task: asyncio.Task[None]
@@ -45,10 +46,8 @@ class RemoteAttempt:
         is_abandoned: bool,
     ) -> None:
         assert entry.runner is not None, "the former owner has stored a token"
-        self.key = key
-        self.entry = entry
-        self.fault: Fault | None = None
-        self.has_result = self.is_stopped = self.is_inherited = False
+        super().__init__(key, entry, has_result=False)
+        self.is_stopped = False
         self._engine = engine
         self._on_end = on_end
         self._runner = entry.runner

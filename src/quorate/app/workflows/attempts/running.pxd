@@ -2,6 +2,7 @@ cimport cython
 
 from quorate.app.core._core cimport Step
 from quorate.app.workflows.attempts.attempt cimport Attempt, Site
+from quorate.app.workflows.machine.events cimport AttemptResult
 
 
 @cython.final

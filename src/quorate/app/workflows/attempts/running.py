@@ -16,6 +16,7 @@ from quorate.app.workflows.attempts.engine import Engine
 from quorate.app.workflows.attempts.handover import RemoteAttempt
 from quorate.app.workflows.attempts.permits import RunPermits
 from quorate.app.workflows.journal.stored import StoredRun
+from quorate.app.workflows.machine.events import AttemptResult
 from quorate.app.workflows.replay.program import Program
 from quorate.errors import QuorateError
 
@@ -35,7 +36,7 @@ class RunningAttempts(Site):
         Site.__init__(self, engine, program, activation, stored)
         self.notify = notify
         self.by_key: dict[str, AnyAttempt] = {}
-        self.ended: list[AnyAttempt] = []
+        self.ended: list[AttemptResult] = []
         self.error: QuorateError | None = None
         """Why an attempt could not write to the run's store."""
         self.permits: RunPermits | None = None
@@ -64,7 +65,8 @@ class RunningAttempts(Site):
                 return
             is_inherited = step.key in permits.inherited
             permits.inherited.discard(step.key)
-        attempt = self.by_key[step.key] = Attempt(self, instance, step, entry, is_inherited, tickets or ())
+        attempt = Attempt(self, instance, step, entry, is_inherited, tickets or ())
+        self.by_key[step.key] = attempt
         if value:
             attempt.entry.value = value
         attempt.task = self.engine.tasks.start_eagerly(attempt.run())
@@ -74,7 +76,7 @@ class RunningAttempts(Site):
         attempt = self.by_key[key] = RemoteAttempt(self.engine, key, entry, self.on_end, is_abandoned=is_abandoned)
         attempt.task = self.engine.environment.tasks.start(attempt.run())
 
-    def on_end(self, attempt: AnyAttempt) -> None:
+    def on_end(self, attempt: AttemptResult) -> None:
         """Note that an attempt has ended."""
         if self.by_key.get(attempt.key) is attempt:
             del self.by_key[attempt.key]

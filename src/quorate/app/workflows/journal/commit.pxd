@@ -2,6 +2,7 @@ cimport cython
 
 
 @cython.final
+@cython.no_gc
 cdef class Commit:
     cdef public bint erases, clears_journal
     cdef public object record

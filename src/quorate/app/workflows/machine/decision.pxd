@@ -4,6 +4,7 @@ from quorate.app.workflows.journal.commit cimport Commit
 
 
 @cython.final
+@cython.no_gc
 cdef class Holdings:
     cdef readonly bint is_active, is_busy
     cdef readonly double alarm
@@ -11,6 +12,7 @@ cdef class Holdings:
 
 
 @cython.final
+@cython.no_gc
 cdef class Decision:
     cdef readonly Commit commit
     cdef readonly list actions

@@ -145,21 +145,27 @@ class JournalRead(Event):
     entries: dict[str, JournalEntry]
 
 
-class AttemptResult(msgspec.Struct, gc=False):
+class AttemptResult:
     """How an attempt has ended. With ``has_result``, its entry has an outcome or the time of the next attempt."""
 
-    key: str
-    entry: JournalEntry
-    has_result: bool
-    fault: Fault | None = None
-    is_inherited: bool = False
-    """Whether the step may have been running when a worker died."""
+    __slots__ = ("entry", "fault", "has_result", "is_inherited", "key")
+
+    def __init__(
+        self, key: str, entry: JournalEntry, has_result: bool, fault: Fault | None = None, is_inherited: bool = False
+    ) -> None:
+        self.key = key
+        self.entry = entry
+        self.has_result = has_result
+        self.fault = fault
+        """Why the run has to be stuck."""
+        self.is_inherited = is_inherited
+        """Whether the step may have been running when a worker died."""
 
 
 class AttemptsEnded(Event):
     """Attempts have ended in one pass of the event loop."""
 
-    results: list[AttemptResult]
+    results: Sequence[AttemptResult]
 
 
 class PermitsChanged(Event):

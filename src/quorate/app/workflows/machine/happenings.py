@@ -230,14 +230,14 @@ ignore(PermitsChanged, *_IDLE, "starting", "loading")
 
 @on(AttemptsEnded, *_active_but("starting", "loading"))
 def _note_results(run: Run, event: AttemptsEnded) -> None:
+    result: AttemptResult
     for result in event.results:
         _note_result(run, run.steps.by_key[result.key], result)
     advance(run)
 
 
 def _note_result(run: Run, open: OpenStep, result: AttemptResult) -> None:
-    entry: JournalEntry = result.entry
-    steps, fault = run.steps, result.fault
+    steps, entry, fault = run.steps, result.entry, result.fault
     if fault is not None and run.code is not None:
         run.code.refuse(fault.reason, fault.line)
     if result.has_result:

@@ -16,7 +16,7 @@ cdef class Driver:
     cdef public object waiters
     cdef Engine _engine
     cdef Holdings _held
-    cdef object _activation, _commit, _gone, _hold, _alarm
+    cdef object _activation, _commit, _extensions, _gone, _hold, _alarm
     cdef list _events
     cdef RunningAttempts _attempts
     cdef bint _is_scheduled, _is_closing, _has_turn, _wants_turn

@@ -30,7 +30,7 @@ from quorate.app.workflows.machine import decision as actions
 from quorate.app.workflows.machine import events
 from quorate.app.workflows.machine.commits import WAITS_SHOWN
 from quorate.app.workflows.machine.decision import Decision, Holdings
-from quorate.app.workflows.machine.events import AttemptResult, Event
+from quorate.app.workflows.machine.events import Event
 from quorate.app.workflows.machine.machine import holdings_of, step, wanted_rows
 from quorate.app.workflows.machine.run import Run
 from quorate.app.workflows.machine.waits import entry_of
@@ -55,8 +55,8 @@ class Driver:
     """The machine of one key, for as long as that is active."""
 
     __slots__ = (
-        "_activation", "_alarm", "_attempts", "_commit", "_engine", "_events", "_gone", "_has_turn", "_held", "_hold",
-        "_is_closing", "_is_scheduled", "_wants_turn", "run", "stored", "waiters",
+        "_activation", "_alarm", "_attempts", "_commit", "_engine", "_events", "_extensions", "_gone", "_has_turn",
+        "_held", "_hold", "_is_closing", "_is_scheduled", "_wants_turn", "run", "stored", "waiters",
     )  # fmt: skip
 
     def __init__(self, engine: Engine, program: Program, activation: Activation, stored: StoredRun) -> None:
@@ -67,6 +67,7 @@ class Driver:
         )  # fmt: skip
         self.waiters: Waiters | None = None
         self._engine = engine
+        self._extensions = program.extensions
         self._activation = activation
         self._events: list[Event] = []
         self._is_scheduled = self._is_closing = self._has_turn = self._wants_turn = False
@@ -116,8 +117,8 @@ class Driver:
 
     def advance(self) -> None:
         """Decide all events that have happened. No task may be running."""
-        if (extensions := self.run.program.extensions).injectors:
-            extensions.resume(self.run.record.headers)
+        if self._extensions.injectors:
+            self._extensions.resume(self.run.record.headers)
         if self._commit is not None:
             self._watch_request()
         while (event := self._next_event()) is not None:
@@ -147,9 +148,7 @@ class Driver:
                 return event
             if attempts.ended:
                 ended, attempts.ended = attempts.ended, []
-                return events.AttemptsEnded(
-                    [AttemptResult(one.key, one.entry, one.has_result, one.fault, one.is_inherited) for one in ended]
-                )
+                return events.AttemptsEnded(ended)
         if self._events:
             return self._events.pop(0)
         return self._take_turn() if self._wants_turn else None
@@ -428,6 +427,9 @@ class Driver:
         if (attempt := self._running.by_key.get(action.key)) is not None:  # otherwise it has just ended
             attempt.stop() if isinstance(action, actions.StopAttempt) else attempt.abandon()
 
+    def _forget_attempt(self, action: actions.ForgetAttempt) -> None:
+        forget_attempt(self._engine, action.runner)
+
     def _may_hand_over(self) -> bool:
         return self._activation.owned.is_moving and self._engine.can_hand_over
 
@@ -523,7 +525,7 @@ _PERFORMERS: Final[dict[type[actions.Action], Callable[[Driver, Any], object]]] 
     actions.StopAttempt: Driver._interrupt,
     actions.DropAttempts: lambda driver, _: driver._running.drop(),
     actions.Detach: Driver._detach,
-    actions.ForgetAttempt: lambda driver, action: forget_attempt(driver._engine, action.runner),
+    actions.ForgetAttempt: Driver._forget_attempt,
     actions.ReleaseLogs: Driver._release_logs,
     actions.LogStuck: Driver._log_stuck,
     actions.Warn: lambda driver, action: driver._warn(action.mistake),
