@@ -7,16 +7,17 @@ from typing import TypeAlias
 
 import msgspec
 
+from quorate.app.core._core import Step
 from quorate.app.core.records.runs import JournalEntry
 from quorate.app.limits.client import Ticket
 from quorate.app.runtime.activation import Activation
-from quorate.app.workflows.attempts.attempt import Attempt
+from quorate.app.workflows.attempts.attempt import Attempt, Site
 from quorate.app.workflows.attempts.engine import Engine
 from quorate.app.workflows.attempts.handover import RemoteAttempt
 from quorate.app.workflows.attempts.permits import RunPermits
 from quorate.app.workflows.journal.stored import StoredRun
+from quorate.app.workflows.machine.events import AttemptResult
 from quorate.app.workflows.replay.program import Program
-from quorate.app.workflows.replay.replay import Step
 from quorate.errors import QuorateError
 
 __all__ = ["AnyAttempt", "RunningAttempts"]
@@ -24,24 +25,18 @@ __all__ = ["AnyAttempt", "RunningAttempts"]
 AnyAttempt: TypeAlias = Attempt | RemoteAttempt
 
 
-class RunningAttempts:
+class RunningAttempts(Site):
     """``notify`` is called when there is news: in ``ended``, ``queued``, ``granted`` or ``error``."""
 
-    __slots__ = (
-        "_dropped", "activation", "by_key", "ended", "engine", "error", "granted", "has_permit_news", "notify",
-        "permits", "program", "queued", "stored",
-    )  # fmt: skip
+    __slots__ = ("_dropped", "by_key", "ended", "error", "granted", "has_permit_news", "notify", "permits", "queued")
 
     def __init__(
         self, engine: Engine, program: Program, activation: Activation, stored: StoredRun, notify: Callable[[], None]
     ) -> None:
-        self.engine = engine
-        self.program = program
-        self.activation = activation
-        self.stored = stored
+        Site.__init__(self, engine, program, activation, stored)
         self.notify = notify
         self.by_key: dict[str, AnyAttempt] = {}
-        self.ended: list[AnyAttempt] = []
+        self.ended: list[AttemptResult] = []
         self.error: QuorateError | None = None
         """Why an attempt could not write to the run's store."""
         self.permits: RunPermits | None = None
@@ -70,17 +65,18 @@ class RunningAttempts:
                 return
             is_inherited = step.key in permits.inherited
             permits.inherited.discard(step.key)
-        attempt = self.by_key[step.key] = Attempt(self, instance, step, entry, is_inherited, tickets or ())
+        attempt = Attempt(self, instance, step, entry, is_inherited, tickets or ())
+        self.by_key[step.key] = attempt
         if value:
             attempt.entry.value = value
-        attempt.task = self.engine.environment.tasks.start_eagerly(attempt.run())
+        attempt.task = self.engine.tasks.start_eagerly(attempt.run())
 
     def collect(self, key: str, entry: JournalEntry, is_abandoned: bool) -> None:
         """Wait for an attempt that goes on in another worker."""
         attempt = self.by_key[key] = RemoteAttempt(self.engine, key, entry, self.on_end, is_abandoned=is_abandoned)
         attempt.task = self.engine.environment.tasks.start(attempt.run())
 
-    def on_end(self, attempt: AnyAttempt) -> None:
+    def on_end(self, attempt: AttemptResult) -> None:
         """Note that an attempt has ended."""
         if self.by_key.get(attempt.key) is attempt:
             del self.by_key[attempt.key]

@@ -231,6 +231,7 @@ ignore(PermitsChanged, *_IDLE, "starting", "loading")
 
 @on(AttemptsEnded, *_active_but("starting", "loading"))
 def _note_results(run: Run, event: AttemptsEnded) -> None:
+    result: AttemptResult
     for result in event.results:
         _note_result(run, run.steps.by_key[result.key], result)
     advance(run)

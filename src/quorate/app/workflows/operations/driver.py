@@ -30,7 +30,7 @@ from quorate.app.workflows.machine import decision as actions
 from quorate.app.workflows.machine import events
 from quorate.app.workflows.machine.commits import WAITS_SHOWN
 from quorate.app.workflows.machine.decision import Decision, Holdings
-from quorate.app.workflows.machine.events import AttemptResult, Event
+from quorate.app.workflows.machine.events import Event
 from quorate.app.workflows.machine.machine import holdings_of, step, wanted_rows
 from quorate.app.workflows.machine.run import Run
 from quorate.app.workflows.machine.waits import entry_of
@@ -55,8 +55,8 @@ class Driver:
     """The machine of one key, for as long as that is active."""
 
     __slots__ = (
-        "_activation", "_alarm", "_attempts", "_commit", "_engine", "_events", "_gone", "_has_turn", "_held", "_hold",
-        "_is_closing", "_is_scheduled", "_wants_turn", "run", "stored", "waiters",
+        "_activation", "_alarm", "_attempts", "_commit", "_engine", "_events", "_extensions", "_gone", "_has_turn",
+        "_held", "_hold", "_is_closing", "_is_scheduled", "_wants_turn", "run", "stored", "waiters",
     )  # fmt: skip
 
     def __init__(self, engine: Engine, program: Program, activation: Activation, stored: StoredRun) -> None:
@@ -67,6 +67,7 @@ class Driver:
         )  # fmt: skip
         self.waiters: Waiters | None = None
         self._engine = engine
+        self._extensions = program.extensions
         self._activation = activation
         self._events: list[Event] = []
         self._is_scheduled = self._is_closing = self._has_turn = self._wants_turn = False
@@ -116,8 +117,8 @@ class Driver:
 
     def advance(self) -> None:
         """Decide all events that have happened. No task may be running."""
-        if (extensions := self.run.program.extensions).injectors:
-            extensions.resume(self.run.record.headers)
+        if self._extensions.injectors:
+            self._extensions.resume(self.run.record.headers)
         if self._commit is not None:
             self._watch_request()
         while (event := self._next_event()) is not None:
@@ -150,9 +151,7 @@ class Driver:
                 return event
             if attempts.ended:
                 ended, attempts.ended = attempts.ended, []
-                return events.AttemptsEnded(
-                    [AttemptResult(one.key, one.entry, one.has_result, one.fault, one.is_inherited) for one in ended]
-                )
+                return events.AttemptsEnded(ended)
         if self._events:
             return self._events.pop(0)
         return self._take_turn() if self._wants_turn else None
@@ -184,8 +183,7 @@ class Driver:
             self._hold = self._activation.hold(self)
         for action in decision.actions:
             _PERFORMERS[type(action)](self, action)
-        if holds != self._held:
-            self._hold_only(holds)
+        self._hold_only(holds)
 
     def _start(self, work: Coroutine[Any, Any, object]) -> None:
         """Do something that waits in a task. If it fails, the machine is told."""
@@ -211,19 +209,19 @@ class Driver:
     def _hold_only(self, holds: Holdings) -> None:
         """Release what the run has held, and does not hold any more."""
         held, self._held = self._held, holds
-        engine, owned, key = self._engine, self._activation.owned, self._activation.key
-        if holds.is_busy:
+        engine, activation = self._engine, self._activation
+        if holds.is_busy and not held.is_busy:
             engine.busy[self] = None
-        else:
+        elif held.is_busy and not holds.is_busy:
             engine.busy.pop(self, None)
         if holds.alarm != held.alarm:
             self._set_alarm(holds.alarm)
         if holds.permits is not held.permits and holds.permits is not None:
-            engine.parking.release(owned, key, holds.permits)
+            engine.parking.release(activation.owned, activation.key, holds.permits)
             if self._attempts is not None:
                 self._attempts.keep_permits(holds.permits)
         if holds.problems is not held.problems and holds.problems is not None:
-            engine.environment.problems.set_steps(owned, key, holds.problems)
+            engine.environment.problems.set_steps(activation.owned, activation.key, holds.problems)
         if not holds.is_active and self._attempts is not None and self._hold is not None:
             if self._attempts.permits is not None:
                 self._attempts.park_permits(holds.permits or ())
@@ -252,12 +250,11 @@ class Driver:
     # Commits and turns
 
     def _submit(self, commit: Commit) -> None:
-        on_end = functools.partial(self._on_commit, commit)
         try:
             if not self.stored.can_write(commit):
                 self._start(self._write(commit))
                 return
-            self.stored.submit(commit).callbacks.append(on_end)
+            self.stored.submit(commit).callbacks.append(functools.partial(self._on_commit, commit))
         except BaseException:
             self.stored.state.mark_stale()
             raise
@@ -422,11 +419,15 @@ class Driver:
     def _start_attempt(self, action: actions.StartAttempt) -> None:
         if self.stored.outputs is not None:
             self.stored.outputs.keep_marks(action.code.steps)
-        self._running.start(action.step, action.code.instance, action.entry, action.is_inherited, action.value)
+        assert self._attempts is not None, "the run is active"
+        self._attempts.start(action.step, action.code.instance, action.entry, action.is_inherited, action.value)
 
     def _interrupt(self, action: actions.AbandonAttempt | actions.StopAttempt) -> None:
         if (attempt := self._running.by_key.get(action.key)) is not None:  # otherwise it has just ended
             attempt.stop() if isinstance(action, actions.StopAttempt) else attempt.abandon()
+
+    def _forget_attempt(self, action: actions.ForgetAttempt) -> None:
+        forget_attempt(self._engine, action.runner)
 
     def _may_hand_over(self) -> bool:
         return self._activation.owned.is_moving and self._engine.can_hand_over
@@ -523,7 +524,7 @@ _PERFORMERS: Final[dict[type[actions.Action], Callable[[Driver, Any], object]]] 
     actions.StopAttempt: Driver._interrupt,
     actions.DropAttempts: lambda driver, _: driver._running.drop(),
     actions.Detach: Driver._detach,
-    actions.ForgetAttempt: lambda driver, action: forget_attempt(driver._engine, action.runner),
+    actions.ForgetAttempt: Driver._forget_attempt,
     actions.ReleaseLogs: Driver._release_logs,
     actions.LogStuck: Driver._log_stuck,
     actions.Warn: lambda driver, action: driver._warn(action.mistake),
