@@ -17,7 +17,7 @@ from quorate.app.workflows.machine.decision import CountDropped
 from quorate.app.workflows.machine.machine import step
 from quorate.errors import QuorateError
 
-ROOMS = ["journal", "replay", "attempts", "machine", "operations"]
+ROOMS = ["journal", "replay", "machine", "attempts", "operations"]
 """Each one uses only those before it."""
 WORKFLOWS = Path(machine.__file__).parents[1]
 MANUAL = Path(__file__).parents[3] / "docs/reference/workflows.md"

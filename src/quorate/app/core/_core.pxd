@@ -142,7 +142,7 @@ cdef class BaseReplay:  # runs/replay.pxi
     cdef public list changed  # the keys of new and of abandoned steps
     cdef public list new_waits
     cdef public list held  # until the last outcome is durable: the functions that log what the code has logged since
-    cdef public list emitted  # the items that the driver has not taken yet, each with its last_emit, output and line
+    cdef public list emitted  # the items that the machine has not taken yet, each with its last_emit, output and line
     cdef public int64_t position
     cdef public bint is_canceled, is_ending, is_unloaded, _has_ended_tasks
     cdef public object fault
@@ -176,7 +176,7 @@ cdef class BaseStoredRun:  # runs/stored.pxi
     cdef readonly object _clock
     cdef object retention
     cdef public str _last_line
-    cdef Py_ssize_t head_bytes_max
+    cdef public Py_ssize_t head_bytes_max
 
     cpdef bint is_prepared(self) except -1
     cpdef bint is_durable(self) except -1

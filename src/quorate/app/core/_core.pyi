@@ -813,6 +813,7 @@ class BaseStoredRun:
     record: RunRecord
     value_max: int
     entries_max: int
+    head_bytes_max: int
     _clock: Any
     _last_line: str
     def __init__(self, state: BaseStateView, retention: float, clock: Any) -> None: ...

@@ -20,15 +20,13 @@
     state/commits        they wait for their commit
     state/groups         the commits of many keys share a transaction of the cluster; state/rows names their entries
 
-The usual run of a workflow meets these::
+The machine of a run is in ``workflows/machine/``. It meets these::
 
     worker/new_keys      its key is taken for new, without a load
     runs/stored          its start joins the transaction of a call
-    runs/driver          each commit advances it, through runs/engine
     runs/loop            its code has an event loop of its own
     runs/replay          the code calls a step, and later gets the outcome
-    runs/open_steps      the step is due
-    runs/attempts        its first attempt starts as a call does; runs/turns starts the others
+    runs/turns           an attempt starts as a call does, without a task
     runs/journal         the outcome joins the head
 
 A class named ``Base...`` is completed by a subclass in a higher folder, which adds what a successful call does not

@@ -7,8 +7,8 @@ The files here are the API. Each room uses only those below it::
     mapping.py     q.map;  logs.py: q.logger and q.is_replaying
 
     operations/    what callers, limits and operators ask of runs, and the shell of the machine
-    machine/       decides what each event does to a run, without any I/O
     attempts/      runs steps and calls, and holds their permits
+    machine/       decides what each event does to a run, without any I/O
     replay/        runs the user's code against outcomes
     journal/       how a run is stored, read and erased
 """

@@ -137,7 +137,7 @@ cdef class BaseReplay:
             self.changed.append(step.key)
         return step.future
 
-    # For the driver
+    # For the machine
 
     def begin(self, JournalEntry input not None):
         """Run the code until it first waits."""

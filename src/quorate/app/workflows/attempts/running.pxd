@@ -13,5 +13,5 @@ cdef class RunningAttempts(Site):
     cdef public bint has_permit_news
     cdef list _dropped
 
-    cpdef start(self, Step step, instance, entry, bint is_inherited, bytes value)
+    cpdef start(self, Step step, instance, entry, bint is_inherited)
     cpdef keep_permits(self, keys)

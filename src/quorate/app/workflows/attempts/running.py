@@ -48,7 +48,7 @@ class RunningAttempts(Site):
 
     # Starting
 
-    def start(self, step: Step, instance: object, entry: JournalEntry | None, is_inherited: bool, value: bytes) -> None:
+    def start(self, step: Step, instance: object, entry: JournalEntry | None, is_inherited: bool) -> None:
         """Run an attempt until it first waits, unless its step has to wait for a permit. No task may be running."""
         tickets: Sequence[Ticket] | None = ()
         if step.kind == "step" and (step.policy.limit is not None or step.policy.concurrency):
@@ -67,8 +67,6 @@ class RunningAttempts(Site):
             permits.inherited.discard(step.key)
         attempt = Attempt(self, instance, step, entry, is_inherited, tickets or ())
         self.by_key[step.key] = attempt
-        if value:
-            attempt.entry.value = value
         attempt.task = self.engine.tasks.start_eagerly(attempt.run())
 
     def collect(self, key: str, entry: JournalEntry, is_abandoned: bool) -> None:

@@ -45,7 +45,7 @@ _LONG_JOURNAL: Final = (
 
 def is_cancel_due(run: Run, code: Replay) -> bool:
     """Return whether the next outcome has to be the cancel."""
-    return run.is_canceled(run.now) and not code.is_ending
+    return run.has_pending_cancel(run.now) and not code.is_ending
 
 
 def commit_turn(run: Run, code: Replay, turn: Turn) -> None:

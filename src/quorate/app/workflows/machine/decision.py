@@ -100,14 +100,13 @@ class RetractItems(Action):
 class StartAttempt(Action):
     """Make an attempt, or send ``PermitsChanged`` if the step has to wait. ``entry`` is that of earlier attempts.
 
-    With ``value``, the attempt is not made, but ends with that result.
+    If that has an outcome already, which a repair has kept, the attempt runs no code.
     """
 
     step: Step
     code: Replay
     entry: JournalEntry | None
     is_inherited: bool
-    value: bytes = b""
 
 
 class CollectAttempt(Action):

@@ -22,6 +22,6 @@ cdef class Run:
 
     cpdef write(self)  # without a type, because Cython makes invalid C of `run.write().rows += ...`
     cpdef wait_for(self, action)
-    cpdef bint is_canceled(self, double now)
+    cpdef bint has_pending_cancel(self, double now)
     cpdef BaseReplay new_code(self)
     cpdef unload(self)

@@ -226,7 +226,7 @@ class Run:
         self.awaits = action
         self.actions.append(action)
 
-    def is_canceled(self, now: float) -> bool:
+    def has_pending_cancel(self, now: float) -> bool:
         """Return whether a cancel or the deadline has yet to reach the code."""
         record = self.record
         if record.cancel:
@@ -243,7 +243,7 @@ class Run:
         return code
 
     def _must_not_complete(self) -> bool:
-        return self.world.is_finalized and self.is_canceled(self.now)
+        return self.world.is_finalized and self.has_pending_cancel(self.now)
 
     def load(self, *, is_in_request: bool = False) -> None:
         """Bring the run into memory. Call this before the record stops saying that it waits."""

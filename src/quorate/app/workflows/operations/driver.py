@@ -420,7 +420,7 @@ class Driver:
         if self.stored.outputs is not None:
             self.stored.outputs.keep_marks(action.code.steps)
         assert self._attempts is not None, "the run is active"
-        self._attempts.start(action.step, action.code.instance, action.entry, action.is_inherited, action.value)
+        self._attempts.start(action.step, action.code.instance, action.entry, action.is_inherited)
 
     def _interrupt(self, action: actions.AbandonAttempt | actions.StopAttempt) -> None:
         if (attempt := self._running.by_key.get(action.key)) is not None:  # otherwise it has just ended
