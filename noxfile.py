@@ -248,7 +248,7 @@ def special_build(session: nox.Session, build: str, only: str = "") -> Iterator[
     with tempfile.TemporaryDirectory() as folder, session.chdir(folder):
         generated = shutil.ignore_patterns(".git", ".venv", ".nox", ".*_cache", "build", "*.so", "__pycache__")
         shutil.copytree(TREE, folder, ignore=generated, dirs_exist_ok=True)
-        for source in list(Path("src").rglob("*.pyx")):
+        for source in [*Path("src").rglob("*.pyx"), *Path("src/quorate/app").rglob("*.pxd")]:
             if only and only not in source.parts:
                 source.unlink()
         session.run("python", "setup.py", "-q", "build_ext", "--inplace", env={"QUORATE_BUILD": build})

@@ -74,7 +74,7 @@ def code_of(lines: list[Line]) -> str:
 
 
 def find_unused_cimports(modules: dict[Path, list[Line]]) -> Iterator[str]:
-    """Yield the cimports of .pxd files that neither the file, nor its .pyx file, nor another module uses."""
+    """Yield the cimports of .pxd files that neither the file, nor its module, nor another module uses."""
     code = {path: code_of(lines) for path, lines in modules.items()}
     cimports = [(path, match[1], match[2]) for path, text in code.items() for match in CIMPORT.finditer(text)]
 
@@ -82,6 +82,8 @@ def find_unused_cimports(modules: dict[Path, list[Line]]) -> Iterator[str]:
         """Yield the code that can use the names of a file."""
         for user in {path, path.with_suffix(".pyx")}:
             yield CIMPORT.sub("", code.get(user, ""))
+        if (source := path.with_suffix(".py")).exists():  # it is compiled with these declarations
+            yield source.read_text(encoding="utf-8")
         for user, module, names in cimports:
             if path.suffix == ".pxd" and f".{module}".endswith(f".{path.parent.name}.{path.stem}"):
                 yield from uses_of(user) if names.strip() == "*" else [names]

@@ -16,10 +16,17 @@ import quorate
 
 TREE = Path(__file__).parents[2]
 SOURCES = sorted(path for path in (TREE / "src/quorate").rglob("*.pyx") if path.stem != "_session_rig")  # not released
-NAMES = [".".join(path.relative_to(TREE / "src").with_suffix("").parts) for path in SOURCES]
+TYPED = sorted(path for path in (TREE / "src/quorate").rglob("*.pxd") if path.with_suffix(".py").exists())
 
 
-@pytest.mark.parametrize("name", NAMES)
+def names_of(paths: list[Path]) -> list[str]:
+    return [".".join(path.relative_to(TREE / "src").with_suffix("").parts) for path in paths]
+
+
+NAMES = names_of(SOURCES)
+
+
+@pytest.mark.parametrize("name", NAMES + names_of(TYPED))
 def test_module_is_compiled(name: str) -> None:
     file = importlib.import_module(name).__file__
     assert file
