@@ -82,6 +82,8 @@ def find_unused_cimports(modules: dict[Path, list[Line]]) -> Iterator[str]:
         """Yield the code that can use the names of a file."""
         for user in {path, path.with_suffix(".pyx")}:
             yield CIMPORT.sub("", code.get(user, ""))
+        if (typed := path.with_suffix(".py")).exists():  # the .pxd file gives it its C types
+            yield code_of(list(expand(typed)))
         for user, module, names in cimports:
             if path.suffix == ".pxd" and f".{module}".endswith(f".{path.parent.name}.{path.stem}"):
                 yield from uses_of(user) if names.strip() == "*" else [names]

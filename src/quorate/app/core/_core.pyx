@@ -24,17 +24,17 @@ The usual run of a workflow meets these::
 
     worker/new_keys      its key is taken for new, without a load
     runs/stored          its start joins the transaction of a call
-    runs/driver          each commit advances it, through runs/engine
     runs/loop            its code has an event loop of its own
     runs/replay          the code calls a step, and later gets the outcome
-    runs/open_steps      the step is due
-    runs/attempts        its first attempt starts as a call does; runs/turns starts the others
+    runs/turns           an attempt starts as a call does
     runs/journal         the outcome joins the head
 
 A class named ``Base...`` is completed by a subclass in a higher folder, which adds what a successful call does not
 need: errors, waiting, moves and retries. The base declares each method that the core calls on the subclass as
 ``abstract``, and ``_core.pyi`` has its signature. Calls such as ``BaseStateView.edit(self)`` name the class because
 Cython would otherwise search the subclass for an override of a ``cpdef`` method, which is slow since Python 3.12.
+
+``_core.pxd`` has the fields of the classes that the compiled modules of ``workflows/`` read in place.
 
 Of the framework, ``core/`` imports only its own files, so every other folder may use it. An object belongs to one event
 loop, and only that loop's thread changes it. All times are seconds of ``time.monotonic()``.

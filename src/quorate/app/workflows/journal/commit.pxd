@@ -2,7 +2,6 @@ cimport cython
 
 
 @cython.final
-@cython.no_gc
 cdef class Commit:
     cdef public bint erases, clears_journal
     cdef public object record

@@ -4,7 +4,6 @@ from quorate.app.workflows.journal.commit cimport Commit
 
 
 @cython.final
-@cython.no_gc
 cdef class Holdings:
     cdef readonly bint is_active, is_busy
     cdef readonly double alarm
@@ -12,7 +11,6 @@ cdef class Holdings:
 
 
 @cython.final
-@cython.no_gc
 cdef class Decision:
     cdef readonly Commit commit
     cdef readonly list actions
