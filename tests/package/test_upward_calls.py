@@ -33,7 +33,7 @@ SUBCLASSES = {
 }
 
 NOT_CODE = re.compile(r'""".*?"""|# [^\n]*', re.DOTALL)
-CLASS = re.compile(r"^cdef class (\w+)(?:\((\w+)\))?:\n((?:(?: .*)?\n)*)", re.MULTILINE)
+CLASS = re.compile(r"^cdef class (\w+)(?:\((\w+)\))?: *\n((?:(?: .*)?\n)*)", re.MULTILINE)
 VARIABLES = re.compile(r"^( +)cdef (?:public |readonly )?(\w+) ([\w, \[\]]+?) *(?:=.*)?$", re.MULTILINE)
 METHOD = re.compile(r"^    (?:c?p?def [\w ]*?(\w+)\(|((?:\w+ = )+)(?:abstract|None *)$)", re.MULTILINE)
 FUNCTION_START = re.compile(r"^(?=(?:    )?c?p?def [\w ]+\()", re.MULTILINE)
@@ -44,7 +44,9 @@ ACCESS = re.compile(r"(?=(?:\(<(\w+)\??>(?:[^()]|\(.*?\))*?\)|type\((self)\)|(?<
 def members_by_class(source: str) -> dict[str, dict[str, str]]:
     """Return the fields of each compiled class with their types, and its methods, including inherited ones."""
     classes: dict[str, dict[str, str]] = {}
-    definitions = {name: (base, body) for name, base, body in CLASS.findall(source)}
+    definitions: dict[str, tuple[str, str]] = {}
+    for name, base, body in CLASS.findall(source):  # a class may have its fields in the .pxd file
+        definitions[name] = base, definitions.get(name, ("", ""))[1] + body
     for name in definitions:
         members, ancestor = classes.setdefault(name, {}), name
         while ancestor:
@@ -84,7 +86,7 @@ def abstract_methods(base: str) -> set[str]:
 
 
 def test_core_declares_all_that_it_uses_of_its_classes() -> None:
-    source = "".join(path.read_text(encoding="utf-8") for path in sorted(CORE.rglob("*.pxi")))
+    source = "".join(path.read_text(encoding="utf-8") for path in sorted(CORE.rglob("*.px[di]")))
     assert members_by_class(NOT_CODE.sub("", source)).keys() >= SUBCLASSES.keys()
     assert undeclared(source) == set()
 
