@@ -11,14 +11,14 @@ from quorate.app.workflows.journal.records import StartOptions
 from quorate.app.workflows.machine import decision as actions
 from quorate.app.workflows.machine import events
 from quorate.app.workflows.machine.machine import step, wanted_rows
-from quorate.app.workflows.machine.run import Run
+from quorate.app.workflows.machine.run import RunState
 from quorate.app.workflows.operations.checking import offline_runtime
 from quorate.app.workflows.replay.replay import Replay
 from quorate.app.workflows.replay.trial import TrialReplay
 from quorate.errors import QuorateError
 
 encode = msgspec.msgpack.encode
-UNTOLD = (actions.LookAgain, actions.AskForTurn, actions.Load, actions.ReadJournal, actions.CountEnd)
+UNTOLD = (actions.LookAgain, actions.AskForTurn, actions.LoadCode, actions.ReadJournal, actions.CountEnd)
 """The next line of a story shows these."""
 
 
@@ -34,7 +34,7 @@ class Story:
         self.now, self.lines, self.ids = 0.0, [], 0
         self.record, self.journal, self.signals, self.attempts = None, {}, {}, {}
         self.holds_commits = False
-        self.run = Run(self, self.program, "run", "the run", None, 1, 1 << 20, 100)
+        self.run = RunState(self, self.program, "run", "the run", None, 1, 1 << 20, 100)
 
     def new_id(self, size):
         self.ids += 1
@@ -64,7 +64,7 @@ class Story:
 
     def new_owner(self):
         self.lines.append("-- a new owner --")
-        self.run = Run(self, self.program, "run", "the run", self.record, self.run.epoch + 1, 1 << 20, 100)
+        self.run = RunState(self, self.program, "run", "the run", self.record, self.run.epoch + 1, 1 << 20, 100)
         self.send(events.Remind(NO_ROWS))
 
     def send(self, event):
@@ -101,7 +101,7 @@ class Story:
             unread = {name: self.run.record.signals[name][0] for name in (wanted.signals if wanted else ())}
             signals = {name: self.signals[f"{name}/{first}"] for name, first in unread.items()}
             return events.Turn(NO_ROWS._replace(signals=signals))
-        if isinstance(action, actions.Load):
+        if isinstance(action, actions.LoadCode):
             code = self.run.new_code()
             list(code.replay(self.journal[INPUT], self.journal))
             return events.Loaded(action, code, dict(self.journal))

@@ -58,7 +58,7 @@ def test_run_works_waits_and_ends():
     story = Story(Order)
     story.start()
     story.finish("reserve#1")
-    story.send(events.Signal("paid", encode(None), is_message=False))
+    story.send(events.SignalRequest("paid", encode(None), is_message=False))
     story.finish("ship#1")
     story.assert_reads("""
         Start: starting; commit record (running), input
@@ -66,7 +66,7 @@ def test_run_works_waits_and_ends():
         AttemptsEnded: running; commit reserve#1
         Turn: resting; commit record (running)
         Committed: asleep
-        Signal: loading; commit record (running)
+        SignalRequest: loading; commit record (running)
         Loaded: resuming
         Turn: running; commit record (running), signal paid#1
         Committed: running; StartAttempt ship#1
@@ -80,11 +80,11 @@ def test_cancel_ends_a_queued_run_without_its_code():
     story = Story(LimitedOrder)
     story.start()
     token = story.record.token
-    story.send(events.Cancel())
+    story.send(events.CancelRequest())
     story.send(events.Admit(token, must_confirm=False))
     story.assert_reads("""
         Start: queued; commit record (queued), input, message enqueue
-        Cancel: ended; commit record (canceled, cancel raised), end, message leave
+        CancelRequest: ended; commit record (canceled, cancel raised), end, message leave
         Admit: ended
     """)
 
@@ -92,11 +92,11 @@ def test_cancel_ends_a_queued_run_without_its_code():
 @in_loop
 def test_cancel_interrupts_a_step_and_then_compensates():
     story = begun()
-    story.send(events.Cancel())
+    story.send(events.CancelRequest())
     story.finish("reserve#1")
     story.finish("release#1")
     story.assert_reads("""
-        Cancel: running; commit record (running, cancel requested)
+        CancelRequest: running; commit record (running, cancel requested)
         Turn: running; commit record (running, cancel raised), cancel
         Committed: running; AbandonAttempt reserve#1
         AttemptsEnded: running; commit reserve#1
@@ -111,14 +111,14 @@ def test_stuck_run_gets_its_cancel_when_it_is_resumed():
     bugs.add("run")
     story.finish("reserve#1")
     bugs.clear()
-    story.send(events.Cancel())
+    story.send(events.CancelRequest())
     story.send(events.Resume(None, 0))
     story.finish("release#1")
     story.assert_reads("""
         AttemptsEnded: running; commit reserve#1
         Turn: settling; commit record (stuck); LogStuck; Unload
         Committed: stuck
-        Cancel: stuck; commit record (stuck, cancel requested)
+        CancelRequest: stuck; commit record (stuck, cancel requested)
         Resume: loading; commit record (running)
         Loaded: resuming
         Turn: running; commit record (running, cancel raised), cancel
@@ -131,22 +131,22 @@ def test_stuck_run_gets_its_cancel_when_it_is_resumed():
 def test_moving_run_hands_its_step_over_and_leaves_the_cancel_to_the_next_owner():
     story = begun()
     story.send(events.Close(executing=["reserve#1"], hands_over=True))
-    story.send(events.Cancel())
+    story.send(events.CancelRequest())
     entry = JournalEntry("step", "reserve", 0.0, runner=AttemptToken("former", 1, "token"))
     story.send(events.Detached({"reserve#1": entry}))
     story.new_owner()
-    story.send(events.Cancel())
+    story.send(events.CancelRequest())
     story.finish("reserve#1")
     story.assert_reads("""
         Close: closing; Detach
-        Cancel: refused with Moved
+        CancelRequest: refused with Moved
         Detached: closing; commit reserve#1
         Committed: closed; FindAgain; Unload
         -- a new owner --
         Remind: loading
         Loaded: resuming; CollectAttempt reserve#1
         Turn: running; commit record (running)
-        Cancel: running; commit record (running, cancel requested)
+        CancelRequest: running; commit record (running, cancel requested)
         Turn: running; commit record (running, cancel raised), cancel
         Committed: running; AbandonAttempt reserve#1
         AttemptsEnded: running; commit reserve#1

@@ -22,10 +22,10 @@ ROOMS = ["journal", "replay", "machine", "attempts", "operations"]
 WORKFLOWS = Path(machine.__file__).parents[1]
 MANUAL = Path(__file__).parents[3] / "docs/reference/workflows.md"
 PHASES = get_args(run.Phase)
-EVENTS = [one for one in vars(events).values() if isinstance(one, type) and issubclass(one, events.Event)]
+EVENTS = [one for one in vars(events).values() if isinstance(one, type) and issubclass(one, events.RunEvent)]
 
 
-@pytest.mark.parametrize("event", [one for one in EVENTS if one not in (events.Event, events.Request)])
+@pytest.mark.parametrize("event", [one for one in EVENTS if one not in (events.RunEvent, events.Request)])
 def test_each_phase_has_a_decision(event):
     assert sorted(run.DECISIONS.get(event, ())) == sorted(PHASES)
 
@@ -81,7 +81,7 @@ def story_in(status):
     if status != "none":
         story.start(**{"after": 10.0} if status in ("queued", "canceled") else {})
     if status == "canceled":
-        story.send(events.Cancel())
+        story.send(events.CancelRequest())
     elif status in ("stuck", "failed", "completed"):
         story.finish("work#1", fails=status == "failed")
     assert status_of(story) == status
@@ -95,9 +95,9 @@ def status_of(story):
 
 REQUESTS = {
     "start": events.Start(encode(None), b"", b"", None, None),
-    "signal": events.Signal("go", encode(None), is_message=False),
-    "signal as a message": events.Signal("go", encode(None), is_message=True),
-    "cancel": events.Cancel(),
+    "signal": events.SignalRequest("go", encode(None), is_message=False),
+    "signal as a message": events.SignalRequest("go", encode(None), is_message=True),
+    "cancel": events.CancelRequest(),
     "resume": events.Resume(None, 0),
     "end": events.Terminate(),
 }

@@ -9,7 +9,6 @@ from app.support.fault_rig import PATIENCE, Gate, until
 from quorate import Indeterminate, InvalidArgument, LimitExceeded
 from quorate.app.core import _core
 from quorate.app.model.extensions import Observer
-from quorate.app.workflows.journal.stored import StoredRun
 
 NEW_KEYS = 2
 
@@ -133,13 +132,13 @@ async def test_start_that_raises_leaves_no_guess_behind(world):
 
 @pytest.mark.parametrize("id", ["old", "new"])
 @in_world
-async def test_start_that_pauses_is_repeated_with_a_load(world, monkeypatch, id):
+async def test_start_that_pauses_is_repeated_with_a_load(world, monkeypatch, driver_class, id):
     async def pause_first(*arguments):
         await asyncio.sleep(0)
         return await store_start(*arguments)
 
-    loads, store_start = await prepare(world), StoredRun.write
-    monkeypatch.setattr(StoredRun, "write", pause_first)
+    loads, store_start = await prepare(world), driver_class.request
+    monkeypatch.setattr(driver_class, "request", pause_first)
     run = await start(world, id)
     assert id in loads
     assert (await run.result(timeout=PATIENCE), world.log) == (id.upper(), ["new"] * (id == "new"))

@@ -1,6 +1,7 @@
 """An output is a numbered, stored stream of a run."""
 
 import asyncio
+from types import SimpleNamespace
 
 import pytest
 
@@ -11,6 +12,7 @@ from quorate import Compacted, ConfigError, InvalidArgument, Unreachable
 from quorate.app.placement import plan
 from quorate.app.workflows import outputs
 from quorate.app.workflows.journal import output_log
+from quorate.errors import Moved
 
 pytestmark = pytest.mark.portable
 
@@ -301,3 +303,18 @@ async def test_items_before_a_bug_are_stored_when_the_run_is_canceled(world):
     await run.cancel()
     await run.resume()
     assert await kept_words(world, run) == ["before"]
+
+
+def test_reader_of_a_quiet_run_outlasts_moves_that_interrupt_each_of_its_polls(monkeypatch):
+    async def ask(after, seconds):
+        if seconds and len(moves) < 10:
+            moves.append(outputs.POLL_SECONDS - 1)
+            raise Moved("its slot has moved")
+        return output_log.OutputPage(0.0, 0, [b"item"] * (len(moves) == 10), is_last=len(moves) == 10)
+
+    async def read():
+        return [item async for item in outputs.read_events("the run", ask, None, bytes)]
+
+    moves = []
+    monkeypatch.setattr(outputs, "time", SimpleNamespace(monotonic=lambda: 1.0 + sum(moves)))
+    assert asyncio.run(read()) == [(1, b"item")]

@@ -129,7 +129,7 @@ async def read_events(
         context = current.get()
         deadline = None if context is None else context.deadline
         try:
-            page = await ask(after, POLL_SECONDS)
+            page = await ask(after, 0.0 if failing_since else POLL_SECONDS)  # a prompt answer ends an outage
         except QuorateError as error:
             now = time.monotonic()
             failing_since = failing_since or now

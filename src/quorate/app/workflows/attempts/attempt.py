@@ -34,7 +34,7 @@ from quorate.app.runtime.activation import Activation
 from quorate.app.state.runs import HOLD_SECONDS, caller_of
 from quorate.app.workflows.attempts.emitter import Emitter
 from quorate.app.workflows.attempts.engine import Engine
-from quorate.app.workflows.journal.commit import Commit
+from quorate.app.workflows.journal.commit import RunCommit
 from quorate.app.workflows.journal.earlier import with_earlier
 from quorate.app.workflows.journal.records import shorten
 from quorate.app.workflows.journal.stored import StoredRun
@@ -298,7 +298,7 @@ class Attempt(AttemptResult):
     async def _store_mark(self) -> None:
         if self._trial is not None:
             self._set_mark(self._trial.mark)
-        await self._site.stored.write(Commit(entries=[(self.key, self.entry, False)]))
+        await self._site.stored.write(RunCommit(entries=[(self.key, self.entry, False)]))
 
     async def _clear_mark(self) -> None:
         try:

@@ -2,7 +2,7 @@ cimport cython
 
 
 @cython.final
-cdef class Commit:
+cdef class RunCommit:
     cdef public bint erases, clears_journal
     cdef public object record
     cdef public list entries

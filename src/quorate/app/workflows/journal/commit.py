@@ -7,7 +7,7 @@ from typing import Any, Final, NamedTuple
 from quorate.app.core.records.runs import JournalEntry, RunRecord
 from quorate.app.workflows.journal.records import Parent
 
-__all__ = ["DEADLINE", "NO_ROWS", "PARENTS", "SIGNALS", "START", "Commit", "Message", "Rows", "Wanted"]
+__all__ = ["DEADLINE", "NO_ROWS", "PARENTS", "SIGNALS", "START", "Message", "ReadRows", "RunCommit", "Wanted"]
 
 START: Final = b"quorate.start"
 DEADLINE: Final = b"quorate.deadline"
@@ -27,7 +27,7 @@ class Message(NamedTuple):
     headers: dict[str, str] | None = None
 
 
-class Commit:
+class RunCommit:
     """Changes that become durable together. They are made in the order of these fields."""
 
     __slots__ = (
@@ -72,7 +72,7 @@ class Wanted(NamedTuple):
     """How many bytes of the newest outcomes that children have sent."""
 
 
-class Rows(NamedTuple):
+class ReadRows(NamedTuple):
     """The answer to a :class:`Wanted`."""
 
     signals: dict[str, JournalEntry]
@@ -82,4 +82,4 @@ class Rows(NamedTuple):
     children: dict[str, JournalEntry]
 
 
-NO_ROWS: Final = Rows({}, None, [], None, {})
+NO_ROWS: Final = ReadRows({}, None, [], None, {})

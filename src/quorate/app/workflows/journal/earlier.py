@@ -12,7 +12,7 @@ import msgspec
 from quorate.app.core._core import Step
 from quorate.app.core.records.runs import JOURNAL, JournalEntry, RunRecord
 from quorate.app.state.view import StateView
-from quorate.app.workflows.journal.commit import Commit
+from quorate.app.workflows.journal.commit import RunCommit
 from quorate.app.workflows.journal.records import CHILD, Parent
 
 __all__ = ["add_earlier", "earlier_maps", "find_outcomes", "with_earlier"]
@@ -41,7 +41,7 @@ async def find_outcomes(state: StateView, count_max: int, size_max: int) -> dict
     return dict(outcomes)
 
 
-def add_earlier(commit: Commit, count: int, outcomes: dict[str, JournalEntry]) -> int:
+def add_earlier(commit: RunCommit, count: int, outcomes: dict[str, JournalEntry]) -> int:
     """Keep outcomes by their subscriptions, and return the new ``earlier`` of the record."""
     for number, (subscription, outcome) in enumerate(outcomes.items(), count):
         if number >= 2 * OUTCOMES_PER_MAP and not number % OUTCOMES_PER_MAP:

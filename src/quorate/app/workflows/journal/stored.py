@@ -15,7 +15,7 @@ from quorate.app.model.clock import Clock
 from quorate.app.state.store import Entry
 from quorate.app.state.view import StateView
 from quorate.app.workflows.journal import short_journal
-from quorate.app.workflows.journal.commit import PARENTS, SIGNALS, Commit, Rows, Wanted
+from quorate.app.workflows.journal.commit import PARENTS, SIGNALS, ReadRows, RunCommit, Wanted
 from quorate.app.workflows.journal.earlier import find_outcomes
 from quorate.app.workflows.journal.output_log import OutputLog
 from quorate.app.workflows.journal.reading import JournalReader, ReadingBudget, has_rows
@@ -78,7 +78,7 @@ class StoredRun(BaseStoredRun):
         assert outcome is not None, "it is stored together with the end"
         return outcome
 
-    async def read(self, wanted: Wanted) -> Rows:
+    async def read(self, wanted: Wanted) -> ReadRows:
         """Return the rows for a decision. Must run in a turn of the key."""
         signals, unread = {}, self.state.map(SIGNALS, JournalEntry)
         for name in wanted.signals:
@@ -92,11 +92,11 @@ class StoredRun(BaseStoredRun):
         children = {}
         if wanted.children_bytes and has_rows(self.state.key.latest, self.record):
             children = await find_outcomes(self.state, self.entries_max - 4, wanted.children_bytes)
-        return Rows(signals, child, parents, await self.outcome() if wanted.outcome else None, children)
+        return ReadRows(signals, child, parents, await self.outcome() if wanted.outcome else None, children)
 
     # Writing
 
-    async def write(self, commit: Commit) -> None:
+    async def write(self, commit: RunCommit) -> None:
         """Add a commit to the open transaction of the running call. Without one, wait until the commit is durable."""
         try:
             if commit.erases:
@@ -112,17 +112,17 @@ class StoredRun(BaseStoredRun):
                 self.state.mark_stale()
             raise
 
-    def submit(self, commit: Commit) -> Batch:
+    def submit(self, commit: RunCommit) -> Batch:
         """Queue a commit for which :meth:`can_write` is true."""
         return self.state._submit(self._encode(commit))
 
-    def can_write(self, commit: Commit) -> bool:
+    def can_write(self, commit: RunCommit) -> bool:
         """Return whether a commit need not wait for :meth:`prepare`."""
         if commit.messages and not self.state.key.slot.storage.formats.is_ready_for_messages:
             return False
         return self.is_prepared() and not commit.clears_journal
 
-    async def prepare(self, commit: Commit) -> None:
+    async def prepare(self, commit: RunCommit) -> None:
         """Do what a commit has to wait for. The key is loaded again if a commit of a sweep or the outbox has failed."""
         key = self.state.key
         if commit.messages:
@@ -134,7 +134,7 @@ class StoredRun(BaseStoredRun):
             if key.latest.has_bundle:  # of an earlier erasure
                 await key.unbundle()
 
-    def _encode(self, commit: Commit) -> Changes:
+    def _encode(self, commit: RunCommit) -> Changes:
         changes = self.state.edit()
         if commit.clears_journal:
             self._clear_journal(changes)

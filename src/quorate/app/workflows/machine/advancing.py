@@ -10,7 +10,7 @@ from quorate.app.workflows.journal.kept import reuse
 from quorate.app.workflows.machine import repairing
 from quorate.app.workflows.machine.commits import is_cancel_due, must_leave_limit, set_position, store_results
 from quorate.app.workflows.machine.decision import Detach, FindAgain, StartAttempt, StoreItems, Warn
-from quorate.app.workflows.machine.run import ASK_FOR_TURN, Run, phase_of
+from quorate.app.workflows.machine.run import ASK_FOR_TURN, RunState, phase_of
 from quorate.app.workflows.machine.steps import OpenStep, OpenSteps
 from quorate.app.workflows.machine.waits import Waits
 from quorate.app.workflows.replay.replay import Replay, Step
@@ -21,7 +21,7 @@ END_ENTRIES: Final = 3
 """The entries that a commit must have room for, besides an outcome, to end a run too."""
 
 
-def advance(run: Run) -> None:
+def advance(run: RunState) -> None:
     """Take the next step of the run's phase, unless it awaits something."""
     run.alarm = inf
     if run.awaits is not None:
@@ -42,7 +42,7 @@ def advance(run: Run) -> None:
         run.awaits = run.commit
 
 
-def waits_of(run: Run) -> Waits:
+def waits_of(run: RunState) -> Waits:
     """Return the waits of the code that is in memory."""
     if run.waits is None:
         assert run.code is not None, "the run is loaded"
@@ -50,7 +50,7 @@ def waits_of(run: Run) -> Waits:
     return run.waits
 
 
-def leave(run: Run, error: BaseException | None = None, *, is_retried: bool = False) -> None:
+def leave(run: RunState, error: BaseException | None = None, *, is_retried: bool = False) -> None:
     """Go to the phase of the record. A run that has work left is found again by its reminder."""
     record = run.record
     is_parked = run.phase == "resting" and run.steps.queued
@@ -66,7 +66,7 @@ def leave(run: Run, error: BaseException | None = None, *, is_retried: bool = Fa
 # With code
 
 
-def _resume(run: Run) -> None:
+def _resume(run: RunState) -> None:
     """No step is repeated before the store has shown that it takes writes."""
     code = run.code
     assert code is not None, "the run is loaded"
@@ -76,13 +76,13 @@ def _resume(run: Run) -> None:
         run.wait_for(ASK_FOR_TURN)
 
 
-def _store_items(run: Run, code: Replay) -> None:
+def _store_items(run: RunState, code: Replay) -> None:
     """The code has seen only durable outcomes. Items behind a bug are not stored: corrected code may emit others."""
     items, code.emitted = code.emitted, []
     run.wait_for(StoreItems(items))
 
 
-def _run(run: Run) -> None:
+def _run(run: RunState) -> None:
     code, steps = run.code, run.steps
     assert code is not None, "the run is loaded"
     if code.emitted and code.fault is None:
@@ -101,7 +101,7 @@ def _run(run: Run) -> None:
         _store_or_wait(run, code)
 
 
-def _start_attempts(run: Run, code: Replay) -> None:
+def _start_attempts(run: RunState, code: Replay) -> None:
     steps = run.steps
     open: OpenStep
     for open in steps.due:
@@ -115,14 +115,14 @@ def _start_attempts(run: Run, code: Replay) -> None:
     steps.due = []
 
 
-def _reuse_outcome(run: Run, open: OpenStep, step: Step) -> None:
+def _reuse_outcome(run: RunState, open: OpenStep, step: Step) -> None:
     """An attempt whose entry has an outcome already runs no code."""
     entry = open.entry = open.entry or JournalEntry(step.kind, step.name, run.now, generation=run.record.generation)
     entry.digest = step.digest
     reuse(run.steps.kept, step, entry)
 
 
-def _store_or_wait(run: Run, code: Replay) -> None:
+def _store_or_wait(run: RunState, code: Replay) -> None:
     steps = run.steps
     waits = waits_of(run) if code.waits or code.new_waits else None
     finished = steps.finished
@@ -139,12 +139,12 @@ def _store_or_wait(run: Run, code: Replay) -> None:
         store_results(run)
 
 
-def _may_deliver_early(run: Run, open: OpenStep) -> bool:
+def _may_deliver_early(run: RunState, open: OpenStep) -> bool:
     """If the code kills the worker, the next owner inherits the step, and then stores its outcome first."""
     return not (open.is_inherited or open.runner is not None or run.program.outputs or run.world.replays_always)
 
 
-def _deliver_early(run: Run, code: Replay, open: OpenStep) -> None:
+def _deliver_early(run: RunState, code: Replay, open: OpenStep) -> None:
     """Hand the only outcome to the code before its commit, so that the end of the run can share that commit.
 
     Nothing follows from it yet: the run starts no attempt while it awaits a commit, and the code holds its log back.
@@ -161,7 +161,7 @@ def _deliver_early(run: Run, code: Replay, open: OpenStep) -> None:
         store_results(run)
 
 
-def _rest(run: Run) -> None:
+def _rest(run: RunState) -> None:
     code = run.code
     assert code is not None, "the run is loaded"
     if run.steps.has_work():  # a step has got its permit meanwhile
@@ -182,12 +182,12 @@ def _rest(run: Run) -> None:
 # Without running code
 
 
-def is_code_behind(run: Run) -> bool:
+def is_code_behind(run: RunState) -> bool:
     """Return whether the code has not acted on the last outcome, or has failed to."""
     return run.code is None or run.steps_done != run.position
 
 
-def _settle(run: Run) -> None:
+def _settle(run: RunState) -> None:
     """Store the results of the attempts that are still under way."""
     steps = run.steps
     if steps.finished:
@@ -200,7 +200,7 @@ def _settle(run: Run) -> None:
         leave(run)
 
 
-def _close(run: Run) -> None:
+def _close(run: RunState) -> None:
     """The next owner replays all stored outcomes before it looks at the record, so a pending cancel goes first."""
     steps, code = run.steps, run.code
     if steps.finished and code is not None and code.fault is None and is_cancel_due(run, code):

@@ -1,12 +1,12 @@
 from quorate.app.core._core cimport BaseReplay, Ending, JournalEntry
-from quorate.app.workflows.journal.commit cimport Commit
-from quorate.app.workflows.machine.run cimport Run
+from quorate.app.workflows.journal.commit cimport RunCommit
+from quorate.app.workflows.machine.run cimport RunState
 from quorate.app.workflows.machine.steps cimport OpenStep, OpenSteps
 
-cpdef bint is_cancel_due(Run run, BaseReplay code)
-cpdef bint must_leave_limit(Run run, BaseReplay code)
-cpdef commit_turn(Run run, BaseReplay code, turn)
-cpdef set_position(Run run, JournalEntry entry)
-cpdef store_results(Run run, bint is_code_behind=*)
-cdef _add_outcome(Run run, str key, JournalEntry entry, bint has_scalars=*)
-cdef _end_by_code(Run run, BaseReplay code, Ending ending, rows)
+cpdef bint is_cancel_due(RunState run, BaseReplay code)
+cpdef bint must_leave_limit(RunState run, BaseReplay code)
+cpdef commit_turn(RunState run, BaseReplay code, turn)
+cpdef set_position(RunState run, JournalEntry entry)
+cpdef store_results(RunState run, bint is_code_behind=*)
+cdef _add_outcome(RunState run, str key, JournalEntry entry, bint has_scalars=*)
+cdef _end_by_code(RunState run, BaseReplay code, Ending ending, rows)

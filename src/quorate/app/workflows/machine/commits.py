@@ -16,20 +16,20 @@ import msgspec
 from quorate.app.core._core import Ending
 from quorate.app.core.records.runs import END, INPUT, Error, JournalEntry
 from quorate.app.limits.records import PREFIX, name_run
-from quorate.app.workflows.journal.commit import DEADLINE, PARENTS, SIGNALS, START, Commit, Message, Rows
+from quorate.app.workflows.journal.commit import DEADLINE, PARENTS, SIGNALS, START, Message, ReadRows, RunCommit
 from quorate.app.workflows.journal.earlier import add_earlier
 from quorate.app.workflows.journal.records import STEPS_MAX, Parent, identity_of
 from quorate.app.workflows.machine.decision import CountEnd, DropAttempts, ForgetAttempt, LogStuck, Warn
 from quorate.app.workflows.machine.events import Turn
-from quorate.app.workflows.machine.run import NO_PROBLEMS, Run
+from quorate.app.workflows.machine.run import NO_PROBLEMS, RunState
 from quorate.app.workflows.machine.steps import OpenStep, OpenSteps
 from quorate.app.workflows.machine.waits import entry_of
 from quorate.app.workflows.replay.replay import Fault, Replay
 
 __all__ = [
     "become_stuck", "commit_turn", "drop_steps", "end", "enqueue", "erasure_time", "is_cancel_due", "leave_limit",
-    "must_leave_limit", "must_queue", "pending_cancel",
-    "send_outcome", "set_position", "store_cancel", "store_results", "tell_limit", "tell_parents",
+    "must_leave_limit", "must_queue", "pending_cancel", "send_outcome", "set_position", "store_cancel", "store_results",
+    "tell_limit", "tell_parents",
 ]  # fmt: skip
 
 LINGER_STEPS: Final = 32
@@ -43,12 +43,12 @@ _LONG_JOURNAL: Final = (
 )
 
 
-def is_cancel_due(run: Run, code: Replay) -> bool:
+def is_cancel_due(run: RunState, code: Replay) -> bool:
     """Return whether the next outcome has to be the cancel."""
     return run.has_pending_cancel(run.now) and not code.is_ending
 
 
-def commit_turn(run: Run, code: Replay, turn: Turn) -> None:
+def commit_turn(run: RunState, code: Replay, turn: Turn) -> None:
     """Store what the code has come to."""
     ending = code.ending
     if ending is not None and ending.size > run.value_max:
@@ -74,24 +74,24 @@ def commit_turn(run: Run, code: Replay, turn: Turn) -> None:
 # Outcomes
 
 
-def set_position(run: Run, entry: JournalEntry) -> None:
+def set_position(run: RunState, entry: JournalEntry) -> None:
     """Give an outcome the next position."""
     entry.position = position = run.position + 1
     if entry.error is not None and entry.error.kind == "StepFailed":
         entry.error = msgspec.structs.replace(entry.error, position=position)
 
 
-def _add_outcome(run: Run, key: str, entry: JournalEntry, has_scalars: bool = False) -> None:
+def _add_outcome(run: RunState, key: str, entry: JournalEntry, has_scalars: bool = False) -> None:
     set_position(run, entry)
     run.position += 1
-    commit: Commit = run.write()
+    commit: RunCommit = run.write()
     commit.entries.append((key, entry, has_scalars))
     run.outcomes.append((key, entry))
 
 
-def store_results(run: Run, is_code_behind: bool = False) -> None:
+def store_results(run: RunState, is_code_behind: bool = False) -> None:
     """Add the results of as many finished steps as fit. ``is_code_behind``: it has not got all earlier outcomes."""
-    commit: Commit = run.write()
+    commit: RunCommit = run.write()
     finished, entries = run.steps.finished, commit.entries
     size = sum([entry.size for _, entry, _ in entries]) if entries else 0
     while finished and (not run.storing or len(entries) < run.entries_max):
@@ -110,14 +110,14 @@ def store_results(run: Run, is_code_behind: bool = False) -> None:
             _add_outcome(run, open.key, entry, step is not None and step.scalars is not None and open.runner is None)
 
 
-def pending_cancel(run: Run) -> dict[str, Any]:
+def pending_cancel(run: RunState) -> dict[str, Any]:
     """Return the fields for a cancel that has not reached the code, unless a new deadline has taken its cause away."""
     record = run.record
     is_void = record.is_cancel_by_deadline and record.deadline is not None and run.now < record.deadline
     return {"cancel": "", "is_cancel_by_deadline": False} if is_void else {"cancel": "requested"}
 
 
-def store_cancel(run: Run, code: Replay, *, is_code_behind: bool = False) -> None:
+def store_cancel(run: RunState, code: Replay, *, is_code_behind: bool = False) -> None:
     """Add the cancel as the next outcome."""
     if not run.record.cancel:  # the deadline has passed, and its reminder must not cancel the run again
         run.change(is_cancel_by_deadline=True).reminders += ((DEADLINE, None),)
@@ -127,7 +127,7 @@ def store_cancel(run: Run, code: Replay, *, is_code_behind: bool = False) -> Non
     _add_outcome(run, "cancel", entry)
 
 
-def _store_events(run: Run, code: Replay, rows: Rows) -> None:
+def _store_events(run: RunState, code: Replay, rows: ReadRows) -> None:
     """An event comes before the results of attempts, because one of them may end its wait."""
     if is_cancel_due(run, code):
         store_cancel(run, code)
@@ -142,7 +142,7 @@ def _store_events(run: Run, code: Replay, rows: Rows) -> None:
         store_results(run)
 
 
-def _remove_signal(run: Run, name: str) -> None:
+def _remove_signal(run: RunState, name: str) -> None:
     signals = dict(run.record.signals)
     first, last = signals.pop(name)
     commit = run.change(signals=signals if first + 1 == last else {**signals, name: (first + 1, last)})
@@ -152,7 +152,7 @@ def _remove_signal(run: Run, name: str) -> None:
 # Going on, and waiting
 
 
-def _note_of(run: Run, code: Replay) -> Fault:
+def _note_of(run: RunState, code: Replay) -> Fault:
     """Return what the status of an open run says about a mistake that does no harm."""
     if code.warning is not None or run.record.has_ignored_cancel:
         return code.warning or _IGNORED_CANCEL
@@ -160,7 +160,7 @@ def _note_of(run: Run, code: Replay) -> Fault:
     return Fault(_LONG_JOURNAL, run.program.first_line) if is_long else _NO_NOTE
 
 
-def _store_progress(run: Run, code: Replay, queued: Sequence[JournalEntry]) -> None:
+def _store_progress(run: RunState, code: Replay, queued: Sequence[JournalEntry]) -> None:
     """Record whether the run has work to do or waits. Only a run that waits stores the time of its next event."""
     steps, note = run.steps, _note_of(run, code)
     if note.reason:
@@ -188,7 +188,7 @@ def _store_progress(run: Run, code: Replay, queued: Sequence[JournalEntry]) -> N
             run.rests_until = min(run.rests_until, run.record.timer)
 
 
-def _describe_waits(run: Run, code: Replay, queued: Sequence[JournalEntry]) -> dict[str, Any]:
+def _describe_waits(run: RunState, code: Replay, queued: Sequence[JournalEntry]) -> dict[str, Any]:
     steps = run.steps
     shown = itertools.chain(queued, steps.paused.values(), map(entry_of, code.waits.values()))
     timer = min(math.inf if run.waits is None else run.waits.next_time, steps.next_time)
@@ -202,7 +202,7 @@ def _describe_waits(run: Run, code: Replay, queued: Sequence[JournalEntry]) -> d
     }
 
 
-def become_stuck(run: Run, fault: Fault) -> None:
+def become_stuck(run: RunState, fault: Fault) -> None:
     """Store why the run cannot go on, and stop its steps. Their results are still stored."""
     record, steps = run.record, run.steps
     run.actions.append(LogStuck(fault))
@@ -224,7 +224,7 @@ def become_stuck(run: Run, fault: Fault) -> None:
 # Restarting and ending
 
 
-def _restart(run: Run, input: bytes, rows: Rows) -> None:
+def _restart(run: RunState, input: bytes, rows: ReadRows) -> None:
     """Begin a new incarnation with an empty journal."""
     record, entry = run.record, JournalEntry("input", INPUT, run.now, value=input)
     commit = run.change(
@@ -248,7 +248,7 @@ def _restart(run: Run, input: bytes, rows: Rows) -> None:
         run.phase, run.outcomes = "starting", [(INPUT, entry)]
 
 
-def _end_by_code(run: Run, code: Replay, ending: Ending, rows: Rows) -> None:
+def _end_by_code(run: RunState, code: Replay, ending: Ending, rows: ReadRows) -> None:
     if run.steps.finished:  # the code has got this outcome early
         store_results(run)
     error, record = ending.error, run.record
@@ -260,10 +260,14 @@ def _end_by_code(run: Run, code: Replay, ending: Ending, rows: Rows) -> None:
 
 
 def end(
-    run: Run, value: bytes, error: Error | None, parents: Sequence[tuple[str, Parent]] = (), note: Fault | None = None
+    run: RunState,
+    value: bytes,
+    error: Error | None,
+    parents: Sequence[tuple[str, Parent]] = (),
+    note: Fault | None = None,
 ) -> None:
     """Store the outcome, and give up all that the run holds. Its timer is due at once if further parents wait."""
-    commit: Commit = run.write()
+    commit: RunCommit = run.write()
     record, now = run.record, run.now
     outcome = JournalEntry("end", END, now, ended=now, value=value, error=error)
     commit.entries.append((END, outcome, False))
@@ -288,19 +292,19 @@ def end(
         runners = [open.runner for open in run.steps.in_state("running", "stopping", "finished")]
         run.actions += [ForgetAttempt(runner) for runner in runners if runner is not None]
         drop_steps(run)
-    if not isinstance(run.awaits, Commit):
+    if not isinstance(run.awaits, RunCommit):
         run.awaits = None
     if run.code is not None and not (run.code.held and run.storing):  # those lines wait for their outcome's commit
         run.unload()
 
 
-def drop_steps(run: Run) -> None:
+def drop_steps(run: RunState) -> None:
     """Give up all open steps, and their attempts."""
     run.actions.append(DropAttempts())
     run.steps = OpenSteps()
 
 
-def erasure_time(run: Run) -> float | None:
+def erasure_time(run: RunState) -> float | None:
     """Return when the reminder of an ended run erases it. ``journal/retention.py`` erases those of later versions."""
     record = run.record
     return record.ended + run.program.retention if record.version == 1 and record.ended is not None else None
@@ -309,7 +313,7 @@ def erasure_time(run: Run) -> float | None:
 # Messages
 
 
-def tell_parents(run: Run, parents: Sequence[tuple[str, Parent]], outcome: JournalEntry) -> int:
+def tell_parents(run: RunState, parents: Sequence[tuple[str, Parent]], outcome: JournalEntry) -> int:
     """Send the outcome to as many of these waiting parents as fit into the commit, and return their number."""
     told = parents[: max(min(run.value_max // 2 // outcome.size, run.entries_max // 2), 1)]
     for name, parent in told:
@@ -318,7 +322,7 @@ def tell_parents(run: Run, parents: Sequence[tuple[str, Parent]], outcome: Journ
     return len(told)
 
 
-def send_outcome(run: Run, parent: Parent, outcome: JournalEntry) -> None:
+def send_outcome(run: RunState, parent: Parent, outcome: JournalEntry) -> None:
     """Send the outcome to a parent."""
     arguments, headers = (
         (parent.incarnation, parent.step, outcome),
@@ -327,19 +331,19 @@ def send_outcome(run: Run, parent: Parent, outcome: JournalEntry) -> None:
     run.write().messages += (Message(parent.workflow, parent.key, "child_ended", arguments, headers),)
 
 
-def tell_limit(run: Run, method: str, *arguments: object) -> None:
+def tell_limit(run: RunState, method: str, *arguments: object) -> None:
     """Send a message about this run to the server of its limit."""
     name = name_run(run.program.name, run.record.token, run.id)
     run.write().messages += (Message(PREFIX + run.record.limit, b"", method, (name, *arguments)),)
 
 
-def must_queue(run: Run) -> bool:
+def must_queue(run: RunState) -> bool:
     """Return whether a run that goes on after a restart or a repair needs a permit. A pending cancel needs none."""
     is_exempt = run.record.cancel == "requested" and run.world.has_newest_forms
     return run.program.limit is not None and not run.record.limit and not is_exempt
 
 
-def enqueue(run: Run, since: float) -> None:
+def enqueue(run: RunState, since: float) -> None:
     """Ask the workflow's limit for a permit. A queued run waits without a timer, so nothing loads its code."""
     assert run.program.limit is not None, "the workflow has a limit"
     run.phase = "queued"
@@ -349,12 +353,12 @@ def enqueue(run: Run, since: float) -> None:
     tell_limit(run, "enqueue", run.record.group, run.record.priority, since)
 
 
-def must_leave_limit(run: Run, code: Replay) -> bool:
+def must_leave_limit(run: RunState, code: Replay) -> bool:
     """Return whether the code has called ``leave_limit()``, and the run still has its permit."""
     return code.left_limit_at is not None and bool(run.record.limit) and run.world.has_newest_forms
 
 
-def leave_limit(run: Run) -> None:
+def leave_limit(run: RunState) -> None:
     """Return the permit of the run's limit, or leave its queue."""
     if run.record.limit:
         tell_limit(run, "leave")

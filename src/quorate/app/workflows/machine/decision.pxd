@@ -1,6 +1,6 @@
 cimport cython
 
-from quorate.app.workflows.journal.commit cimport Commit
+from quorate.app.workflows.journal.commit cimport RunCommit
 
 
 @cython.final
@@ -12,6 +12,6 @@ cdef class Holdings:
 
 @cython.final
 cdef class Decision:
-    cdef readonly Commit commit
+    cdef readonly RunCommit commit
     cdef readonly list actions
     cdef readonly Holdings holds

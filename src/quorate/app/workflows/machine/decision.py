@@ -9,13 +9,13 @@ import msgspec
 
 from quorate.app.core.records.runs import AttemptToken, JournalEntry
 from quorate.app.stats.problems import FailingStep
-from quorate.app.workflows.journal.commit import Commit
+from quorate.app.workflows.journal.commit import RunCommit
 from quorate.app.workflows.journal.output_log import RunItem
 from quorate.app.workflows.replay.replay import Fault, Replay, Step
 
 __all__ = [
     "AbandonAttempt", "Action", "AskForTurn", "CollectAttempt", "CountDropped", "CountEnd", "Decision", "Detach",
-    "DropAttempts", "FindAgain", "ForgetAttempt", "Holdings", "Load", "LogStuck", "LookAgain", "ReadJournal",
+    "DropAttempts", "FindAgain", "ForgetAttempt", "Holdings", "LoadCode", "LogStuck", "LookAgain", "ReadJournal",
     "ReleaseLogs", "RetractItems", "StartAttempt", "StopAttempt", "StoreItems", "Unload", "Warn",
 ]  # fmt: skip
 
@@ -53,7 +53,7 @@ class Decision:
 
     __slots__ = ("actions", "commit", "holds")
 
-    def __init__(self, commit: Commit | None, actions: list[Action], holds: Holdings) -> None:
+    def __init__(self, commit: RunCommit | None, actions: list[Action], holds: Holdings) -> None:
         self.commit: Final = commit
         self.actions: Final = actions
         self.holds: Final = holds
@@ -70,7 +70,7 @@ class AskForTurn(Action):
     """Send a ``Turn`` when no request is running or uncommitted, with the rows that the run wants then."""
 
 
-class Load(Action):
+class LoadCode(Action):
     """Read and replay the journal in a turn, and send ``Loaded``. The code is silent up to the position ``seen``.
 
     ``is_in_request``: use the turn of the running reminder, whose trial covers code that kills the worker.

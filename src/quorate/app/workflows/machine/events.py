@@ -7,23 +7,46 @@ from collections.abc import Container, Sequence
 import msgspec
 
 from quorate.app.core.records.runs import JournalEntry
-from quorate.app.workflows.journal.commit import Commit, Rows
+from quorate.app.workflows.journal.commit import ReadRows, RunCommit
 from quorate.app.workflows.journal.records import Parent, StartOptions
 from quorate.app.workflows.replay.replay import Fault, Replay
 
 __all__ = [
-    "Abort", "Admit", "AttemptResult", "AttemptsEnded", "Cancel", "ChildEnded", "Close", "CloseOverdue", "Committed",
-    "DeadlinePassed", "DelayEnded", "Detached", "Event", "Follow", "ItemsStored", "JournalRead", "Loaded",
-    "PermitsChanged", "Remind", "Request", "Resume", "ReturnOutcome",
-    "Signal", "Start", "Terminate", "Tick", "Turn",
+    "Abort",
+    "Admit",
+    "AttemptResult",
+    "AttemptsEnded",
+    "CancelRequest",
+    "ChildEnded",
+    "Close",
+    "CloseOverdue",
+    "Committed",
+    "DeadlinePassed",
+    "DelayEnded",
+    "Detached",
+    "Follow",
+    "ItemsStored",
+    "JournalRead",
+    "Loaded",
+    "PermitsChanged",
+    "Remind",
+    "Request",
+    "Resume",
+    "ReturnOutcome",
+    "RunEvent",
+    "SignalRequest",
+    "Start",
+    "Terminate",
+    "Tick",
+    "Turn",
 ]  # fmt: skip
 
 
-class Event(msgspec.Struct, eq=False, gc=False):
+class RunEvent(msgspec.Struct, eq=False, gc=False):
     """An input of the machine."""
 
 
-class Request(Event):
+class Request(RunEvent):
     """An event in the key's turn. Its commit is a part of the call that has brought it."""
 
 
@@ -41,7 +64,7 @@ class Start(Request):
     parent: Parent | None = None
 
 
-class Signal(Request):
+class SignalRequest(Request):
     """``signal()``. The sender of a message cannot be told of a refusal."""
 
     name: str
@@ -49,7 +72,7 @@ class Signal(Request):
     is_message: bool
 
 
-class Cancel(Request):
+class CancelRequest(Request):
     """``cancel()``."""
 
 
@@ -112,38 +135,38 @@ class ChildEnded(Request):
 class Remind(Request):
     """The run's reminder is due, its slot has a new owner, or a permit has come for a run that is not loaded."""
 
-    rows: Rows
+    rows: ReadRows
     is_store_failing: bool = False
 
 
 # Happenings
 
 
-class Tick(Event):
+class Tick(RunEvent):
     """The run's alarm is due, or it has asked to look again."""
 
 
-class Turn(Event):
+class Turn(RunEvent):
     """The run has the key's turn, as it has asked. ``queued`` shows operators the steps that wait for permits."""
 
-    rows: Rows
+    rows: ReadRows
     queued: Sequence[JournalEntry] = ()
 
 
-class Committed(Event):
+class Committed(RunEvent):
     """A commit is durable."""
 
-    commit: Commit
+    commit: RunCommit
 
 
-class ItemsStored(Event):
+class ItemsStored(RunEvent):
     """An action on the items of outputs has ended. ``excess`` is the line of the first item that was one too many."""
 
     action: object
     excess: str = ""
 
 
-class Loaded(Event):
+class Loaded(RunEvent):
     """The journal has been read, and ``code`` has replayed it."""
 
     action: object
@@ -151,7 +174,7 @@ class Loaded(Event):
     entries: dict[str, JournalEntry]
 
 
-class JournalRead(Event):
+class JournalRead(RunEvent):
     """The journal has been read for a repair."""
 
     action: object
@@ -175,13 +198,13 @@ class AttemptResult:
         """Whether the step may have been running when a worker died."""
 
 
-class AttemptsEnded(Event):
+class AttemptsEnded(RunEvent):
     """Attempts have ended in one pass of the event loop."""
 
     results: Sequence[AttemptResult]
 
 
-class PermitsChanged(Event):
+class PermitsChanged(RunEvent):
     """Steps have to wait for their permits, or may ask again. With ``expects_grant``, a permit may come soon."""
 
     queued: list[str]
@@ -189,7 +212,7 @@ class PermitsChanged(Event):
     expects_grant: bool
 
 
-class Close(Event):
+class Close(RunEvent):
     """The key is being deactivated. ``executing`` has the steps whose own code is running in this worker.
 
     With ``hands_over``, the slot is moving, and its next owner would wait for those.
@@ -199,17 +222,17 @@ class Close(Event):
     hands_over: bool
 
 
-class Detached(Event):
+class Detached(RunEvent):
     """Attempts go on without the run. Their entries have the tokens by which the next owner finds them."""
 
     entries: dict[str, JournalEntry]
 
 
-class CloseOverdue(Event):
+class CloseOverdue(RunEvent):
     """The deactivation does not wait for attempts any longer."""
 
 
-class Abort(Event):
+class Abort(RunEvent):
     """Nothing more can be written: a commit was refused or is in doubt, a read has failed, or the slot is gone.
 
     ``is_retried`` says that the reminder which was loading the run will be delivered again.

@@ -2,9 +2,9 @@ from quorate.app.core._core cimport JournalEntry
 from quorate.app.workflows.machine.advancing cimport advance
 from quorate.app.workflows.machine.commits cimport commit_turn
 from quorate.app.workflows.machine.events cimport AttemptResult
-from quorate.app.workflows.machine.run cimport Run
+from quorate.app.workflows.machine.run cimport RunState
 from quorate.app.workflows.machine.steps cimport OpenStep, OpenSteps
 
-cdef _begin_code(Run run, JournalEntry input)
-cdef _end_turn(Run run)
-cdef _note_result(Run run, OpenStep open, AttemptResult result)
+cdef _begin_code(RunState run, JournalEntry input)
+cdef _end_turn(RunState run)
+cdef _note_result(RunState run, OpenStep open, AttemptResult result)

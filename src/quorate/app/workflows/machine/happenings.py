@@ -15,7 +15,7 @@ from quorate.app.workflows.journal.records import CHILD
 from quorate.app.workflows.machine import repairing
 from quorate.app.workflows.machine.advancing import advance, is_code_behind, leave, waits_of
 from quorate.app.workflows.machine.commits import commit_turn, drop_steps, is_cancel_due, store_cancel
-from quorate.app.workflows.machine.decision import ForgetAttempt, Load, ReadJournal, ReleaseLogs, Unload
+from quorate.app.workflows.machine.decision import ForgetAttempt, LoadCode, ReadJournal, ReleaseLogs, Unload
 from quorate.app.workflows.machine.events import (
     Abort,
     AttemptResult,
@@ -39,7 +39,7 @@ from quorate.app.workflows.machine.run import (
     OVER,
     QUEUED,
     Phase,
-    Run,
+    RunState,
     ignore,
     on,
 )
@@ -62,12 +62,12 @@ ignore(Tick, *_IDLE)
 
 
 @on(Tick, *ACTIVE)
-def _look_again(run: Run, event: Tick) -> None:
+def _look_again(run: RunState, event: Tick) -> None:
     advance(run)
 
 
 @on(Turn, *LOADED)
-def _use_turn(run: Run, event: Turn) -> None:
+def _use_turn(run: RunState, event: Turn) -> None:
     if run.awaits is ASK_FOR_TURN:
         assert run.code is not None, "the run is loaded"
         if run.code.waits or run.code.new_waits:
@@ -77,14 +77,14 @@ def _use_turn(run: Run, event: Turn) -> None:
 
 
 @on(Turn, "repairing")
-def _use_turn_for_repair(run: Run, event: Turn) -> None:
+def _use_turn_for_repair(run: RunState, event: Turn) -> None:
     if run.awaits is ASK_FOR_TURN:
         repairing.commit_next(run)
         _end_turn(run)
 
 
 @on(Turn, "closing")
-def _use_turn_for_cancel(run: Run, event: Turn) -> None:
+def _use_turn_for_cancel(run: RunState, event: Turn) -> None:
     if run.awaits is ASK_FOR_TURN:
         if run.code is not None and is_cancel_due(run, run.code):
             store_cancel(run, run.code, is_code_behind=is_code_behind(run))
@@ -92,13 +92,13 @@ def _use_turn_for_cancel(run: Run, event: Turn) -> None:
 
 
 @on(Turn, *_IDLE, "starting", "loading", "settling", "reopening")
-def _waive_turn(run: Run, event: Turn) -> None:
+def _waive_turn(run: RunState, event: Turn) -> None:
     """A request that came first has made it useless."""
     if run.awaits is ASK_FOR_TURN:
         _end_turn(run)
 
 
-def _end_turn(run: Run) -> None:
+def _end_turn(run: RunState) -> None:
     run.awaits = run.commit
     if run.commit is None:
         run.actions.append(LOOK_AGAIN)
@@ -108,7 +108,7 @@ def _end_turn(run: Run) -> None:
 
 
 @on(Committed, *ACTIVE, *_IDLE)
-def _follow_commit(run: Run, event: Committed) -> None:
+def _follow_commit(run: RunState, event: Committed) -> None:
     """Everything that follows from an outcome begins here."""
     if run.awaits is not event.commit:
         return
@@ -136,7 +136,7 @@ def _follow_commit(run: Run, event: Committed) -> None:
     advance(run)
 
 
-def _begin_code(run: Run, input: JournalEntry) -> None:
+def _begin_code(run: RunState, input: JournalEntry) -> None:
     run.phase, run.position, run.loaded_at = "running", 0, 0
     if run.steps.by_key or run.steps.kept:
         run.steps = OpenSteps()
@@ -146,7 +146,7 @@ def _begin_code(run: Run, input: JournalEntry) -> None:
 
 
 @on(ItemsStored, *ACTIVE, *_IDLE)
-def _go_on_after_items(run: Run, event: ItemsStored) -> None:
+def _go_on_after_items(run: RunState, event: ItemsStored) -> None:
     if run.awaits is event.action:
         run.awaits = None
         if event.excess and run.code is not None:
@@ -155,7 +155,7 @@ def _go_on_after_items(run: Run, event: ItemsStored) -> None:
 
 
 @on(Abort, *ACTIVE, *_IDLE)
-def _abort(run: Run, event: Abort) -> None:
+def _abort(run: RunState, event: Abort) -> None:
     """What is in memory may differ from the store now, so all of it is dropped. The run is loaded again."""
     if run.phase in _IDLE and run.awaits is None:
         return
@@ -171,12 +171,12 @@ def _abort(run: Run, event: Abort) -> None:
 
 
 @on(Loaded, *_IDLE, *_active_but("loading"))
-def _discard_code(run: Run, event: Loaded) -> None:
+def _discard_code(run: RunState, event: Loaded) -> None:
     run.actions.append(Unload(event.code))
 
 
 @on(Loaded, "loading")
-def _take_code(run: Run, event: Loaded) -> None:
+def _take_code(run: RunState, event: Loaded) -> None:
     if run.awaits is not event.action:
         _discard_code(run, event)
         return
@@ -194,7 +194,7 @@ def _take_code(run: Run, event: Loaded) -> None:
     run.actions.append(LOOK_AGAIN)
 
 
-def _restore_steps(run: Run, code: Replay, entries: dict[str, JournalEntry]) -> None:
+def _restore_steps(run: RunState, code: Replay, entries: dict[str, JournalEntry]) -> None:
     steps = run.steps
     steps.kept = find_kept(entries)
     for key, entry in entries.items():
@@ -216,7 +216,7 @@ ignore(JournalRead, *_IDLE, *_active_but("repairing"))
 
 
 @on(JournalRead, "repairing")
-def _plan_repair(run: Run, event: JournalRead) -> None:
+def _plan_repair(run: RunState, event: JournalRead) -> None:
     if run.awaits is event.action:
         run.awaits = None
         repairing.plan(run, event.entries)
@@ -230,14 +230,14 @@ ignore(PermitsChanged, *_IDLE, "starting", "loading")
 
 
 @on(AttemptsEnded, *_active_but("starting", "loading"))
-def _note_results(run: Run, event: AttemptsEnded) -> None:
+def _note_results(run: RunState, event: AttemptsEnded) -> None:
     result: AttemptResult
     for result in event.results:
         _note_result(run, run.steps.by_key[result.key], result)
     advance(run)
 
 
-def _note_result(run: Run, open: OpenStep, result: AttemptResult) -> None:
+def _note_result(run: RunState, open: OpenStep, result: AttemptResult) -> None:
     steps, entry, fault = run.steps, result.entry, result.fault
     if fault is not None and run.code is not None:
         run.code.refuse(fault.reason, fault.line)
@@ -254,7 +254,7 @@ def _note_result(run: Run, open: OpenStep, result: AttemptResult) -> None:
         del steps.by_key[open.key]
 
 
-def _list_problem(run: Run, entry: JournalEntry) -> None:
+def _list_problem(run: RunState, entry: JournalEntry) -> None:
     """A failing step is among the worker's problems until it has an outcome."""
     problems = {name: problem for name, problem in (run.problems or {}).items() if name != entry.name}
     run.problems = problems if entry.ended is not None else problems | {entry.name: _problem_of(entry)}
@@ -265,7 +265,7 @@ def _problem_of(entry: JournalEntry) -> FailingStep:
 
 
 @on(PermitsChanged, *_active_but("starting", "loading"))
-def _note_permits(run: Run, event: PermitsChanged) -> None:
+def _note_permits(run: RunState, event: PermitsChanged) -> None:
     steps = run.steps
     steps.expects_grant = event.expects_grant
     for key in event.queued:
@@ -284,10 +284,10 @@ ignore(CloseOverdue, *_IDLE, *_active_but("closing"))
 
 
 @on(Close, *_active_but("closing"))
-def _begin_to_close(run: Run, event: Close) -> None:
+def _begin_to_close(run: RunState, event: Close) -> None:
     """Steps that are executing go on. Calls do too, unless the next owner takes over at once and sends them again."""
     run.phase, run.permits = "closing", ()
-    if run.awaits is ASK_FOR_TURN or isinstance(run.awaits, (Load, ReadJournal)):
+    if run.awaits is ASK_FOR_TURN or isinstance(run.awaits, (LoadCode, ReadJournal)):
         run.awaits = None
     for open in run.steps.in_state("running"):
         if open.key not in event.executing and (event.hands_over or open.kind == "step"):
@@ -296,12 +296,12 @@ def _begin_to_close(run: Run, event: Close) -> None:
 
 
 @on(Detached, "closing")
-def _store_tokens(run: Run, event: Detached) -> None:
+def _store_tokens(run: RunState, event: Detached) -> None:
     for key, entry in event.entries.items():
         run.steps.finish(run.steps.by_key[key], entry)
     advance(run)
 
 
 @on(CloseOverdue, "closing")
-def _stop_attempts(run: Run, event: CloseOverdue) -> None:
+def _stop_attempts(run: RunState, event: CloseOverdue) -> None:
     run.actions += [run.steps.stop(open) for open in run.steps.in_state("running")]

@@ -1,9 +1,9 @@
 from quorate.app.workflows.machine.decision cimport Decision, Holdings
-from quorate.app.workflows.machine.run cimport Run
+from quorate.app.workflows.machine.run cimport RunState
 
 cdef dict DECISIONS
 cdef frozenset _ACTIVE
 
-cpdef Decision step(Run run, event, double now)
-cpdef Holdings holdings_of(Run run)
-cpdef wanted_rows(Run run)
+cpdef Decision step(RunState run, event, double now)
+cpdef Holdings holdings_of(RunState run)
+cpdef wanted_rows(RunState run)

@@ -8,8 +8,8 @@ from quorate.app.workflows.journal.commit import Wanted
 from quorate.app.workflows.machine import happenings, requests  # noqa: F401  # they fill DECISIONS
 from quorate.app.workflows.machine.advancing import waits_of
 from quorate.app.workflows.machine.decision import Decision, Holdings
-from quorate.app.workflows.machine.events import Event
-from quorate.app.workflows.machine.run import ACTIVE, DECISIONS, Run
+from quorate.app.workflows.machine.events import RunEvent
+from quorate.app.workflows.machine.run import ACTIVE, DECISIONS, RunState
 
 __all__ = ["holdings_of", "step", "wanted_rows"]
 
@@ -17,21 +17,21 @@ PARENTS_AT_ONCE: Final = 100
 _ACTIVE: Final = frozenset(ACTIVE)
 
 
-def step(run: Run, event: Event, now: float) -> Decision:
+def step(run: RunState, event: RunEvent, now: float) -> Decision:
     """Decide an event at a time. A request that is refused raises its error, and changes nothing."""
     run.now, run.commit, run.actions = now, None, []
     DECISIONS[type(event)][run.phase](run, event)
     return Decision(run.commit, run.actions, holdings_of(run))
 
 
-def holdings_of(run: Run) -> Holdings:
+def holdings_of(run: RunState) -> Holdings:
     """Return what a run holds."""
     is_active = run.awaits is not None or run.phase in _ACTIVE
     is_busy = is_active and (run.awaits is not None or run.phase != "resting")
     return Holdings(is_active, is_busy, run.alarm, run.permits, run.problems)
 
 
-def wanted_rows(run: Run) -> Wanted | None:
+def wanted_rows(run: RunState) -> Wanted | None:
     """Return the rows that the next ``Turn`` or ``Remind`` has to bring, if any."""
     record, code = run.record, run.code
     if record.ended is not None:

@@ -29,8 +29,7 @@ from quorate.app.workflows.replay.trial import Retries, TrialReplay, find_retrie
 from quorate.errors import InvalidArgument
 
 __all__ = [
-    "RepairBatch", "RepairPlan", "check_deadline", "find_forgotten", "find_position", "find_starts",
-    "plan_repair",
+    "RepairBatch", "RepairPlan", "check_deadline", "find_forgotten", "find_position", "find_starts", "plan_repair",
 ]  # fmt: skip
 
 Entries: TypeAlias = Mapping[str, JournalEntry]

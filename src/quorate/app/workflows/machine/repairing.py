@@ -18,12 +18,12 @@ from quorate.app.workflows.journal.records import Parent
 from quorate.app.workflows.machine.commits import enqueue, must_queue, pending_cancel, store_results
 from quorate.app.workflows.machine.decision import Action, ReadJournal, RetractItems
 from quorate.app.workflows.machine.repair import RepairBatch, plan_repair
-from quorate.app.workflows.machine.run import ASK_FOR_TURN, NO_PROBLEMS, Run
+from quorate.app.workflows.machine.run import ASK_FOR_TURN, NO_PROBLEMS, RunState
 
 __all__ = ["commit_next", "go_on", "plan"]
 
 
-def go_on(run: Run) -> None:
+def go_on(run: RunState) -> None:
     """Take the next step of the repair."""
     if run.steps.finished:
         store_results(run)
@@ -40,7 +40,7 @@ def go_on(run: Run) -> None:
         run.wait_for(ASK_FOR_TURN)
 
 
-def commit_next(run: Run) -> None:
+def commit_next(run: RunState) -> None:
     """Make the next commit of the plan, in the key's turn."""
     assert run.repair, "the run has asked for the turn"
     change = run.repair.popleft()
@@ -48,7 +48,7 @@ def commit_next(run: Run) -> None:
     change(run)
 
 
-def plan(run: Run, entries: Mapping[str, JournalEntry]) -> None:
+def plan(run: RunState, entries: Mapping[str, JournalEntry]) -> None:
     """Cancel the attempts in other workers, or, if there is none, plan the commits."""
     steps, repair = run.steps, run.record.repairs[-1]
     run.position = max(entry.position for entry in entries.values())
@@ -71,7 +71,7 @@ def plan(run: Run, entries: Mapping[str, JournalEntry]) -> None:
     run.repair.append(functools.partial(_finish, last, entries[last]))
 
 
-def _queue_again(run: Run) -> None:
+def _queue_again(run: RunState) -> None:
     """The repair forgets ``leave_limit()``. It is planned again when the run has been admitted."""
     run.change(left_limit_at=None)
     run.repair = None
@@ -79,7 +79,7 @@ def _queue_again(run: Run) -> None:
         enqueue(run, run.now)
 
 
-def _rewrite(batch: RepairBatch, run: Run) -> None:
+def _rewrite(batch: RepairBatch, run: RunState) -> None:
     if batch.fields:
         run.change(**batch.fields | (pending_cancel(run) if "cancel" in batch.fields else {}))
     if batch.entries:
@@ -91,7 +91,7 @@ def _rewrite(batch: RepairBatch, run: Run) -> None:
         run.write().messages += (Message(workflow, key, "rejoin", arguments, run.record.headers),)
 
 
-def _unread_signal(run: Run, outcome: JournalEntry) -> None:
+def _unread_signal(run: RunState, outcome: JournalEntry) -> None:
     """Put the signal that a wait has consumed in front of the unread ones."""
     name, signals = outcome.name.partition(" ")[2], run.record.signals
     first, last = signals.get(name, (0, 0))
@@ -99,7 +99,7 @@ def _unread_signal(run: Run, outcome: JournalEntry) -> None:
     run.change(signals={**signals, name: (first - 1, last)}).rows += ((SIGNALS, f"{name}/{first - 1}", signal),)
 
 
-def _finish(last: str, entry: JournalEntry, run: Run) -> None:
+def _finish(last: str, entry: JournalEntry, run: RunState) -> None:
     """Forget the patches behind the forgotten outcomes. ``last`` is the name of the last entry that stays."""
     record, repair = run.record, run.record.repairs[-1]
     marks, seen = record.patch_marks, repair.position - 1

@@ -1,2 +1,2 @@
-from quorate.app.workflows.journal.commit cimport Commit
-from quorate.app.workflows.machine.run cimport Run
+from quorate.app.workflows.journal.commit cimport RunCommit
+from quorate.app.workflows.machine.run cimport RunState

@@ -10,7 +10,7 @@ from typing import Final
 
 from quorate.app.core._core import TooLarge
 from quorate.app.core.records.runs import END, INPUT, VERSION, Error, JournalEntry, Repair, RunRecord
-from quorate.app.workflows.journal.commit import DEADLINE, PARENTS, SIGNALS, START, Commit
+from quorate.app.workflows.journal.commit import DEADLINE, PARENTS, SIGNALS, START, RunCommit
 from quorate.app.workflows.journal.earlier import add_earlier, earlier_maps
 from quorate.app.workflows.journal.records import CHILD, Parent, StartOptions, identity_of, split_subscription
 from quorate.app.workflows.machine.advancing import waits_of
@@ -28,7 +28,7 @@ from quorate.app.workflows.machine.commits import (
 from quorate.app.workflows.machine.decision import CountDropped
 from quorate.app.workflows.machine.events import (
     Admit,
-    Cancel,
+    CancelRequest,
     ChildEnded,
     DeadlinePassed,
     DelayEnded,
@@ -37,7 +37,7 @@ from quorate.app.workflows.machine.events import (
     Request,
     Resume,
     ReturnOutcome,
-    Signal,
+    SignalRequest,
     Start,
     Terminate,
 )
@@ -48,7 +48,7 @@ from quorate.app.workflows.machine.run import (
     QUEUED,
     STUCK,
     WORKING,
-    Run,
+    RunState,
     ignore,
     on,
 )
@@ -61,7 +61,7 @@ PARENTS_MAX: Final = 10_000
 REPAIRS_KEPT: Final = 20
 
 
-def _wake(run: Run) -> None:
+def _wake(run: RunState) -> None:
     """Let an open run act on a change. A stuck run acts on it when it is resumed, and a queued one when it begins."""
     if run.phase == "asleep":
         run.load()
@@ -72,7 +72,7 @@ def _wake(run: Run) -> None:
         run.actions.append(LOOK_AGAIN)
 
 
-def _check_size(run: Run, data: bytes, role: str) -> None:
+def _check_size(run: RunState, data: bytes, role: str) -> None:
     if len(data) > run.value_max:
         raise TooLarge(
             f"{role} of {run.shown} has {len(data):,} bytes, and at most {run.value_max:,} fit: store the data "
@@ -83,26 +83,26 @@ def _check_size(run: Run, data: bytes, role: str) -> None:
 # Refusals
 
 
-@on(Signal, "absent")
-@on(Cancel, "absent")
+@on(SignalRequest, "absent")
+@on(CancelRequest, "absent")
 @on(Resume, "absent")
 @on(Terminate, "absent")
 @on(Follow, "absent")
-def refuse_absent(run: Run, event: object = None) -> None:
+def refuse_absent(run: RunState, event: object = None) -> None:
     """Raise NoSuchRun."""
     raise NoSuchRun(f"{run.shown} does not exist: it was never started, or its retention has passed")
 
 
 @on(Resume, "ended")
 @on(Terminate, *OVER)
-def refuse_ended(run: Run, event: object = None) -> None:
+def refuse_ended(run: RunState, event: object = None) -> None:
     """Raise RunEnded."""
     raise RunEnded(f"{run.shown} has ended as {run.record.status}, so nothing was changed")
 
 
-@on(Cancel, *CLOSING)
+@on(CancelRequest, *CLOSING)
 @on(Start, *CLOSING)
-@on(Signal, *CLOSING)
+@on(SignalRequest, *CLOSING)
 @on(Resume, *CLOSING)
 @on(Terminate, *CLOSING)
 @on(Admit, *CLOSING)
@@ -112,7 +112,7 @@ def refuse_ended(run: Run, event: object = None) -> None:
 @on(Remind, *CLOSING)
 @on(DelayEnded, *CLOSING)
 @on(DeadlinePassed, *CLOSING)
-def _refuse_while_moving(run: Run, event: Request) -> None:
+def _refuse_while_moving(run: RunState, event: Request) -> None:
     """A run that is moving takes no request, not even a cancel. The sender repeats it, and the next owner decides."""
     raise Moved(f"{run.shown} is being deactivated")
 
@@ -136,14 +136,14 @@ def _creator_of(parent: Parent) -> tuple[str, int, int]:
     return parent.incarnation, int(key.rpartition("#")[2]), renewals
 
 
-def check_parents(run: Run) -> None:
+def check_parents(run: RunState) -> None:
     """Raise Overloaded if an ended run may not go on or be replaced yet."""
     if run.record.ended is not None and run.record.parents:
         raise Overloaded(f"{run.shown} is still sending its failure to the runs that wait for it: try again")
 
 
 @on(Start, *OVER)
-def _begin_again(run: Run, event: Start) -> None:
+def _begin_again(run: RunState, event: Start) -> None:
     if not would_begin_again(run.record, event.parent):
         return
     check_parents(run)
@@ -156,7 +156,7 @@ def _begin_again(run: Run, event: Start) -> None:
 
 
 @on(Start, "absent")
-def _start(run: Run, event: Start) -> None:
+def _start(run: RunState, event: Start) -> None:
     _check_size(run, event.input, "the input")
     world, program, now = run.world, run.program, run.now
     run.record = RunRecord(
@@ -166,7 +166,7 @@ def _start(run: Run, event: Start) -> None:
     )  # fmt: skip
     input = JournalEntry("input", INPUT, now, value=event.input)
     run.phase, run.is_late = "starting", False
-    run.commit = Commit(record=run.record, entries=[(INPUT, input, False)])
+    run.commit = RunCommit(record=run.record, entries=[(INPUT, input, False)])
     if event.parent is not None and world.has_newest_forms:
         run.change(creator=_creator_of(event.parent))
     if event.options is not None or program.limit is not None:
@@ -175,7 +175,7 @@ def _start(run: Run, event: Start) -> None:
         run.awaits, run.outcomes = run.commit, [(INPUT, input)]
 
 
-def _apply_options(run: Run, options: StartOptions) -> None:
+def _apply_options(run: RunState, options: StartOptions) -> None:
     deadline = None if options.deadline is None else run.now + options.deadline
     commit = run.change(group=options.group, priority=options.priority or 0, deadline=deadline)
     if deadline is not None:
@@ -188,7 +188,7 @@ def _apply_options(run: Run, options: StartOptions) -> None:
         enqueue(run, run.now)
 
 
-def _awaits_deadline_reminder(run: Run) -> bool:
+def _awaits_deadline_reminder(run: RunState) -> bool:
     """Return whether the deadline has passed, and its reminder has yet to cancel the run, which must not begin."""
     record = run.record
     has_passed = record.deadline is not None and record.deadline <= run.now
@@ -196,7 +196,7 @@ def _awaits_deadline_reminder(run: Run) -> bool:
 
 
 @on(DelayEnded, "delayed")
-def _end_delay(run: Run, event: DelayEnded) -> None:
+def _end_delay(run: RunState, event: DelayEnded) -> None:
     _forget_delay(run, event)
     if _awaits_deadline_reminder(run):
         return
@@ -207,7 +207,7 @@ def _end_delay(run: Run, event: DelayEnded) -> None:
 
 
 @on(DelayEnded, "absent", "queued", "asleep", *WORKING, *STUCK, *OVER)
-def _forget_delay(run: Run, event: DelayEnded) -> None:
+def _forget_delay(run: RunState, event: DelayEnded) -> None:
     run.write().reminders += ((START, None),)
 
 
@@ -215,7 +215,7 @@ ignore(Admit, "absent", "delayed", "asleep", *WORKING, *STUCK, *OVER)  # it has 
 
 
 @on(Admit, "queued")
-def _admit(run: Run, event: Admit) -> None:
+def _admit(run: RunState, event: Admit) -> None:
     record, limit = run.record, run.program.limit
     if record.token != event.token or _awaits_deadline_reminder(run):
         return
@@ -228,7 +228,7 @@ def _admit(run: Run, event: Admit) -> None:
     _begin(run)
 
 
-def _begin(run: Run) -> None:
+def _begin(run: RunState) -> None:
     # The code of a run that was resumed has seen the time of its first admission, or of its start.
     run.change(is_queued=False, admitted=run.record.admitted if run.record.repairs else run.now)
     run.phase = "asleep"
@@ -237,11 +237,11 @@ def _begin(run: Run) -> None:
 
 # Cancel, and the deadline
 
-ignore(Cancel, *OVER)
+ignore(CancelRequest, *OVER)
 
 
-@on(Cancel, *QUEUED)
-def _cancel_queued(run: Run, event: Cancel | DeadlinePassed) -> None:
+@on(CancelRequest, *QUEUED)
+def _cancel_queued(run: RunState, event: CancelRequest | DeadlinePassed) -> None:
     """A run that has never begun ends at once, without running any code.
 
     One that is queued again, after a repair or a restart, may have something to undo. It leaves the queue, and gets the
@@ -259,8 +259,8 @@ def _cancel_queued(run: Run, event: Cancel | DeadlinePassed) -> None:
         end(run, b"", Error("Canceled", f"{run.shown} was canceled{reason}"))
 
 
-@on(Cancel, "asleep", *WORKING, *STUCK)
-def _request_cancel(run: Run, event: Cancel | DeadlinePassed) -> None:
+@on(CancelRequest, "asleep", *WORKING, *STUCK)
+def _request_cancel(run: RunState, event: CancelRequest | DeadlinePassed) -> None:
     """The request is stored, once. It becomes the run's next outcome, which raises ``q.Canceled`` in its code.
 
     A stuck run stays stuck, and gets that outcome when it is resumed or when a new owner tries it. The request is in
@@ -269,29 +269,29 @@ def _request_cancel(run: Run, event: Cancel | DeadlinePassed) -> None:
     if not run.record.cancel:
         run.change(cancel="requested", is_cancel_by_deadline=isinstance(event, DeadlinePassed))
         _wake(run)
-    elif run.record.is_cancel_by_deadline and isinstance(event, Cancel):
+    elif run.record.is_cancel_by_deadline and isinstance(event, CancelRequest):
         run.change(is_cancel_by_deadline=False)  # so that a new deadline does not take it back
 
 
 @on(DeadlinePassed, "absent", *OVER)
-def _forget_deadline(run: Run, event: DeadlinePassed) -> None:
+def _forget_deadline(run: RunState, event: DeadlinePassed) -> None:
     run.write().reminders += ((DEADLINE, None),)
 
 
 @on(DeadlinePassed, *QUEUED)
-def _end_queued_at_deadline(run: Run, event: DeadlinePassed) -> None:
+def _end_queued_at_deadline(run: RunState, event: DeadlinePassed) -> None:
     _forget_deadline(run, event)
     _cancel_queued(run, event)
 
 
 @on(DeadlinePassed, "asleep", *WORKING, *STUCK)
-def _cancel_at_deadline(run: Run, event: DeadlinePassed) -> None:
+def _cancel_at_deadline(run: RunState, event: DeadlinePassed) -> None:
     _forget_deadline(run, event)
     _request_cancel(run, event)
 
 
 @on(Terminate, *QUEUED, "asleep", *WORKING, *STUCK)
-def _terminate(run: Run, event: Terminate) -> None:
+def _terminate(run: RunState, event: Terminate) -> None:
     run.change(cancel="raised")
     end(run, b"", Error("Canceled", f"{run.shown} was ended by an operator"))
 
@@ -299,14 +299,14 @@ def _terminate(run: Run, event: Terminate) -> None:
 # Signals
 
 
-@on(Signal, *QUEUED, "asleep", *WORKING, *STUCK)
-def _signal(run: Run, event: Signal) -> None:
+@on(SignalRequest, *QUEUED, "asleep", *WORKING, *STUCK)
+def _signal(run: RunState, event: SignalRequest) -> None:
     _keep_signal(run, event)
     _wake(run)
 
 
-@on(Signal, "failed")
-def _signal_failed_run(run: Run, event: Signal) -> None:
+@on(SignalRequest, "failed")
+def _signal_failed_run(run: RunState, event: SignalRequest) -> None:
     """The run may be resumed, and then needs the signals whose senders could not be told that it has failed."""
     if not event.is_message:
         refuse_ended(run)
@@ -316,14 +316,14 @@ def _signal_failed_run(run: Run, event: Signal) -> None:
         run.actions.append(CountDropped(f"its run has failed, and has {UNREAD_MAX:,} unread signals {event.name}"))
 
 
-@on(Signal, "ended")
-def _signal_ended_run(run: Run, event: Signal) -> None:
+@on(SignalRequest, "ended")
+def _signal_ended_run(run: RunState, event: SignalRequest) -> None:
     if not event.is_message:
         refuse_ended(run)
     run.actions.append(CountDropped(f"the signal {event.name} has arrived after the end of its run"))
 
 
-def _keep_signal(run: Run, event: Signal) -> None:
+def _keep_signal(run: RunState, event: SignalRequest) -> None:
     program, name, signals = run.program, event.name, run.record.signals
     if name not in program.signals:
         raise InvalidArgument(f"unknown signal {name!r}: {program.name} has {', '.join(program.signals) or 'none'}")
@@ -345,7 +345,7 @@ def is_crowded(record: RunRecord) -> bool:
 
 
 @on(Follow, *QUEUED, "asleep", *WORKING, *STUCK)
-def _add_parent(run: Run, event: Follow) -> None:
+def _add_parent(run: RunState, event: Follow) -> None:
     count = run.record.parents
     if count >= PARENTS_MAX:
         raise Overloaded(f"{PARENTS_MAX:,} runs wait for {run.shown} already: try again after its end")
@@ -353,13 +353,13 @@ def _add_parent(run: Run, event: Follow) -> None:
 
 
 @on(Follow, *OVER)
-def _answer_parent(run: Run, event: Follow) -> None:
+def _answer_parent(run: RunState, event: Follow) -> None:
     assert event.outcome is not None, "the run has ended"
     send_outcome(run, event.parent, event.outcome)
 
 
 @on(ReturnOutcome, "absent", *QUEUED, "asleep", *WORKING, *STUCK, *OVER)
-def _return_outcome(run: Run, event: ReturnOutcome) -> None:
+def _return_outcome(run: RunState, event: ReturnOutcome) -> None:
     send_outcome(run, event.parent, event.outcome)
 
 
@@ -367,7 +367,7 @@ ignore(ChildEnded, "absent", "ended")
 
 
 @on(ChildEnded, *QUEUED, "asleep", *WORKING, *STUCK, "failed")
-def _keep_outcome_of_child(run: Run, event: ChildEnded) -> None:
+def _keep_outcome_of_child(run: RunState, event: ChildEnded) -> None:
     """A failed run keeps it too: it may be resumed, and the child sends its outcome only once."""
     record = run.record
     if event.incarnation != record.incarnation:
@@ -391,7 +391,7 @@ ignore(Remind, "absent", *QUEUED)
 
 
 @on(Remind, "asleep", "stuck")
-def _load_for_reminder(run: Run, event: Remind) -> None:
+def _load_for_reminder(run: RunState, event: Remind) -> None:
     """Each owner tries a stuck run once, because its code may be another one."""
     if run.phase == "asleep" or run.record.epoch != run.epoch:
         if event.is_store_failing:
@@ -400,14 +400,14 @@ def _load_for_reminder(run: Run, event: Remind) -> None:
 
 
 @on(Remind, *WORKING, "settling", "retrying")
-def _look_for_due_timers(run: Run, event: Remind) -> None:
+def _look_for_due_timers(run: RunState, event: Remind) -> None:
     if run.phase == "resting":
         run.phase = "resuming"
     run.actions.append(LOOK_AGAIN)
 
 
 @on(Remind, *OVER)
-def _clean_up(run: Run, event: Remind) -> None:
+def _clean_up(run: RunState, event: Remind) -> None:
     """Send the outcome to further parents. The reminder also erases a run whose journal has version 1."""
     erase_at = erasure_time(run)
     if run.record.parents:
@@ -424,12 +424,12 @@ def _clean_up(run: Run, event: Remind) -> None:
 
 
 @on(Resume, *QUEUED, *WORKING)
-def _refuse_resume(run: Run, event: Resume) -> None:
+def _refuse_resume(run: RunState, event: Resume) -> None:
     raise InvalidArgument(f"{run.shown} is not stuck and has not failed, so nothing was changed")
 
 
 @on(Resume, "asleep")
-def _repair_waiting(run: Run, event: Resume) -> None:
+def _repair_waiting(run: RunState, event: Resume) -> None:
     """A run that would be stuck when it wakes can be repaired before that."""
     if not event.position:
         _refuse_resume(run, event)
@@ -438,7 +438,7 @@ def _repair_waiting(run: Run, event: Resume) -> None:
 
 
 @on(Resume, *STUCK)
-def _resume_stuck(run: Run, event: Resume) -> None:
+def _resume_stuck(run: RunState, event: Resume) -> None:
     if event.from_step is None:
         _move_deadline(run, event)
         run.change(repairs=_with_repair(run, None, run.record.steps + 1), status="running", reason="", line="")
@@ -456,7 +456,7 @@ def _resume_stuck(run: Run, event: Resume) -> None:
 
 
 @on(Resume, "failed")
-def _resume_failed(run: Run, event: Resume) -> None:
+def _resume_failed(run: RunState, event: Resume) -> None:
     _begin_repair(run, event)
     run.is_late = False
     if run.record.cancel == "requested":
@@ -470,7 +470,7 @@ def _resume_failed(run: Run, event: Resume) -> None:
     _wake(run)
 
 
-def _move_deadline(run: Run, event: Resume) -> None:
+def _move_deadline(run: RunState, event: Resume) -> None:
     """An open run keeps a deadline that has passed, and so gets its cancel."""
     record = run.record
     if event.deadline is not None and (
@@ -479,7 +479,7 @@ def _move_deadline(run: Run, event: Resume) -> None:
         run.change(deadline=run.now + event.deadline).reminders += ((DEADLINE, run.now + event.deadline),)
 
 
-def _begin_repair(run: Run, event: Resume) -> None:
+def _begin_repair(run: RunState, event: Resume) -> None:
     """Only note the repair, because a journal may be too long for one commit. The run's retention stops."""
     check_parents(run)
     _move_deadline(run, event)
@@ -495,5 +495,5 @@ def _begin_repair(run: Run, event: Resume) -> None:
         commit.replaced += ((END, None),)
 
 
-def _with_repair(run: Run, from_step: int | None, position: int) -> tuple[Repair, ...]:
+def _with_repair(run: RunState, from_step: int | None, position: int) -> tuple[Repair, ...]:
     return (*run.record.repairs[1 - REPAIRS_KEPT :], Repair(run.now, run.record.status, from_step, position))

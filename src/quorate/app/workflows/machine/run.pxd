@@ -1,18 +1,18 @@
 cimport cython
 
 from quorate.app.core._core cimport BaseReplay, RunRecord
-from quorate.app.workflows.journal.commit cimport Commit
+from quorate.app.workflows.journal.commit cimport RunCommit
 from quorate.app.workflows.machine.steps cimport OpenStep, OpenSteps
 
 
 @cython.final
-cdef class Run:
+cdef class RunState:
     cdef readonly object world, program, id, shown, epoch, entries_max
     cdef readonly Py_ssize_t value_max
     cdef public str phase
     cdef public RunRecord record
     cdef public BaseReplay code
-    cdef public Commit commit
+    cdef public RunCommit commit
     cdef public object awaits, waits, repair, permits, problems
     cdef public OpenSteps steps
     cdef public Py_ssize_t position, loaded_at

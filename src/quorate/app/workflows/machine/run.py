@@ -42,9 +42,9 @@ import msgspec
 
 from quorate.app.core.records.runs import JournalEntry, RunRecord
 from quorate.app.stats.problems import FailingStep
-from quorate.app.workflows.journal.commit import Commit
-from quorate.app.workflows.machine.decision import Action, AskForTurn, Load, LookAgain, Unload
-from quorate.app.workflows.machine.events import Event
+from quorate.app.workflows.journal.commit import RunCommit
+from quorate.app.workflows.machine.decision import Action, AskForTurn, LoadCode, LookAgain, Unload
+from quorate.app.workflows.machine.events import RunEvent
 from quorate.app.workflows.machine.steps import OpenStep, OpenSteps
 from quorate.app.workflows.machine.waits import Waits
 from quorate.app.workflows.replay.program import Program
@@ -53,7 +53,7 @@ from quorate.app.workflows.replay.trial import TrialReplay
 
 __all__ = [
     "ACTIVE", "ASK_FOR_TURN", "CLOSING", "DECISIONS", "LOADED", "LOOK_AGAIN", "NO_PROBLEMS", "OVER", "QUEUED", "STUCK",
-    "WORKING", "Phase", "Run", "Surroundings", "ignore", "on", "phase_of",
+    "WORKING", "Phase", "RunState", "Surroundings", "ignore", "on", "phase_of",
 ]  # fmt: skip
 
 Phase: TypeAlias = Literal[
@@ -78,12 +78,12 @@ NO_PROBLEMS: Final[Mapping[str, FailingStep]] = MappingProxyType({})
 
 _replace: Final = msgspec.structs.replace
 
-D = TypeVar("D", bound="Callable[[Run, Any], None]")
-DECISIONS: Final[dict[type[Event], dict[Phase, Callable[[Run, Any], None]]]] = {}
+D = TypeVar("D", bound="Callable[[RunState, Any], None]")
+DECISIONS: Final[dict[type[RunEvent], dict[Phase, Callable[[RunState, Any], None]]]] = {}
 """For each event and phase, the function that decides. A test fails for a pair without one."""
 
 
-def on(event: type[Event], *phases: Phase) -> Callable[[D], D]:
+def on(event: type[RunEvent], *phases: Phase) -> Callable[[D], D]:
     """Return the decorator that makes a function the decision for an event in these phases."""
 
     def register(decide: D) -> D:
@@ -95,12 +95,12 @@ def on(event: type[Event], *phases: Phase) -> Callable[[D], D]:
     return register
 
 
-def ignore(event: type[Event], *phases: Phase) -> None:
+def ignore(event: type[RunEvent], *phases: Phase) -> None:
     """Decide that an event changes nothing in these phases."""
     on(event, *phases)(_do_nothing)
 
 
-def _do_nothing(run: Run, event: Event) -> None:
+def _do_nothing(run: RunState, event: RunEvent) -> None:
     pass
 
 
@@ -147,7 +147,7 @@ class Surroundings(Protocol):
         """Return one that finds out what a repair has to forget."""
 
 
-class Run:
+class RunState:
     """One run under one owner. ``value_max`` and ``entries_max`` bound a value and the entries of a commit."""
 
     __slots__ = (
@@ -171,7 +171,7 @@ class Run:
         self.phase: Phase = "absent" if record is None else phase_of(record)
         self.record: RunRecord = record  # type: ignore[assignment]  # None only while it is absent
         """The record after all commits that were decided, whether or not they are durable."""
-        self.awaits: Commit | Action | None = None
+        self.awaits: RunCommit | Action | None = None
         """The one commit or action for whose end the run waits. Meanwhile it decides events, but does not go on."""
         self.code: Replay | None = None
         self.waits: Waits | None = None
@@ -182,7 +182,7 @@ class Run:
         self.storing: list[OpenStep] = []
         self.outcomes: list[tuple[str, JournalEntry]] = []
         """The steps whose entries are in the commit that it awaits, and the outcomes that the code gets afterward."""
-        self.repair: deque[Callable[[Run], None] | Action] | None = None
+        self.repair: deque[Callable[[RunState], None] | Action] | None = None
         """What is left to do of a repair that has been planned."""
         self.is_inherited = False
         """Whether the steps that are being loaded may have been running when a worker died."""
@@ -197,7 +197,7 @@ class Run:
 
         # The decision that is being made.
         self.now = 0.0
-        self.commit: Commit | None = None
+        self.commit: RunCommit | None = None
         self.actions: list[Action] = []
 
     def __repr__(self) -> str:
@@ -209,15 +209,15 @@ class Run:
         code = self.code
         return self.record.steps if code is None else code.position - (code.held is not None)
 
-    def write(self) -> Commit:
+    def write(self) -> RunCommit:
         """Return the commit of this decision."""
         if self.commit is None:
-            self.commit = Commit()
+            self.commit = RunCommit()
         return self.commit
 
-    def change(self, **fields: Any) -> Commit:
+    def change(self, **fields: Any) -> RunCommit:
         """Change the record in the commit of this decision, which must be made in the key's turn."""
-        commit: Commit = self.write()
+        commit: RunCommit = self.write()
         commit.record = self.record = _replace(self.record, **fields)
         return commit
 
@@ -260,7 +260,7 @@ class Run:
             self.actions.append(LOOK_AGAIN)
         else:
             self.phase = "loading"
-            self.wait_for(Load(seen, is_in_request))
+            self.wait_for(LoadCode(seen, is_in_request))
 
     def unload(self) -> None:
         """Drop the code, if it is in memory."""

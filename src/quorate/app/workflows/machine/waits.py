@@ -11,7 +11,7 @@ from typing import Final, TypeAlias, final
 import msgspec
 
 from quorate.app.core.records.runs import Error, JournalEntry, RunRecord
-from quorate.app.workflows.journal.commit import Rows, Wanted
+from quorate.app.workflows.journal.commit import ReadRows, Wanted
 from quorate.app.workflows.journal.reading import LARGE_BYTES
 from quorate.app.workflows.replay.replay import Replay, Step
 
@@ -102,7 +102,7 @@ class Waits:
         return Wanted(signals, child) if signals or child else None
 
     def take_events(
-        self, record: RunRecord, rows: Rows, now: float, count_max: int, size_max: int
+        self, record: RunRecord, rows: ReadRows, now: float, count_max: int, size_max: int
     ) -> tuple[Outcomes, str]:
         """Return the outcomes of the waits that have ended first, and the name of the signal that they consume."""
         events = list[tuple[tuple[float, float], Step, JournalEntry | None]]()

@@ -177,12 +177,12 @@ class Runs(Component[str]):
     @call(idempotent=True)
     async def signal(self, signal: _SignalName, value: msgspec.Raw) -> None:
         """Store a signal."""
-        await self._request(events.Signal(signal.name, bytes(value), _is_message()))
+        await self._request(events.SignalRequest(signal.name, bytes(value), _is_message()))
 
     @call(idempotent=True)
     async def cancel(self) -> None:
         """Store a cancellation request."""
-        await self._request(events.Cancel())
+        await self._request(events.CancelRequest())
 
     @read
     async def status(self) -> WorkflowStatus:

@@ -2,17 +2,17 @@ cimport cython
 
 from quorate.app.workflows.attempts.engine cimport Engine
 from quorate.app.workflows.attempts.running cimport RunningAttempts
-from quorate.app.workflows.journal.commit cimport Commit
+from quorate.app.workflows.journal.commit cimport RunCommit
 from quorate.app.workflows.journal.stored cimport StoredRun
 from quorate.app.workflows.machine.decision cimport Decision, Holdings
 from quorate.app.workflows.machine.machine cimport holdings_of, step, wanted_rows
-from quorate.app.workflows.machine.run cimport Run
+from quorate.app.workflows.machine.run cimport RunState
 
 
 @cython.final
 cdef class Driver:
     cdef readonly StoredRun stored
-    cdef readonly Run run
+    cdef readonly RunState run
     cdef public object waiters
     cdef Engine _engine
     cdef Holdings _held
@@ -27,8 +27,8 @@ cdef class Driver:
     cdef Decision _decide(self, event)
     cdef _perform(self, Decision decision)
     cdef _hold_only(self, Holdings holds)
-    cdef _submit(self, Commit commit)
-    cdef _after_write(self, Commit commit)
+    cdef _submit(self, RunCommit commit)
+    cdef _after_write(self, RunCommit commit)
     cdef _take_turn(self)
     cdef _end_turn(self)
     cdef _turn(self, rows)

@@ -24,15 +24,15 @@ from quorate.app.workflows.attempts.attempt import Attempt
 from quorate.app.workflows.attempts.engine import Engine
 from quorate.app.workflows.attempts.handover import forget_attempt
 from quorate.app.workflows.attempts.running import RunningAttempts
-from quorate.app.workflows.journal.commit import NO_ROWS, Commit, Rows
+from quorate.app.workflows.journal.commit import NO_ROWS, ReadRows, RunCommit
 from quorate.app.workflows.journal.stored import StoredRun
 from quorate.app.workflows.machine import decision as actions
 from quorate.app.workflows.machine import events
 from quorate.app.workflows.machine.commits import WAITS_SHOWN
 from quorate.app.workflows.machine.decision import Decision, Holdings
-from quorate.app.workflows.machine.events import Event
+from quorate.app.workflows.machine.events import RunEvent
 from quorate.app.workflows.machine.machine import holdings_of, step, wanted_rows
-from quorate.app.workflows.machine.run import Run
+from quorate.app.workflows.machine.run import RunState
 from quorate.app.workflows.machine.waits import entry_of
 from quorate.app.workflows.operations.answers import Waiters
 from quorate.app.workflows.replay.program import Program
@@ -61,7 +61,7 @@ class Driver:
 
     def __init__(self, engine: Engine, program: Program, activation: Activation, stored: StoredRun) -> None:
         self.stored: Final = stored
-        self.run: Final = Run(
+        self.run: Final = RunState(
             engine, program, activation.key.decode(), stored.state.key.shown, stored.record, activation.owned.epoch,
             stored.value_max, stored.entries_max,
         )  # fmt: skip
@@ -69,9 +69,9 @@ class Driver:
         self._engine = engine
         self._extensions = program.extensions
         self._activation = activation
-        self._events: list[Event] = []
+        self._events: list[RunEvent] = []
         self._is_scheduled = self._is_closing = self._has_turn = self._wants_turn = False
-        self._commit: Commit | None = None
+        self._commit: RunCommit | None = None
         """The commit of a request that the machine awaits, until its call has ended."""
         self._gone: asyncio.Future[None] | None = None
         # What the run holds, and the objects that stand for that.
@@ -93,14 +93,14 @@ class Driver:
                 self._commit = commit
                 self._schedule()
         for action in decision.actions:
-            if type(action) is actions.Load and action.is_in_request:
+            if type(action) is actions.LoadCode and action.is_in_request:
                 try:
                     await self._load(action)
                 except BaseException as error:
                     self._perform(self._decide(events.Abort(error, is_retried=True)))
                     raise
 
-    async def read_rows(self) -> Rows:
+    async def read_rows(self) -> ReadRows:
         """Return the rows that the machine wants for its next decision. Must run in a turn of the key."""
         return NO_ROWS if (wanted := wanted_rows(self.run)) is None else await self.stored.read(wanted)
 
@@ -111,7 +111,7 @@ class Driver:
             self._is_scheduled = True
             self._engine.schedule(self)
 
-    def _send(self, event: Event) -> None:
+    def _send(self, event: RunEvent) -> None:
         self._events.append(event)
         self._schedule()
 
@@ -133,11 +133,11 @@ class Driver:
             except Exception as error:
                 self._log_failure(error)
                 self._events.insert(0, events.Abort(error))
-            if self._has_turn and type(self.run.awaits) is not Commit:
+            if self._has_turn and type(self.run.awaits) is not RunCommit:
                 self._end_turn()
         self._is_scheduled = False
 
-    def _next_event(self) -> Event | None:
+    def _next_event(self) -> RunEvent | None:
         attempts = self._attempts
         if attempts is not None:
             if self._activation.ending is not None and not self._is_closing:
@@ -156,17 +156,17 @@ class Driver:
             return self._events.pop(0)
         return self._take_turn() if self._wants_turn else None
 
-    def _closing_event(self, attempts: RunningAttempts) -> Event | None:
+    def _closing_event(self, attempts: RunningAttempts) -> RunEvent | None:
         """Return the first event of a deactivation. If a commit may have caused it, wait for that commit's error."""
         if self.stored.state.refusal is None:
             self._is_closing = True
             return events.Close(attempts.executing(), self._may_hand_over())
         ends = [event for event in self._events if isinstance(event, (events.Abort, events.Committed))]
-        if type(self.run.awaits) is Commit and not ends:
+        if type(self.run.awaits) is RunCommit and not ends:
             return None
         return next((event for event in ends if isinstance(event, events.Abort)), events.Abort(None))
 
-    def _decide(self, event: Event) -> Decision:
+    def _decide(self, event: RunEvent) -> Decision:
         try:
             return step(self.run, event, self._engine.clock.now())
         except BaseException:
@@ -249,7 +249,7 @@ class Driver:
 
     # Commits and turns
 
-    def _submit(self, commit: Commit) -> None:
+    def _submit(self, commit: RunCommit) -> None:
         try:
             if not self.stored.can_write(commit):
                 self._start(self._write(commit))
@@ -260,23 +260,23 @@ class Driver:
             raise
         self._after_write(commit)
 
-    async def _write(self, commit: Commit) -> None:
+    async def _write(self, commit: RunCommit) -> None:
         await self.stored.write(commit)
         self._after_write(commit)
         self._on_commit(commit, None)
 
-    def _after_write(self, commit: Commit) -> None:
+    def _after_write(self, commit: RunCommit) -> None:
         if commit.record is not None and commit.record.ended is not None:  # a stream waits until that is durable
             if self.waiters is not None:
                 self.waiters.wake()
             if self.stored.outputs is not None:
                 self.stored.outputs.wake_readers()
 
-    def _on_commit(self, commit: Commit, error: BaseException | None) -> None:
+    def _on_commit(self, commit: RunCommit, error: BaseException | None) -> None:
         self._send(events.Committed(commit) if error is None else events.Abort(error))
 
     def _watch_request(self) -> None:
-        async def wait(commit: Commit) -> None:
+        async def wait(commit: RunCommit) -> None:
             await state.wait_until_durable()
             self._on_commit(commit, None)
 
@@ -293,7 +293,7 @@ class Driver:
         self._wants_turn = True
         self._schedule()
 
-    def _take_turn(self) -> Event | None:
+    def _take_turn(self) -> RunEvent | None:
         """Return the turn at once if the key is idle and nothing has to be read. Otherwise queue for it."""
         activation, self._wants_turn = self._activation, False
         is_first = not (activation.waiting or activation.messages) or activation.ending is not None
@@ -310,7 +310,7 @@ class Driver:
         self._has_turn = False
         self._activation.end_own_turn()
 
-    def _turn(self, rows: Rows) -> events.Turn:
+    def _turn(self, rows: ReadRows) -> events.Turn:
         attempts, code = self._attempts, self.run.code
         if attempts is None or code is None or not attempts.permits:
             return events.Turn(rows)
@@ -318,7 +318,7 @@ class Driver:
         return events.Turn(rows, [entry for _, entry in queued])
 
     async def _queue_for_turn(self) -> None:
-        commits: list[Commit] = []
+        commits: list[RunCommit] = []
 
         async def use_turn() -> None:
             rows = await self.read_rows()
@@ -367,11 +367,11 @@ class Driver:
                     raise
         return code, entries
 
-    def _begin_loading(self, action: actions.Load) -> None:
+    def _begin_loading(self, action: actions.LoadCode) -> None:
         if not action.is_in_request:
             self._start(self._in_turn(lambda: self._load(action)))
 
-    async def _load(self, action: actions.Load) -> None:
+    async def _load(self, action: actions.LoadCode) -> None:
         if self.run.awaits is action:
             self._perform(self._decide(events.Loaded(action, *await self.replay(action.seen))))
 
@@ -510,7 +510,7 @@ class Driver:
 _PERFORMERS: Final[dict[type[actions.Action], Callable[[Driver, Any], object]]] = {
     actions.LookAgain: lambda driver, _: driver._send(_TICK),
     actions.AskForTurn: Driver._ask_for_turn,
-    actions.Load: Driver._begin_loading,
+    actions.LoadCode: Driver._begin_loading,
     actions.ReadJournal: lambda driver, action: driver._start(driver._read_journal(action)),
     actions.StoreItems: lambda driver, action: driver._start(driver._store_items(action)),
     actions.RetractItems: lambda driver, action: driver._start(driver._store_items(action)),
