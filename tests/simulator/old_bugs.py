@@ -172,8 +172,8 @@ TIME = (
         (
             Edit(
                 REQUESTS_OF_RUNS,
-                "return record.deadline is not None and record.deadline <= run.now",
-                "return False and record.deadline <= run.now",
+                "return has_passed and",
+                "return False and",
             ),
         ),
         WORKFLOW_TESTS + "test_queued_runs.py::test_run_whose_deadline_has_passed_starts_no_step",
@@ -615,8 +615,8 @@ LIMITS = (
         (
             Edit(
                 DRIVER,
-                "engine.parking.release(owned, key, holds.permits)",
-                'engine.parking.release(owned, key, holds.permits) if self.run.record.status != "stuck" else None',
+                "engine.parking.release(activation",
+                'self.run.record.status == "stuck" or engine.parking.release(activation',
             ),
         ),
         WORKFLOW_TESTS + "test_step_limits.py::test_parked_run_that_a_signal_makes_stuck_takes_no_place",

@@ -43,7 +43,7 @@ def _check_repeated_attempts(judge):
                 yield Violation(LAW, "a step keeps its id", f"the {second} has another id than the one before it")
             if not _has_cause(judge, first, second):
                 text = f"the {second} follows one that has ended with '{first.how}'"
-                yield Violation(LAW, "a repeated attempt has a cause", text, frozenset([first.how]))
+                yield Violation(LAW, "a repeated attempt has a cause", text)
 
 
 def _has_cause(judge, first, second):
@@ -126,7 +126,7 @@ def _check_message_to_run(judge, request, sent_at, set_aside):
         is_open = life.since < sent_at and life.until > judge.calm_at and not statuses & {"completed", "canceled"}
         if is_open and request.value not in life.signals:
             text = f"{life.name} has not kept the signal of {request}"
-            yield Violation(LAW, "a signal that is sent as a message is kept", text, frozenset(statuses))
+            yield Violation(LAW, "a signal that is sent as a message is kept", text)
 
 
 def _check_signals(judge):
