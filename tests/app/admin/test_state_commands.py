@@ -211,7 +211,7 @@ def test_state_is_read_without_a_worker(url, store, shell):
 
 
 def test_older_owner_is_named(url, shell, monkeypatch):
-    monkeypatch.setattr(running, "RUNS_FORMAT", 1)
+    monkeypatch.setattr(running, "NEWEST_FORMAT", 1)
     with SyncRunning(lambda: admin_app.app.run(url, name="old")):
         assert "old runs Quorate 0.1" in shell.run("state set bank Account anna 1", code=1).stderr
 
