@@ -34,6 +34,8 @@ class Program:
     def __init__(self, story):
         self.story = story
         self.steps, self.patches = {}, {}
+        self.steps_behind_bugs = set()
+        """The steps in a ``finally`` to which a bug leads, until a version corrects it."""
         self._lines = []
         """Each with the versions that have it, and with what the other versions have in its place."""
         self._numbers = itertools.count(1)
@@ -268,7 +270,10 @@ class Program:
         self._add(depth, "try:")
         self._write_block(depth + 1, block)
         self._add(depth, "finally:")
+        before = set(self.steps)
         self._write_block(depth + 1, clean_up)
+        if any(node.kind == "bug" and "until" in node.options for outer in block for node in outer.walk()):
+            self.steps_behind_bugs |= self.steps.keys() - before
 
     def _write_locked(self, depth, number, options, block):
         self._add(depth, "async with lock:")

@@ -47,7 +47,7 @@ class Worker(Process):
         self.version, self.started_at = version, stage.world.now
         self.running = None
         self.stopping = asyncio.Event()
-        self.ready_at = self.stop_began = math.inf
+        self.ready_at = self.stop_began = self.stop_noticed_at = math.inf
         self.has_left = False
         self.restart_seconds = RESTART_SECONDS
 
@@ -58,6 +58,7 @@ class Worker(Process):
     def stop(self):
         if self.stop_began == math.inf:
             self.stop_began = self.world.now
+            self.stop_noticed_at = max(self.world.now, self.paused_until, self.blocked_until)
             self.loop.call_soon(self.stopping.set)
 
 

@@ -39,11 +39,17 @@ def _check_repeated_attempts(judge):
         for first, second in itertools.pairwise(attempts):
             if not (first.has_session(first.began) and second.has_session(second.began)):
                 continue
-            if first.step_id != second.step_id:
+            # The corrected code reaches that line by another way, so its step is a new one.
+            is_new = first.step in judge.stage.program.steps_behind_bugs and _has_other_code(first, second)
+            if first.step_id != second.step_id and not is_new:
                 yield Violation(LAW, "a step keeps its id", f"the {second} has another id than the one before it")
             if not _has_cause(judge, first, second):
                 text = f"the {second} follows one that has ended with '{first.how}'"
                 yield Violation(LAW, "a repeated attempt has a cause", text)
+
+
+def _has_other_code(first, second):
+    return first.process.version != second.process.version
 
 
 def _has_cause(judge, first, second):

@@ -47,7 +47,7 @@ class Placement:
 
     def check_sessions(self):
         for worker in self._stage.workers:
-            since = max(worker.stop_began, worker.ready_at) + 1
+            since = max(worker.stop_noticed_at, worker.ready_at) + 1
             if any(one.is_of_worker and one.opened_at > since for one in worker.connection.sessions):
                 self._report("a stopping worker does not join again", f"{worker.name} has opened a new session")
 
