@@ -7,7 +7,7 @@ Each round starts all systems anew, one after the other. A ratio is the median o
     --temporal PROGRAM    conda-forge: temporalio-cli, and `pip install temporalio`
     --dbos                PostgreSQL, and `pip install dbos`
 
-The waiting runs need PostgreSQL and asyncpg.
+The waiting runs and the features need PostgreSQL and asyncpg, and the features also OpenTelemetry's SDK.
 """
 
 from __future__ import annotations
@@ -33,6 +33,7 @@ STEPS = (1, 3, 10)
 CALLERS = 64
 HELD_RUNS = 16
 STYLE_TRIALS = 3
+STORES = ("nodes", "postgres")
 
 
 class Result(NamedTuple):
@@ -125,7 +126,7 @@ def print_results(rounds: list[list[Result]]) -> None:
 
 
 def main() -> None:
-    parts = ["peers", "sustained", "waiting", "long", "large", "commits"]
+    parts = ["peers", "sustained", "waiting", "long", "large", "commits", "features"]
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--restate", metavar="PROGRAM", help="the absolute path of restate-server, or its name on PATH")
     parser.add_argument("--temporal", metavar="PROGRAM", help="the same for temporal")
@@ -135,6 +136,8 @@ def main() -> None:
     parser.add_argument("--seconds", type=float, default=1.5, help="length of each measurement")
     parser.add_argument("--minutes", type=float, default=5.0, help="length of the sustained load")
     parser.add_argument("--waiting", type=int, default=1_000_000, help="the larger number of waiting runs")
+    parser.add_argument("--feature", default="", metavar="WORD", help="only the features whose names have this word")
+    parser.add_argument("--stores", nargs="+", choices=STORES, default=STORES, help="on which features are measured")
     options = parser.parse_args()
     if options.waiting <= 10_000:
         parser.error(f"invalid --waiting {options.waiting}: expected more than the 10,000 that it is compared with")
@@ -159,6 +162,9 @@ def main() -> None:
         run(importlib.import_module("peers.durable.lasting").print_large_runs())
     if "commits" in options.only:
         run(importlib.import_module("peers.durable.commits").print_commits(load))
+    if "features" in options.only:
+        features = importlib.import_module("peers.durable.features")
+        run(features.print_features(options.rounds, options.feature, options.stores))
 
 
 if __name__ == "__main__":
