@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import gc
 import importlib
 import logging
 import os
@@ -32,6 +33,9 @@ EXIT_SECONDS: Final = 10.0
 """The time that a worker has to exit after its ``stop_seconds``."""
 EXIT_USAGE: Final = 2
 """The exit code of a worker that will keep failing until its code or an option changes."""
+
+GC_THRESHOLDS: Final = (10_000, 2)
+"""With Python's defaults, the collector visits the objects of each call that waits for its commit, and frees none."""
 
 _log = logging.getLogger("quorate.cli")
 
@@ -66,6 +70,7 @@ class WorkerSettings:
 
 def run_worker(settings: WorkerSettings) -> None:
     """Run a worker until SIGTERM or SIGINT, then hand over its keys."""
+    gc.set_threshold(*GC_THRESHOLDS)  # before the import, so that the program may set others
     app = load(settings.target)
     # After the import, so that this does nothing if the program configures logging itself.
     logging.basicConfig(level=settings.log_level.upper(), handlers=logging.getLogger("quorate").handlers)
