@@ -60,7 +60,7 @@ def _has_cause(judge, first, second):
         first.how in FAILURES
         or judge.has_timed_out(first, second.began)
         or is_outage
-        or (first.how == "return a huge result" and second.process is not process)
+        or (first.how in ("return a huge result", "decline with a huge error") and second.process is not process)
         or not (first.has_session(second.began) or process.has_left)
         or judge.stage.had_trouble(first.began, second.began, process)
         or min(process.died_at, second.began) >= process.stop_began + judge.story.stop_seconds

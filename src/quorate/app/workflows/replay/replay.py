@@ -113,6 +113,15 @@ def runtime_for_runs(runtime: Runtime) -> Runtime:
     return dataclasses.replace(runtime, clock=_RunClock(), reference=make_reference)
 
 
+def _start_of_last_commit(outcomes: Sequence[JournalEntry]) -> int:
+    """Return the position of its first outcome. If a repair has forgotten that one, the next one takes its place."""
+    at = len(outcomes) - 1
+    while at > 0 and outcomes[at].shares_commit and outcomes[at - 1].position == outcomes[at].position - 1:
+        at -= 1
+    is_unseen = at < 0 or (outcomes[at].shares_commit and outcomes[at].position == 1)
+    return 0 if is_unseen else outcomes[at].position
+
+
 @final
 class Replay(BaseReplay):
     """One execution of ``run``, from its beginning. It has a ``fault``, has an ``ending``, or waits.
@@ -203,7 +212,7 @@ class Replay(BaseReplay):
         open_count = bisect.bisect_left(items, 1, key=lambda item: item[1].position)
         outcomes = items[open_count:]
         self._stored = outcomes[-1][1].position if outcomes else 0
-        self._last_commit = next((entry.position for _, entry in reversed(outcomes) if not entry.shares_commit), 0)
+        self._last_commit = _start_of_last_commit([entry for _, entry in outcomes])
         self._seen = min(max(self._last_commit - 1, self._record.passed, seen), self._stored)
         self._open_steps = frozenset(key for key, entry in items[:open_count] if entry.kind in ("step", "call", "read"))
         self.begin(input)
@@ -269,7 +278,7 @@ class Replay(BaseReplay):
             other = next(iter((*self.steps.values(), *self.waits.values())), None)
             line = self.program.first_line if other is None else other.line
             self.refuse(different_step(entry, entry.position or self.position + 1, other), line)
-        elif step.digest != entry.digest:
+        elif not (step.scalars is not None and step.arguments == entry.arguments) and step.digest != entry.digest:
             difference = self.program.difference(step.method, step.arguments, step.digest, entry, step.shape)
             if difference is not None:
                 self.refuse_arguments(step, difference)
