@@ -32,6 +32,9 @@ class IncomingMessage(BaseIncomingMessage, Incoming):
 
     The messages of a pair take effect in order, so the last sequence number identifies all duplicates.
     ``delivery/receipts.py`` has the rules for a pair whose receipt may have been released.
+
+    A method that ``takes_copies`` needs no receipt, which saves two reads and a sweep. Its messages are sent one at a
+    time, so each first arrives after the one before it has taken effect.
     """
 
     __slots__ = ("_trial",)

@@ -13,7 +13,6 @@ first told to skip the number. An operator can therefore retry the message witho
 
 from __future__ import annotations
 
-import contextlib
 import math
 from collections.abc import Hashable, Mapping
 from typing import Final, final
@@ -121,8 +120,11 @@ class Outbox(WorkKind):
         queue = item.queue
         if queue.fair_queue.policy.is_routing:
             return await self._route(item)
-        with contextlib.closing(item.owned.open(item.key)) as state:
+        state = item.owned.open(item.key)
+        try:
             return await self._deliver(state, item, max(queue.window // (queue.running + len(queue.waiting)), 1))
+        finally:
+            state.close()
 
     async def _route(self, item: WorkItem) -> Verdict:
         """Look up a pair's receiver without loading its sender. An urgent pair ignores the pause after a failure."""
@@ -160,7 +162,7 @@ class Outbox(WorkKind):
         """Deliver up to ``count`` messages of a pair. Raises if the sender's store fails."""
         storage = state.slot.storage
         count = min(count, BATCH_MESSAGES, storage.store.entries_max - 2)
-        entries = await state.scan("message", item.name, prefix_end(item.name), count + 1)
+        entries = await state.messages_of(item.name, count + 1)
         if not entries:
             return Done()
         now = storage.clock.now()

@@ -6,7 +6,8 @@ its session.
 
 Runs are stored in the map ``runs``, and talk by messages: ``enqueue``, then ``admit`` from here, then ``confirm`` if
 there is a rate, and ``leave`` with the run's last commit. A server writes outside of transactions, so that a grant need
-not wait for one. The receipt of a message is queued behind its write, and each handler may be repeated.
+not wait for one. The commit of a message is queued behind its write, and each handler may be repeated at any time: if a
+late copy of ``enqueue`` queues a run that has left, the run answers ``admit`` with another ``leave``.
 
 A rate counts a start from its grant until a whole window after the server has heard that it took place. So no delay on
 the way can bring two starts closer together. Its record is durable before a grant is sent.
@@ -50,7 +51,7 @@ from quorate.app.limits.records import (
 from quorate.app.limits.starts import Starts
 from quorate.app.model.clock import Alarm
 from quorate.app.model.component import Component
-from quorate.app.model.methods import call, read, stream
+from quorate.app.model.methods import call, read, stream, takes_copies
 from quorate.app.model.retry import Retry
 from quorate.app.runtime.activation import Activation
 from quorate.app.runtime.invocation import Refused
@@ -275,6 +276,7 @@ class LimitServer(Component[None]):
     # For runs
 
     @call(idempotent=True, retry=_FOREVER)
+    @takes_copies
     async def enqueue(self, name: str, group: str, priority: int, since: float) -> None:
         """Let a run wait for its permit."""
         if name not in self._runs:
@@ -285,6 +287,7 @@ class LimitServer(Component[None]):
             self._grant_soon()
 
     @call(idempotent=True, retry=_FOREVER)
+    @takes_copies
     async def confirm(self, name: str) -> None:
         """Count the start of a run that was admitted."""
         if (run := self._runs.get(name)) is not None and run.state == GRANTED:
@@ -293,6 +296,7 @@ class LimitServer(Component[None]):
             self._grant_soon()
 
     @call(idempotent=True, retry=_FOREVER)
+    @takes_copies
     async def leave(self, name: str) -> None:
         """Free the permit of a run, or end its wait."""
         if name in self._runs:
@@ -308,7 +312,9 @@ class LimitServer(Component[None]):
 
     def _remove_run(self, name: str) -> None:
         run = self._runs.pop(name)
-        self._workflows -= Counter([split_run(name)[0]])
+        self._workflows[workflow := split_run(name)[0]] -= 1
+        if not self._workflows[workflow]:
+            del self._workflows[workflow]
         self._unstarted.discard(run)  # one that has started has said so before
         self._queue.remove(run)
         self._write(self._changes(run))

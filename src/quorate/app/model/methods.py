@@ -47,7 +47,7 @@ from quorate.app.values.tuples import ignoring_removed_fields, without_removed_f
 from quorate.errors import CallFailed, ConfigError, InvalidArgument, LimitExceeded, Unsupported
 from quorate.mapping import models
 
-__all__ = ["Kind", "Method", "call", "cast", "get_mark", "read", "starts_run", "stream"]
+__all__ = ["Kind", "Method", "call", "cast", "get_mark", "read", "starts_run", "stream", "takes_copies"]
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -57,6 +57,7 @@ CAST_SECONDS: Final = 600.0
 RETENTION_SECONDS: Final = 24 * 3600.0
 _MARK: Final = "__quorate_method__"
 _STARTS_RUN: Final = "__quorate_starts_run__"
+_TAKES_COPIES: Final = "__quorate_takes_copies__"
 
 _log = logging.getLogger("quorate.app")
 
@@ -195,6 +196,12 @@ def starts_run(function: Callable[P, R], /, *, expects_new_key: bool = False) ->
     return function
 
 
+def takes_copies(function: Callable[P, R], /) -> Callable[P, R]:
+    """Mark a method of Quorate to which a copy of a message does no harm, however late; see ``delivery/inbox.py``."""
+    setattr(function, _TAKES_COPIES, True)
+    return function
+
+
 def get_mark(function: object) -> Mark | None:
     """Return the mark of a method; None if other processes cannot call it."""
     mark: Mark | None = getattr(function, _MARK, None)
@@ -236,6 +243,7 @@ class Method(BaseMethod):
         self.component = component
         self.name = "start" if hasattr(function, _STARTS_RUN) else name  # middleware sees one way to start a run
         self.expects_new_key = getattr(function, _STARTS_RUN, False)
+        self.takes_copies: Final = hasattr(function, _TAKES_COPIES)
         self.kind, self.idempotent, self.timeout, self.retention, self.retry, self.uses_thread = mark
         self.encode: Final = codec.encode
         self.codec: Final = codec

@@ -27,6 +27,7 @@ from quorate.app.model.clock import Clock
 from quorate.app.state.indexer import Indexer
 from quorate.app.state.store import TIMED, Address, Commit, Entry, Kind, StateStore, scan_page
 from quorate.app.state.write_time import note_write
+from quorate.client.keys import prefix_end
 from quorate.errors import (
     Indeterminate,
     InvalidArgument,
@@ -290,9 +291,13 @@ class KeyState(BaseKeyState):
     async def scan(self, kind: Kind, start: bytes, end: bytes, limit: int) -> list[Entry]:
         """Return committed entries; see :meth:`StateStore.scan`."""
         await self.load()
-        if kind == "message" and (entries := self._cached_messages(start, end)) is not None:
-            return entries[:limit]
         return await self.slot.storage.read(self.slot.storage.store.scan(self.address, kind, start, end, limit))
+
+    async def messages_of(self, pair: bytes, limit: int) -> list[Entry]:
+        """Return the first committed messages of a pair."""
+        if self.is_loaded and (entries := self._cached_messages(pair)) is not None:
+            return entries[:limit]
+        return await self.scan("message", pair, prefix_end(pair), limit)
 
     async def scan_page(self, start: bytes, end: bytes, limit: int) -> tuple[list[Entry], bool]:
         """Return committed items; see :func:`scan_page`."""
@@ -303,7 +308,8 @@ class KeyState(BaseKeyState):
 
     async def commit(self, changes: Changes) -> None:
         """Store changes, and wait until they are durable."""
-        await self.load()
+        if not self.is_loaded:
+            await self.load()
         await self.submit(changes).wait()
 
     def _add_fields(self, changes: Changes) -> None:
@@ -398,7 +404,8 @@ class KeyState(BaseKeyState):
         error._is_from_store = True
         discarded, self.queue = self.queue, []
         self.failures += 1
-        self.is_loaded, self._cache = False, None
+        self.is_loaded = False
+        self._forget_entries()
         self._in_doubt = isinstance(error, Indeterminate)
         # These entries must be checked again: they may be stored, or an attempt has seen their pending deletion.
         names = [name for failed in (batch, *discarded) for name in failed.entries if name[0] in TIMED]

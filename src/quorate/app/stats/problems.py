@@ -195,6 +195,8 @@ class Problems:
     def set_steps(self, owned: ProblemSlot, key: bytes, steps: Mapping[str, FailingStep]) -> None:
         """List these steps of a run, by name, and no others."""
         component = owned.slot_id[0]
+        if not (steps or component in self._problems):
+            return
         listed = {
             id[2].removeprefix(_STEP): (problem.failures, problem.retry_at)
             for id, problem in self._problems.get(component, {}).items()

@@ -105,22 +105,29 @@ class ClusterStore(BaseClusterStore):
 
     def load(self, address: Address) -> asyncio.Future[tuple[int, bytes]]:
         """See :class:`StateStore`."""
+        return self._read(_head_folder(self._client._core.prefix, address.component) + address.key)
+
+    async def get(self, address: Address, kind: Kind, name: bytes) -> Entry | None:
+        """See :class:`StateStore`."""
+        version, value = await self._read(entry_row(address, kind, name, self._client._core.prefix))
+        return _decode_entry(kind, name, value) if version else None
+
+    def _read(self, name: bytes) -> asyncio.Future[tuple[int, bytes]]:
+        """Return the version and the value of a row. A missing one has the version 0."""
         future: asyncio.Future[tuple[int, bytes]] = asyncio.Future(loop=self._loop)
         if self._loads + self._commits_in_flight >= BUSY_LOADS:
             self._cork.begin()
         try:
-            self._client._runner.launch(self._load(address, future))
+            self._client._runner.launch(self._load(name, future))
         finally:
             if self._cork.end():
                 self._loop.call_soon(self._cork.flush)
         return future
 
-    def _load(self, address: Address, future: asyncio.Future[tuple[int, bytes]]) -> Flow[None]:
-        core = self._client._core
-        name = _head_folder(core.prefix, address.component) + address.key
+    def _load(self, name: bytes, future: asyncio.Future[tuple[int, bytes]]) -> Flow[None]:
         self._loads += 1
         try:
-            row = yield from core.backend.get(name, False, self._timeout())
+            row = yield from self._client._core.backend.get(name, False, self._timeout())
         except Exception as error:
             if not (future.done() or is_over()):
                 future.set_exception(error)
@@ -129,11 +136,6 @@ class ClusterStore(BaseClusterStore):
                 future.set_result((0, b"") if row is None else (row.mod_revision, row.value))
         finally:
             self._loads -= 1
-
-    async def get(self, address: Address, kind: Kind, name: bytes) -> Entry | None:
-        """See :class:`StateStore`."""
-        row = await self._client.get(entry_row(address, kind, name), timeout=self._timeout())
-        return None if row is None else _decode_entry(kind, name, row.value)
 
     async def scan(self, address: Address, kind: Kind, start: bytes, end: bytes, limit: int) -> list[Entry]:
         """See :class:`StateStore`."""

@@ -36,6 +36,12 @@ cdef bint leaves_result_row() except -1:
     return not (context.call_id.number or isinstance(context, BaseIncomingMessage))
 
 
+cdef add_digest(JournalEntry entry):
+    """Complete the outcome of a step with scalar arguments; see ``Attempt.add_digest``."""
+    if not entry.digest and entry.arguments:
+        entry.digest = digest_of_scalars(msgspec.msgpack.decode(entry.arguments))
+
+
 cdef inline BaseKeyState key_of(BaseStoredRun stored):
     return (<BaseStateView?>stored.state).key
 
@@ -110,6 +116,8 @@ cdef class BaseStoredRun:
         ):
             items = changes.fields.get("journal", key.latest.journal)
             short_form = pack_step(name, entry, self._last_line, has_scalars) if entry.attempts else None
+            if short_form is None and has_scalars:
+                add_digest(entry)
             item = pack_entry(name, entry, self.record) if short_form is None else short_form
             size = len(item)
             if not is_end:
@@ -120,6 +128,8 @@ cdef class BaseStoredRun:
                 if short_form is not None:
                     self._last_line = entry.line
                 return
+        if has_scalars:
+            add_digest(entry)
         self.add_row(changes, JOURNAL_MAP, name, ENCODE(entry))
 
     def add_row(self, Changes changes not None, str map not None, str name not None, bytes data):

@@ -3,7 +3,7 @@
 cdef enum:
     FORMAT_2_FIELDS = 9
     FULL_BATCH = 16  # an idle key hands so many merged changes to the store early, so that it writes while calls run
-    CACHED_MAX = 64  # a key remembers this many of the messages and receipts that it has written,
+    CACHED_MAX = 512  # a key remembers this many of the messages, and of the receipts, that it has written,
     CACHED_BYTES_MAX = 1024  # each up to this size
 
 cdef object ENCODE = msgspec.msgpack.Encoder().encode
@@ -85,7 +85,9 @@ cdef class BaseKeyState:
     cdef public dict unused_maps  # the maps that a sweep is about to forget; a write removes its map from them
     cdef public object _version
     cdef public bint _in_doubt  # whether a commit with an unknown outcome may still take effect
-    cdef public dict _cache  # of the messages and receipts that this object has stored
+    cdef dict receipts  # that this object has stored, by pair
+    cdef dict messages  # the same, by pair and then by name
+    cdef Py_ssize_t message_count
     cdef public list _loading  # set while a task loads the key: the futures of the other tasks that wait for that
     cdef object preloading  # the future of a load for which no task waits
     cdef object store
@@ -274,34 +276,45 @@ cdef class BaseKeyState:
         """Remember messages and receipts, and report the entries that make or end work for a later time."""
         cdef Entry entry
         cdef bint is_timed = False
-        for name, entry in entries.items():
+        for entry in entries.values():
             is_timed = is_timed or entry.due is not None or <str>entry.kind == "reminder"
-            if <str>entry.kind not in ("message", "received"):
-                continue
-            if self._cache is None:
-                self._cache = {}
-            self._cache.pop(name, None)
-            if entry.value is not None and len(entry.value) <= CACHED_BYTES_MAX:
-                self._cache[name] = entry
-                if len(self._cache) > CACHED_MAX:
-                    del self._cache[next(iter(self._cache))]
+            if <str>entry.kind == "message":
+                self.note_message(entry)
+            elif <str>entry.kind == "received":
+                self.note_receipt(entry)
         if is_timed:
             self.slot.written(self.address.key, entries.values(), True)
 
-    def _cached_messages(self, bytes start not None, bytes end not None):
-        """Return the committed messages in a range of names, in order. None means that only the store can tell."""
-        cdef list names = []
-        cdef Py_ssize_t count = 0
-        cdef Entry entry
-        if self._cache is None:
+    cdef note_receipt(self, Entry entry):
+        if self.receipts is None:
+            self.receipts = {}
+        self.receipts.pop(entry.name, None)
+        if entry.value is not None and len(entry.value) <= CACHED_BYTES_MAX:
+            self.receipts[entry.name] = entry
+            if len(self.receipts) > CACHED_MAX:
+                del self.receipts[next(iter(self.receipts))]
+
+    cdef note_message(self, Entry entry):
+        if self.messages is None:
+            self.messages = {}
+        pair = entry.name[:PAIR_SIZE]
+        cdef dict of_pair = self.messages.pop(pair, None) or {}
+        self.message_count -= of_pair.pop(entry.name, None) is not None
+        if entry.value is not None and len(entry.value) <= CACHED_BYTES_MAX and self.message_count < CACHED_MAX:
+            of_pair[entry.name] = entry
+            self.message_count += 1
+        if of_pair:
+            self.messages[pair] = of_pair
+
+    def _forget_entries(self):
+        self.receipts, self.messages, self.message_count = None, None, 0
+
+    def _cached_messages(self, bytes pair not None):
+        """Return the committed messages of a pair, in order. None means that only the store can tell."""
+        if self.messages is None or self.message_count != self.committed.unsent:
             return None
-        for entry in self._cache.values():
-            if <str>entry.kind == "message":
-                count += 1
-                if start <= entry.name < end:
-                    names.append(entry.name)
-        names.sort()
-        return [self._cache["message", name] for name in names] if count == self.committed.unsent else None
+        cdef dict of_pair = self.messages.get(pair, {})
+        return [of_pair[name] for name in sorted(of_pair)]
 
     cpdef Entry in_memory(self, kind, name, bint pending=True):
         """Return an entry of the loaded key, or its pending deletion. None means that only the store can tell."""
@@ -311,4 +324,4 @@ cdef class BaseKeyState:
             for batch in reversed(self.queue):
                 if (entry := batch.entries.get(full_name)) is not None:
                     return entry
-        return None if self._cache is None else self._cache.get(full_name)
+        return self.receipts.get(name) if self.receipts is not None and kind == "received" else None

@@ -20,6 +20,7 @@ cdef class BaseIncomingMessage(BaseInvocation):
     cdef public bint _has_trial
     cdef readonly object _poison
     cdef int64_t releases  # of the key, when the receipt was read
+    cdef bint needs_no_receipt
 
     _check_receipt = _skip = _add_sweep = _end_trial = _before_answer = abstract
 
@@ -35,6 +36,10 @@ cdef class BaseIncomingMessage(BaseInvocation):
         self._last, self._poison = NO_RECEIPT, poison
 
     cpdef object _find_earlier(self, BaseStateView state):
+        if self.method.takes_copies and self.extra.sender is not None and not self.extra.after:
+            self.needs_no_receipt = state.key.slot.storage.formats.has_newest_forms
+            if self.needs_no_receipt:
+                return None
         self.releases = state.key.releases
         cdef Entry entry = state.key.in_memory("received", self._pair)
         cdef Receipt last
@@ -52,6 +57,10 @@ cdef class BaseIncomingMessage(BaseInvocation):
         return SKIPPED if self._is_skipped else HANDLED
 
     cdef object _record(self, BaseStateView state, Changes changes, result):
+        if self.needs_no_receipt:
+            if not changes:  # only a commit shows that this worker still owns the key, and that earlier ones are durable
+                changes.add(Entry("received", self._pair, None))
+            return None
         epoch = state.key.slot.epoch if self.extra.inherited > 1 else 0  # the next message needs no commit for its mark
         self._add_receipt(state.key, changes, self._sequence, self._is_skipped, epoch, 0)
 

@@ -91,10 +91,11 @@ class Attempt(AttemptResult):
         self, site: Site, instance: Any, step: Step, entry: JournalEntry | None, is_inherited: bool,
         tickets: Sequence[Ticket],
     ) -> None:  # fmt: skip
-        record, now = site.stored.record, site.engine.clock.now()
+        record, now = site.stored.record, site.engine.now()
         arguments = step.arguments if len(step.arguments) <= STORED_BYTES_MAX else b""
         if entry is None:
-            entry = JournalEntry(step.kind, step.name, now, step.line, step.digest, arguments)
+            digest = b"" if step.scalars is not None and arguments else step.digest  # see add_digest()
+            entry = JournalEntry(step.kind, step.name, now, step.line, digest, arguments)
             entry.generation = record.generation
         else:
             entry.started, entry.line, entry.digest, entry.arguments = now, step.line, step.digest, arguments
@@ -128,6 +129,10 @@ class Attempt(AttemptResult):
     def step_id(self) -> str:
         """What ``q.step_id()`` returns in this attempt."""
         return self._id
+
+    def add_digest(self) -> None:
+        """Complete the entry. A first success with scalar arguments is stored and compared without their digest."""
+        self.entry.digest = self.step.digest
 
     def _interrupt(self) -> None:
         """Cancel the user's code or the wait for a reply. A thread cannot be canceled, so the attempt waits for it."""
@@ -171,10 +176,12 @@ class Attempt(AttemptResult):
                     self._is_interruptible = self.is_executing = False
                     if self._threads is not None:
                         self._threads.release()
+            if not entry.value or self._is_abandoned:
+                self.add_digest()
             if not entry.value and not self.is_stopped:
                 await self._settle_failure()
             if entry.until is None and (entry.value or (entry.error and not self.is_stopped)):
-                entry.ended = site.engine.clock.now()
+                entry.ended = site.engine.now()
             self.has_result = entry.ended is not None or entry.until is not None
             if self._trial is not None or (entry.level and entry.ended is not None):  # the worker has survived
                 self.end_trial()
@@ -211,7 +218,7 @@ class Attempt(AttemptResult):
         self.fault = Fault(reason, line or self.step.line)
 
     def _note(self, text: str) -> float:
-        entry, now = self.entry, self._site.engine.clock.now()
+        entry, now = self.entry, self._site.engine.now()
         entry.failures = (*entry.failures[1 - FAILURES_KEPT :], AttemptFailure(entry.started, now, shorten(text)[:500]))
         return now
 
@@ -265,7 +272,7 @@ class Attempt(AttemptResult):
             self._threads = site.engine.threads[site.program]
         if site.engine.is_stopping or (self._needs_trial() and not await self._begin_trial()):
             return False
-        self.entry.started = site.engine.clock.now()
+        self.entry.started = site.engine.now()
         return True
 
     def _set_mark(self, mark: TrialMark) -> None:
@@ -277,7 +284,7 @@ class Attempt(AttemptResult):
         site, entry = self._site, self.entry
         mark = TrialMark(entry.epoch, entry.is_alone, entry.level, entry.rounds, entry.cause)
         trial = site.engine.poison.prepare(site.stored.state.key.slot, self._id, mark)
-        if trial.verdict_at is not None and trial.verdict_at > site.engine.clock.now():
+        if trial.verdict_at is not None and trial.verdict_at > site.engine.now():
             entry.until = trial.verdict_at
             return False
         if trial.verdict_at is not None:
@@ -296,6 +303,7 @@ class Attempt(AttemptResult):
         return not (self.is_stopped or self._is_abandoned or site.engine.is_stopping)
 
     async def _store_mark(self) -> None:
+        self.add_digest()
         if self._trial is not None:
             self._set_mark(self._trial.mark)
         await self._site.stored.write(RunCommit(entries=[(self.key, self.entry, False)]))
@@ -368,13 +376,13 @@ class Attempt(AttemptResult):
         if context.mistake is not None:
             self._refuse(*context.mistake)
         elif isinstance(error, RetryAfter):
-            self.entry.until = engine.clock.now() + error.seconds
+            self.entry.until = engine.now() + error.seconds
         elif failure._is_prevented:
             self._prevent(failure)
         else:
             if not (is_declared or failure._declared):
                 text = f"{step.name}: {failure.original.type}: {failure.original.text}"
-                engine.step_failures[program].add(shorten(text), engine.clock.now())
+                engine.step_failures[program].add(shorten(text), engine.now())
             self._fail(failure, step.policy.retry, is_last=isinstance(error, GiveUp), is_declared=is_declared)
 
     def _start_code(self, context: StepContext) -> Awaitable[Any]:

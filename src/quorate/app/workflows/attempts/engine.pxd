@@ -2,6 +2,8 @@ cimport cython
 
 from quorate.app.core._core cimport Deadlines
 
+cdef object time
+
 
 @cython.final
 cdef class Engine:
@@ -11,6 +13,8 @@ cdef class Engine:
     cdef readonly dict busy, step_failures
     cdef public object failing_since
     cdef public bint is_stopping, replays_always
+    cdef bint _has_system_clock
     cdef list _ready
 
+    cpdef double now(self)
     cpdef schedule(self, run)

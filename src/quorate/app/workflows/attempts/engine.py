@@ -8,14 +8,14 @@ from collections.abc import Callable, Container, Mapping, Sequence
 from typing import Final, Protocol
 
 from quorate.app.calling.caller import Caller
-from quorate.app.core._core import THREADS
-from quorate.app.core.entropy import random_id
+from quorate.app.core._core import THREADS, new_message_id
 from quorate.app.core.records.failures import RecentCalls
 from quorate.app.core.records.runs import AttemptToken, RunRecord
 from quorate.app.delivery.dispatcher import Dispatcher
 from quorate.app.delivery.poison import PoisonDetector
 from quorate.app.delivery.scheduler import RETRY_SECONDS, RETRY_SECONDS_MAX
 from quorate.app.limits.client import LimitClients
+from quorate.app.model.clock import Clock
 from quorate.app.model.definition import Definition
 from quorate.app.model.resources import Resources
 from quorate.app.placement.table import RUNS_FORMAT
@@ -62,6 +62,7 @@ class Engine:
     ) -> None:  # fmt: skip
         self.environment: Final = host.environment
         self.clock: Final = host.environment.runtime.clock
+        self._has_system_clock = type(self.clock) is Clock
         self.deadlines: Final = host.environment.deadlines
         self.tasks: Final = host.environment.tasks
         self.busy: Final[dict[BusyRun, None]] = {}
@@ -111,7 +112,14 @@ class Engine:
         """See :class:`Surroundings`."""
         return self._formats.has_newest_forms
 
-    new_id = staticmethod(random_id)
+    def now(self) -> float:
+        """Return the time of ``clock``. Each event needs it, so the system's clock is read without its method."""
+        return time.time() if self._has_system_clock else self.clock.now()
+
+    def new_id(self, size: int) -> str:
+        """See :class:`Surroundings`. The ids of messages are drawn many at a time."""
+        assert size <= 12, "that is the size of those ids"
+        return new_message_id()[: 2 * size]
 
     def new_code(self, program: Program, id: str, record: RunRecord) -> Replay:
         """See :class:`Surroundings`."""

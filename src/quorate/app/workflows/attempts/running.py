@@ -107,6 +107,7 @@ class RunningAttempts(Site):
             attempt = self.by_key.pop(key)
             assert isinstance(attempt, Attempt), "it is executing here"
             attempt.end_trial()
+            attempt.add_digest()
             entries[key] = msgspec.structs.replace(attempt.entry, runner=self.engine.detach(attempt))
             self._dropped.append(attempt)
         return entries

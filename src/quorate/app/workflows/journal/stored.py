@@ -7,8 +7,7 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from quorate.app.core._core import BaseStoredRun, Batch, Changes, pack_entry
-from quorate.app.core.entropy import random_id
+from quorate.app.core._core import BaseStoredRun, Batch, Changes, new_message_id, pack_entry
 from quorate.app.core.records.messages import StoredMessage
 from quorate.app.core.records.runs import END, JOURNAL, VERSION, JournalEntry, RunRecord
 from quorate.app.model.clock import Clock
@@ -154,7 +153,7 @@ class StoredRun(BaseStoredRun):
             changes.add(Entry("reminder", reminder, None if due is None else b"", due))
         for component, key, method, arguments, headers in commit.messages:
             message = StoredMessage(
-                random_id(12), component, key, "", method, _encode(arguments), self._clock.now(), headers
+                new_message_id(), component, key, "", method, _encode(arguments), self._clock.now(), headers
             )
             self.state.add_message(changes, message)
         return changes

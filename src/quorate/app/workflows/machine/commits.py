@@ -35,6 +35,8 @@ __all__ = [
 LINGER_STEPS: Final = 32
 LINGER_SECONDS: Final = 10.0
 """A run with a longer journal stays loaded this long, so that frequent signals do not each cause a replay."""
+CHILD_SECONDS: Final = 1.0
+"""How long any other run stays loaded if it waits for a child. Many children are that quick."""
 WAITS_SHOWN: Final = 5
 _NO_NOTE: Final = Fault("", "")
 _IGNORED_CANCEL: Final = Fault("the run was canceled, but has caught q.Canceled and restarted", "")
@@ -182,10 +184,17 @@ def _store_progress(run: RunState, code: Replay, queued: Sequence[JournalEntry])
         run.change(steps=run.position, epoch=run.epoch, **fields)
     run.phase = "resting" if is_waiting else "running"
     if is_waiting:
-        lingers = run.position >= LINGER_STEPS and not run.world.replays_always
-        run.rests_until = run.now + LINGER_SECONDS if lingers else -math.inf
+        run.rests_until = run.now + _seconds_to_linger(run)
         if steps.queued and run.record.timer is not None:  # no reminder has that time
             run.rests_until = min(run.rests_until, run.record.timer)
+
+
+def _seconds_to_linger(run: RunState) -> float:
+    if run.world.replays_always:
+        return -math.inf
+    if run.position >= LINGER_STEPS:
+        return LINGER_SECONDS
+    return CHILD_SECONDS if any(wait.kind == "child" for wait in run.record.waits) else -math.inf
 
 
 def _describe_waits(run: RunState, code: Replay, queued: Sequence[JournalEntry]) -> dict[str, Any]:
@@ -254,7 +263,7 @@ def _end_by_code(run: RunState, code: Replay, ending: Ending, rows: ReadRows) ->
     error, record = ending.error, run.record
     has_gone_on = error is None and (record.cancel == "raised" or record.has_ignored_cancel)
     note = _note_of(run, code) if has_gone_on else None
-    end(run, ending.value, error, rows.parents, note)
+    end(run, ending.value, error, rows.parents or run.first_parent, note)
     has_failed = error is not None and error.kind != "declared" and run.phase == "failed"
     run.actions.append(CountEnd(error.message if error is not None and has_failed else ""))
 
@@ -276,7 +285,7 @@ def end(
     if record.begins is not None or record.deadline is not None:
         commit.reminders += ((START, None),) * (record.begins is not None)
         commit.reminders += ((DEADLINE, None),) * (record.deadline is not None)
-    waiting = record.parents
+    waiting, run.first_parent = record.parents, ()
     if parents and outcome.size < run.value_max // 2:
         waiting -= tell_parents(run, parents, outcome)
     status = "completed" if error is None else "canceled" if error.kind == "Canceled" and record.cancel else "failed"

@@ -89,6 +89,10 @@ class Admit(Request):
 
     token: str
     must_confirm: bool
+    limit: str = ""
+    """The sender, if it names itself."""
+    input: JournalEntry | None = None
+    """Given if the run has never begun, so that it has no journal to replay."""
 
 
 class Resume(Request):

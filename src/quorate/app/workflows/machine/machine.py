@@ -41,5 +41,5 @@ def wanted_rows(run: RunState) -> Wanted | None:
     if code.ending is not None and code.ending.is_restart:
         return Wanted(children_bytes=max(run.value_max - code.ending.size, 0)) if run.world.has_newest_forms else None
     if code.ending is not None:
-        return Wanted(parents=1) if record.parents else None
+        return Wanted(parents=1) if record.parents and not run.first_parent else None
     return waits_of(run).wanted_rows(record) if code.waits else None

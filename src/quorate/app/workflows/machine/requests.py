@@ -10,7 +10,8 @@ from typing import Final
 
 from quorate.app.core._core import TooLarge
 from quorate.app.core.records.runs import END, INPUT, VERSION, Error, JournalEntry, Repair, RunRecord
-from quorate.app.workflows.journal.commit import DEADLINE, PARENTS, SIGNALS, START, RunCommit
+from quorate.app.limits.records import PREFIX, name_run
+from quorate.app.workflows.journal.commit import DEADLINE, PARENTS, SIGNALS, START, Message, RunCommit
 from quorate.app.workflows.journal.earlier import add_earlier, earlier_maps
 from quorate.app.workflows.journal.records import CHILD, Parent, StartOptions, identity_of, split_subscription
 from quorate.app.workflows.machine.advancing import waits_of
@@ -211,13 +212,20 @@ def _forget_delay(run: RunState, event: DelayEnded) -> None:
     run.write().reminders += ((START, None),)
 
 
-ignore(Admit, "absent", "delayed", "asleep", *WORKING, *STUCK, *OVER)  # it has left that queue, and said so
+@on(Admit, "absent", "delayed", "asleep", *WORKING, *STUCK, *OVER)
+def _return_stray_permit(run: RunState, event: Admit) -> None:
+    """The run has left that queue, and said so. But a late copy of its request may have queued it again."""
+    is_stray = run.phase == "absent" or run.record.token != event.token
+    if is_stray and event.limit and run.world.has_newest_forms:
+        name = name_run(run.program.name, event.token, run.id)
+        run.write().messages += (Message(PREFIX + event.limit, b"", "leave", (name,)),)
 
 
 @on(Admit, "queued")
 def _admit(run: RunState, event: Admit) -> None:
     record, limit = run.record, run.program.limit
     if record.token != event.token or _awaits_deadline_reminder(run):
+        _return_stray_permit(run, event)
         return
     if limit is not None and limit.name != record.limit:  # a deployment has given the workflow another limit
         tell_limit(run, "leave")
@@ -225,7 +233,13 @@ def _admit(run: RunState, event: Admit) -> None:
         return
     if event.must_confirm:
         tell_limit(run, "confirm")
-    _begin(run)
+    if event.input is None or run.awaits is not None:
+        _begin(run)
+        return
+    run.awaits = run.change(
+        is_queued=False, is_waiting=False, admitted=run.now, epoch=run.epoch, known_patches=run.program.patches
+    )
+    run.phase, run.outcomes = "starting", [(INPUT, event.input)]
 
 
 def _begin(run: RunState) -> None:
@@ -349,7 +363,10 @@ def _add_parent(run: RunState, event: Follow) -> None:
     count = run.record.parents
     if count >= PARENTS_MAX:
         raise Overloaded(f"{PARENTS_MAX:,} runs wait for {run.shown} already: try again after its end")
-    run.change(parents=count + 1).rows += ((PARENTS, f"{count:05}", event.parent),)
+    name = f"{count:05}"
+    run.change(parents=count + 1).rows += ((PARENTS, name, event.parent),)
+    if not count:
+        run.first_parent = ((name, event.parent),)
 
 
 @on(Follow, *OVER)

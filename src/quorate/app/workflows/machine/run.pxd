@@ -16,6 +16,7 @@ cdef class RunState:
     cdef public object awaits, waits, repair, permits, problems
     cdef public OpenSteps steps
     cdef public Py_ssize_t position, loaded_at
+    cdef public tuple first_parent
     cdef public list storing, outcomes, actions
     cdef public bint is_inherited, is_late
     cdef public double rests_until, alarm, now

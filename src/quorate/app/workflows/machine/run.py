@@ -43,6 +43,7 @@ import msgspec
 from quorate.app.core.records.runs import JournalEntry, RunRecord
 from quorate.app.stats.problems import FailingStep
 from quorate.app.workflows.journal.commit import RunCommit
+from quorate.app.workflows.journal.records import Parent
 from quorate.app.workflows.machine.decision import Action, AskForTurn, LoadCode, LookAgain, Unload
 from quorate.app.workflows.machine.events import RunEvent
 from quorate.app.workflows.machine.steps import OpenStep, OpenSteps
@@ -151,9 +152,9 @@ class RunState:
     """One run under one owner. ``value_max`` and ``entries_max`` bound a value and the entries of a commit."""
 
     __slots__ = (
-        "actions", "alarm", "awaits", "code", "commit", "entries_max", "epoch", "id", "is_inherited", "is_late",
-        "loaded_at", "now", "outcomes", "permits", "phase", "position", "problems", "program", "record", "repair",
-        "rests_until", "shown", "steps", "storing", "value_max", "waits", "world",
+        "actions", "alarm", "awaits", "code", "commit", "entries_max", "epoch", "first_parent", "id", "is_inherited",
+        "is_late", "loaded_at", "now", "outcomes", "permits", "phase", "position", "problems", "program", "record",
+        "repair", "rests_until", "shown", "steps", "storing", "value_max", "waits", "world",
     )  # fmt: skip
 
     def __init__(
@@ -189,6 +190,8 @@ class RunState:
         self.is_late = False
         """Whether its deadline has passed, even if the clock has gone back since."""
         self.rests_until = 0.0
+        self.first_parent: tuple[tuple[str, Parent], ...] = ()
+        """Its row, if this machine has written it. Then the end of the run need not read it."""
 
         # See Holdings.
         self.alarm = math.inf

@@ -11,10 +11,11 @@ import msgspec
 from quorate.app.core.records.runs import INPUT, SCHEMA, JournalEntry, RunRecord
 from quorate.app.core.records.wire import STEP
 from quorate.app.core.transient import is_transient
+from quorate.app.limits.records import PREFIX
 from quorate.app.model.component import Component
 from quorate.app.model.context import current
 from quorate.app.model.index import Index
-from quorate.app.model.methods import call, read, stream
+from quorate.app.model.methods import call, read, stream, takes_copies
 from quorate.app.model.retry import Retry
 from quorate.app.runtime.activation import Activation
 from quorate.app.runtime.incoming import Incoming
@@ -170,7 +171,7 @@ class Runs(Component[str]):
             return
         if driver.stored.record.ended is not None:
             HeldAnswer(invocation, self.engine.environment.deadlines, await driver.stored.outcome())
-        elif driver.is_active:
+        elif driver.is_active or driver.run.phase == "queued":
             waiters = driver.waiters = driver.waiters or Waiters()
             waiters.hold(HeldAnswer(invocation, self.engine.environment.deadlines))
 
@@ -311,10 +312,15 @@ class Runs(Component[str]):
     # For limits
 
     @call(idempotent=True, retry=Retry(attempts=None))
+    @takes_copies
     async def admit(self, token: str, must_confirm: bool) -> None:
         """Begin a queued run, unless it has left that queue."""
         await self._resume_trace()
-        await self._request(events.Admit(token, must_confirm))
+        stored, context = self._driver.stored, current.get()
+        is_new = self._driver.run.phase == "queued" and not (stored.record.admitted or stored.record.repairs)
+        sender = context.extra.sender if isinstance(context, Invocation) else None
+        limit = "" if sender is None else sender[0].removeprefix(PREFIX)
+        await self._request(events.Admit(token, must_confirm, limit, await stored.entry(INPUT) if is_new else None))
 
     @read
     async def has_token(self, token: str) -> bool:

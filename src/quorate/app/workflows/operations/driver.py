@@ -46,6 +46,7 @@ TRANSACTION_SECONDS: Final = 120.0
 FINISH_SECONDS: Final = 2.0
 """How long a deactivation waits for the attempts that it cannot hand over. The next owner repeats the others."""
 ALARM_SECONDS_MAX: Final = 86_400.0
+SENDING_SECONDS: Final = 0.1
 
 _TICK: Final = events.Tick()
 _log = logging.getLogger("quorate.app")
@@ -168,7 +169,7 @@ class Driver:
 
     def _decide(self, event: RunEvent) -> Decision:
         try:
-            return step(self.run, event, self._engine.clock.now())
+            return step(self.run, event, self._engine.now())
         except BaseException:
             if self.run.commit is not None:  # the machine may differ from the store now
                 self.stored.state.mark_stale()
@@ -230,7 +231,14 @@ class Driver:
             if self._gone is not None and not self._gone.done():
                 self._gone.set_result(None)
             if self.waiters is not None and self.waiters.answer(self._durable_outcome()):
-                self._activation.end_if_idle()  # a run whose outcome has reached its caller is rarely read again
+                self._deactivate()
+
+    def _deactivate(self) -> None:
+        """A run whose outcome has reached its caller is rarely read again. But its outbox would have to load it."""
+        if self.stored.state.key.latest.unsent:
+            self._engine.deadlines.add(time.monotonic() + SENDING_SECONDS, Activation.end_if_idle, self._activation)
+        else:
+            self._activation.end_if_idle()
 
     def _durable_outcome(self) -> JournalEntry | None:
         return self.stored.last_entry if self.stored.is_durable() else None
@@ -238,7 +246,7 @@ class Driver:
     def _set_alarm(self, due: float) -> None:
         if self._alarm is not None:
             self._alarm.cancel()
-        seconds = min(due - self._engine.clock.now(), ALARM_SECONDS_MAX)
+        seconds = min(due - self._engine.now(), ALARM_SECONDS_MAX)
         self._alarm = None if due == math.inf else self._engine.clock.call_later(seconds, self._ring)
 
     def _ring(self) -> None:
@@ -269,6 +277,8 @@ class Driver:
         if commit.record is not None and commit.record.ended is not None:  # a stream waits until that is durable
             if self.waiters is not None:
                 self.waiters.wake()
+                if self._attempts is None:  # it has ended in its queue
+                    self.waiters.answer(None)
             if self.stored.outputs is not None:
                 self.stored.outputs.wake_readers()
 
@@ -352,7 +362,7 @@ class Driver:
                 entries = await reader.read()
                 code, fetched = self.run.new_code(), None
                 try:
-                    self.run.now = self._engine.clock.now()
+                    self.run.now = self._engine.now()
                     for number, key in enumerate(code.replay(entries[INPUT], entries, seen=seen)):
                         if key in reader.left_out:
                             if fetched is not None:
@@ -361,7 +371,7 @@ class Driver:
                             fetched.value = await reader.value(key)
                         elif number:
                             await asyncio.sleep(0)
-                        self.run.now = self._engine.clock.now()  # the code must not complete after the deadline
+                        self.run.now = self._engine.now()  # the code must not complete after the deadline
                 except BaseException:
                     code.unload()
                     raise
