@@ -47,7 +47,6 @@ MESSAGE_SECONDS: Final[float]
 MESSAGE_WAIT_SECONDS: Final[float]
 MUST_WAIT: Final[object]
 OUTCOME_SECONDS: Final[float]
-NEW_KEYS_MIN: Final[int]
 OVERHEAD_BYTES: Final[int]
 PAIR_BYTES: Final[int]
 PART: Final[int]
@@ -189,7 +188,6 @@ class BaseMethod:
     is_cast: bool
     is_stream: bool
     is_exactly_once: bool
-    expects_new_key: bool
     _has_records: bool
     encode_result: Callable[[Any], bytes]
     _names: list[str]

@@ -22,7 +22,6 @@
 
 The machine of a run is in ``workflows/machine/``. It meets these::
 
-    worker/new_keys      its key is taken for new, without a load
     runs/stored          its start joins the transaction of a call
     runs/loop            its code has an event loop of its own
     runs/replay          the code calls a step, and later gets the outcome
@@ -128,7 +127,6 @@ include "worker/messages.pxi"
 include "state/outbox.pxi"
 include "worker/tasks.pxi"
 include "worker/turns.pxi"
-include "worker/new_keys.pxi"
 include "worker/dispatching.pxi"
 include "collector.pxi"
 include "runs/records.pxi"

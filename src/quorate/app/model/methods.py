@@ -189,9 +189,9 @@ def stream(function: Callable[P, AsyncIterator[R]], /) -> Callable[P, AsyncItera
     return marked
 
 
-def starts_run(function: Callable[P, R], /, *, expects_new_key: bool = False) -> Callable[P, R]:
+def starts_run(function: Callable[P, R], /) -> Callable[P, R]:
     """Mark the ``start`` of a workflow. Its callers say which fields of the input a model has generated."""
-    setattr(function, _STARTS_RUN, expects_new_key)
+    setattr(function, _STARTS_RUN, True)
     return function
 
 
@@ -235,7 +235,6 @@ class Method(BaseMethod):
         assert mark is not None, "only marked functions are methods"
         self.component = component
         self.name = "start" if hasattr(function, _STARTS_RUN) else name  # middleware sees one way to start a run
-        self.expects_new_key = getattr(function, _STARTS_RUN, False)
         self.kind, self.idempotent, self.timeout, self.retention, self.retry, self.uses_thread = mark
         self.encode: Final = codec.encode
         self.codec: Final = codec

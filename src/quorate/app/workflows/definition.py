@@ -74,8 +74,7 @@ def define_workflow(
     methods: list[Any] = [start, start_with, execute, execute_with]
     for method, result in zip(methods, (None, None, JournalEntry | None, JournalEntry | None), strict=True):
         method.__annotations__ |= {"input": program.input_type, "return": result}
-        is_plain = limit is None and method is execute  # a repeated start() has never needed a commit
-        members[method.__name__] = call(idempotent=True)(starts_run(method, expects_new_key=is_plain))
+        members[method.__name__] = call(idempotent=True)(starts_run(method))
     if limit is not None or program.step_limits:  # other workflows rarely have groups, and do not pay for the index
         members["by_group"] = Index(RunRecord, _group_term)
     component = type(cls.__name__, (Runs,), members)

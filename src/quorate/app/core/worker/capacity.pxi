@@ -124,7 +124,6 @@ cdef class Line:
     cdef Window store  # set once an invocation of the method has written
     cdef double free_at  # until when started invocations have claimed the loop
     cdef int64_t calls  # that wait, of all keys
-    cdef int64_t new_keys, wrong_guesses  # see new_keys.pxi
     cdef int64_t starts
     cdef double period_began
     cdef object paces

@@ -76,7 +76,6 @@ cdef class BaseInvocation(Context):
     cdef Changes changes  # of the open transaction
     cdef object result, error
     cdef bint sees_pending, was_interrupted, had_written
-    cdef bint is_guessing  # whether it takes its key for new; see new_keys.pxi
     cdef int64_t failures  # of the key's commits, at the start
     cdef double resumed_at  # when its task last resumed it
     cdef double resumed_seconds, claimed_seconds  # how long it has run in such steps, and how long it was expected to
@@ -136,8 +135,6 @@ cdef class BaseInvocation(Context):
                 return self.wait(state.key.load())
         if self.stage == LOADING:
             self.stage = LOOKING_UP
-            if self.method.expects_new_key:
-                self.line.new_keys = 0 if state.key.size else self.line.new_keys + 1
             value = self._find_earlier(state)
             if value is not None and type(value) is not RAW:
                 return self.wait(value)
@@ -202,7 +199,6 @@ cdef class BaseInvocation(Context):
         cdef BaseActivation activation = self.activation
         cdef BaseStateView state = activation.state
         cdef bint is_outdated = self.sees_pending and state.key.failures != self.failures
-        is_outdated |= self.is_guessing and self.error is not None  # the stored head may lead to another answer
         cdef bint may_repeat = (self.is_transaction or self.is_read) and not self.has_written
         self.stage, self.was_interrupted = COMMITTING, self.error is not None and self.is_answered
         activation.release(self)

@@ -88,7 +88,7 @@ cdef class BaseActivation:
             and self.may_start(invocation)
         )
         if is_prompt and invocation.is_transaction and not self.state.key.is_loaded and self.state.is_stored:
-            if invocation.start_by - invocation.arrived_at > PRELOAD_TIMEOUT_MIN and not may_guess(self, invocation):
+            if invocation.start_by - invocation.arrived_at > PRELOAD_TIMEOUT_MIN:
                 self.preload(preload_seconds(invocation))
         if is_prompt and eager and not self.is_preloading:
             return self.start(invocation)
@@ -232,10 +232,7 @@ cdef class BaseActivation:
         if line.threads is not None:
             line.threads.busy += 1
         invocation.started_at, invocation.activation = read_clock(), self
-        if may_guess(self, invocation):
-            task = invocation.task = (<Guess>Guess.__new__(Guess)).start(self, invocation)
-        else:
-            task = invocation.task = self.starter.start(invocation)
+        task = invocation.task = self.starter.start(invocation)
         capacity.spent += invocation.busy_seconds if task is None else read_clock() - invocation.started_at
         if capacity.spent > capacity.tick_seconds:
             capacity.is_full = capacity.spent > SLICE_SECONDS
