@@ -20,7 +20,7 @@ KNOBS = {
     "workflows.journal.reading.FIRST_PAGE_ROWS": 2,
     "workflows.definition.IDLE_SECONDS": 0.2,
     "core._core.SHORT_JOURNAL_BYTES_MAX": 100,
-    "core._core.NEW_KEYS_MIN": 0,
+    "stores.cluster.BUSY_LOADS": 0,
     "delivery.receipts.RELEASE_SECONDS": 2.0,
 }
 IDIOM_SHARE = 0.75

@@ -333,7 +333,7 @@ def large_result_that_is_read_again(draft):
 
 @idiom("requests")
 def starts_that_are_repeated(draft):
-    draft.needs(knobs={"core._core.NEW_KEYS_MIN": 0, "workflows.definition.IDLE_SECONDS": 0.2})
+    draft.needs(knobs={"workflows.definition.IDLE_SECONDS": 0.2})
     draft.ask(draft.one_of("start", "execute"), input=1)
     if draft.features.happens(0.5):
         draft.options["retention"] = 0.5

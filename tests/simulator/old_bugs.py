@@ -498,28 +498,6 @@ REQUESTS = (
         WORKFLOW_TESTS + "test_interruptions.py::test_result_does_not_wait_for_a_store_that_denies_access",
     ),
     Mutation(
-        "repeated-start-needs-commit",
-        "After many new ids, a repeated start() tries a commit, and so waits or fails while the store takes no writes.",
-        "10ef06ee",
-        (Edit(DEFINITION, "and method is execute", "and method in (start, execute)"),),
-        WORKFLOW_TESTS + "test_new_ids.py::test_plain_start_and_observed_apps_always_load",
-        needs="a count of commits: the start is only slower, and breaks no law",
-    ),
-    Mutation(
-        "error-of-wrong-guess-reaches-caller",
-        "After many new ids, execute() of a run that exists raises an error that holds only for a new run.",
-        "10ef06ee",
-        (),
-        needs="an edit of core/worker/invocation.pxi: Python cannot see or clear the flag is_guessing",
-    ),
-    Mutation(
-        "wrong-guess-counts-as-error",
-        "After many new ids, metrics and traces report a repeated execute() as an error.",
-        "10ef06ee",
-        (),
-        needs="an edit of core/worker/new_keys.pxi, which decides without Python; only observers would show it",
-    ),
-    Mutation(
         "ended-run-stays-among-problems",
         "A run that an operator has ended while its step was failing stays in the list of what fails.",
         "6a0a05cf",
