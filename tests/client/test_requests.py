@@ -308,6 +308,16 @@ def test_get_is_not_repeated_without_time_or_after_other_errors(error: Exception
         run(ScriptedEngine(error, ScriptedEngine.MISSING_KEY).get(b"k", False, timeout))
 
 
+def test_get_many_returns_the_rows_in_the_order_of_the_keys(node: quorate.Node) -> None:
+    keys = [b"many/%d" % number for number in range(100)]
+    with quorate.connect(f"quorate://{node.address}", timeout=LONG) as client:
+        client.put_many({key: key for key in keys[::3]})
+        backend = client._core.backend
+        assert isinstance(backend, NativeBackend)
+        rows = run(backend.get_many(keys, LONG))
+    assert [row and row.value for row in rows] == [key if key in keys[::3] else None for key in keys]
+
+
 @pytest.mark.parametrize("local", [False, True])
 def test_get_sends_the_query_of_the_protocol(local: bool) -> None:
     for key in b"k", b"\xff" * 300, bytes(KEY_BYTES_MAX):

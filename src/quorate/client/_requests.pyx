@@ -87,6 +87,13 @@ cdef object decode_result(object answer):
         raise invalid_answer(error) from None
 
 
+cdef object decode_row(object answer):
+    try:
+        return decode_key(answer[1] or b"")[1]
+    except InvalidArgument as error:
+        raise invalid_answer(error) from None
+
+
 cdef class BaseBackend:
     """The compiled part of :class:`~quorate.client.native.NativeBackend`. All threads may use it."""
 
@@ -144,10 +151,24 @@ cdef class BaseBackend:
             answer = yield engine.ask(REQUEST_QUERY, body, max(timeout, 0.0))
         except QuorateError as error:
             answer = yield from self._query_again(error, body, timeout - seconds_since(sent_at))
-        try:
-            return decode_key(answer[1] or b"")[1]
-        except InvalidArgument as error:
-            raise invalid_answer(error) from None
+        return decode_row(answer)
+
+    def get_many(self, list keys not None, double timeout):
+        """Make one attempt at a linearizable read of each key, and return the row or None for each.
+
+        The answers usually arrive together, so this flow is resumed once, and not for each key.
+        """
+        cdef list replies = [], rows = []
+        self._check_open()
+        engine = self._engine()
+        for key in keys:
+            replies.append(engine.ask(REQUEST_QUERY, query_for(key, False), max(timeout, 0.0)))
+        while replies:
+            reply = replies.pop()  # when the last one has its answer, the others probably have theirs
+            answer = reply.wait(0.0) if reply.done else (yield reply)
+            rows.append(decode_row(answer))
+        rows.reverse()
+        return rows
 
 
 @cython.final

@@ -85,6 +85,11 @@ class EmbeddedBackend(NativeBackend):
         """See :class:`~quorate.client.backend.Backend`."""
         return (yield from self._fresh_reader(local, timeout)).get(key)
 
+    def get_many(self, keys: list[bytes], timeout: float) -> Flow[list[KeyValue | None]]:
+        """Make a linearizable read of each key, and return the row or None for each."""
+        reader = yield from self._fresh_reader(False, timeout)
+        return [reader.get(key) for key in keys]
+
     def range(
         self, start: bytes, end: bytes, limit: int, local: bool, timeout: float, *, keys_only: bool = False
     ) -> Flow[Rows]:

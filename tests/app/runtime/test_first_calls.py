@@ -188,13 +188,35 @@ async def test_call_with_a_short_timeout_starts_at_once_on_an_idle_key(rig):
     assert await Cell.at(next(iter(was_running)).decode(), timeout=PATIENCE).add(10) == 11
 
 
+def tap_shared_loads(monkeypatch, space):
+    backend = type(space._core.backend)
+    get_many, groups = backend.get_many, []
+    monkeypatch.setattr(
+        backend, "get_many", lambda self, keys, timeout: groups.append(len(keys)) or get_many(self, keys, timeout)
+    )
+    return groups
+
+
 @rigged
-async def test_single_load_is_not_held_back_for_others(rig):
-    """Other users of an embedded node would wait with it, because they share its wake-up."""
+async def test_loads_share_a_read_but_a_single_one_is_not_held_back(rig, monkeypatch):
+    store, groups = cluster.ClusterStore(rig.space), tap_shared_loads(monkeypatch, rig.space)
+    keys = [b"%d" % number for number in range(cluster.BUSY_LOADS + cluster.SHARED_LOADS_MAX + 3)]
+    versions = {key: await rig.space.put(b"state/Other/" + key, key) for key in keys[1::7]}
+    heads = await asyncio.gather(*(store.load(Address("Other", 0, key)) for key in keys))
+    assert heads == [(versions[key], key) if key in versions else (0, b"") for key in keys]
+    await store.load(Address("Other", 0, b"alone"))
+    assert groups == [cluster.SHARED_LOADS_MAX, 3]
+
+
+@pytest.mark.parametrize("has_time", [True, False])
+@rigged
+async def test_loads_of_a_failed_shared_read_go_on_alone_while_they_have_time(rig, monkeypatch, has_time):
     store = cluster.ClusterStore(rig.space)
-    store._cork = Mock(wraps=store._cork)
-    loads = [store.load(Address("Cell", 0, b"%d" % number)) for number in range(cluster.BUSY_LOADS + 3)]
-    assert store._cork.begin.call_count == 3
-    assert set(await asyncio.gather(*loads)) == {(0, b"")}
-    await store.load(Address("Cell", 0, b"alone"))
-    assert store._cork.begin.call_count == 3
+    monkeypatch.setattr(cluster, "BUSY_LOADS", 0)
+    monkeypatch.setattr(type(rig.space._core.backend), "get_many", Mock(side_effect=NoQuorum("no leader")))
+    monkeypatch.setattr(store, "_timeout", Mock(side_effect=[PATIENCE, PATIENCE if has_time else 0.0, PATIENCE]))
+    first, second, canceled = (store.load(Address("Other", 0, key)) for key in (b"a", b"b", b"c"))
+    canceled.cancel()
+    heads = await asyncio.gather(first, second, return_exceptions=True)
+    assert (heads[0], type(heads[1])) == ((0, b""), tuple if has_time else NoQuorum)
+    await until(lambda: store._loads == 0)

@@ -20,6 +20,7 @@ import functools
 import logging
 import re
 import struct
+import time
 from collections.abc import AsyncIterator, Container, Mapping, Sequence
 from typing import Any, Final, TypeAlias, cast, final, get_args
 from urllib.parse import quote, unquote, unquote_to_bytes
@@ -46,6 +47,7 @@ from quorate.app.stores.reserve import commit_with_reserve, warn_full
 from quorate.app.stores.reverse_scan import read_backward
 from quorate.client.flow import Flow
 from quorate.client.keys import prefix_end
+from quorate.client.native import NativeBackend
 from quorate.engine._engine import Cork
 from quorate.engine.shutdown import is_over
 from quorate.errors import (
@@ -70,7 +72,9 @@ PAGE_BYTES: Final = 4 << 20
 TRANSACTIONS_MAX: Final = 32
 """The maximum number of transactions in flight. Further commits wait, and share the next one."""
 BUSY_LOADS: Final = 2
-"""With so many loads and commits in flight, further loads of a pass of the loop wake the client's engine only once."""
+"""With so many loads and commits in flight, the further loads of a pass of the loop are sent together."""
+SHARED_LOADS_MAX: Final = 64
+"""So many loads wait for each other's answers."""
 BUSY_COMMITS: Final = 16
 LINGER_SECONDS: Final = 0.002
 """A transaction costs this process as much time as five commits in it. So while BUSY_COMMITS are in flight, further
@@ -82,6 +86,9 @@ _log = logging.getLogger("quorate.app")
 
 
 _Request: TypeAlias = tuple[Commit, float, object]
+_Loading: TypeAlias = asyncio.Future[tuple[int, bytes]]
+_Load: TypeAlias = tuple[bytes, float, _Loading]
+"""The row of a head, the timeout, and the future for its version and its bytes."""
 
 
 @final
@@ -91,7 +98,10 @@ class ClusterStore(BaseClusterStore):
     def __init__(self, client: Client) -> None:
         super().__init__(client._core)
         self._client = client
+        self._prefix, backend = client._core.prefix, client._core.backend
+        self._native = backend if isinstance(backend, NativeBackend) else None
         self._cork = Cork()
+        self._next_loads: list[_Load] = []
         self._loads = self._commits_in_flight = 0
         self._linger: asyncio.TimerHandle | None = None
         self._operations_max = client.capabilities.transaction_operations
@@ -105,30 +115,61 @@ class ClusterStore(BaseClusterStore):
 
     def load(self, address: Address) -> asyncio.Future[tuple[int, bytes]]:
         """See :class:`StateStore`."""
-        future: asyncio.Future[tuple[int, bytes]] = asyncio.Future(loop=self._loop)
-        if self._loads + self._commits_in_flight >= BUSY_LOADS:
-            self._cork.begin()
-        try:
-            self._client._runner.launch(self._load(address, future))
-        finally:
-            if self._cork.end():
-                self._loop.call_soon(self._cork.flush)
+        future: _Loading = asyncio.Future(loop=self._loop)
+        name = _head_folder(self._prefix, address.component) + address.key
+        is_busy = self._loads + self._commits_in_flight >= BUSY_LOADS
+        self._loads += 1
+        if is_busy and self._native is not None:
+            if not self._next_loads:
+                self._loop.call_soon(self._start_loads, self._native)
+            self._next_loads.append((name, self._timeout(), future))
+        else:
+            self._client._runner.launch(self._load(name, self._timeout(), future))
         return future
 
-    def _load(self, address: Address, future: asyncio.Future[tuple[int, bytes]]) -> Flow[None]:
-        core = self._client._core
-        name = _head_folder(core.prefix, address.component) + address.key
-        self._loads += 1
+    def _start_loads(self, backend: NativeBackend) -> None:
+        loads, self._next_loads = self._next_loads, []
+        self._cork.begin()
         try:
-            row = yield from core.backend.get(name, False, self._timeout())
-        except Exception as error:
-            if not (future.done() or is_over()):
-                future.set_exception(error)
-        else:
-            if not future.done():
-                future.set_result((0, b"") if row is None else (row.mod_revision, row.value))
+            for start in range(0, len(loads), SHARED_LOADS_MAX):
+                self._client._runner.launch(self._load_together(backend, loads[start : start + SHARED_LOADS_MAX]))
         finally:
-            self._loads -= 1
+            if self._cork.end():
+                self._cork.flush()
+
+    def _load_together(self, backend: NativeBackend, loads: list[_Load]) -> Flow[None]:
+        """Read several heads. After an error, each load goes on alone with the time that it has left."""
+        names, timeouts, futures = zip(*loads, strict=True)
+        began = time.monotonic()
+        try:
+            rows = yield from backend.get_many(list(names), min(timeouts))
+        except Exception as error:
+            for name, timeout, future in loads:
+                if (seconds_left := began + timeout - time.monotonic()) > 0:
+                    self._client._runner.launch(self._load(name, seconds_left, future))
+                else:
+                    self._fail_load(future, copy.copy(error))  # callers add their key to the message
+        else:
+            for future, row in zip(futures, rows, strict=True):
+                self._end_load(future, row)
+
+    def _load(self, name: bytes, timeout: float, future: _Loading) -> Flow[None]:
+        try:
+            row = yield from self._client._core.backend.get(name, False, timeout)
+        except Exception as error:
+            self._fail_load(future, error)
+        else:
+            self._end_load(future, row)
+
+    def _end_load(self, future: _Loading, row: KeyValue | None) -> None:
+        self._loads -= 1
+        if not future.done():
+            future.set_result((0, b"") if row is None else (row.mod_revision, row.value))
+
+    def _fail_load(self, future: _Loading, error: Exception) -> None:
+        self._loads -= 1
+        if not (future.done() or is_over()):
+            future.set_exception(error)
 
     async def get(self, address: Address, kind: Kind, name: bytes) -> Entry | None:
         """See :class:`StateStore`."""
