@@ -5,7 +5,7 @@ import asyncio
 import contextvars
 from collections import deque
 from collections.abc import Awaitable as _Awaitable
-from collections.abc import Callable, Coroutine, Generator, Sequence
+from collections.abc import Callable, Coroutine, Generator, Mapping, Sequence
 from types import FrameType
 from typing import Any, Final, Generic, Literal, NoReturn, TypeVar, final
 
@@ -31,10 +31,12 @@ _Value = tuple[msgspec.Raw, ...]
 _Entries = dict[tuple[Kind, bytes], Entry]
 _Answer = Message | QuorateError | None
 _Work = Coroutine[Any, Any, None] | Literal["wait"] | None
+_Finish = Callable[[BaseException | None], None]
 _Request = tuple[Commit, float, object]
 
 ANSWER_SECONDS: Final[float]
 ARGUMENTS_BYTES_MAX: Final[int]
+BUCKETS: Final[tuple[float, ...]]
 COMMITS_MAX: Final[int]
 FLOOD_SHARE: Final[float]
 FULL_COMMITS: Final[int]
@@ -501,6 +503,30 @@ class Capacity:
     def wake(self) -> None: ...
 
 @disjoint_base
+class BaseExtensions:
+    middleware: Final[list[Any]]
+    observers: Final[list[Any]]
+    hidden: Final[set[tuple[str, str]]]
+    def __init__(self, info_class: type) -> None: ...
+    def describe(self, kind: str, component: str, key: Any, method: str, headers: Mapping[str, str] | None) -> Any: ...
+    def observe(self, call: Any) -> list[_Finish]: ...
+    def around(self, call: Any, proceed: Callable[[], _Awaitable[Any]]) -> _Awaitable[Any]: ...
+
+@final
+class Histogram:
+    counts: Final[list[int]]
+    total: Final[float]
+    def add(self, seconds: float) -> None: ...
+
+@disjoint_base
+class BaseCallStatistics:
+    calls: Final[dict[tuple[str, ...], Histogram]]
+    commits: Final[dict[tuple[str, ...], Histogram]]
+    def __init__(self, outcome_of: Callable[[BaseException], str]) -> None: ...
+    def invoke(self, call: Any) -> _Finish: ...
+    def commit(self, component: str) -> _Finish: ...
+
+@disjoint_base
 class BaseInvocation(Context):
     kind: str
     line: Line
@@ -517,7 +543,7 @@ class BaseInvocation(Context):
     is_started: bool
     headers: dict[str, str] | None
     info: Any
-    observers: Sequence[Callable[[BaseException | None], None]] | None
+    observers: Sequence[_Finish] | None
     outcomes: Outcomes | None
     call: Call
     id: CallId
@@ -607,7 +633,6 @@ class BaseActivation:
     def _join_line(self, invocation: Any) -> None: ...
     def _leave_line(self) -> None: ...
     def _check_turn(self, invocation: Any, now: float) -> None: ...
-    def _describe(self, invocation: Any) -> None: ...
     def _time_out(self, invocation: Any) -> None: ...
     def _explain(self, invocation: Any, raised: BaseException, may_repeat: bool) -> QuorateError | None: ...
 

@@ -11,6 +11,7 @@
     worker/turns         the key is free
     worker/tasks         the first step runs in a spare task
     worker/invocation    the life of the call: one state machine, from its start to its answer
+    worker/observing     observers learn of the call, and middleware wraps its code
     worker/messages      a message is recognized by its sequence number, and leaves a receipt
     state/results        a repeated call finds its first result
     state/values         its code reads the cached value, and its writes join the transaction
@@ -63,6 +64,7 @@ from quorate._csrc cimport xxh3_64
 import asyncio
 import contextvars
 import decimal
+import functools
 import hashlib
 import itertools
 import os
@@ -73,7 +75,7 @@ import types
 import typing
 import weakref
 from asyncio.tasks import _enter_task, _leave_task
-from collections import OrderedDict, deque
+from collections import OrderedDict, defaultdict, deque
 from threading import get_ident
 
 import msgspec
@@ -81,6 +83,7 @@ import msgspec
 from quorate.app.core.durations import FOREVER_SECONDS, to_seconds
 from quorate.app.core.flood import FLOOD_SHARE, Flood
 from quorate.app.core.records.failures import ENCODING_ERRORS, RecentCalls, encode_error
+from quorate.app.core.records.head import EMPTY as EMPTY_HEAD
 from quorate.app.core.records.messages import PAIR_BYTES, pair_name
 from quorate.app.core.records.rows import BUNDLE, SWEEP_ERASED, SWEEP_HEAD, TIMED
 from quorate.app.core.records.runs import END, INPUT, JOURNAL, NEXT_OWNER, SCHEMA, TIMER, erasure_name
@@ -122,6 +125,7 @@ include "state/groups.pxi"
 include "state/values.pxi"
 include "state/results.pxi"
 include "worker/outcomes.pxi"
+include "worker/observing.pxi"
 include "worker/invocation.pxi"
 include "worker/messages.pxi"
 include "state/outbox.pxi"

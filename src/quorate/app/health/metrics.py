@@ -1,7 +1,8 @@
 """Statistics of workers, and their export to Prometheus.
 
-The event loop counts in plain lists, because the counters of prometheus-client take a lock for each update. A scrape
-reads copies of them from its own thread. No key is ever a label, so the number of series depends on the program alone.
+The event loop counts in the fields of ``core/worker/observing.pxi``, because the counters of prometheus-client take a
+lock for each update. A scrape reads copies of them from its own thread. No key is ever a label, so the number of series
+depends on the program alone.
 """
 
 from __future__ import annotations
@@ -13,18 +14,17 @@ import logging
 import os
 import time
 import weakref
-from bisect import bisect_left
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
 from pathlib import Path
-from time import perf_counter
 from types import SimpleNamespace
 from typing import Any, Final, NamedTuple, final
 
+from quorate.app.core._core import BUCKETS, BaseCallStatistics, Histogram
 from quorate.app.health.monitor import HealthMonitor
 from quorate.app.health.status import STATUSES, Report
-from quorate.app.model.extensions import CallInfo, Finish, Observer, outcome_of
+from quorate.app.model.extensions import Observer, outcome_of
 from quorate.app.runtime.host import Host
 from quorate.errors import ConfigError
 from quorate.node.metrics import MISSING
@@ -37,56 +37,22 @@ SHARE_SECONDS: Final = 2.0
 SHARED_SECONDS_MAX: Final = 30.0
 """A file older than this belongs to a dead worker."""
 
-BUCKETS: Final = (
-    0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 15.0, 60.0, 600.0,
-)  # fmt: skip
-"""Upper bounds in seconds."""
-
 _log = logging.getLogger("quorate.app")
 
 
 @final
-class Histogram:
-    """A histogram of durations. ``counts`` has one entry per bucket, and a last one for longer durations."""
+class CallStatistics(BaseCallStatistics, Observer):
+    """Counters and histograms for the workers of one app in this process.
 
-    __slots__ = ("counts", "total")
-
-    def __init__(self) -> None:
-        self.counts = [0] * (len(BUCKETS) + 1)
-        self.total = 0.0
-
-    def add(self, seconds: float) -> None:
-        """Count one duration."""
-        self.counts[bisect_left(BUCKETS, seconds)] += 1
-        self.total += seconds
-
-
-@final
-class CallStatistics(Observer):
-    """Counters and histograms for the workers of one app in this process."""
+    ``calls`` has a histogram for each component, method and outcome, and ``commits`` for each component and outcome.
+    """
 
     def __init__(self) -> None:
-        self.calls: Final[dict[tuple[str, ...], Histogram]] = defaultdict(Histogram)
-        """By component, method and outcome."""
-        self.commits: Final[dict[tuple[str, ...], Histogram]] = defaultdict(Histogram)
-        """By component and outcome."""
+        super().__init__(outcome_of)
         self.lateness: Final[dict[tuple[str, ...], Histogram]] = defaultdict(Histogram)
         """By component and kind."""
         self.events: Final[dict[tuple[str, ...], int]] = defaultdict(int)
         """By component and event."""
-
-    def invoke(self, call: CallInfo) -> Finish:
-        """See :class:`Observer`."""
-        return partial(self._finish, call, perf_counter())
-
-    def _finish(self, call: CallInfo, started: float, error: BaseException | None) -> None:
-        outcome = "ok" if error is None else outcome_of(error)
-        self.calls[call.component, call.method, outcome].add(perf_counter() - started)
-
-    def commit(self, component: str) -> Finish:
-        """See :class:`Observer`."""
-        started = perf_counter()
-        return lambda error: self.commits[component, outcome_of(error)].add(perf_counter() - started)
 
     def count(self, event: str, component: str) -> None:
         """See :class:`Observer`."""

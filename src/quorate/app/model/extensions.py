@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import contextlib
-import functools
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, Final, TypeAlias, final
 
 import msgspec
 
+from quorate.app.core._core import BaseExtensions
 from quorate.app.core.variables import current_headers
 from quorate.app.values.checks import Checks
 from quorate.app.values.codec import Codec
@@ -37,8 +36,8 @@ Proceed: TypeAlias = Callable[[], Awaitable[Any]]
 Middleware: TypeAlias = Callable[[CallInfo, Proceed], Awaitable[Any]]
 Finish: TypeAlias = Callable[[BaseException | None], None]
 """Called once when an observed operation ends, with its error. It may run in a different context than the start did."""
-Outgoing: TypeAlias = Callable[[], contextlib.AbstractContextManager[object]]
-"""Returns a context manager in which headers belong to one outgoing call."""
+Outgoing: TypeAlias = tuple[Callable[[], None], Finish]
+"""Two functions for an outgoing call. The first restores the caller's context, and the second ends the call."""
 
 
 def outcome_of(error: BaseException | None) -> str:
@@ -61,9 +60,9 @@ class Observer:
         """Called when the current invocation submits changes to the store."""
         return None
 
-    def send(self, kind: str, component: str, method: str) -> contextlib.AbstractContextManager[Outgoing]:
-        """Return a context manager that spans an outgoing call. Called only on observers that add headers."""
-        return contextlib.nullcontext(contextlib.nullcontext)
+    def send(self, kind: str, component: str, method: str) -> Outgoing | None:
+        """Called when the current context makes a call. Called only on observers that add headers."""
+        return None
 
     def inject(self, headers: dict[str, str]) -> None:
         """Add headers to an outgoing call or message."""
@@ -79,42 +78,21 @@ class Observer:
 
 
 @final
-class Extensions:
+class Extensions(BaseExtensions):
     """The extensions of one app."""
 
     def __init__(self) -> None:
+        super().__init__(CallInfo)
         self.codec: Final = Codec()
         self.checks: Final = Checks(self.codec)
         self.exceptions: Final = Exceptions(self.codec)
-        self.middleware: Final[list[Middleware]] = []
-        self.observers: Final[list[Observer]] = []
         self.injectors: Final[list[Observer]] = []
         """The observers that add headers. Without one, outgoing calls need no extra work."""
-        self.hidden: Final[set[tuple[str, str]]] = set()
-        """Quorate's own methods in the components of workflows, which middleware and observers do not see."""
 
     def add_observer(self, observer: Observer) -> None:
         """Add an observer, or replace the one of the same class."""
         self.observers[:] = [*(other for other in self.observers if type(other) is not type(observer)), observer]
         self.injectors[:] = [other for other in self.observers if type(other).inject is not Observer.inject]
-
-    def around(self, call: CallInfo, proceed: Proceed) -> Awaitable[Any]:
-        """Run user code inside all middleware. The first one that was declared is the outermost."""
-        if self.hidden and (call.component, call.method) in self.hidden:
-            return proceed()
-        for middleware in reversed(self.middleware):
-            proceed = functools.partial(middleware, call, proceed)
-        return proceed()
-
-    def observe(self, call: CallInfo) -> list[Finish]:
-        """Notify the observers that an invocation starts."""
-        finishes: list[Finish] = []
-        if self.hidden and (call.component, call.method) in self.hidden:
-            return finishes
-        for observer in self.observers:  # a comprehension costs a call of its own before Python 3.12
-            if (finish := observer.invoke(call)) is not None:
-                finishes.append(finish)  # noqa: PERF401
-        return finishes
 
     def count(self, event: str, component: str) -> None:
         """See :class:`Observer`."""

@@ -7,6 +7,7 @@ import contextvars
 import inspect
 from collections.abc import Callable, Coroutine
 from datetime import datetime, timezone
+from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import Any, TypeVar
 
 from quorate.app.core.variables import current
@@ -27,9 +28,9 @@ async def call_function(function: Callable[..., Any], /, *arguments: Any, **name
 
 async def resolve(result: Any) -> Any:
     """Await a result for as long as it is awaitable, which a decorator that is unaware of coroutines requires."""
-    while inspect.isawaitable(result):
+    while type(result) is CoroutineType or inspect.isawaitable(result):
         result = await result
-    if inspect.isasyncgen(result) or inspect.isgenerator(result):
+    if isinstance(result, (AsyncGeneratorType, GeneratorType)):
         raise TypeError(f"{result.__qualname__} yields values, so its code has not run: only a @stream may yield")
     return result
 

@@ -7,13 +7,11 @@ import contextlib
 import time
 from collections.abc import Awaitable, Callable
 from datetime import datetime
-from types import MappingProxyType
 from typing import Any, Final, final
 
 from quorate.app.core._core import InThisTask, new_message, set_collected
 from quorate.app.core.durations import Duration, to_seconds
 from quorate.app.model.component import Component
-from quorate.app.model.extensions import CallInfo
 from quorate.app.runtime.environment import Environment
 from quorate.app.runtime.invocation import Hold, Holder, InternalCall, Invocation, Refused
 from quorate.app.runtime.mailbox import Mailbox
@@ -156,15 +154,6 @@ class Activation(Mailbox):
         hook.task, hook.started_at = asyncio.current_task(), time.monotonic()
         self.environment.deadlines.add(hook.started_at + (hook.limit or 0.0), self._time_out, hook)
         await InThisTask(self, hook)
-
-    def _describe(self, invocation: Invocation) -> None:
-        if invocation.kind != "hook":
-            headers = MappingProxyType(invocation.headers or {})
-            component = self.state.definition.name
-            info = CallInfo(invocation.kind, component, self.component.key, invocation.name, headers)
-            invocation.observers = self._extensions.observe(info)
-            if self._extensions.middleware:
-                invocation.info = info
 
     def _explain(self, invocation: Invocation, raised: BaseException, may_repeat: bool) -> QuorateError | None:
         """Convert the exception of an invocation into the error for its caller."""

@@ -58,7 +58,7 @@ cdef class BaseInvocation(Context):
     cdef public bint is_late  # whether it has waited in buffers
     cdef public bint is_transaction, is_answered
     cdef public object headers
-    cdef public object info  # set if the app has middleware
+    cdef public object info  # set if middleware wraps it
     cdef public object observers
     cdef public Outcomes outcomes  # where its failure is counted
 
@@ -186,8 +186,15 @@ cdef class BaseInvocation(Context):
         PyContextVar_Set(CURRENT, self)
         if self.headers:
             PyContextVar_Set(HEADERS, self.headers)
-        if activation.middleware or activation.state.observers:
-            activation._describe(self)
+        if (activation._extensions.middleware or activation._extensions.observers) and self.kind != "hook":
+            self.observe(activation._extensions)
+
+    cdef observe(self, BaseExtensions extensions):
+        component, key = self.activation.state.definition.name, self.activation.component.key
+        info = BaseExtensions.describe(extensions, self.kind, component, key, self.name, self.headers)
+        if info is not None:
+            self.observers = BaseExtensions.observe(extensions, info)
+            self.info = info if extensions.middleware else None
 
     cdef object clean_up(self):
         self.stage = CLEANING_UP

@@ -46,23 +46,22 @@ cdef class BaseActivation:
     cdef readonly tuple _chain
     cdef public object _thread_waiter  # the last invocation for which a thread of this component may be waiting
     cdef public object _flood, _timer
-    cdef readonly object _extensions
+    cdef readonly BaseExtensions _extensions
     cdef bint is_preloading
     cdef double message_debt
     cdef object runtime, loop
     cdef Starter starter
     cdef Deadlines deadlines
-    cdef list middleware
     cdef dict used
 
-    _admit = _note_chain = _is_awaited_by_thread = _join_line = _leave_line = _check_turn = _describe = abstract
+    _admit = _note_chain = _is_awaited_by_thread = _join_line = _leave_line = _check_turn = abstract
     _time_out = _explain = abstract
 
     def __init__(self, environment, component, BaseStateView state not None):
         self.environment, self.component, self.state = environment, component, state
         self.runtime, self.deadlines, self.used = environment.runtime, environment.deadlines, environment.used
         self.starter, self._extensions = environment.tasks.starter, state.definition.extensions
-        self.loop, self.middleware = self.starter.loop, self._extensions.middleware
+        self.loop = self.starter.loop
         self._chain = (state.key.shown,)
         self.used_at, self._review_at = read_clock(), INFINITY
         self.waiting, self._running, self._streams = untracked_list(), untracked_list(), {}
