@@ -124,8 +124,14 @@ cdef class BaseKeyState:
         if future is self.preloading:  # otherwise a task has taken the load over
             self.preloading = None
             self.window.end(self.sent_at)
-            if not future.cancelled() and future.exception() is None:
-                self._try_head(*future.result())
+            if future.cancelled() or future.exception() is not None:
+                return
+            version, data = future.result()
+            if data:
+                self._try_head(version, data)
+            else:  # a new key
+                self.committed = self.latest = EMPTY_HEAD
+                self._version, self.size, self.is_loaded = version, 0, True
 
     cpdef _end_loading(self):
         """Wake the tasks that have waited for a load."""
