@@ -10,7 +10,6 @@ import asyncio
 import functools
 import time
 from collections.abc import Awaitable, Callable, Sequence
-from types import MappingProxyType
 from typing import Any, Final
 
 import msgspec
@@ -26,7 +25,7 @@ from quorate.app.delivery.poison import Trial, TrialMark, worker_lost
 from quorate.app.delivery.step_calls import DIFFERENT, ERASED, SKIPPED, verdict_of
 from quorate.app.limits.client import Ticket
 from quorate.app.model.context import current
-from quorate.app.model.extensions import CallInfo, Finish
+from quorate.app.model.extensions import Finish
 from quorate.app.model.functions import resolve
 from quorate.app.model.retry import GiveUp, Retry, RetryAfter, backoff
 from quorate.app.placement.signals import refused_signal
@@ -394,9 +393,8 @@ class Attempt(AttemptResult):
         if program.outputs:
             emitter = Emitter(site.engine, site.stored, step, context, lambda: self.is_stopped)
             proceed = functools.partial(emitter.run, proceed)
-        if not (extensions.middleware or extensions.observers):
+        if (call := extensions.describe("step", program.name, self.instance.id, step.name, step.headers)) is None:
             return proceed()
-        call = CallInfo("step", program.name, self.instance.id, step.name, MappingProxyType(step.headers or {}))
         self._finishes = extensions.observe(call)
         return resolve(extensions.around(call, proceed))
 
