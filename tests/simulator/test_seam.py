@@ -10,7 +10,6 @@ REPLACED = {"time.monotonic", "time.perf_counter", "time.time", "os.urandom"}
 UNREPLACED_MODULES = ("random", "secrets")
 UNREPLACED_NAMES = ("uuid1", "uuid4", "utcnow", "today", "getrandom")
 HARMLESS = {
-    "health/metrics.py: time.perf_counter",  # it only fills histograms, and a lookup would cost each observed call
     "stores/postgres/store.py: time.time_ns",  # database.py takes the place of this store
 }
 
