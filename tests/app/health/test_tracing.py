@@ -1,15 +1,19 @@
 """The caller's spans, the attributes of spans, and baggage."""
 
+import asyncio
 import contextlib
+import re
 from collections.abc import AsyncIterator
 
 import pytest
-from opentelemetry import baggage, context, trace
-from opentelemetry.sdk.trace import TracerProvider, export
+from opentelemetry import baggage, context, propagate, trace
+from opentelemetry.sdk.trace import TracerProvider, export, sampling
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
+from opentelemetry.sdk.trace.id_generator import RandomIdGenerator
 
 import quorate.aio
 import quorate.app as q
+from app.support.apps.scripted_workflow_app import World, running
 from app.support.event_loop import in_event_loop
 from app.support.scenario import play
 from quorate import LimitExceeded, Unreachable
@@ -121,3 +125,83 @@ def test_largest_baggage_leaves_room_for_headers():
     assert play(app, scenario) == values
     with pytest.raises(LimitExceeded, match="16384 bytes fit"), q.headers(baggage="x" * 16384):
         pass
+
+
+# Unsampled traces
+
+UNSAMPLED = f"00-{7:032x}-{9:016x}-00"
+
+
+class Choosy(sampling.ParentBased):
+    """Samples commits, whatever their parents are."""
+
+    def should_sample(self, parent_context, trace_id, name, *arguments, **named):
+        sampler = sampling.ALWAYS_ON if name.startswith("commit") else sampling.ALWAYS_OFF
+        return sampler.should_sample(parent_context, trace_id, name, *arguments, **named)
+
+
+class CountingIds(RandomIdGenerator):
+    """The SDK takes an id for each span that it is asked to start."""
+
+    spans = 0
+
+    def generate_span_id(self):
+        self.spans += 1
+        return super().generate_span_id()
+
+
+def trace_run(sampler, **headers):
+    """Execute a run whose step makes a call. Returns the number of started spans, and what the call has received."""
+    world, ids = World(), CountingIds()
+    provider = TracerProvider(sampler, id_generator=ids)
+    provider.add_span_processor(export.SimpleSpanProcessor(exporter))
+    world.app.enable_tracing(provider)
+
+    @world.app.sharded(slots=1)
+    class Witness(q.Component[str]):
+        @q.read
+        async def look(self) -> tuple[str, dict[str, str]]:
+            carrier = {}
+            propagate.inject(carrier)
+            return trace.format_trace_id(trace.get_current_span().get_span_context().trace_id), carrier
+
+    async def step(self):
+        context.attach(baggage.set_baggage("step", "yes"))
+        return await Witness.at("a", timeout=60).look()
+
+    async def main():
+        async with running(world):
+            world.scripts.update(run=lambda self, input: self.evaluate("step"), step=step)
+            with q.headers(**headers):
+                return await world.Flow.at("run", timeout=60).execute(None)
+
+    seen = asyncio.run(main())
+    return ids.spans, seen
+
+
+@pytest.mark.parametrize("sampler", [sampling.ALWAYS_OFF, sampling.DEFAULT_ON, sampling.ParentBasedTraceIdRatio(0.5)])
+def test_unsampled_trace_travels_with_its_baggage_and_starts_one_span(sampler):
+    started, (trace_id, carrier) = trace_run(sampler, traceparent=UNSAMPLED, tracestate="a=b", baggage="tenant=acme")
+    assert (started, int(trace_id, 16), exporter.get_finished_spans()) == (1, 7, ())
+    assert re.fullmatch(f"00-{trace_id}-[0-9a-f]{{16}}-00", carrier.pop("traceparent"))
+    assert carrier == {"tracestate": "a=b", "baggage": "tenant=acme,step=yes"}
+
+
+def test_root_that_is_dropped_still_has_a_trace():
+    started, (trace_id, carrier) = trace_run(sampling.DEFAULT_OFF)
+    assert (started, bool(int(trace_id, 16)), int(carrier["traceparent"][-2:], 16) & 1) == (1, True, 0)
+
+
+@pytest.mark.parametrize(
+    ("sampler", "name"),
+    [
+        (Choosy(sampling.ALWAYS_OFF), "commit Flow"),
+        (sampling.ALWAYS_ON, "Witness.look"),
+        (sampling.TraceIdRatioBased(0.5), "Witness.look"),
+        (sampling.ParentBased(sampling.ALWAYS_OFF, remote_parent_not_sampled=sampling.ALWAYS_ON), "Witness.look"),
+        (sampling.ParentBased(sampling.ALWAYS_OFF, local_parent_not_sampled=sampling.ALWAYS_ON), "commit Flow"),
+    ],
+)
+def test_other_samplers_may_sample_children_of_an_unsampled_span(sampler, name):
+    trace_run(sampler, traceparent=UNSAMPLED)
+    assert (name, 7) in {(span.name, span.context.trace_id) for span in exporter.get_finished_spans()}

@@ -1,16 +1,19 @@
-"""Outgoing calls as observers see them. References use this path only if the app is traced."""
+"""Outgoing calls as observers see them. References wrap their caller in this class if the app is traced."""
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 from collections.abc import AsyncIterator
-from typing import Any, final
+from typing import Any, Final, final
 
 from quorate.app.calling.reference import Calls, Reference
 from quorate.app.model.extensions import Extensions, Outgoing
 from quorate.app.model.methods import Method
 
 __all__ = ["ObservedCalls"]
+
+_FAILURES: Final = (Exception, asyncio.CancelledError)  # leaving a stream early is not one
 
 
 @final
@@ -21,29 +24,44 @@ class ObservedCalls:
         self._calls = calls
         self._extensions = extensions
 
-    def _observe(self, stack: contextlib.ExitStack, method: Method) -> list[Outgoing]:
+    def _begin(self, method: Method) -> list[Outgoing]:
         return [
-            stack.enter_context(observer.send(method.kind, method.component, method.name))
+            outgoing
             for observer in self._extensions.injectors
+            if (outgoing := observer.send(method.kind, method.component, method.name)) is not None
         ]
 
     async def call(self, reference: Reference, method: Method, arguments: Any, named: Any) -> Any:
         """See :meth:`Caller.call`."""
-        with contextlib.ExitStack() as stack:
-            for outgoing in self._observe(stack, method):
-                stack.enter_context(outgoing())
+        observed, failure = self._begin(method), None
+        try:
             return await self._calls.call(reference, method, arguments, named)
+        except _FAILURES as error:
+            failure = error
+            raise
+        finally:
+            for leave, finish in reversed(observed):
+                leave()
+                finish(failure)
 
     async def stream(self, reference: Reference, method: Method, arguments: Any, named: Any) -> AsyncIterator[Any]:
         """See :meth:`Caller.stream`."""
         values: Any = self._calls.stream(reference, method, arguments, named)
-        with contextlib.ExitStack() as stack:
+        observed, failure = self._begin(method), None
+        try:
             async with contextlib.aclosing(values):
-                with contextlib.ExitStack() as opening:  # the code between two values is not a part of the stream
-                    for outgoing in self._observe(stack, method):
-                        opening.enter_context(outgoing())
+                try:
                     first = await anext(values, values)
+                finally:  # the code between two values is not a part of the stream
+                    for leave, _ in reversed(observed):
+                        leave()
                 if first is not values:
                     yield first
                     async for value in values:
                         yield value
+        except _FAILURES as error:
+            failure = error
+            raise
+        finally:
+            for _, finish in reversed(observed):
+                finish(failure)

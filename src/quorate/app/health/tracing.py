@@ -1,13 +1,16 @@
-"""OpenTelemetry spans for calls, invocations and commits. Uses only the API package: the program chooses the SDK."""
+"""OpenTelemetry spans for calls, invocations and commits. Uses only the API package: the program chooses the SDK.
+
+The SDK takes about as long to drop a span as Quorate takes for a call. So if the sampler is known to drop every child
+of an unsampled span, no child is started, and the parent stands in for it. Any other sampler is asked about each span.
+"""
 
 from __future__ import annotations
 
-import asyncio
-import contextlib
 import functools
-from collections.abc import Iterator, Mapping
+import sys
+from collections.abc import Mapping
 from contextvars import ContextVar
-from typing import Final, final
+from typing import Any, Final, final
 
 from opentelemetry import context, propagate, trace
 from opentelemetry.trace import Span, SpanKind, StatusCode, TracerProvider
@@ -23,8 +26,46 @@ _KINDS: Final = {
     **dict.fromkeys(("call", "read", "stream"), SpanKind.SERVER),
     **dict.fromkeys(("cast", "message", "broadcast"), SpanKind.CONSUMER),
 }
+ORIGINS_MAX: Final = 1024
+"""How many sets of headers stay parsed. A run needs its own for each step and each commit."""
+
+
+@final
+class _Origin:
+    """The context that some headers carry."""
+
+    __slots__ = ("_fields", "context", "is_unsampled", "propagator")
+
+    def __init__(self, headers: Mapping[str, str]) -> None:
+        self.propagator = propagate.get_global_textmap()  # kept alive, because its id is a key of the cache
+        self.context = self.propagator.extract(headers, context.Context())
+        self.is_unsampled = _is_unsampled(self.context)
+        self._fields: dict[str, str] | None = None
+
+    def fields(self) -> dict[str, str]:
+        """Return the headers that pass this context on."""
+        if self._fields is None:
+            fields: dict[str, str] = {}
+            self.propagator.inject(fields, self.context)
+            self._fields = fields
+        return self._fields
+
+
+@functools.lru_cache(maxsize=ORIGINS_MAX)
+def _cached_origin(propagator_id: int, headers: tuple[tuple[str, str], ...]) -> _Origin:
+    return _Origin(dict(headers))
+
+
+def _origin_of(headers: Mapping[str, str]) -> _Origin:
+    if not headers:  # some propagators begin a new trace then
+        return _Origin(headers)
+    return _cached_origin(id(propagate.get_global_textmap()), tuple(headers.items()))
+
+
 _received: Final[ContextVar[Mapping[str, str] | None]] = ContextVar("quorate.app received", default=None)
 """The headers that the running invocation has received."""
+_origin: Final[ContextVar[_Origin | None]] = ContextVar("quorate.app origin", default=None)
+"""The origin that was attached last. Another context may have been attached since."""
 
 
 @final
@@ -32,71 +73,107 @@ class Tracing(Observer):
     """Continues the trace in the headers of a call. Keys and arguments are not recorded: they may be personal data."""
 
     def __init__(self, provider: TracerProvider | None) -> None:
+        self._provider = provider
         self._tracer = trace.get_tracer("quorate.app", __version__, provider)
+        self._drops_children: bool | None = None
 
-    def invoke(self, call: CallInfo) -> Finish:
+    def _follows_parent(self) -> bool:
+        """Return whether the sampler drops every child of an unsampled span."""
+        if self._drops_children is None:  # the program may set the global provider late
+            sampler = getattr(self._provider or trace.get_tracer_provider(), "sampler", None)
+            if sampler is None:
+                return False
+            self._drops_children = _drops_children(sampler)
+        return self._drops_children
+
+    def _would_drop_child(self, parent: context.Context) -> bool:
+        origin = _origin.get()
+        is_unsampled = origin.is_unsampled if origin is not None and origin.context is parent else _is_unsampled(parent)
+        return is_unsampled and self._follows_parent()
+
+    def invoke(self, call: CallInfo) -> Finish | None:
         """See :class:`Observer`."""
         _received.set(call.headers)
-        parent = propagate.extract(call.headers, context.Context())
+        origin = _origin_of(call.headers)
+        if origin.is_unsampled and self._follows_parent():
+            _attach(origin)
+            return None
         span = self._tracer.start_span(
             f"{call.component or call.kind}.{call.method}",
-            parent,
+            origin.context,
             _KINDS.get(call.kind, SpanKind.INTERNAL),
             _attributes(call.kind, call.component, call.method),
         )
-        context.attach(trace.set_span_in_context(span, parent))  # the context variables end with the invocation
+        context.attach(trace.set_span_in_context(span, origin.context))  # the context variables end with the invocation
         return functools.partial(_end, span)
 
     def resume(self, headers: Mapping[str, str]) -> None:
         """See :class:`Observer`."""
-        context.attach(propagate.extract(headers, context.Context()))
+        _attach(_origin_of(headers))
 
-    def commit(self, component: str) -> Finish:
+    def commit(self, component: str) -> Finish | None:
         """See :class:`Observer`."""
+        if self._would_drop_child(context.get_current()):
+            return None
         return functools.partial(_end, self._tracer.start_span(f"commit {component}", kind=SpanKind.CLIENT))
 
-    @contextlib.contextmanager
-    def send(self, kind: str, component: str, method: str) -> Iterator[Outgoing]:
+    def send(self, kind: str, component: str, method: str) -> Outgoing | None:
         """See :class:`Observer`."""
         parent = context.get_current()
+        if self._would_drop_child(parent):
+            return None
         # A caller without a span may pass a trace on with q.headers().
-        if _received.get() is None and not trace.get_current_span().get_span_context().is_valid:
+        if _received.get() is None and not trace.get_current_span(parent).get_span_context().is_valid:
             parent = propagate.extract(current_headers.get() or {}, parent)
         span_kind = SpanKind.PRODUCER if kind == "cast" else SpanKind.CLIENT
         span = self._tracer.start_span(f"{component}.{method}", parent, span_kind, _attributes(kind, component, method))
-        failure = None
-        try:
-            yield functools.partial(_attached, trace.set_span_in_context(span, parent))
-        except (Exception, asyncio.CancelledError) as error:  # leaving a stream early is not a failure
-            cause = error.__cause__
-            failure = cause if isinstance(cause, CallFailed) and outcome_of(cause) == "declared" else error
-            raise
-        finally:
-            _end(span, failure)
+        token = context.attach(trace.set_span_in_context(span, parent))
+        return functools.partial(context.detach, token), functools.partial(_end_call, span)
 
     def inject(self, headers: dict[str, str]) -> None:
         """See :class:`Observer`."""
         # The received fields are in the context now. User code may have cleared them there, and a propagator never
         # removes headers, so remove them here.
-        received = _received.get()
+        received, origin, propagator = _received.get(), _origin.get(), propagate.get_global_textmap()
         if received:
-            for name in propagate.get_global_textmap().fields:
+            for name in propagator.fields:
                 if name in headers and headers[name] == received.get(name):
                     del headers[name]
-        propagate.inject(headers)
+        if origin is not None and origin.context is context.get_current():
+            headers.update(origin.fields())
+        else:
+            propagator.inject(headers)
+
+
+def _attach(origin: _Origin) -> None:
+    _origin.set(origin)
+    context.attach(origin.context)
+
+
+def _is_unsampled(parent: context.Context) -> bool:
+    span = trace.get_current_span(parent).get_span_context()
+    return span.is_valid and not span.trace_flags.sampled
+
+
+def _drops_children(sampler: Any) -> bool:
+    """Return whether a sampler is one of the SDK's that drop every child of an unsampled span."""
+    sampling = sys.modules.get("opentelemetry.sdk.trace.sampling")
+    if sampling is None:
+        return False
+    if type(sampler).should_sample is not sampling.ParentBased.should_sample:
+        return sampler is sampling.ALWAYS_OFF
+    # If the SDK renames these private attributes, it is asked about each span again.
+    delegates = (getattr(sampler, f"_{place}_parent_not_sampled", None) for place in ("remote", "local"))
+    return all(delegate is sampling.ALWAYS_OFF for delegate in delegates)
 
 
 def _attributes(kind: str, component: str, method: str) -> dict[str, str]:
     return {"rpc.system.name": "quorate", "rpc.method": f"{component or kind}/{method}", "quorate.kind": kind}
 
 
-@contextlib.contextmanager
-def _attached(new: context.Context) -> Iterator[None]:
-    token = context.attach(new)
-    try:
-        yield
-    finally:
-        context.detach(token)
+def _end_call(span: Span, error: BaseException | None) -> None:
+    cause = None if error is None else error.__cause__
+    _end(span, cause if isinstance(cause, CallFailed) and outcome_of(cause) == "declared" else error)
 
 
 def _end(span: Span, error: BaseException | None) -> None:
