@@ -9,17 +9,23 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections.abc import Awaitable
 from typing import Final, final
 
 import msgspec
 
 from quorate.app.core._core import Deadlines, divert_answer
+from quorate.app.core.records.failures import encode_error
 from quorate.app.core.records.head import Head
 from quorate.app.core.records.runs import JournalEntry
 from quorate.app.core.records.wire import Message, Reply
+from quorate.app.core.transient import is_transient
+from quorate.app.runtime.activation import Activation
 from quorate.app.runtime.incoming import Incoming
+from quorate.app.runtime.invocation import Invocation
 from quorate.app.workflows.journal.records import identity_of
 from quorate.app.workflows.journal.stored import StoredRun
+from quorate.errors import CallFailed, QuorateError, RequestTimeout
 
 __all__ = ["HOLD_SECONDS", "HeldAnswer", "Waiters", "name_sender", "scope_of_signal"]
 
@@ -56,32 +62,97 @@ class HeldAnswer:
     So does the ``outcome`` of a run that has ended already, which may be erased before its caller could ask for it.
     """
 
-    __slots__ = ("_deadlines", "_outcome", "_reply", "_send", "_until", "is_sent")
+    __slots__ = (
+        "_activation", "_deadlines", "_headers", "_is_wrapped", "_outcome", "_reading", "_reply", "_send", "_until",
+        "is_sent",
+    )  # fmt: skip
 
-    def __init__(self, call: Incoming, deadlines: Deadlines, outcome: JournalEntry | None = None) -> None:
+    def __init__(self, call: Incoming, activation: Activation, outcome: JournalEntry | None = None) -> None:
         self.is_sent = False
         self._send = divert_answer(call, self._hold)
         self._until = call.arrived_at + min(call.timeout / 2, HOLD_SECONDS)
-        self._deadlines = deadlines
+        self._activation, self._deadlines = activation, activation.environment.deadlines
+        self._headers, self._is_wrapped = call.headers, call.info is not None
         self._outcome = outcome
         self._reply: Reply | None = None
+        self._reading: _Reading | None = None
 
     def _hold(self, answer: Message) -> None:
-        if isinstance(answer, Reply) and self._outcome is not None:
-            self._send(Reply(answer.id, msgspec.Raw(_encode(self._outcome)), answer.is_open))
-        elif isinstance(answer, Reply) and not self.is_sent and time.monotonic() < self._until:
+        if isinstance(answer, Reply) and (
+            self._outcome is not None or (not self.is_sent and time.monotonic() < self._until)
+        ):
             self._reply = answer
-            self._deadlines.add(self._until, HeldAnswer.send, self)
+            self._deadlines.add(self._until, HeldAnswer._give_up, self)
+            if self._outcome is not None:
+                self.send(self._outcome)
         else:
             self.is_sent = True
             self._send(answer)
 
     def send(self, outcome: JournalEntry | None = None) -> None:
         """Answer with a durable outcome, or without one. If the call has not ended yet, it answers without one."""
-        reply, self._reply, self.is_sent = self._reply, None, True
-        if reply is not None:
-            self._deadlines.remove(self)
+        self.is_sent = True
+        if outcome is None or not self._is_wrapped:
+            self.release(outcome)
+        elif self._reply is None or self._activation.ending is not None:
+            self.release(None)
+        else:
+            self._reading = _Reading(self, self._activation, outcome, self._headers)
+            self._activation.receive(self._reading)
+
+    def release(self, outcome: JournalEntry | CallFailed | None) -> None:
+        """Send the answer now, unless it has left."""
+        reply, self._reply, self._reading = self._reply, None, None
+        if reply is None:
+            return
+        self._deadlines.remove(self)
+        if isinstance(outcome, CallFailed):
+            self._send(msgspec.structs.replace(encode_error(reply.id, outcome), is_open=reply.is_open))
+        else:
             self._send(Reply(reply.id, msgspec.Raw(_encode(outcome)), reply.is_open))
+
+    def _give_up(self) -> None:
+        reading = self._reading
+        self.send()
+        if reading is not None:
+            reading.abandon()
+
+
+@final
+class _Reading(Invocation):
+    """Passes the outcome of an ``execute()`` through the middleware, which sees ``result`` and may refuse it.
+
+    The outcome leaves when the middleware proceeds. If it neither proceeds nor refuses, the caller asks for the result.
+    """
+
+    __slots__ = ("_activation", "_held", "_outcome")
+
+    def __init__(
+        self, held: HeldAnswer, activation: Activation, outcome: JournalEntry, headers: dict[str, str] | None
+    ) -> None:
+        super().__init__("stream", "result", None)
+        self.is_stream, self.headers, self.arrived_at = True, headers, time.monotonic()
+        self.line = activation.environment.capacity.line(activation.state.definition.name, "result", "stream")
+        self._held, self._activation, self._outcome = held, activation, outcome
+
+    def run(self, component: object, state: object) -> Awaitable[None]:
+        """See :class:`Invocation`."""
+        return self.around(self._release)
+
+    async def _release(self) -> None:
+        self._held.release(self._outcome)
+
+    def answer(self, result: object, error: QuorateError | None) -> None:
+        """See :class:`Invocation`."""
+        self._held.release(error if isinstance(error, CallFailed) and not is_transient(error) else None)
+        if error is None:  # a run whose outcome has reached its caller is rarely read again
+            self.runtime.loop.call_soon(self._activation.end_if_idle)
+
+    def abandon(self) -> None:
+        """End the invocation, because the answer has left without the outcome."""
+        if self.task is not None:
+            self.task.cancel()
+        self.fail(RequestTimeout(f"{self._activation}: the caller of result() does not wait any more"))
 
 
 @final
