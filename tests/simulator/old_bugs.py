@@ -463,7 +463,7 @@ REQUESTS = (
         (
             Edit(
                 COMPONENT,
-                "HeldAnswer(invocation, self.engine.environment.deadlines, await driver.stored.outcome())",
+                "HeldAnswer(invocation, self._activation, await driver.stored.outcome())",
                 "pass",
             ),
         ),

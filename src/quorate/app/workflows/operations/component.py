@@ -164,15 +164,15 @@ class Runs(Component[str]):
         return self.__quorate_program__.input_difference(input, record, first.value if first and is_first else None)
 
     async def _answer_at_end(self) -> None:
-        """Hold the answer of the running ``execute`` while the run is in memory. Middleware has to see ``result``."""
+        """Hold the answer of the running ``execute`` while the run is in memory."""
         invocation, driver = current.get(), self._driver
-        if type(invocation) is not Incoming or invocation.info is not None:
+        if type(invocation) is not Incoming:
             return
         if driver.stored.record.ended is not None:
-            HeldAnswer(invocation, self.engine.environment.deadlines, await driver.stored.outcome())
+            HeldAnswer(invocation, self._activation, await driver.stored.outcome())
         elif driver.is_active:
             waiters = driver.waiters = driver.waiters or Waiters()
-            waiters.hold(HeldAnswer(invocation, self.engine.environment.deadlines))
+            waiters.hold(HeldAnswer(invocation, self._activation))
 
     @call(idempotent=True)
     async def signal(self, signal: _SignalName, value: msgspec.Raw) -> None:
