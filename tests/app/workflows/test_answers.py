@@ -55,13 +55,13 @@ async def test_execute_does_not_answer_with_an_end_that_an_operator_has_not_stor
         await world.gates["scan"].wait()
         return await scan(*arguments)
 
-    def note(answer, outcome=None):
+    def note(outcome):
         sent.append(outcome)
-        send(answer, outcome)
+        return encode(outcome)
 
-    sent, send, store = [], answers.HeldAnswer.send, world.rig.running.store
+    sent, encode, store = [], answers._encode, world.rig.running.store
     monkeypatch.setattr(answers, "HOLD_SECONDS", PATIENCE)
-    monkeypatch.setattr(answers.HeldAnswer, "send", note)
+    monkeypatch.setattr(answers, "_encode", note)
     world.scripts["child"] = lambda self, input: self.do("gate")
     result = asyncio.ensure_future(world.Flow.at("child", timeout=PATIENCE).execute(None))
     await world.gates["gate"].reached()

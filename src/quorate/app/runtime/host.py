@@ -335,7 +335,8 @@ class Host(BaseHost):
         if self._ending and self._ending.get((owned.slot_id, key)) is ending:
             del self._ending[owned.slot_id, key]
         del owned.activations[key]
-        self._serve_again(activation.take_waiting())
+        if waiting := activation.take_waiting():
+            self._serve_again(waiting)
         if owned.definition.is_always_active and not owned.closing:
             self.environment.tasks.loop.call_later(RESTART_SECONDS, self._keep_active, owned)
         if not ending.cancelled():  # leave no cycle: collecting thousands of them would block the loop

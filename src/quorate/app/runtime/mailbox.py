@@ -53,7 +53,9 @@ class Mailbox(BaseActivation):
     @property
     def is_busy(self) -> bool:
         """Whether an invocation runs or waits."""
-        return bool(self._running or self.has_waiting or self._streams or self._uncommitted or not self.is_open)
+        return bool(
+            self._running or self.waiting or self.messages or self._streams or self._uncommitted or not self.is_open
+        )
 
     @property
     def has_waiting(self) -> bool:

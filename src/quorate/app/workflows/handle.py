@@ -248,9 +248,10 @@ class WorkflowHandle(_Reference, Generic[In, Out]):
                 outcome = await self._call("start", input)
         if outcome is None:
             return await self._wait_for_result(seconds - (time.monotonic() - began), (input,))
+        program: Program = self.definition.cls.__quorate_program__
         if outcome.error is not None:
-            raise restore_error(outcome.error, self._program.extensions.exceptions)
-        return self._decode_result(outcome.value)
+            raise restore_error(outcome.error, program.extensions.exceptions)
+        return program.decode(outcome.value, program.result_type, "the result")
 
     def signal(self, signal: Signal[T], value: T, *, idempotency_key: str | None = None) -> Coroutine[Any, Any, None]:
         """Send a signal, which is kept until the run waits for it: ``await run.signal(Checkout.paid, payment)``.

@@ -55,7 +55,6 @@ def scope_of_signal(head: Head, name: str) -> str:
     return f"{name}/{identity_of(record.incarnation)}" if record is not None and record.has_replaced else name
 
 
-@final
 class HeldAnswer:
     """Takes the answer of the running call, and holds it until :meth:`send`. An error passes at once.
 
@@ -89,7 +88,7 @@ class HeldAnswer:
             self.is_sent = True
             self._send(answer)
 
-    def send(self, outcome: JournalEntry | None = None) -> None:
+    def send(self, outcome: JournalEntry | None) -> None:
         """Answer with a durable outcome, or without one. If the call has not ended yet, it answers without one."""
         self.is_sent = True
         if outcome is None or not self._is_wrapped:
@@ -113,7 +112,7 @@ class HeldAnswer:
 
     def _give_up(self) -> None:
         reading = self._reading
-        self.send()
+        self.send(None)
         if reading is not None:
             reading.abandon()
 
@@ -155,7 +154,6 @@ class _Reading(Invocation):
         self.fail(RequestTimeout(f"{self._activation}: the caller of result() does not wait any more"))
 
 
-@final
 class Waiters:
     """The ``result`` streams and the held answers that wait for the end of one run."""
 
