@@ -25,7 +25,7 @@ from quorate.app.delivery.poison import Trial, TrialMark, worker_lost
 from quorate.app.delivery.step_calls import DIFFERENT, ERASED, SKIPPED, verdict_of
 from quorate.app.limits.client import Ticket
 from quorate.app.model.context import current
-from quorate.app.model.extensions import Finish
+from quorate.app.model.extensions import Finish, Proceed
 from quorate.app.model.functions import resolve
 from quorate.app.model.retry import GiveUp, Retry, RetryAfter, backoff
 from quorate.app.placement.signals import refused_signal
@@ -386,8 +386,7 @@ class Attempt(AttemptResult):
     def _start_wrapped(self, context: StepContext) -> Awaitable[Any]:
         site, step = self._site, self.step
         program, extensions = site.program, site.extensions
-        arguments = step.method.decode_arguments(step.arguments)
-        proceed: Callable[[], Awaitable[Any]] = functools.partial(step.method.start, self.instance, arguments)
+        proceed: Proceed = functools.partial(step.method.start_encoded, self.instance, step.arguments)
         if self._tickets:  # last, because middleware and the emitter may wait, and a rate counts from here
             proceed = functools.partial(self._start_tickets, proceed)
         if program.outputs:
@@ -396,7 +395,7 @@ class Attempt(AttemptResult):
         if (call := extensions.describe("step", program.name, self.instance.id, step.name, step.headers)) is None:
             return proceed()
         self._finishes = extensions.observe(call)
-        return resolve(extensions.around(call, proceed))
+        return resolve(extensions.around(call, proceed)) if extensions.middleware else proceed()
 
     def _start_tickets(self, proceed: Callable[[], Awaitable[Any]]) -> Awaitable[Any]:
         for ticket in self._tickets:
