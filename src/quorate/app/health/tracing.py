@@ -34,9 +34,10 @@ ORIGINS_MAX: Final = 1024
 class _Origin:
     """The context that some headers carry."""
 
-    __slots__ = ("_fields", "context", "is_unsampled", "propagator")
+    __slots__ = ("_fields", "context", "headers", "is_unsampled", "propagator")
 
     def __init__(self, headers: Mapping[str, str]) -> None:
+        self.headers = headers
         self.propagator = propagate.get_global_textmap()  # kept alive, because its id is a key of the cache
         self.context = self.propagator.extract(headers, context.Context())
         self.is_unsampled = _is_unsampled(self.context)
@@ -54,12 +55,6 @@ class _Origin:
 @functools.lru_cache(maxsize=ORIGINS_MAX)
 def _cached_origin(propagator_id: int, headers: tuple[tuple[str, str], ...]) -> _Origin:
     return _Origin(dict(headers))
-
-
-def _origin_of(headers: Mapping[str, str]) -> _Origin:
-    if not headers:  # some propagators begin a new trace then
-        return _Origin(headers)
-    return _cached_origin(id(propagate.get_global_textmap()), tuple(headers.items()))
 
 
 _received: Final[ContextVar[Mapping[str, str] | None]] = ContextVar("quorate.app received", default=None)
@@ -89,14 +84,13 @@ class Tracing(Observer):
     def _would_drop_child(self, parent: context.Context) -> bool:
         origin = _origin.get()
         is_unsampled = origin.is_unsampled if origin is not None and origin.context is parent else _is_unsampled(parent)
-        return is_unsampled and self._follows_parent()
+        return is_unsampled and (self._drops_children or self._follows_parent())
 
     def invoke(self, call: CallInfo) -> Finish | None:
         """See :class:`Observer`."""
         _received.set(call.headers)
-        origin = _origin_of(call.headers)
-        if origin.is_unsampled and self._follows_parent():
-            _attach(origin)
+        origin = _attach(call.headers)
+        if origin.is_unsampled and (self._drops_children or self._follows_parent()):
             return None
         span = self._tracer.start_span(
             f"{call.component or call.kind}.{call.method}",
@@ -109,7 +103,7 @@ class Tracing(Observer):
 
     def resume(self, headers: Mapping[str, str]) -> None:
         """See :class:`Observer`."""
-        _attach(_origin_of(headers))
+        _attach(headers)
 
     def commit(self, component: str) -> Finish | None:
         """See :class:`Observer`."""
@@ -145,9 +139,15 @@ class Tracing(Observer):
             propagator.inject(headers)
 
 
-def _attach(origin: _Origin) -> None:
-    _origin.set(origin)
+def _attach(headers: Mapping[str, str]) -> _Origin:
+    """Make the context of some headers the current one."""
+    origin = _origin.get()
+    if not headers:  # some propagators begin a new trace then
+        _origin.set(origin := _Origin(headers))
+    elif origin is None or origin.headers != headers:
+        _origin.set(origin := _cached_origin(id(propagate.get_global_textmap()), tuple(headers.items())))
     context.attach(origin.context)
+    return origin
 
 
 def _is_unsampled(parent: context.Context) -> bool:

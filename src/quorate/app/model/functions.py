@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
+import functools
 import inspect
-from collections.abc import Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
 from datetime import datetime, timezone
-from types import AsyncGeneratorType, CoroutineType, GeneratorType
+from types import AsyncGeneratorType, GeneratorType
 from typing import Any, TypeVar
 
 from quorate.app.core.variables import current
@@ -28,11 +29,16 @@ async def call_function(function: Callable[..., Any], /, *arguments: Any, **name
 
 async def resolve(result: Any) -> Any:
     """Await a result for as long as it is awaitable, which a decorator that is unaware of coroutines requires."""
-    while type(result) is CoroutineType or inspect.isawaitable(result):
+    while _is_unfinished(type(result)):  # type: ignore[arg-type]
+        if type(result) in (AsyncGeneratorType, GeneratorType) and not inspect.isawaitable(result):
+            raise TypeError(f"{result.__qualname__} yields values, so its code has not run: only a @stream may yield")
         result = await result
-    if isinstance(result, (AsyncGeneratorType, GeneratorType)):
-        raise TypeError(f"{result.__qualname__} yields values, so its code has not run: only a @stream may yield")
     return result
+
+
+@functools.lru_cache(maxsize=256)  # asking an abstract class takes longer than a middleware that does nothing
+def _is_unfinished(cls: type) -> bool:
+    return issubclass(cls, (Awaitable, AsyncGeneratorType, GeneratorType))
 
 
 async def _run_in_thread(function: Callable[[], Any]) -> Any:
