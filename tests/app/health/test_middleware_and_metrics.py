@@ -13,6 +13,7 @@ from app.support.event_loop import in_event_loop
 from app.support.scenario import play
 from quorate import CallFailed, ConfigError, InvalidArgument, LimitExceeded
 from quorate.app.health import checks
+from quorate.app.health.metrics import BUCKETS, Histogram
 from quorate.app.stats import problems
 from quorate.testing import run_app
 
@@ -260,3 +261,10 @@ async def test_failing_health_is_a_problem_until_it_recovers(monkeypatch, caplog
         account.is_sick = False
         while await problems.read_problems(running.client):
             await asyncio.sleep(0.01)
+
+
+def test_bucket_includes_its_upper_bound():
+    histogram, durations = Histogram(), [0.0, *BUCKETS, BUCKETS[-1] + 1]
+    for seconds in durations:
+        histogram.add(seconds)
+    assert (histogram.counts, histogram.total) == ([2] + [1] * len(BUCKETS), pytest.approx(sum(durations)))

@@ -90,9 +90,7 @@ from quorate.app.core.records.runs import END, INPUT, JOURNAL, NEXT_OWNER, SCHEM
 from quorate.app.core.records.runs import RUNNING as RUNNING_REMINDER
 from quorate.app.core.records.wire import decode_messages, encode_message
 from quorate.app.core.variables import current, current_headers
-from quorate.errors import (
-    CallFailed, ConfigError, Indeterminate, InvalidArgument, LimitExceeded, Moved, Overloaded, QuorateError, Rejected,
-)
+from quorate.errors import CallFailed, ConfigError, InvalidArgument, LimitExceeded, Moved, Overloaded, QuorateError, Rejected
 from quorate.limits import VALUE_BYTES_MAX
 from quorate.store import commands
 

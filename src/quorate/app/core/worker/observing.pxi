@@ -2,6 +2,7 @@
 
 cdef enum:
     BOUNDS_COUNT = 18
+    BUCKETS_COUNT = BOUNDS_COUNT + 1  # the last one has no bound
 
 # Upper bounds in seconds.
 BUCKETS = (
@@ -48,7 +49,7 @@ cdef class BaseExtensions:
 cdef class Histogram:
     """A histogram of durations. ``counts`` has one entry per bucket, and a last one for longer durations."""
 
-    cdef readonly int64_t[BOUNDS_COUNT + 1] counts  # Python gets a copy, as a list
+    cdef readonly int64_t counts[BUCKETS_COUNT]  # Python gets a copy, as a list
     cdef readonly double total
 
     cpdef add(self, double seconds):
