@@ -11,6 +11,7 @@
     worker/turns         the key is free
     worker/tasks         the first step runs in a spare task
     worker/invocation    the life of the call: one state machine, from its start to its answer
+    worker/observing     observers learn of the call, and middleware wraps its code
     worker/messages      a message is recognized by its sequence number, and leaves a receipt
     state/results        a repeated call finds its first result
     state/values         its code reads the cached value, and its writes join the transaction
@@ -22,7 +23,6 @@
 
 The machine of a run is in ``workflows/machine/``. It meets these::
 
-    worker/new_keys      its key is taken for new, without a load
     runs/stored          its start joins the transaction of a call
     runs/loop            its code has an event loop of its own
     runs/replay          the code calls a step, and later gets the outcome
@@ -64,6 +64,7 @@ from quorate._csrc cimport xxh3_64
 import asyncio
 import contextvars
 import decimal
+import functools
 import hashlib
 import itertools
 import os
@@ -74,7 +75,7 @@ import types
 import typing
 import weakref
 from asyncio.tasks import _enter_task, _leave_task
-from collections import OrderedDict, deque
+from collections import OrderedDict, defaultdict, deque
 from threading import get_ident
 
 import msgspec
@@ -82,15 +83,14 @@ import msgspec
 from quorate.app.core.durations import FOREVER_SECONDS, to_seconds
 from quorate.app.core.flood import FLOOD_SHARE, Flood
 from quorate.app.core.records.failures import ENCODING_ERRORS, RecentCalls, encode_error
+from quorate.app.core.records.head import EMPTY as EMPTY_HEAD
 from quorate.app.core.records.messages import PAIR_BYTES, pair_name
 from quorate.app.core.records.rows import BUNDLE, SWEEP_ERASED, SWEEP_HEAD, TIMED
 from quorate.app.core.records.runs import END, INPUT, JOURNAL, NEXT_OWNER, SCHEMA, TIMER, erasure_name
 from quorate.app.core.records.runs import RUNNING as RUNNING_REMINDER
 from quorate.app.core.records.wire import decode_messages, encode_message
 from quorate.app.core.variables import current, current_headers
-from quorate.errors import (
-    CallFailed, ConfigError, Indeterminate, InvalidArgument, LimitExceeded, Moved, Overloaded, QuorateError, Rejected,
-)
+from quorate.errors import CallFailed, ConfigError, InvalidArgument, LimitExceeded, Moved, Overloaded, QuorateError, Rejected
 from quorate.limits import VALUE_BYTES_MAX
 from quorate.store import commands
 
@@ -123,12 +123,12 @@ include "state/groups.pxi"
 include "state/values.pxi"
 include "state/results.pxi"
 include "worker/outcomes.pxi"
+include "worker/observing.pxi"
 include "worker/invocation.pxi"
 include "worker/messages.pxi"
 include "state/outbox.pxi"
 include "worker/tasks.pxi"
 include "worker/turns.pxi"
-include "worker/new_keys.pxi"
 include "worker/dispatching.pxi"
 include "collector.pxi"
 include "runs/records.pxi"

@@ -58,7 +58,7 @@ cdef class BaseInvocation(Context):
     cdef public bint is_late  # whether it has waited in buffers
     cdef public bint is_transaction, is_answered
     cdef public object headers
-    cdef public object info  # set if the app has middleware
+    cdef public object info  # set if middleware wraps it
     cdef public object observers
     cdef public Outcomes outcomes  # where its failure is counted
 
@@ -76,7 +76,6 @@ cdef class BaseInvocation(Context):
     cdef Changes changes  # of the open transaction
     cdef object result, error
     cdef bint sees_pending, was_interrupted, had_written
-    cdef bint is_guessing  # whether it takes its key for new; see new_keys.pxi
     cdef int64_t failures  # of the key's commits, at the start
     cdef double resumed_at  # when its task last resumed it
     cdef double resumed_seconds, claimed_seconds  # how long it has run in such steps, and how long it was expected to
@@ -136,8 +135,6 @@ cdef class BaseInvocation(Context):
                 return self.wait(state.key.load())
         if self.stage == LOADING:
             self.stage = LOOKING_UP
-            if self.method.expects_new_key:
-                self.line.new_keys = 0 if state.key.size else self.line.new_keys + 1
             value = self._find_earlier(state)
             if value is not None and type(value) is not RAW:
                 return self.wait(value)
@@ -189,8 +186,15 @@ cdef class BaseInvocation(Context):
         PyContextVar_Set(CURRENT, self)
         if self.headers:
             PyContextVar_Set(HEADERS, self.headers)
-        if activation.middleware or activation.state.observers:
-            activation._describe(self)
+        if (activation._extensions.middleware or activation._extensions.observers) and self.kind != "hook":
+            self.observe(activation._extensions)
+
+    cdef observe(self, BaseExtensions extensions):
+        component, key = self.activation.state.definition.name, self.activation.component.key
+        info = BaseExtensions.describe(extensions, self.kind, component, key, self.name, self.headers)
+        if info is not None:
+            self.observers = BaseExtensions.observe(extensions, info)
+            self.info = info if extensions.middleware else None
 
     cdef object clean_up(self):
         self.stage = CLEANING_UP
@@ -202,7 +206,6 @@ cdef class BaseInvocation(Context):
         cdef BaseActivation activation = self.activation
         cdef BaseStateView state = activation.state
         cdef bint is_outdated = self.sees_pending and state.key.failures != self.failures
-        is_outdated |= self.is_guessing and self.error is not None  # the stored head may lead to another answer
         cdef bint may_repeat = (self.is_transaction or self.is_read) and not self.has_written
         self.stage, self.was_interrupted = COMMITTING, self.error is not None and self.is_answered
         activation.release(self)
