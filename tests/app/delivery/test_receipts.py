@@ -241,3 +241,33 @@ async def test_app_that_has_adopted_state_goes_on_releasing_its_receipts(not_fin
         await until(lambda: rig.running.watcher.table.receipts, b"")
         await rig.clock.advance(3600)
         assert "received" not in await kinds(rig.running)
+
+
+@on_every_store
+@in_event_loop
+async def test_messages_that_wait_for_one_key_share_their_reads_and_take_effect_once(store, monkeypatch):
+    app, customer, _ = declare()
+    async with run_app(app, store=store) as rig:
+        senders, copies = [f"sender {number}" for number in range(8)], record_copies(monkeypatch, rig.running)
+        gate = hold(monkeypatch, rig.running.store, "get", lambda _, kind, name: kind == "received")
+        await asyncio.gather(*(customer.at(sender).pay("ben", sender) for sender in senders))
+        await gate.reached()
+        await until(lambda: len(copies), len(senders))
+        late = [asyncio.ensure_future(deliver_late(rig, call)) for call in copies]
+        [ben] = [activation for activation in rig.running.host.activations() if activation.key == b"ben"]
+        await until(lambda: len(ben.messages), 2 * len(senders) - 1)
+        get, reading, most = rig.running.store.get, set(), set()
+
+        async def count_reads(address, kind, name):
+            reading.add(name)
+            most.add(len(reading))
+            try:
+                return await asyncio.ensure_future(get(address, kind, name))
+            finally:
+                reading.discard(name)
+
+        monkeypatch.setattr(rig.running.store, "get", count_reads)
+        gate.open()
+        await asyncio.gather(*late)
+        assert max(most) > 1
+        assert await customer.at("ben").payments() == dict.fromkeys(senders, 1)

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import time
 from collections.abc import Awaitable
-from typing import final
+from typing import Final, NamedTuple, final
 
 import msgspec
 
@@ -25,6 +26,21 @@ from quorate.errors import CallFailed, Moved, Overloaded, QuorateError
 
 __all__ = ["Inbox"]
 
+READ_AHEAD: Final = 64
+"""For how many waiting messages of a key the receipts are read together."""
+
+_decode_receipt: Final = msgspec.msgpack.Decoder(Receipt).decode
+
+
+class _Evidence(NamedTuple):
+    """What the store has said about a message, and the counters of its key at that time."""
+
+    state: StateView
+    failures: int
+    releases: int
+    receipt: Receipt
+    doubt: str
+
 
 @final
 class IncomingMessage(BaseIncomingMessage, Incoming):
@@ -37,11 +53,12 @@ class IncomingMessage(BaseIncomingMessage, Incoming):
     time, so each first arrives after the one before it has taken effect.
     """
 
-    __slots__ = ("_trial",)
+    __slots__ = ("_evidence", "_trial")
 
     limit: float
     _poison: PoisonDetector
     _trial: Trial
+    _evidence: _Evidence
 
     def _end_trial(self, key: KeyState, has_failed: bool) -> Awaitable[None] | None:
         if has_failed and self._trial.mark.is_alone and self._poison.is_alive():  # the worker has survived the attempt
@@ -74,28 +91,60 @@ class IncomingMessage(BaseIncomingMessage, Incoming):
         return error
 
     async def _check_receipt(self, state: StateView) -> bool | None:
-        entry = await state.key.get("received", self._pair)
-        if entry is not None and entry.value is not None:
-            self._last = msgspec.msgpack.decode(entry.value, type=Receipt)
-        last = self._last
+        evidence = getattr(self, "_evidence", None)
+        if evidence is None or evidence.state is not state or evidence.failures != state.key.failures:
+            evidence = await self._read_with_others(state)
+        last = self._last = evidence.receipt
+        self._releases = evidence.releases
         if self._sequence <= last.sequence:
             return last.is_skipped and self._sequence == last.sequence
         # A skipped predecessor does not count: its sender may still have to learn that it was skipped.
         if self.extra.after and (last.sequence < self.extra.after or last.is_skipped):
             raise Moved("the message before this one has not been handled")
-        if not last.sequence:
-            await self._check_current(state.key)
+        if evidence.doubt:
+            raise Moved(evidence.doubt)
         if self.extra.inherited and not self._is_skipped:
             await self._prepare_trial(state.key)
         return None
 
-    async def _check_current(self, key: KeyState) -> None:
-        """Raise Moved for a late copy from the sender's former owner, because its receipt may have been released."""
+    async def _read_with_others(self, state: StateView) -> _Evidence:
+        """Read for the messages that wait behind this one too, or the key would wait for the store between all of them.
+
+        Only a message changes the receipt of its pair, so what is read for the first one of each pair stays true.
+        """
+        first = {self._pair: self}
+        for other in (state.home.messages or ())[:READ_AHEAD] if state.home is not None else ():
+            if isinstance(other, IncomingMessage):
+                first.setdefault(other._pair, other)
+        others = [other for other in first.values() if other is not self and other._has_to_read(state.key)]
+        if not others:
+            return await self._read(state)
+        # Each of the others reads again in its turn if this fails, and then reports the error.
+        own, *_ = await asyncio.gather(*(one._read(state) for one in (self, *others)), return_exceptions=True)
+        if isinstance(own, BaseException):
+            raise own
+        return own
+
+    def _has_to_read(self, key: KeyState) -> bool:
+        return not (hasattr(self, "_evidence") or self.method.takes_copies or key.in_memory("received", self._pair))
+
+    async def _read(self, state: StateView) -> _Evidence:
+        key = state.key
+        failures, releases = key.failures, key.releases
+        entry = await key.get("received", self._pair)
+        receipt = Receipt(0) if entry is None or entry.value is None else _decode_receipt(entry.value)
+        doubt = "" if receipt.sequence or self.extra.after else await self._why_late(key)
+        self._evidence = _Evidence(state, failures, releases, receipt, doubt)
+        return self._evidence
+
+    async def _why_late(self, key: KeyState) -> str:
+        """Return why this may be a late copy from the sender's former owner, whose receipt has been released."""
         if self.extra.sender is None:
-            if key.slot.storage.formats.releases_receipts:
-                raise Moved("the message does not name its sender, so it may be a late copy; it was not run")
-        elif not await is_in_outbox(key, Address(*self.extra.sender), self.extra.message, self.id.caller):
-            raise Moved("this is a late copy of a message that has left its outbox; it was not run again")
+            is_doubtful = key.slot.storage.formats.releases_receipts
+            return "the message does not name its sender, so it may be a late copy; it was not run" * is_doubtful
+        if await is_in_outbox(key, Address(*self.extra.sender), self.extra.message, self.id.caller):
+            return ""
+        return "this is a late copy of a message that has left its outbox; it was not run again"
 
     async def _prepare_trial(self, key: KeyState) -> None:
         """Store a mark that identifies this attempt if it crashes the worker; see ``poison.py``."""

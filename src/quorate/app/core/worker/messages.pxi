@@ -19,7 +19,7 @@ cdef class BaseIncomingMessage(BaseInvocation):
     cdef public int _turn_holders  # no other suspect runs until this one is answered, and its code has ended
     cdef public bint _has_trial
     cdef readonly object _poison
-    cdef int64_t releases  # of the key, when the receipt was read
+    cdef public int64_t _releases  # of the key, when the receipt was read
     cdef bint needs_no_receipt
 
     _check_receipt = _skip = _add_sweep = _end_trial = _before_answer = abstract
@@ -40,7 +40,7 @@ cdef class BaseIncomingMessage(BaseInvocation):
             self.needs_no_receipt = state.key.slot.storage.formats.has_newest_forms
             if self.needs_no_receipt:
                 return None
-        self.releases = state.key.releases
+        self._releases = state.key.releases
         cdef Entry entry = state.key.in_memory("received", self._pair)
         cdef Receipt last
         if entry is not None and entry.value is not None and not self.extra.inherited:
@@ -72,7 +72,7 @@ cdef class BaseIncomingMessage(BaseInvocation):
         receipt = Receipt(sequence, is_skipped, epoch, suspect, sender)
         data = ENCODE(receipt) if sender else receipt.encode()
         changes.entries["received", self._pair] = Entry("received", self._pair, data)
-        if sender is not None and (self._last.sender is None or key.releases != self.releases):
+        if sender is not None and (self._last.sender is None or key.releases != self._releases):
             self._add_sweep(key, changes)
 
     cdef object _clean_up(self, state, bint has_failed):
