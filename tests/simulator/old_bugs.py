@@ -745,7 +745,7 @@ OTHERS = (
             Edit(
                 "quorate.app.workflows.logs",
                 "context.run_id",
-                'getattr(context.program.replays.get(context.step_id.partition("-")[0]), "id", "")',
+                'getattr(context.program.replays.get(context.step[0]), "id", "")',
             ),
         ),
         needs="the text of log records",

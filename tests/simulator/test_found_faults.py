@@ -198,6 +198,20 @@ STORIES = {
         [START, Event(0, "cancel", run="A/r1", cue="attempt"), Event(0, "stop", cue="attempt", delay=0.2)],
         store="database", commit_latency=0.15,
     ),
+    "a resumed run logs its first lines again": Story(
+        workflow(
+            Node("log"),
+            Node("gather", [Node("step", seconds=0.3, attempts=1, plan=("fail", "fail"))], [Node("step", seconds=0.3)]),
+        ),
+        [START, Event(2, "resume", run="A/r1")], seed=581,
+    ),
+    "a suspect is blamed although its worker had survived it": Story(
+        {
+            "A": Node("workflow", [Node("step", seconds=0.3, plan=("crash",) * 9)]),
+            "C": Node("workflow", [Node("step", seconds=3, attempts=1)]),
+        },
+        [START, Event(0, "start", run="C/r5"), Event(6, "end_session")], seed=1184, commit_latency=0.05,
+    ),
 }  # fmt: skip
 
 

@@ -16,6 +16,7 @@ from quorate.app.placement.plan import next_plan
 from quorate.app.state.store import StateStore
 from quorate.app.stores.binding import CLUSTER
 from quorate.app.workflows.attempts.engine import Engine
+from quorate.app.workflows.journal.records import name_step
 from quorate.app.workflows.replay.program import StepContext
 from quorate.errors import QuorateError
 
@@ -72,7 +73,7 @@ def find_work(running: Running) -> str:
 def _all_steps_wait_for_limits(running: Running, engine: Engine) -> bool:
     """Return whether the running steps wait in ``acquire()``, which may need the clock to advance."""
     contexts = running.limit_clients.waiting_contexts if running.limit_clients else ()
-    waiting = {one.step_id for one in contexts if isinstance(one, StepContext)}
+    waiting = {name_step(*one.step) for one in contexts if isinstance(one, StepContext)}
     return all(run.waits_only_for(waiting) for run in engine.busy)
 
 

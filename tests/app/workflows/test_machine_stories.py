@@ -90,6 +90,22 @@ def test_cancel_ends_a_queued_run_without_its_code():
 
 
 @in_loop
+def test_admitted_run_begins_without_a_replay_and_returns_a_permit_that_it_has_not_asked_for():
+    story = Story(LimitedOrder)
+    story.start()
+    story.send(events.Admit("earlier", False, "gate"))
+    story.send(events.Admit(story.record.token, False, "gate", story.journal["input"]))
+    story.send(events.Admit(story.record.token, False, "gate"))
+    story.assert_reads("""
+        Start: queued; commit record (queued), input, message enqueue
+        Admit: queued; commit message leave
+        Admit: starting; commit record (running)
+        Committed: running; StartAttempt reserve#1
+        Admit: running
+    """)
+
+
+@in_loop
 def test_cancel_interrupts_a_step_and_then_compensates():
     story = begun()
     story.send(events.CancelRequest())

@@ -62,6 +62,20 @@ async def test_execute_takes_one_request_and_one_commit_more_than_its_steps(worl
 
 
 @in_world
+async def test_quick_child_makes_its_parent_replay_nothing_and_read_no_rows(world, patient_answers, monkeypatch):
+    async def parent(self, input):
+        executions.append(self.id)
+        return await world.Flow.at("child").execute(None)
+
+    await world.run(three_steps, "first")
+    executions, world.scripts["parent"], world.scripts["child"] = [], parent, three_steps
+    monkeypatch.setattr(world.rig.running.store, "scan", lambda *rows: pytest.fail(f"it has read {rows}"))
+    assert await world.Flow.at("parent", timeout=PATIENCE).execute(None) == ["A", "B", "C"]
+    monkeypatch.undo()
+    assert executions == ["parent"]
+
+
+@in_world
 async def test_usual_run_starts_no_task(world, patient_answers, monkeypatch, driver_class):
     await world.run(three_steps, "first")
     started, world.scripts["run"] = [], three_steps

@@ -63,7 +63,8 @@ cdef class Context(Steps):  # context.pxi
 
 @cython.final
 cdef class StepContext(Context):  # context.pxi
-    cdef public object program, run_id, step_id, attempt
+    cdef public object program, run_id, attempt
+    cdef public tuple step  # the incarnation, the key and the generation, from which its id is made on demand
     cdef public object mistake  # a reason for the run to be stuck, with its line
     cdef public object emit  # adds an encoded item to an output; None unless the workflow has outputs
 

@@ -131,7 +131,7 @@ class Context(Steps):
 class StepContext(Context):
     program: Any
     run_id: str
-    step_id: str
+    step: tuple[str, str, int]
     attempt: int
     mistake: tuple[str, str] | None
     emit: Callable[[str, bytes], Coroutine[Any, Any, None]]
@@ -572,6 +572,7 @@ class BaseIncomingMessage(BaseInvocation):
     _has_trial: bool
     _last: Receipt
     _turn_holders: int
+    _releases: int
     _poison: Any
     def _add_receipt(
         self, key: BaseKeyState, changes: Changes, sequence: int, is_skipped: bool, epoch: int, suspect: int

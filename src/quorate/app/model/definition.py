@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import inspect
 import logging
 import re
@@ -100,7 +101,6 @@ class Definition(BaseDefinition):
         self.is_workflow: Final = hasattr(cls, "__quorate_program__")
         self.key_scopes: dict[str, Callable[..., str]] = {}
         """By method, a function of a head and a call's arguments that returns the scope of its ``idempotency_key``."""
-        self._methods: dict[str, Method] | None = None
         self._warnings: set[str] = set()
 
     def warn_once(self, text: str, *, about: str = "") -> None:
@@ -109,23 +109,21 @@ class Definition(BaseDefinition):
             self._warnings.add(about or text)
             _log.warning("%s: %s", self.name, text)
 
-    @property
+    @functools.cached_property
     def methods(self) -> dict[str, Method]:
         """The methods that other processes can call. Their types are resolved on first use."""
-        if self._methods is None:
-            methods = {
-                name: Method(self.name, name, function, self.extensions.codec)
-                for name, function in inspect.getmembers(self.cls, inspect.isfunction)
-                if get_mark(function) is not None
-            }
-            for method in methods.values():
-                if method.is_exactly_once and self.state != "store":
-                    raise ConfigError(
-                        f"{method.shown} is idempotent, but {self.name} has state={self.state!r}: only "
-                        "state='store' can keep results"
-                    )
-            self._methods = methods
-        return self._methods
+        methods = {
+            name: Method(self.name, name, function, self.extensions.codec)
+            for name, function in inspect.getmembers(self.cls, inspect.isfunction)
+            if get_mark(function) is not None
+        }
+        for method in methods.values():
+            if method.is_exactly_once and self.state != "store":
+                raise ConfigError(
+                    f"{method.shown} is idempotent, but {self.name} has state={self.state!r}: only state='store' can "
+                    "keep results"
+                )
+        return methods
 
     def check_types(self) -> None:
         """Raise ConfigError if the keys cannot be encoded, and warn if the values of a method cannot."""

@@ -13,6 +13,7 @@ from quorate.app.model.context import current
 from quorate.app.model.methods import Decorator, call
 from quorate.app.model.retry import Retry
 from quorate.app.workflows.handle import WorkflowHandle, current_replay, seconds_to_wait
+from quorate.app.workflows.journal.records import name_step
 from quorate.app.workflows.replay.program import POLICY, StepContext, StepPolicy
 from quorate.app.workflows.replay.replay import RunContext
 from quorate.errors import ConfigError, InvalidArgument
@@ -190,7 +191,8 @@ def step(
 
         @functools.wraps(function, updated=())
         def begin(self: object, *arguments: Any, **named: Any) -> Any:
-            return current_replay(action).step(policy, arguments, named)
+            replay = context.replay if type(context := current.get()) is RunContext else current_replay(action)
+            return replay.step(policy, arguments, named)
 
         setattr(begin, POLICY, policy)
         return begin
@@ -203,7 +205,7 @@ def step_id() -> str:
 
     Raises ConfigError outside of a step.
     """
-    return _current_step("q.step_id()").step_id
+    return name_step(*_current_step("q.step_id()").step)
 
 
 def attempt() -> int:

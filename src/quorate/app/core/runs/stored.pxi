@@ -8,6 +8,7 @@ SHORT_JOURNAL_BYTES_MAX = 2048  # each commit writes all entries in the head aga
 OTHER_ENTRIES = 6  # the rows of a commit besides attempts: a wait, its signal, two reminders and two index rows
 
 cdef str JOURNAL_MAP = JOURNAL
+cdef object ERASURE_NAME = functools.lru_cache(maxsize=16)(erasure_name)  # the runs that end in one second share it
 
 
 cdef inline Entry reminder(object name, object due):
@@ -91,7 +92,7 @@ cdef class BaseStoredRun:
                 changes.add(reminder(RUNNING_REMINDER, self._clock.now() if needs_owner(record) else None))
         elif awaits_erasure(record) and not awaits_erasure(old):
             erase_at = record.ended + self.retention
-            changes.add(reminder(erasure_name(erase_at), erase_at))
+            changes.add(reminder(ERASURE_NAME(erase_at // 1), erase_at))
         self.record = record
 
     # The journal

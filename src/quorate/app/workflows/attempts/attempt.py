@@ -15,7 +15,6 @@ from typing import Any, Final
 import msgspec
 
 from quorate.app.core._core import MESSAGE_SECONDS, Step, StepContext
-from quorate.app.core.records.call_id import fingerprint
 from quorate.app.core.records.failures import ENCODING_ERRORS
 from quorate.app.core.records.runs import AttemptFailure, Error, JournalEntry
 from quorate.app.core.records.wire import STEP, Call, Extra
@@ -35,7 +34,7 @@ from quorate.app.workflows.attempts.emitter import Emitter
 from quorate.app.workflows.attempts.engine import Engine
 from quorate.app.workflows.journal.commit import RunCommit
 from quorate.app.workflows.journal.earlier import with_earlier
-from quorate.app.workflows.journal.records import shorten
+from quorate.app.workflows.journal.records import name_step, shorten
 from quorate.app.workflows.journal.stored import StoredRun
 from quorate.app.workflows.machine.events import AttemptResult
 from quorate.app.workflows.replay.program import STORED_BYTES_MAX, Program
@@ -50,11 +49,6 @@ TURN_SECONDS: Final = HOLD_SECONDS / 2
 """How long a call keeps its position at a busy key. It must not outlive the result of a copy that ran before it."""
 _NONE: Final = msgspec.msgpack.encode(None)
 _UNSTORABLE: Final = (CallFailed, *ENCODING_ERRORS)
-
-
-@functools.lru_cache(maxsize=1024)  # the runs of a workflow have the same steps
-def _id_within_run(key: str, generation: int) -> str:
-    return (fingerprint(key, generation) if generation else fingerprint(key))[:16]
 
 
 class Site:
@@ -110,7 +104,7 @@ class Attempt(AttemptResult):
         self.task: Any = None
         """None until it has had to wait."""
         self._site = site
-        self._id = f"{record.incarnation}-{_id_within_run(step.key, entry.generation)}"
+        self._id = (record.incarnation, step.key, entry.generation)
         self._tickets = tickets
         self._is_abandoned = step.is_abandoned  # the flag of the step cannot serve, because unloading sets it too
         self._is_interruptible = False
@@ -127,7 +121,7 @@ class Attempt(AttemptResult):
     @property
     def step_id(self) -> str:
         """What ``q.step_id()`` returns in this attempt."""
-        return self._id
+        return name_step(*self._id)
 
     def add_digest(self) -> None:
         """Complete the entry. A first success with scalar arguments is stored and compared without their digest."""
@@ -282,7 +276,7 @@ class Attempt(AttemptResult):
         """Store a mark that identifies this attempt if it crashes the worker, and return whether it may run."""
         site, entry = self._site, self.entry
         mark = TrialMark(entry.epoch, entry.is_alone, entry.level, entry.rounds, entry.cause)
-        trial = site.engine.poison.prepare(site.stored.state.key.slot, self._id, mark)
+        trial = site.engine.poison.prepare(site.stored.state.key.slot, self.step_id, mark)
         if trial.verdict_at is not None and trial.verdict_at > site.engine.now():
             entry.until = trial.verdict_at
             return False
@@ -290,16 +284,24 @@ class Attempt(AttemptResult):
             self._set_mark(trial.mark._replace(epoch=0, cause=0))  # it stays a suspect
             self._fail(worker_lost(self.step.name), self.step.policy.retry)
             return False
+        if mark.is_alone:  # its worker has survived, and that testimony is lost if another suspect kills it now
+            self._set_mark(trial.mark._replace(epoch=0))
+            await self._store_mark_undisturbed()
+            if self.is_stopped or self._is_abandoned:
+                return False
         await trial.begin(is_patient=True)
         self._trial, trial.on_cleared = trial, self._clear_mark
-        self._is_interruptible = False  # interrupting a write would replace the instance
         try:
-            await self._store_mark()
+            await self._store_mark_undisturbed()
         except BaseException:
             self.end_trial()
             raise
-        self._is_interruptible = True
         return not (self.is_stopped or self._is_abandoned or site.engine.is_stopping)
+
+    async def _store_mark_undisturbed(self) -> None:
+        self._is_interruptible = False  # interrupting a write would replace the instance
+        await self._store_mark()
+        self._is_interruptible = True
 
     async def _store_mark(self) -> None:
         self.add_digest()
@@ -326,7 +328,7 @@ class Attempt(AttemptResult):
         step, program, engine = self.step, self._site.program, self._site.engine
         context = StepContext(step.name)
         context.runtime, context.deadline = engine.environment.runtime, time.monotonic() + step.policy.timeout
-        context.program, context.run_id, context.step_id = program, self.instance.id, self._id
+        context.program, context.run_id, context.step = program, self.instance.id, self._id
         context.attempt = self.entry.attempts + 1
         current.set(context)
         if step.headers is not None:
@@ -494,7 +496,7 @@ class Attempt(AttemptResult):
         call.extra = extra = Extra(step.headers)
         if step.kind == "call":
             address, entry = site.stored.state.key.address, self.entry
-            call.idempotency_key = (caller_of(address, self._id), 0, 0)
+            call.idempotency_key = (caller_of(address, self.step_id), 0, 0)
             extra.retention, extra.digest, extra.message, extra.skip = HOLD_SECONDS, step.digest, STEP, skip
             extra.shape = step.shape
             extra.sender, extra.after = (address.component, address.slot, b""), site.activation.owned.epoch

@@ -75,7 +75,7 @@ class Parking:
 
     def release(self, owned: OwnedSlot, key: bytes, kept: Container[str] = ()) -> None:
         """End the waits of all steps but some, if their run is parked."""
-        if self.parked and (permits := self.find(owned, key)):
+        if permits := self.find(owned, key):
             permits.release_all(kept)
 
     def wake(self, owned: OwnedSlot, key: bytes) -> None:

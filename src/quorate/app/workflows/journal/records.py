@@ -9,14 +9,15 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from quorate.app.core.records.call_id import fingerprint
 from quorate.app.core.records.runs import Error, JournalEntry, RunRecord, Status
 from quorate.app.values.exceptions import Exceptions, members_of
 from quorate.errors import CallFailed, Canceled, InvalidArgument, StepFailed, WaitTimeout
 
 __all__ = [
     "ATTEMPTED", "CHILD", "STEPS_MAX", "Journal", "Parent", "Rejoin", "StartOptions", "WorkflowStatus",
-    "describe_queue", "find_child", "identity_of", "is_child_failure", "is_subscription", "name_subscription",
-    "restore_error", "shorten", "split_subscription", "store_error", "to_datetime",
+    "describe_queue", "find_child", "identity_of", "is_child_failure", "is_subscription", "name_step",
+    "name_subscription", "restore_error", "shorten", "split_subscription", "store_error", "to_datetime",
 ]  # fmt: skip
 
 STEPS_MAX: Final = 10_000
@@ -41,6 +42,11 @@ def shorten(text: str) -> str:
 def to_datetime(seconds: float) -> datetime:
     """Return a stored time in UTC."""
     return datetime.fromtimestamp(seconds, timezone.utc)
+
+
+def name_step(incarnation: str, key: str, generation: int) -> str:
+    """Return the id of a step, which is the same in each attempt."""
+    return f"{incarnation}-{(fingerprint(key, generation) if generation else fingerprint(key))[:16]}"
 
 
 def identity_of(incarnation: str) -> str:

@@ -78,6 +78,8 @@ class Waits:
 
     def _signaled(self, record: RunRecord) -> list[Step]:
         """Return the first wait for each name that has an unread signal."""
+        if not record.signals:
+            return []
         queues = [self._by_source[name] for name in record.signals if name in self._by_source]
         for queue in queues:
             while queue and not self._is_open(queue[0]):
@@ -98,7 +100,7 @@ class Waits:
         """Return the rows that :meth:`take_events` needs, if any."""
         end = self._first_end()
         child = end[2].source if end is not None and _is_left_out(end[3]) else ""
-        signals = tuple(step.source for step in self._signaled(record))
+        signals = tuple(step.source for step in self._signaled(record)) if record.signals else ()
         return Wanted(signals, child) if signals or child else None
 
     def take_events(

@@ -27,10 +27,11 @@ from quorate.app.workflows.journal.records import identity_of
 from quorate.app.workflows.journal.stored import StoredRun
 from quorate.errors import CallFailed, QuorateError, RequestTimeout
 
-__all__ = ["HOLD_SECONDS", "HeldAnswer", "Waiters", "name_sender", "scope_of_signal"]
+__all__ = ["HOLD_SECONDS", "HeldAnswer", "Waiters", "deactivate", "name_sender", "scope_of_signal"]
 
 HOLD_SECONDS: Final = 1.0
 """The longest time for which an answer waits. It also waits at most half of the call's timeout."""
+SENDING_SECONDS: Final = 0.1
 
 
 class _Record(msgspec.Struct, gc=False):
@@ -53,6 +54,14 @@ def scope_of_signal(head: Head, name: str) -> str:
     """Return the scope of a signal's ``idempotency_key``. A run that replaces another one does not share its keys."""
     record = _decode(head.value[0]) if head.value else None
     return f"{name}/{identity_of(record.incarnation)}" if record is not None and record.has_replaced else name
+
+
+def deactivate(activation: Activation) -> None:
+    """A run whose outcome has reached its caller is rarely read again. But its outbox would have to load it."""
+    if activation.state.key.latest.unsent:
+        activation.environment.deadlines.add(time.monotonic() + SENDING_SECONDS, Activation.end_if_idle, activation)
+    else:
+        activation.end_if_idle()
 
 
 class HeldAnswer:
@@ -144,8 +153,8 @@ class _Reading(Invocation):
     def answer(self, result: object, error: QuorateError | None) -> None:
         """See :class:`Invocation`."""
         self._held.release(error if isinstance(error, CallFailed) and not is_transient(error) else None)
-        if error is None:  # a run whose outcome has reached its caller is rarely read again
-            self.runtime.loop.call_soon(self._activation.end_if_idle)
+        if error is None:
+            self.runtime.loop.call_soon(deactivate, self._activation)
 
     def abandon(self) -> None:
         """End the invocation, because the answer has left without the outcome."""

@@ -34,7 +34,7 @@ from quorate.app.workflows.machine.events import RunEvent
 from quorate.app.workflows.machine.machine import holdings_of, step, wanted_rows
 from quorate.app.workflows.machine.run import RunState
 from quorate.app.workflows.machine.waits import entry_of
-from quorate.app.workflows.operations.answers import Waiters
+from quorate.app.workflows.operations.answers import Waiters, deactivate
 from quorate.app.workflows.replay.program import Program
 from quorate.app.workflows.replay.replay import Fault, Replay
 from quorate.errors import Indeterminate, Moved, QuorateError
@@ -46,7 +46,6 @@ TRANSACTION_SECONDS: Final = 120.0
 FINISH_SECONDS: Final = 2.0
 """How long a deactivation waits for the attempts that it cannot hand over. The next owner repeats the others."""
 ALARM_SECONDS_MAX: Final = 86_400.0
-SENDING_SECONDS: Final = 0.1
 
 _TICK: Final = events.Tick()
 _log = logging.getLogger("quorate.app")
@@ -218,7 +217,8 @@ class Driver:
         if holds.alarm != held.alarm:
             self._set_alarm(holds.alarm)
         if holds.permits is not held.permits and holds.permits is not None:
-            engine.parking.release(activation.owned, activation.key, holds.permits)
+            if engine.parking.parked:
+                engine.parking.release(activation.owned, activation.key, holds.permits)
             if self._attempts is not None:
                 self._attempts.keep_permits(holds.permits)
         if holds.problems is not held.problems and holds.problems is not None:
@@ -231,14 +231,7 @@ class Driver:
             if self._gone is not None and not self._gone.done():
                 self._gone.set_result(None)
             if self.waiters is not None and self.waiters.answer(self._durable_outcome()):
-                self._deactivate()
-
-    def _deactivate(self) -> None:
-        """A run whose outcome has reached its caller is rarely read again. But its outbox would have to load it."""
-        if self.stored.state.key.latest.unsent:
-            self._engine.deadlines.add(time.monotonic() + SENDING_SECONDS, Activation.end_if_idle, self._activation)
-        else:
-            self._activation.end_if_idle()
+                deactivate(self._activation)
 
     def _durable_outcome(self) -> JournalEntry | None:
         return self.stored.last_entry if self.stored.is_durable() else None

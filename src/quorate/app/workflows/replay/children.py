@@ -50,15 +50,15 @@ class Children:
 
     def result(self, reference: Reference, seconds: float | None, decode: Callable[[bytes], Any]) -> Any:
         """Return the coroutine that waits for the outcome of another run."""
-        name, child = reference.definition.name, f"{reference.definition.name}@{address_of(reference)}"
-        wait = Step("child", f"{reference!r}.result", self._steps.line(), decode)
-        wait.target = f"{name}.result@{address_of(reference)}"
-        follow = Step("call", f"{reference!r}.follow", wait.line, bytes)
-        follow.reference, follow.target = reference, f"{name}.follow@{address_of(reference)}"
-        follow.method = reference.definition.methods["follow"]
+        name, address, shown = reference.definition.name, address_of(reference), repr(reference)
+        wait, child = Step("child", f"{shown}.result", self._steps.line(), decode), f"{name}@{address}"
+        wait.target = f"{name}.result@{address}"
+        headers = wait.headers
 
         async def result() -> Any:
             if child not in self._followed:
+                follow = Step("call", f"{shown}.follow", wait.line, bytes)
+                follow.reference, follow.target, follow.headers = reference, f"{name}.follow@{address}", headers
                 await self.follow(self._steps.number(follow))
             wait.source = self._followed[child]
             return await self._steps.wait(wait, seconds)
