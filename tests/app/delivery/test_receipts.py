@@ -249,13 +249,6 @@ async def test_messages_that_wait_for_one_key_share_their_reads_and_take_effect_
     app, customer, _ = declare()
     async with run_app(app, store=store) as rig:
         senders, copies = [f"sender {number}" for number in range(8)], record_copies(monkeypatch, rig.running)
-        gate = hold(monkeypatch, rig.running.store, "get", lambda _, kind, name: kind == "received")
-        await asyncio.gather(*(customer.at(sender).pay("ben", sender) for sender in senders))
-        await gate.reached()
-        await until(lambda: len(copies), len(senders))
-        late = [asyncio.ensure_future(deliver_late(rig, call)) for call in copies]
-        [ben] = [activation for activation in rig.running.host.activations() if activation.key == b"ben"]
-        await until(lambda: len(ben.messages), 2 * len(senders) - 1)
         get, reading, most = rig.running.store.get, set(), set()
 
         async def count_reads(address, kind, name):
@@ -267,6 +260,13 @@ async def test_messages_that_wait_for_one_key_share_their_reads_and_take_effect_
                 reading.discard(name)
 
         monkeypatch.setattr(rig.running.store, "get", count_reads)
+        gate = hold(monkeypatch, rig.running.store, "get", lambda _, kind, name: kind == "received")
+        await asyncio.gather(*(customer.at(sender).pay("ben", sender) for sender in senders))
+        await gate.reached()
+        await until(lambda: len(copies), len(senders))
+        late = [asyncio.ensure_future(deliver_late(rig, call)) for call in copies]
+        [ben] = [activation for activation in rig.running.host.activations() if activation.key == b"ben"]
+        await until(lambda: len(ben.messages), 2 * len(senders) - 1)
         gate.open()
         await asyncio.gather(*late)
         assert max(most) > 1
