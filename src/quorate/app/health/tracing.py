@@ -117,8 +117,9 @@ class Tracing(Observer):
         if self._would_drop_child(parent):
             return None
         # A caller without a span may pass a trace on with q.headers().
-        if _received.get() is None and not trace.get_current_span(parent).get_span_context().is_valid:
-            parent = propagate.extract(current_headers.get() or {}, parent)
+        headers = current_headers.get()
+        if headers and _received.get() is None and not trace.get_current_span(parent).get_span_context().is_valid:
+            parent = propagate.extract(headers, parent)
         span_kind = SpanKind.PRODUCER if kind == "cast" else SpanKind.CLIENT
         span = self._tracer.start_span(f"{component}.{method}", parent, span_kind, _attributes(kind, component, method))
         token = context.attach(trace.set_span_in_context(span, parent))
