@@ -63,7 +63,9 @@ class Judge:
         return next(fitting, None) or self.model_of(chapter, versions[0])
 
     def _versions(self, chapter):
-        return dict.fromkeys(write.process.version for write in reversed(chapter.life.writes))
+        """Return the versions of the workers that have stored the end of a chapter, or anything of its run."""
+        ends = [chapter.entries["end"].write] if "end" in chapter.entries else []
+        return dict.fromkeys(write.process.version for write in (*ends, *reversed(chapter.life.writes)))
 
     def has_changed_past(self, chapter):
         """Return whether a deployment is not compatible.
