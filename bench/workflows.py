@@ -126,7 +126,7 @@ def print_results(rounds: list[list[Result]]) -> None:
 
 
 def main() -> None:
-    parts = ["peers", "sustained", "waiting", "long", "large", "commits", "features"]
+    parts = ["peers", "sustained", "waiting", "long", "large", "commits", "production", "features"]
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--restate", metavar="PROGRAM", help="the absolute path of restate-server, or its name on PATH")
     parser.add_argument("--temporal", metavar="PROGRAM", help="the same for temporal")
@@ -162,6 +162,9 @@ def main() -> None:
         run(importlib.import_module("peers.durable.lasting").print_large_runs())
     if "commits" in options.only:
         run(importlib.import_module("peers.durable.commits").print_commits(load))
+    if "production" in options.only:
+        rivals = {"quorate": ""} | {name: program for name, program in peers.items() if name != "temporal"}
+        run(importlib.import_module("peers.durable.production").print_production(rivals, options.rounds, rate_of))
     if "features" in options.only:
         features = importlib.import_module("peers.durable.features")
         run(features.print_features(options.rounds, options.feature, options.stores))

@@ -22,9 +22,16 @@ BENCH = Path(__file__).parents[2]
 PATIENCE = 120.0
 RETENTION = "BENCH_RETENTION"
 """The environment variable with the seconds for which ended runs are kept, unless it is empty."""
+LIMITED, PARENTS = "limited", "parents"
+"""The workloads in which a run has a limit that never binds, and in which a parent waits for CHILDREN runs."""
+CHILDREN = 10
 
 Run = Callable[[int], Awaitable[int]]
 """Starts a run with a new id and so many steps, each of which adds one, and waits for its result."""
+
+
+async def _no_workloads() -> dict[str, list[Run]]:
+    return {}
 
 
 class System(NamedTuple):
@@ -37,6 +44,9 @@ class System(NamedTuple):
     recovery: str
     after_kill: Callable[[], object] = lambda: None
     count_keys: Callable[[], Awaitable[int]] | None = None
+    workloads: Callable[[], Awaitable[dict[str, list[Run]]]] = _no_workloads
+    """Prepares the further workloads that the system has, and returns the styles of each."""
+    erases: bool = False
 
 
 async def held_step(path: str, heartbeat: Callable[[], None] = lambda: None) -> None:

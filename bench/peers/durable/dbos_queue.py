@@ -10,12 +10,9 @@ import time
 from dbos import DBOS, DBOSClient
 
 from peers.durable.common import python
-from peers.durable.dbos import launch
+from peers.durable.dbos import POLL_SECONDS, launch
 from peers.durable.limited import PLACES, STEP_SECONDS
 from quorate.testing import PostgresServer
-
-POLL_SECONDS = 0.02
-"""The default is a second."""
 
 
 async def ask() -> tuple[float, float]:

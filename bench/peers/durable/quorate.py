@@ -14,18 +14,30 @@ from datetime import timedelta
 from pathlib import Path
 
 import quorate.app as q
-from peers.durable.common import PATIENCE, RETENTION, System, held_step, python, until
+from peers.durable.common import (
+    CHILDREN,
+    LIMITED,
+    PARENTS,
+    PATIENCE,
+    RETENTION,
+    Run,
+    System,
+    free_port,
+    held_step,
+    python,
+    until,
+)
 from quorate import __version__, aio
 from quorate.app.admin.connection import open_admin
 from quorate.testing import ProcessCluster
 
 SLOTS = 64
+SECONDS_KEPT = float(os.environ.get(RETENTION) or 7 * 86_400)
 
 app = q.App("runs")
 
 
-@app.workflow(slots=SLOTS, retention=float(os.environ.get(RETENTION) or 7 * 86_400))
-class Count(q.Workflow[int, int]):
+class Counting(q.Workflow[int, int]):
     async def run(self, steps: int) -> int:
         total = 0
         for _ in range(steps):
@@ -35,6 +47,22 @@ class Count(q.Workflow[int, int]):
     @q.step
     async def add(self, total: int) -> int:
         return total + 1
+
+
+@app.workflow(slots=SLOTS, retention=SECONDS_KEPT)
+class Count(Counting):
+    pass
+
+
+@app.workflow(slots=SLOTS, retention=SECONDS_KEPT, limit=app.limit("wide", concurrency=1_000_000))
+class Limited(Counting):
+    pass
+
+
+@app.workflow(slots=SLOTS, retention=SECONDS_KEPT)
+class Parent(q.Workflow[int, int]):
+    async def run(self, steps: int) -> int:
+        return max(await asyncio.gather(*(Count.at(f"{self.id}-{n}").execute(steps) for n in range(CHILDREN))))
 
 
 @app.workflow(slots=SLOTS)
@@ -100,7 +128,9 @@ class Commits(q.Component[str]):
 
 
 def worker(url: str, store: str = "cluster") -> contextlib.AbstractContextManager[subprocess.Popen[bytes]]:
-    options = f"--url={url}", f"--store={store}", "--log-level=error"
+    """A worker that erases runs also has metrics, as in production."""
+    options = [f"--url={url}", f"--store={store}", "--log-level=error"]
+    options += [f"--http=127.0.0.1:{free_port()}"] if os.environ.get(RETENTION) else []
     return python("quorate", "app", "run", "peers.durable.quorate:app", *options)
 
 
@@ -125,6 +155,13 @@ async def start_and_wait(steps: int) -> int:
     return await run.result(timeout=PATIENCE)
 
 
+async def workloads() -> dict[str, list[Run]]:
+    return {
+        LIMITED: [lambda steps: Limited.at(uuid.uuid4().hex, timeout=PATIENCE).execute(steps, timeout=PATIENCE)],
+        PARENTS: [lambda steps: Parent.at(uuid.uuid4().hex, timeout=PATIENCE).execute(steps, timeout=PATIENCE)],
+    }
+
+
 @contextlib.asynccontextmanager
 async def serve(program: str, folder: Path) -> AsyncIterator[System]:
     async with contextlib.AsyncExitStack() as stack:
@@ -141,5 +178,5 @@ async def serve(program: str, folder: Path) -> AsyncIterator[System]:
         yield System(
             f"Quorate {__version__}", "each step, on three nodes, of which two must have synced",
             {"execute": count, "start and result": start_and_wait}, hold, "a second worker takes over",
-            count_keys=running.client.count,
+            count_keys=running.client.count, workloads=workloads, erases=True,
         )  # fmt: skip

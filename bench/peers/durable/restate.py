@@ -14,7 +14,19 @@ from typing import Any
 
 import restate
 
-from peers.durable.common import RETENTION, System, free_port, held_step, process, python, until, when_ready
+from peers.durable.common import (
+    CHILDREN,
+    PARENTS,
+    RETENTION,
+    Run,
+    System,
+    free_port,
+    held_step,
+    process,
+    python,
+    until,
+    when_ready,
+)
 from peers.http_client import Http
 
 JSON = "content-type: application/json"
@@ -43,7 +55,12 @@ def create_app() -> Any:
     async def count_once(context: Any, steps: int) -> int:
         return await count(context, steps)
 
-    service.handler()(count_once)
+    async def parent(context: Any, steps: int) -> int:
+        children = [context.service_call(child_handler, arg=steps) for _ in range(CHILDREN)]
+        return max([int(await child) for child in children])
+
+    child_handler = service.handler()(count_once)
+    service.handler()(parent)
     service.handler()(hold)
     return restate.app([workflow, service])
 
@@ -65,6 +82,12 @@ async def serve(program: str, folder: Path) -> AsyncIterator[System]:
     async def as_service(steps: int) -> int:
         return int(await ingress.post("/Service/count_once", f"{JSON}\r\nidempotency-key: {uuid.uuid4()}", str(steps)))
 
+    async def as_parent(steps: int) -> int:
+        return int(await ingress.post("/Service/parent", f"{JSON}\r\nidempotency-key: {uuid.uuid4()}", str(steps)))
+
+    async def workloads() -> dict[str, list[Run]]:
+        return {PARENTS: [as_parent]}
+
     with contextlib.ExitStack() as stack:
 
         async def start_held(paths: list[str]) -> None:
@@ -82,7 +105,7 @@ async def serve(program: str, folder: Path) -> AsyncIterator[System]:
         yield System(
             f"Restate {version}", "each step, on one server",
             {"workflow": as_workflow, "service with an idempotency key": as_service}, start_held,
-            "the server retries on a second worker, after 10 ms",
+            "the server retries on a second worker, after 10 ms", workloads=workloads, erases=True,
         )  # fmt: skip
 
 

@@ -1,0 +1,56 @@
+"""Runs as people deploy them: with metrics, while ended runs are erased, with a limit, and with children."""
+
+from __future__ import annotations
+
+import importlib
+import os
+import statistics
+import tempfile
+from collections.abc import Awaitable, Callable, Iterable
+from pathlib import Path
+from unittest import mock
+
+from peers.durable.common import CHILDREN, LIMITED, PARENTS, RETENTION, Run
+
+RETENTION_SECONDS = 5
+SECONDS = 3.0
+PLAIN = "three steps"
+ROWS = {
+    PLAIN: PLAIN,
+    LIMITED: "the same with a limit on the run that never binds",
+    PARENTS: f"a parent with {CHILDREN} such children",
+}
+
+Load = Callable[[Run, float], Awaitable[float]]
+
+
+async def measure(name: str, program: str, load: Load) -> tuple[str, dict[str, float]]:
+    """Return the name of a system, and the rate of each workload in its fastest style."""
+    with tempfile.TemporaryDirectory() as folder, mock.patch.dict(os.environ, {RETENTION: str(RETENTION_SECONDS)}):
+        async with importlib.import_module(f"peers.durable.{name}").serve(program, Path(folder)) as system:
+
+            async def fastest(styles: Iterable[Run]) -> float:
+                rates = []
+                for number, run in enumerate(styles):
+                    await load(run, RETENTION_SECONDS + 1 if system.erases and not number else 0.1)  # erasing begins
+                    rates.append(await load(run, SECONDS))
+                return max(rates)
+
+            rates = {PLAIN: await fastest(system.styles.values())}  # before a queue begins to poll
+            for workload, styles in (await system.workloads()).items():
+                rates[workload] = await fastest(styles)
+            return system.name, rates
+
+
+async def print_production(systems: dict[str, str], rounds: int, load: Load) -> None:
+    """Print the medians of some rounds. A ratio is the median of the rounds' own ratios."""
+    results = [dict([await measure(*system, load) for system in systems.items()]) for _ in range(rounds)]
+    print(f"| 64 callers, runs a second | {' | '.join(results[0])} | Quorate / best peer |")
+    print(f"|---|{'---:|' * (len(systems) + 1)}")
+    for workload, label in ROWS.items():
+        rates = [[system.get(workload, 0.0) for system in result.values()] for result in results]
+        medians = [f"{statistics.median(column):,.0f}" if any(column) else "–" for column in zip(*rates, strict=True)]
+        ratios = [ours / max(peers) for ours, *peers in rates if any(peers)]
+        ratio = f"{statistics.median(ratios):.1f} ({min(ratios):.1f} to {max(ratios):.1f})" if ratios else "–"
+        print(f"| {label} | {' | '.join(medians)} | {ratio} |")
+    print(flush=True)
