@@ -5,6 +5,7 @@ import asyncio
 import pytest
 
 import quorate
+from app.support.replacement import check_default_timeouts_outlive
 from postgres import ledger
 from postgres.ledger import PATIENCE, command, deposit, eventually, make_app
 from postgres.setups import role_of
@@ -89,6 +90,11 @@ def test_keys_of_a_silent_worker_move_after_its_lease(url, start_workers, fault)
             assert await account("anna").deposit(1) == 2
 
     asyncio.run(main())
+
+
+@pytest.mark.slow
+def test_default_timeout_outlives_the_replacement_of_a_killed_worker(url, start_workers):
+    check_default_timeouts_outlive("kill", url, start_workers)
 
 
 @pytest.mark.slow

@@ -20,6 +20,7 @@ from quorate.app.calling import refusals
 from quorate.app.calling.observed import ObservedCalls
 from quorate.app.calling.reference import Calls, Reference, add_reference, reference_class
 from quorate.app.core._core import BaseCaller, Outgoing
+from quorate.app.core.durations import DefaultTimeout
 from quorate.app.core.entropy import random_id
 from quorate.app.core.records.call_id import CallId, fingerprint
 from quorate.app.core.records.failures import MovedTo, decode_error
@@ -148,7 +149,12 @@ class Caller(BaseCaller):
             outgoing.successor = error.claim
         else:
             outgoing.successor = None
-            await self._wait_for_claim(outgoing.reference, outgoing.claim, outgoing.refusal, outgoing.deadline)
+            await self._wait_for_owner(outgoing)
+
+    async def _wait_for_owner(self, outgoing: Outgoing) -> None:
+        outgoing.deadline = await self._wait_for_claim(
+            outgoing.reference, outgoing.claim, outgoing.refusal, outgoing.deadline, outgoing.first_deadline
+        )
 
     def _change_name(self) -> None:
         """Switch to a new caller name. The calls in flight keep the old one.
@@ -247,20 +253,40 @@ class Caller(BaseCaller):
         raise error
 
     async def _wait_for_claim(
-        self, reference: Reference, claim: Claim | None, refusal: QuorateError | None, deadline: float
-    ) -> float:
-        """Wait a moment for another claim of the slot, and return the current time. Raises the last error at the
-        deadline."""
+        self, reference: Reference, claim: Claim | None, refusal: QuorateError | None, deadline: float,
+        first_deadline: float,
+    ) -> float:  # fmt: skip
+        """Wait a moment for another claim of the slot, and return the deadline. Raises the last error at the deadline.
+
+        A default timeout starts again after each wait for a new owner, because it is no longer than a worker's lease.
+        """
+        starts_again = type(reference.timeout) is DefaultTimeout and self._awaits_owner(reference, claim)
         now = time.monotonic()
         until = deadline if claim is None and refusal is None else min(now + MOVED_SECONDS, deadline)
         while now < until and not self._ended and self._table.claim(reference.definition.name, reference.slot) == claim:
             await self._watcher.change(until - now)
             now = time.monotonic()
+        if starts_again:
+            latest, context = first_deadline + self._watcher.replacement_seconds, current.get()
+            if context is not None and context.deadline is not None:
+                latest = min(latest, context.deadline)
+            deadline = max(deadline, min(now + reference.timeout, latest))
         if now >= deadline:
             raise refusal if isinstance(refusal, Indeterminate) else self._explain(reference, refusal)
         if self._ended:
             raise refusal or ConfigError(f"{reference!r}: {self._ended}")
-        return now
+        return deadline
+
+    def _awaits_owner(self, reference: Reference, claim: Claim | None) -> bool:
+        """Return whether the worker of a claim cannot be reached, or a slot without one has a worker to claim it."""
+        if claim is not None:
+            owner = self._table.workers.get(claim.worker)
+            return owner is None or not self._peers.is_answering(owner.name, owner.address)
+        name = reference.definition.name
+        return any(
+            name in worker.offers and set(worker.offers[name].where) <= set(worker.labels)
+            for worker in self._table.workers.values()
+        )
 
     def _explain(self, reference: Reference, refusal: QuorateError | None) -> QuorateError:
         """Return the error of a call that no worker took. The last refusal says little if no worker is left."""
@@ -281,8 +307,7 @@ class Caller(BaseCaller):
                 f"none has them; start one with `quorate app run {' '.join(f'--label {label}' for label in labels)}`"
             )
         return refusal or Unreachable(
-            f"{reference}: no worker claimed its slot {reference.slot} within {reference.timeout:g} s; see "
-            f"`quorate app status {app}`"
+            f"{reference}: no worker claimed its slot {reference.slot} in time; see `quorate app status {app}`"
         )
 
     async def _connect(self, name: str, timeout: float | None = None) -> Peer:
@@ -345,7 +370,7 @@ class Caller(BaseCaller):
         """Start a stream and wait for its first answer."""
         name, slot = reference.definition.name, reference.slot
         now = time.monotonic()
-        deadline = now + reference.timeout
+        deadline = first_deadline = now + reference.timeout
         context = current.get()
         extra = Extra(self._extensions.outgoing_headers())
         call = Call(0, method.path, reference.key, slot, 0, 0.0, arguments, extra=extra, signature=method.signature)
@@ -371,7 +396,8 @@ class Caller(BaseCaller):
                         raise
                 except (NotHappened, Indeterminate) as error:
                     refusal = self._check_retry(method, error, refusal)
-            now = await self._wait_for_claim(reference, claim, refusal, deadline)
+            deadline = await self._wait_for_claim(reference, claim, refusal, deadline, first_deadline)
+            now = time.monotonic()
 
     # Broadcasts
 

@@ -4,16 +4,26 @@ from __future__ import annotations
 
 import math
 from datetime import timedelta
-from typing import Final, TypeAlias
+from typing import Final, TypeAlias, final
 
 from quorate.errors import InvalidArgument
 
-__all__ = ["FOREVER_SECONDS", "Duration", "to_seconds"]
+__all__ = ["CALL_TIMEOUT", "FOREVER_SECONDS", "DefaultTimeout", "Duration", "to_seconds"]
 
 Duration: TypeAlias = float | timedelta
 """A number of seconds, or a ``timedelta``."""
 FOREVER_SECONDS: Final = 1e9
 """More than thirty years. Unlike infinity, it can be stored and subtracted."""
+
+
+@final
+class DefaultTimeout(float):
+    """A timeout that the program has not chosen. It starts again while a key has no owner that can be reached."""
+
+    __slots__ = ()
+
+
+CALL_TIMEOUT: Final = DefaultTimeout(5.0)
 
 
 def to_seconds(duration: Duration, name: str, *, may_be_infinite: bool = False) -> float:

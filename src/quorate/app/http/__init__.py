@@ -15,7 +15,7 @@ import logging
 from collections.abc import Iterable
 
 from quorate.app.application import App
-from quorate.app.core.durations import Duration, to_seconds
+from quorate.app.core.durations import DefaultTimeout, Duration, to_seconds
 from quorate.app.http.endpoint import Authorize, RouteHandler
 from quorate.app.http.events import RequestCounter
 from quorate.app.http.openapi import describe_route
@@ -27,6 +27,8 @@ from quorate.errors import ConfigError
 
 __all__ = ["router"]
 
+_TIMEOUT = DefaultTimeout(15.0)
+
 _log = logging.getLogger("quorate.app")
 
 
@@ -35,7 +37,7 @@ def router(
     *,
     expose: Iterable[object],
     authorize: Authorize,
-    timeout: Duration = 15.0,
+    timeout: Duration = _TIMEOUT,
     max_body_bytes: int = 1024 * 1024,
     max_streams: int = 1000,
 ) -> APIRouter:
@@ -48,7 +50,8 @@ def router(
       classes inherit, write a pair: ``(Cart, Cart.add)``.
     * ``authorize``: is called with the request and its :class:`~quorate.app.HttpCall`, and returns
       :class:`~quorate.app.Allow`. Any other result, and any exception, refuses the request.
-    * ``timeout``: how long a call may take. The default lets another worker take over from a dead one.
+    * ``timeout``: how long a call may take. The default of 15 seconds also leaves time for the replacement of a
+      dead worker.
     * ``max_body_bytes``: larger bodies are refused with 413.
     * ``max_streams``: how many streams and waits for a result may be open. Further ones are refused with 429.
 
@@ -61,7 +64,8 @@ def router(
     for name, bound in ("max_body_bytes", max_body_bytes), ("max_streams", max_streams):
         if type(bound) is not int or bound < 1:
             raise ConfigError(f"invalid {name}={bound!r}: expected a whole number of at least 1")
-    seconds, streams = to_seconds(timeout, "timeout"), RequestCounter(max_streams, "streams")
+    seconds = _TIMEOUT if timeout is _TIMEOUT else to_seconds(timeout, "timeout")
+    streams = RequestCounter(max_streams, "streams")
     routes, schemas, limits = APIRouter(), Schemas(app), BodyLimits(max_body_bytes, seconds)
     for operation in find_operations(app, expose):
         parser = RequestParser(operation, schemas, limits)

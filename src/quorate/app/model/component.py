@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, ClassVar, Generic, ParamSpec, Protocol, TypeVar, overload
 
-from quorate.app.core.durations import Duration
+from quorate.app.core.durations import CALL_TIMEOUT, Duration
 from quorate.app.model.clock import Alarm
 from quorate.app.model.state import State
 from quorate.errors import ConfigError
@@ -148,21 +148,21 @@ class Component(Generic[K]):
         key: None = None,
         /,
         *,
-        timeout: Duration = 5.0,
+        timeout: Duration = CALL_TIMEOUT,
         node: str = "",
         worker: str = "",
         idempotency_key: str | None = None,
     ) -> C: ...
     @overload
     @classmethod
-    def at(cls, key: K, /, *, timeout: Duration = 5.0, idempotency_key: str | None = None) -> Self: ...
+    def at(cls, key: K, /, *, timeout: Duration = CALL_TIMEOUT, idempotency_key: str | None = None) -> Self: ...
     @classmethod
     def at(
         cls,
         key: Any = None,
         /,
         *,
-        timeout: Duration = 5.0,
+        timeout: Duration = CALL_TIMEOUT,
         node: str = "",
         worker: str = "",
         idempotency_key: str | None = None,
@@ -170,7 +170,8 @@ class Component(Generic[K]):
         """Return a reference to a component on any worker: ``await Cart.at("anna").add(item)``.
 
         * ``key``: the key of a sharded component. Singletons and daemons have none.
-        * ``timeout``: seconds that each call may take, including its retries and all nested calls.
+        * ``timeout``: seconds that each call may take, including its retries and all nested calls. The default of 5
+          also leaves time for the replacement of a dead worker; a value that you pass is kept exactly.
         * ``node``, ``worker``: the name of the node or worker whose daemon is called.
         * ``idempotency_key``: lets any process repeat an idempotent call and get the first result.
 

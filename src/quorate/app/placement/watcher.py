@@ -38,6 +38,11 @@ class TableWatcher:
         self._listeners: list[Callable[[], None]] = []
         self._task: asyncio.Task[None] | None = None
 
+    @property
+    def replacement_seconds(self) -> float:
+        """The longest time in which a dead worker with the default lease loses its slots, with a margin."""
+        return 35.0 if self._client.capabilities.service == "consul" else 10.0  # Consul needs three leases of 10 s
+
     async def start(self) -> None:
         """Read the whole table, and watch it from there on."""
         await self._read()

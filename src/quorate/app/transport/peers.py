@@ -197,14 +197,22 @@ class Peers:
         if peer.is_silent and isinstance(peer.channel, Connection) and peer.channel.open:
             peer.channel.abort("it answers no ping there, but accepts new connections")
 
+    def is_answering(self, name: str, address: str) -> bool:
+        """Return whether a worker is connected, and answers pings."""
+        peer = self._find(name, address)
+        return peer is not None and not peer.is_silent
+
+    def _find(self, name: str, address: str) -> Peer | None:
+        peer = self.here if self.here is not None and self.here.name == name else self._peers.get(address)
+        return peer if peer is not None and peer.channel is not None and peer.channel.open else None
+
     async def probe(self, name: str, address: str) -> None:
         """Check that a worker accepts a new connection. Raises Unreachable."""
         (await self._handshake(Peer(name, address, self._deadlines), b"")).close()
 
     async def connect(self, name: str, address: str, timeout: float | None = None) -> Peer:
         """Return a connected peer; waits if the connection is being opened already. Raises Unreachable."""
-        peer = self.here if self.here is not None and self.here.name == name else self._peers.get(address)
-        if peer is not None and peer.channel is not None and peer.channel.open:
+        if (peer := self._find(name, address)) is not None:
             if peer.is_silent:
                 raise Unreachable(f"the worker {name} at {address} answers no ping; see `quorate app status`")
             self.by_worker[name] = peer

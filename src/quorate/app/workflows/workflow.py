@@ -7,7 +7,7 @@ import inspect
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Generic, Literal, NoReturn, ParamSpec, TypeVar, overload
 
-from quorate.app.core.durations import Duration, to_seconds
+from quorate.app.core.durations import CALL_TIMEOUT, Duration, to_seconds
 from quorate.app.limits.limit import Limit
 from quorate.app.model.context import current
 from quorate.app.model.methods import Decorator, call
@@ -120,7 +120,9 @@ class Workflow(Generic[In, Out]):
             raise ConfigError(reason)
 
     @classmethod
-    def at(cls, id: str, /, *, timeout: Duration = 5.0, idempotency_key: str | None = None) -> WorkflowHandle[In, Out]:
+    def at(
+        cls, id: str, /, *, timeout: Duration = CALL_TIMEOUT, idempotency_key: str | None = None
+    ) -> WorkflowHandle[In, Out]:
         """Return the handle of a run, which need not exist yet: ``await Checkout.at("order-17").start(order)``.
 
         * ``id``: the id of the run, which is text of 1 to 256 bytes.

@@ -91,7 +91,7 @@ cdef class BaseCaller:
     cdef int64_t last_number
     cdef object thread  # or greenlet; asking for the running loop costs a system call before Python 3.12
 
-    calls = _reference_class = _call_from_elsewhere = _inherit = _change_name = _wait_for_claim = _connect = abstract
+    calls = _reference_class = _call_from_elsewhere = _inherit = _change_name = _wait_for_owner = _connect = abstract
     _check_format = _error_of = _retry = _raise = abstract
 
     def __init__(self, str name, table, dict peers_by_worker, extensions):
@@ -100,11 +100,11 @@ cdef class BaseCaller:
         self._ended, self._idempotent_calls, self._calls_by_key, self.classes = "", {}, {}, {}
         self.thread = get_ident()
 
-    def reference(self, definition, key, slot, double timeout, idempotency_key=None):
+    def reference(self, definition, key, slot, timeout, idempotency_key=None):
         """Return a reference whose calls go through this caller."""
         return self.new_reference(definition, key, slot, timeout, idempotency_key)
 
-    cdef BaseReference new_reference(self, definition, key, slot, double timeout, idempotency_key):
+    cdef BaseReference new_reference(self, definition, key, slot, timeout, idempotency_key):
         cls = self.classes.get(definition)
         if cls is None:
             cls = self.classes.setdefault(definition, self._reference_class(definition))
@@ -160,7 +160,8 @@ cdef class Outgoing(Awaitable):
     cdef readonly BaseMethod method
     cdef readonly tuple arguments
     cdef readonly dict named
-    cdef readonly double deadline
+    cdef public double deadline
+    cdef readonly double first_deadline  # before a default timeout has started again; 0 if the sender has set the time
     cdef readonly Claim claim  # of the slot, in the table, at the last attempt
     cdef readonly Claim owner  # of the last attempt
     cdef public Call call
@@ -203,7 +204,7 @@ cdef class Outgoing(Awaitable):
         elif self.outer is not None:
             self.outer.open_calls += 1
         cdef double now = read_clock()
-        self.deadline = now + (reference.timeout if self.stage == ENCODING else <double>self.call.seconds)
+        self.deadline = self.first_deadline = now + <double>self.call.seconds
         return self.route(now)
 
     cdef take_number(self):
@@ -231,7 +232,7 @@ cdef class Outgoing(Awaitable):
         self.claim = None if claims is None else (<dict?>claims).get(self.reference.slot)
         self.owner = self.claim if self.successor is None else self.successor
         if self.owner is None or self.deadline <= now:
-            return self.wait(self.caller._wait_for_claim(self.reference, self.claim, self.refusal, self.deadline))
+            return self.wait(self.caller._wait_for_owner(self))
         self.stage = CONNECTING
         peer = self.caller.peers_by_worker.get(self.owner.worker)
         if peer is None:

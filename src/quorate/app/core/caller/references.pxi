@@ -126,30 +126,31 @@ cdef class BaseDefinition:
             runtime = (<RuntimeFinder>finder).find() if type(finder) is RuntimeFinder else finder()
         cdef double seconds = -1.0
         cdef int overflow
-        if type(timeout) is float:
+        if isinstance(timeout, float):
             seconds = timeout
         elif type(timeout) is int:
             seconds = PyLong_AsLongAndOverflow(timeout, &overflow)
         if not 0.0 <= seconds < FOREVER:
-            seconds = to_seconds(timeout, "timeout", may_be_infinite=True)
+            timeout = to_seconds(timeout, "timeout", may_be_infinite=True)
         create = runtime.reference
         if PyCFunction_Check(create) and isinstance(caller := <object>PyCFunction_GET_SELF(create), BaseCaller):
-            return (<BaseCaller>caller).new_reference(self, data, slot, seconds, idempotency_key)
-        return create(self, data, slot, seconds, idempotency_key)
+            return (<BaseCaller>caller).new_reference(self, data, slot, timeout, idempotency_key)
+        return create(self, data, slot, timeout, idempotency_key)
 
 
 cdef class BaseReference:
     """The target of calls."""
 
     cdef public object definition, caller, key, slot, idempotency_key
-    cdef public double timeout
+    cdef public object timeout  # a float, which may be a DefaultTimeout
 
-    def __init__(self, definition, caller, key, slot, double timeout, idempotency_key):
+    def __init__(self, definition, caller, key, slot, timeout, idempotency_key):
         self.aim(definition, caller, key, slot, timeout, idempotency_key)
 
-    cdef inline void aim(self, definition, caller, key, slot, double timeout, idempotency_key) noexcept:
+    cdef inline aim(self, definition, caller, key, slot, timeout, idempotency_key):
         self.definition, self.caller, self.key, self.slot = definition, caller, key, slot
-        self.timeout, self.idempotency_key = timeout, idempotency_key
+        self.timeout = timeout if isinstance(timeout, float) else float(timeout)
+        self.idempotency_key = idempotency_key
 
 
 cpdef tuple target_of(bound):
