@@ -15,6 +15,7 @@ __all__ = ["Batcher"]
 
 GROUP_REQUESTS_MAX: Final = 512
 GROUP_BYTES_MAX: Final = 1 << 20
+BUSY_REQUESTS: Final = 4
 
 Request = TypeVar("Request")
 Result = TypeVar("Result")
@@ -28,11 +29,20 @@ class Batcher(Generic[Request, Result]):
         self._loop = asyncio.get_running_loop()
         self._waiting: deque[tuple[Request, asyncio.Future[Result], Hashable, int]] = deque()
         self._task: asyncio.Task[None] | None = None
+        self._waiting_bytes = self._group_size = 0
+
+    @property
+    def is_gathering(self) -> bool:
+        """Whether many requests share the statements at present, and the next group has room for more."""
+        waiting = len(self._waiting)
+        is_busy = self._group_size + waiting >= BUSY_REQUESTS
+        return is_busy and waiting < GROUP_REQUESTS_MAX and self._waiting_bytes < GROUP_BYTES_MAX
 
     def submit(self, request: Request, key: Hashable = None, size: int = 0) -> asyncio.Future[Result]:
         """Queue a request of ``size`` bytes. Requests with the same ``key`` never share a group."""
         future: asyncio.Future[Result] = self._loop.create_future()
         self._waiting.append((request, future, key, size))
+        self._waiting_bytes += size
         if self._task is None:  # never an eager task, which would send the first request alone
             self._task = contextvars.Context().run(asyncio.Task, self._drain(), loop=self._loop)
         return future
@@ -69,6 +79,8 @@ class Batcher(Generic[Request, Result]):
             total += size
             requests.append(request)
             futures.append(future)
+        self._waiting_bytes -= total
+        self._group_size = len(requests)
         return requests, futures
 
     async def _run(self, requests: list[Request], futures: list[asyncio.Future[Result]]) -> None:
@@ -95,6 +107,7 @@ class Batcher(Generic[Request, Result]):
     def _refuse_waiting(self, error: Unreachable) -> None:
         _fail((future for _, future, _, _ in self._waiting), error)
         self._waiting.clear()
+        self._waiting_bytes = 0
 
 
 def _fail(futures: Iterable[asyncio.Future[Result]], error: Exception) -> None:

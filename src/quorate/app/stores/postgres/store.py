@@ -38,7 +38,7 @@ from quorate.postgres.database import Database
 __all__ = ["PostgresStore"]
 
 LANES: Final = 2
-"""The number of concurrent commit groups. A slot has one lane: overlapping shared locks could starve its next owner."""
+"""The number of concurrent commit groups."""
 COMMIT_BYTES_MAX: Final = 64 << 20
 PAGE_BYTES: Final = 2 << 20
 _FIRST_BYTES: Final = f"""
@@ -79,6 +79,8 @@ class PostgresStore:
         self._lanes: list[Batcher[Commit, int]] = [
             Batcher(functools.partial(self._commit_group, f"commit {lane}")) for lane in range(LANES)
         ]
+        self._last_commits: dict[Slot, tuple[Batcher[Commit, int], asyncio.Future[int]]] = {}
+        """The lane and the result of each slot's latest commit."""
 
     async def close(self) -> None:
         """Fail all requests that have no result yet."""
@@ -229,7 +231,10 @@ class PostgresStore:
                 size += len(entry.value)
                 largest = max(largest, len(entry.value))
         if largest <= self.value_max and size <= COMMIT_BYTES_MAX and len(commit.entries) <= self.entries_max:
-            return self._lanes[hash(address.slot) % LANES].submit(commit, (address.component, address.key), size)
+            lane = self._lane_of(address.slot)
+            result = lane.submit(commit, (address.component, address.key), size)
+            self._last_commits[address.slot] = lane, result
+            return result
         refusal: asyncio.Future[int] = asyncio.get_running_loop().create_future()
         refusal.set_exception(
             LimitExceeded(
@@ -238,6 +243,13 @@ class PostgresStore:
             )
         )
         return refusal
+
+    def _lane_of(self, slot: Slot) -> Batcher[Commit, int]:
+        """Return the lane for a commit. A few commits wait less in two lanes, but many cost less in one."""
+        last = self._last_commits.get(slot)
+        if last is not None and not last[1].done():
+            return last[0]  # overlapping shared locks of two lanes could starve the slot's next owner
+        return self._lanes[0 if self._lanes[0].is_gathering else hash(slot) % LANES]
 
     async def _commit_group(self, lane: str, commits: list[Commit]) -> list[int | Moved]:
         now = time.time_ns() // 1000 * 2  # keeps versions growing after a tombstone is gone
