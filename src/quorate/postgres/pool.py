@@ -30,6 +30,8 @@ FULL_SECONDS: Final = 5.0
 FULL_PAUSES: Final = (0.02, 0.05, 0.1, 0.2, 0.4)
 """The pauses between attempts to open the only connection. The server may still count some that were just closed or
 refused."""
+RECEIVE_BYTES: Final = 64 << 10
+"""asyncio allocates 256 KiB for each read by default, which glibc maps and unmaps each time."""
 
 _log = logging.getLogger("quorate.postgres")
 
@@ -121,7 +123,7 @@ class Pool:
         """Return a connection, which the caller has to release."""
         pauses = iter(FULL_PAUSES)
         while True:
-            await self._acquire_permit()
+            await (self._wait_for_permit() if self._permits.locked() else self._permits.acquire())
             try:
                 connection = await self._take_idle() or await self._connect()
                 self._lent += 1
@@ -135,7 +137,7 @@ class Pool:
                     raise
             await asyncio.sleep(pause)
 
-    async def _acquire_permit(self) -> None:
+    async def _wait_for_permit(self) -> None:
         is_acquired = False
 
         async def acquire() -> None:
@@ -143,7 +145,7 @@ class Pool:
             is_acquired = await self._permits.acquire()
 
         try:
-            await (wait_for(acquire(), self._url.timeout) if self._permits.locked() else acquire())
+            await wait_for(acquire(), self._url.timeout)
         except BaseException:
             if is_acquired:  # the permit arrived together with a cancellation
                 self._permits.release()
@@ -208,6 +210,8 @@ class Pool:
 
     async def _connect_to(self, dsn: str) -> PooledConnection:
         driver = await asyncpg.connect(dsn, timeout=self._url.connect_timeout, statement_cache_size=0)
+        if hasattr(driver._transport, "max_size"):  # uvloop has a buffer of its own
+            driver._transport.max_size = RECEIVE_BYTES
         stream = driver._transport.get_extra_info("socket")  # asyncpg has no option for keepalives
         if stream is not None and stream.family != socket.AF_UNIX:
             for option in self._url.socket_options:

@@ -104,7 +104,8 @@ class StatementChannel:
         because other clients would then see it before a synchronous standby has it.
         """
         for _ in range(CHANGES_MAX):
-            await self.attached()
+            if not self._is_attached:
+                await self.attached()
             async with contextlib.nullcontext() if urgent_seconds else self._turns:
                 if not self._is_attached or (head := self.head) is None:
                     continue  # a statement has failed meanwhile, so all waiting ones share the next attempt

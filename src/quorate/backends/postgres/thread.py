@@ -78,6 +78,7 @@ class LoopThread:
         self._calls: deque[Callable[[], Any]] = deque()
         self._context = contextvars.Context()
         self._tasks: set[asyncio.Task[None]] = set()
+        self._requests: dict[Reply[Any], asyncio.Task[None]] = {}
         self._is_closed = False
         # gevent turns threads into greenlets, which cannot run a second event loop. So the loop gets a native thread,
         # and all that it reports returns to the greenlets of this one.
@@ -116,28 +117,29 @@ class LoopThread:
     def ask(self, work: Callable[..., Awaitable[T]], *arguments: Any) -> Reply[T]:
         """Run a coroutine function in the loop, and return its result."""
         reply: Reply[T] = Reply()
-
-        async def answer() -> None:
-            try:
-                value = await work(*arguments)
-            except asyncio.CancelledError:
-                self.deliver(reply.fail, ConnectionLost("the client was closed during the request"))
-            except Exception as error:
-                self.deliver(reply.fail, error)
-            else:
-                self.deliver(reply.set, value)
-
-        def begin() -> None:
-            if self._is_closed:
-                self.deliver(reply.fail, Rejected("the client is closed"))
-            else:
-                self.start(answer())
-
         if self._loop is not None and asyncio._get_running_loop() is self._loop:
-            begin()
+            self._begin(reply, work, arguments)
         else:
-            self.call(begin)
+            self.call(lambda: self._begin(reply, work, arguments))
         return reply
+
+    def _begin(self, reply: Reply[T], work: Callable[..., Awaitable[T]], arguments: tuple[Any, ...]) -> None:
+        if self._is_closed:
+            self.deliver(reply.fail, Rejected("the client is closed"))
+        else:
+            self._requests[reply] = asyncio.Task(self._answer(reply, work, arguments), loop=self._loop)
+
+    async def _answer(self, reply: Reply[T], work: Callable[..., Awaitable[T]], arguments: tuple[Any, ...]) -> None:
+        try:
+            value = await work(*arguments)
+        except asyncio.CancelledError:
+            self.deliver(reply.fail, ConnectionLost("the client was closed during the request"))
+        except Exception as error:
+            self.deliver(reply.fail, error)
+        else:
+            self.deliver(reply.set, value)
+        finally:
+            del self._requests[reply]  # a done callback would take another turn of the loop, while the caller waits
 
     def start(self, coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         """Run a task until it ends or the thread is closed. Only the loop's own thread may call this."""

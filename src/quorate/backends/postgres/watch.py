@@ -118,6 +118,8 @@ class Watcher:
 
     def announce(self, revision: int, hint: str) -> None:
         """Handle a change of the keys that :func:`hint_of` has described."""
+        if not self._watches:
+            return
         low, high = map(bytes.fromhex, hint.split(" ")) if hint else (b"", NO_END)
         for watch in list(self._watches):
             if watch.after < revision and watch.start <= high and low < watch.end:
