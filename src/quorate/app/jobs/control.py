@@ -8,6 +8,7 @@ import time
 from typing import Any, Final, NoReturn, final
 
 from quorate.app.calling.caller import Caller
+from quorate.app.core.durations import CALL_TIMEOUT
 from quorate.app.core.records.slots import Offer
 from quorate.app.jobs.component import define_jobs
 from quorate.app.jobs.record import Record
@@ -19,7 +20,6 @@ from quorate.errors import CallFailed, Unsupported
 
 __all__ = ["JobControl"]
 
-TIMEOUT_SECONDS: Final = 5.0
 RETRY_SECONDS: Final = 0.05
 
 
@@ -61,8 +61,8 @@ class JobControl:
 
     async def _call(self, job: str, method: str, *arguments: object) -> Any:
         """Call the owner of a job. If the owner does not know the job, wait for the slot to move."""
-        key, deadline = self._definition.encode_key(job), time.monotonic() + TIMEOUT_SECONDS
-        reference = self._caller.reference(self._definition, key, self._definition.slot_of(key), TIMEOUT_SECONDS)
+        key, deadline = self._definition.encode_key(job), time.monotonic() + CALL_TIMEOUT
+        reference = self._caller.reference(self._definition, key, self._definition.slot_of(key), CALL_TIMEOUT)
         while True:
             try:
                 return await getattr(reference, method)(*arguments)
