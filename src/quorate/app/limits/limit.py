@@ -10,7 +10,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any, Final, final
 
-from quorate.app.core.durations import Duration, to_seconds
+from quorate.app.core.durations import CALL_TIMEOUT, Duration, to_seconds
 from quorate.app.core.records.slots import Declaration
 from quorate.app.limits.client import LimitClients, Ticket
 from quorate.app.limits.records import PREFIX, Bounds, LimitStatus, check_group, check_priority
@@ -102,7 +102,7 @@ class Limit:
         return status
 
     def _server(self) -> Any:
-        return self.definition.reference(None, 5.0)
+        return self.definition.reference(None, CALL_TIMEOUT)
 
     def __repr__(self) -> str:
         return f"<Limit {self.name}: {self.bounds}>"
