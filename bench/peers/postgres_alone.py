@@ -4,6 +4,7 @@ All servers sync to one disk. The two sides of each ratio take turns, and the me
 
     handover    needs --etcd PROGRAM and `pip install aetcd`; etcd has one member, as PostgreSQL has one server
     workflows   are also compared with DBOS if that is installed
+    costs       is a table of its own: commits, WAL and processor time. --statements adds pg_stat_statements
 """
 
 from __future__ import annotations
@@ -39,6 +40,12 @@ WAITERS = 8
 SLOTS = 640
 """For each of two components."""
 VALUE = b"v" * 100
+STATEMENTS = r"""
+SELECT left(regexp_replace(regexp_replace(query, '"\w+"\.', '', 'g'), '[\s|]+', ' ', 'g'), 70), calls, total_exec_time,
+    wal_bytes
+FROM pg_stat_statements WHERE calls > 50 ORDER BY total_exec_time DESC LIMIT 12
+"""
+"""The time of a statement includes that of the statements in it, and waits."""
 
 Operation = Callable[[int], Awaitable[object]]
 
@@ -89,6 +96,11 @@ async def in_turns(options: argparse.Namespace, *measures: Callable[[], Awaitabl
     return [statistics.median(column) for column in zip(*rounds[1:], strict=True)]
 
 
+async def lock_once(client: aio.Client) -> None:
+    async with client.lock("lock"):
+        pass
+
+
 async def writes(server: PostgresServer, options: argparse.Namespace) -> None:
     server.sql("CREATE TABLE plain (key text PRIMARY KEY, value bytea)", "INSERT INTO plain VALUES ('key', '')")
     connection = await asyncpg.connect(server.url)
@@ -100,16 +112,11 @@ async def writes(server: PostgresServer, options: argparse.Namespace) -> None:
         return measure
 
     async with aio.connect(server.store_url(), timeout=PATIENCE) as client:
-
-        async def lock(_: int) -> None:
-            async with client.lock("lock"):
-                pass
-
         update, put, locked = await in_turns(
             options,
             latency(lambda _: connection.execute("UPDATE plain SET value = $2 WHERE key = $1", "key", VALUE)),
             latency(lambda _: client.put("key", VALUE)),
-            latency(lock),
+            latency(lambda _: lock_once(client)),
         )
     await connection.close()
     row("a put", put, update, "µs", "an UPDATE")
@@ -204,6 +211,10 @@ async def three_steps(_: int) -> None:
     assert await run.result(timeout=PATIENCE) == 3
 
 
+async def executed(_: int) -> None:
+    assert await Count.at(uuid.uuid4().hex, timeout=PATIENCE).execute(3, timeout=PATIENCE) == 3
+
+
 async def workflows(server: PostgresServer, options: argparse.Namespace) -> None:
     def rate(operation: Operation, url: str | None) -> Callable[[], Awaitable[float]]:
         async def measure() -> float:
@@ -221,6 +232,7 @@ async def workflows(server: PostgresServer, options: argparse.Namespace) -> None
             stack.enter_context(worker(url, store))
             await placed(url, 1)
         measures = [rate(operation, url) for operation in (add, three_steps) for url in urls]
+        measures.append(rate(executed, urls[0]))
         if importlib.util.find_spec("dbos"):
             dbos = importlib.import_module("peers.durable.dbos")
             dbos.launch(server.url, "caller")
@@ -228,11 +240,12 @@ async def workflows(server: PostgresServer, options: argparse.Namespace) -> None
             threads = stack.enter_context(dbos.ThreadPoolExecutor(CALLERS))
             measures.append(rate(lambda _: dbos.count_async_workflow(3), None))
             measures.append(rate(lambda _: asyncio.wrap_future(threads.submit(dbos.count_workflow, 3)), None))
-        calls, calls_with_nodes, runs, runs_with_nodes, *peer = await in_turns(options, *measures)
+        calls, calls_with_nodes, runs, runs_with_nodes, executions, *peer = await in_turns(options, *measures)
     row(f"stored calls, {CALLERS} callers", calls, calls_with_nodes, "/s", "three nodes and the same store")
     row("workflows of three steps", runs, runs_with_nodes, "/s", "three nodes and the same store")
     if peer:
         row("the same", runs, max(peer), "/s", "DBOS")
+        row("the same with `execute`", executions, max(peer), "/s", "DBOS")
 
 
 async def kill(server: PostgresServer, options: argparse.Namespace) -> None:
@@ -287,17 +300,59 @@ async def idle(server: PostgresServer, options: argparse.Namespace) -> None:
         )  # fmt: skip
 
 
+async def costs(server: PostgresServer, options: argparse.Namespace) -> None:
+    server.sql("CREATE TABLE plain (key text PRIMARY KEY, value bytea)", "INSERT INTO plain VALUES ('key', '')")
+    if options.statements:
+        server.sql("CREATE EXTENSION pg_stat_statements")
+    url, connection = server.store_url(), await asyncpg.connect(server.url)
+
+    async def measure(name: str, operation: Operation, callers: int = 1, host: int = 0) -> None:
+        async def counters() -> tuple[float, ...]:
+            commits, wal = await connection.fetchrow("SELECT txid_current(), pg_current_wal_insert_lsn()")
+            ticks = Path(f"/proc/{host}/stat").read_text().rpartition(")")[2].split()[11:13] if host else []
+            hosting = sum(map(int, ticks)) / os.sysconf("SC_CLK_TCK")
+            return commits, wal, 1e6 * processor_seconds(server), 1e6 * time.process_time(), 1e6 * hosting
+
+        await repeat(operation, callers, options.seconds)
+        if options.statements:
+            await connection.execute("SELECT pg_stat_statements_reset()")
+        before, started = await counters(), time.perf_counter()
+        rate, _ = await repeat(operation, callers, options.seconds * options.rounds)
+        count = rate * (time.perf_counter() - started)
+        commits, *others = [(new - old) / count for old, new in zip(before, await counters(), strict=True)]
+        print(f"| {name} | {commits:.2f} |", *(f"{other:,.0f} |" if other else "|" for other in others), flush=True)
+        for query, calls, ms, wal in await connection.fetch(STATEMENTS) if options.statements else ():
+            print(f"| `{query}` | {calls / count:.2f} calls | {int(wal) / count:,.0f} | {1e3 * ms / count:,.0f} | | |")
+
+    print("\n| for each | commits | bytes of WAL | µs of the server | µs of the caller | µs of the worker |")
+    print("|---|---:|---:|---:|---:|---:|")
+    await measure("UPDATE", lambda _: connection.execute("UPDATE plain SET value = $2 WHERE key = $1", "key", VALUE))
+    async with aio.connect(url, timeout=PATIENCE) as client:
+        await measure("put", lambda _: client.put("key", VALUE))
+        await measure("lock", lambda _: lock_once(client))
+    with ProcessCluster(1) as node:
+        for name, target in ("run", url), ("run on a node, without PostgreSQL", node.url):
+            with worker(target) as host:
+                await placed(target, 1)
+                async with app.connect(target):
+                    await measure(name, three_steps, CALLERS, host.pid)
+    await connection.close()
+
+
 def main() -> None:
-    parts = {part.__name__: part for part in (writes, handover, workflows, kill, idle)}
+    parts = {part.__name__: part for part in (writes, handover, workflows, kill, idle, costs)}
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--only", nargs="+", choices=parts, default=list(parts))
     parser.add_argument("--etcd", metavar="PROGRAM", help="the absolute path of etcd, or its name on PATH")
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--seconds", type=float, default=1.0, help="length of each measurement")
     parser.add_argument("--workers", type=int, default=24, help="idle workers")
+    parser.add_argument("--statements", action="store_true", help="split the costs by statement")
     options = parser.parse_args()
+    profiling = {"shared_preload_libraries": "pg_stat_statements", "pg_stat_statements.track": "all"}
     print(f"{os.cpu_count()} cores, load {os.getloadavg()[0]:.1f}\n")
-    print("| | PostgreSQL alone | compared with | ratio |\n|---|---:|---:|---:|", flush=True)
+    if options.only != ["costs"]:
+        print("| | PostgreSQL alone | compared with | ratio |\n|---|---:|---:|---:|", flush=True)
     for name in options.only:
-        with PostgresServer({"max_connections": 400}) as server:
+        with PostgresServer({"max_connections": 400} | (profiling if options.statements else {})) as server:
             asyncio.run(parts[name](server, options))
