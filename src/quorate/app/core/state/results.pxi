@@ -3,7 +3,9 @@
 cpdef enum:
     OVERHEAD_BYTES = 128  # at least that of a result, or of a head, without its value
 
-KEPT_SECONDS = 60.0  # how long a result outlives the last moment at which its call may come, because clocks differ
+# How long a result outlives the deadline of its call. Clocks may differ by a minute, and a default timeout may grow by
+# TableWatcher.replacement_seconds.
+KEPT_SECONDS = 95.0
 RESULTS_MAX = 2000  # in one head
 
 
