@@ -131,7 +131,7 @@ def _check_message_to_run(judge, request, sent_at, set_aside):
         statuses = life.statuses(sent_at, judge.calm_at)
         is_open = life.since < sent_at and life.until > judge.calm_at and not statuses & {"completed", "canceled"}
         # The messages of a pair keep their order, so it waits behind a start that the run keeps refusing.
-        is_held_up = any(one[1:] == (request.run, "start") for one in judge.ledger.failed_messages)
+        is_held_up = any(run == request.run and "start" in method for _, run, method in judge.ledger.failed_messages)
         if is_open and not is_held_up and request.value not in life.signals:
             text = f"{life.name} has not kept the signal of {request}"
             yield Violation(LAW, "a signal that is sent as a message is kept", text)
