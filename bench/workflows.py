@@ -164,7 +164,7 @@ def main() -> None:
         run(importlib.import_module("peers.durable.commits").print_commits(load))
     if "production" in options.only:
         rivals = {"quorate": ""} | {name: program for name, program in peers.items() if name != "temporal"}
-        run(importlib.import_module("peers.durable.production").print_production(rivals, options.rounds, rate_of))
+        run(importlib.import_module("peers.durable.production").print_production(rivals, options.rounds, load))
     if "features" in options.only:
         features = importlib.import_module("peers.durable.features")
         run(features.print_features(options.rounds, options.feature, options.stores))

@@ -14,14 +14,17 @@ from peers.durable.common import CHILDREN, LIMITED, PARENTS, RETENTION, Run
 
 RETENTION_SECONDS = 5
 SECONDS = 3.0
+STEPS = 3
+CALLERS = 64
+CALLERS_OF_PARENTS = 16
 PLAIN = "three steps"
 ROWS = {
     PLAIN: PLAIN,
     LIMITED: "the same with a limit on the run that never binds",
-    PARENTS: f"a parent with {CHILDREN} such children",
+    PARENTS: f"a parent with {CHILDREN} children of three steps, {CALLERS_OF_PARENTS} callers",
 }
 
-Load = Callable[[Run, float], Awaitable[float]]
+Load = Callable[[Run, int, int, float], Awaitable[tuple[float, float]]]
 
 
 async def measure(name: str, program: str, load: Load) -> tuple[str, dict[str, float]]:
@@ -29,23 +32,24 @@ async def measure(name: str, program: str, load: Load) -> tuple[str, dict[str, f
     with tempfile.TemporaryDirectory() as folder, mock.patch.dict(os.environ, {RETENTION: str(RETENTION_SECONDS)}):
         async with importlib.import_module(f"peers.durable.{name}").serve(program, Path(folder)) as system:
 
-            async def fastest(styles: Iterable[Run]) -> float:
+            async def fastest(styles: Iterable[Run], callers: int = CALLERS) -> float:
                 rates = []
                 for number, run in enumerate(styles):
-                    await load(run, RETENTION_SECONDS + 1 if system.erases and not number else 0.1)  # erasing begins
-                    rates.append(await load(run, SECONDS))
+                    warm_up = RETENTION_SECONDS + 1 if system.erases and not number else 0.1  # until erasing begins
+                    await load(run, STEPS, callers, warm_up)
+                    rates.append((await load(run, STEPS, callers, SECONDS))[0])
                 return max(rates)
 
             rates = {PLAIN: await fastest(system.styles.values())}  # before a queue begins to poll
             for workload, styles in (await system.workloads()).items():
-                rates[workload] = await fastest(styles)
+                rates[workload] = await fastest(styles, CALLERS_OF_PARENTS if workload == PARENTS else CALLERS)
             return system.name, rates
 
 
 async def print_production(systems: dict[str, str], rounds: int, load: Load) -> None:
     """Print the medians of some rounds. A ratio is the median of the rounds' own ratios."""
     results = [dict([await measure(*system, load) for system in systems.items()]) for _ in range(rounds)]
-    print(f"| 64 callers, runs a second | {' | '.join(results[0])} | Quorate / best peer |")
+    print(f"| {CALLERS} callers, runs a second | {' | '.join(results[0])} | Quorate / best peer |")
     print(f"|---|{'---:|' * (len(systems) + 1)}")
     for workload, label in ROWS.items():
         rates = [[system.get(workload, 0.0) for system in result.values()] for result in results]
