@@ -135,9 +135,10 @@ def with_current_times(readme: str) -> str:
 
 
 def with_current_rates(readme: str) -> str:
-    """Replace the rate of stored calls, and the sustained one of workflows, in the README."""
+    """Replace the rate of stored calls, and that of workflows in production, in the README."""
     calls = {row[0]: row[1] for row in map(cells, tables("stored-state.md")[0].splitlines())}
-    runs = {row[0].partition(" ")[0]: row[2] for row in map(cells, tables("workflows.md")[2].splitlines())}
+    systems, _, three_steps, *_ = map(cells, tables("workflows.md")[7].splitlines())
+    runs = {system.partition(" ")[0]: rate for system, rate in zip(systems, three_steps, strict=True)}
     for label, ours, theirs in (
         ("stored calls a second", calls["64 keys"], calls.get("Restate, 64 keys")),
         ("workflows of three steps a second", runs["Quorate"], runs.get("Restate")),

@@ -237,7 +237,7 @@ class App:
 
         * ``cls``: the class.
         * ``retention``: how long after its end a run is erased.
-        * ``limit``: a run is queued until it has a place in this limit, and holds that until its end.
+        * ``limit``: a run is queued until it has a permit of this limit, and holds that until its end.
         * ``name``, ``slots``, ``where``: as in :meth:`sharded`.
 
         Raises InvalidArgument for an invalid duration, and ConfigError for another mistake or a name that is taken.

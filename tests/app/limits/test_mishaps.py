@@ -143,7 +143,7 @@ async def test_operator_can_neither_drop_the_messages_of_a_limit_nor_erase_it(wo
             (message,) = (await state.messages("Job", None, 10))["messages"]
             assert message["method"] == "leave"
             assert await state.settle("Job", "all", "drop", waiting=True) == 0
-            with pytest.raises(Rejected, match="the limit jobs would lose a place"):
+            with pytest.raises(Rejected, match="the limit jobs would lose a permit"):
                 await state.settle("Job", message["id"], "drop")
         with pytest.raises(Rejected, match="queued runs would wait forever"):
             await admin.change(Erase(address_of(admin, "limit:jobs", b"")))

@@ -11,6 +11,7 @@ import quorate.app as q
 from app.support.apps.scripted_workflow_app import DAY, Declined, Payment, count_rows, in_world, wait_for_payment
 from app.support.event_loop import in_event_loop
 from app.support.fault_rig import PATIENCE, until
+from app.support.stored_rows import rows
 from quorate import CallFailed, InvalidArgument, RequestTimeout
 from quorate.app.core import _core
 from quorate.app.core.records.wire import Call
@@ -73,6 +74,24 @@ async def test_quick_child_makes_its_parent_replay_nothing_and_read_no_rows(worl
     assert await world.Flow.at("parent", timeout=PATIENCE).execute(None) == ["A", "B", "C"]
     monkeypatch.undo()
     assert executions == ["parent"]
+
+
+@in_world
+async def test_child_is_erased_by_one_commit_that_leaves_only_the_mark_of_its_start(world):
+    async def parent(self, input):
+        return await world.Flow.at("child").execute({"secret": "word"})
+
+    world.scripts["parent"], world.scripts["child"] = parent, three_steps
+    world.Flow.__quorate__.cls.__quorate_program__.retention = 600
+    await world.Flow.at("parent", timeout=PATIENCE).execute(None)
+    await world.rig.clock.advance(599)
+    commits = tap_commits(world)
+    await world.rig.clock.advance(2)
+    [erasure] = [commit for commit in commits if commit.address.key == b"child" and commit.head is not None]
+    [mark] = [entry for entry in erasure.entries if entry.value is not None]
+    assert (erasure.head, mark.kind, b"secret" in mark.value) == (b"", "result", False)
+    await world.rig.clock.advance(DAY)
+    assert not await rows(world.rig.running)
 
 
 @in_world

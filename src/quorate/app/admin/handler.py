@@ -200,7 +200,7 @@ class RequestHandler:
     def _check_may_drop(self, owned: OwnedSlot, message: StoredMessage) -> None:
         if limit := limit_of_message(owned.definition.name, message.component, self._monitor.table.declarations):
             raise Rejected(
-                f"the message {message.id} was not dropped, because the limit {limit} would lose a place or a queued "
+                f"the message {message.id} was not dropped, because the limit {limit} would lose a permit or a queued "
                 "run: remove the cause of its delay, and retry it"
             )
 

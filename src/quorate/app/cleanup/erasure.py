@@ -28,7 +28,7 @@ from quorate.app.state.key import PAGE_ENTRIES, KeyState
 from quorate.app.state.store import Entry, Kind
 from quorate.client.keys import prefix_end
 
-__all__ = ["sweep_erased"]
+__all__ = ["erase_result", "sweep_erased"]
 
 
 async def sweep_erased(state: KeyState) -> bool:
@@ -40,21 +40,23 @@ async def sweep_erased(state: KeyState) -> bool:
     def sweep_item(entry: Entry) -> Entry | None:
         return Entry("item", entry.name, None) if int(entry.name.split(b"/")[1]) < incarnation else None
 
-    def sweep_result(entry: Entry) -> Entry | None:
-        if entry.name.startswith(TRIAL):
-            return Entry("result", entry.name, None)
-        result = msgspec.msgpack.decode(entry.value or b"", type=Result)
-        if not ERASED < result.incarnation < incarnation:
-            return None
-        return Entry("result", entry.name, msgspec.msgpack.encode(result.without_contents()), entry.due)
-
     await _sweep(state, "item", sweep_item)
-    await _sweep(state, "result", sweep_result)
+    await _sweep(state, "result", lambda entry: erase_result(entry, incarnation))
     await state.load()
     if state.failures != failures or state.latest.incarnation != incarnation:
         return False
     await state.submit(Changes(Entry("sweep", SWEEP_ERASED, None)), merge=True).wait()
     return True
+
+
+def erase_result(entry: Entry, incarnation: int) -> Entry | None:
+    """Return what replaces the entry of a result from before an incarnation, or None if it stays as it is."""
+    if entry.name.startswith(TRIAL):
+        return Entry("result", entry.name, None)
+    result = msgspec.msgpack.decode(entry.value or b"", type=Result)
+    if not ERASED < result.incarnation < incarnation:
+        return None
+    return Entry("result", entry.name, msgspec.msgpack.encode(result.without_contents()), entry.due)
 
 
 async def _sweep(state: KeyState, kind: Kind, replace: Callable[[Entry], Entry | None]) -> None:

@@ -175,11 +175,11 @@ def _collect_health(sources: list[Source]) -> Iterator[Any]:
     ages = gauge("backlog_age_seconds", "The age of the oldest work in the backlog.", "component", "kind")
     foretold = gauge("runs_would_be_stuck", "Waiting runs that this worker would leave stuck.", "component", "line")
     loads = {
-        "running_steps": gauge("limit_running_steps", "Attempts and blocks that hold a place.", "limit"),
-        "waiting_steps": gauge("limit_waiting_steps", "Steps and blocks that wait for a place.", "limit"),
-        "admitted_runs": gauge("limit_admitted_runs", "Runs that hold a place.", "limit"),
-        "queued_runs": gauge("limit_queued_runs", "Runs that wait for a place.", "limit"),
-        "oldest_seconds": gauge("limit_oldest_wait_seconds", "The longest present wait for a place.", "limit"),
+        "running_steps": gauge("limit_running_steps", "Attempts and blocks that hold a permit.", "limit"),
+        "waiting_steps": gauge("limit_waiting_steps", "Steps and blocks that wait for a permit.", "limit"),
+        "admitted_runs": gauge("limit_admitted_runs", "Runs that hold a permit.", "limit"),
+        "queued_runs": gauge("limit_queued_runs", "Runs that wait for a permit.", "limit"),
+        "oldest_seconds": gauge("limit_oldest_wait_seconds", "The longest present wait for a permit.", "limit"),
     }
     for app, version, _, workers in sources:
         snapshots = [monitor.scrape() for monitor in workers()]

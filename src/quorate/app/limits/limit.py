@@ -76,7 +76,7 @@ class Limit:
         """Those of the workers in this process, by the threads of their runtime, which its copies share."""
 
     def acquire(self, *, group: str | None = None, priority: int = 0, timeout: Duration | None = None) -> LimitBlock:
-        """Hold a place in a call or a job: ``async with model.acquire():``, or ``with`` in a plain ``def``.
+        """Hold a permit in a call or a job: ``async with model.acquire():``, or ``with`` in a plain ``def``.
 
         ``group`` and ``priority`` decide the order of the waiters, and ``timeout`` bounds the wait.
 

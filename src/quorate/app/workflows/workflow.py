@@ -169,7 +169,7 @@ def step(
     * ``retry``: what happens if it raises an error that is not declared; see :class:`Retry`.
     * ``timeout``: the time limit of one attempt.
     * ``concurrency``: how many attempts at this step one worker runs at a time.
-    * ``limit``: a limit of the app, in which each attempt holds a place. The wait does not count toward ``timeout``.
+    * ``limit``: a limit of the app, of which each attempt holds a permit. The wait does not count toward ``timeout``.
     * ``on_exhausted``: after the last attempt, "fail" raises StepFailed in ``run``. "stuck" lets the run wait for a
       fix, and gives the step fresh attempts when the run is resumed.
 

@@ -16,6 +16,7 @@ from typing import Final, final
 
 import msgspec
 
+from quorate.app.cleanup.erasure import erase_result
 from quorate.app.core._core import Batch, Changes
 from quorate.app.core.records.call_id import CallId
 from quorate.app.core.records.head import Head, Result
@@ -39,6 +40,8 @@ LATE_SECONDS_MAX: Final = 30.0
 """A slot's runs are erased together, and so up to this share of their retention late, or this many seconds.
 After a minute, health would call them overdue."""
 BUSY_SECONDS: Final = 5.0
+SWEEP_SECONDS: Final = 60.0
+"""A sweep may be changing a result that is due this soon."""
 CALLERS_MAX: Final = 10_000
 
 
@@ -115,7 +118,7 @@ class Retention(WorkKind):
                 try:
                     if not state.is_loaded:
                         await state.load()
-                    if row.key in owned.activations or (head := state.latest).generations or head.has_bundle:
+                    if row.key in owned.activations or _may_have_rows(state.latest):
                         others.append(functools.partial(self._erase_with_rows, owned, state, row.name, retention))
                     else:
                         self._erase(state, row.name, retention, []).callbacks.append(note_outcome)
@@ -141,8 +144,12 @@ class Retention(WorkKind):
             await state.unbundle()
             limit = min(state.slot.storage.store.entries_max - 4, PAGE_ENTRIES)
             rows = await state.scan("item", b"", b"\xff", limit) if state.latest.generations else []
+            if _record_of(state.latest).has_results:
+                rows += await state.scan("result", b"", b"\xff", limit)
             await state.load()
-            await self._erase(state, name, retention, rows if len(rows) < limit else None).wait()
+            soon = self._clock.now() + SWEEP_SECONDS
+            is_simple = len(rows) < limit and not any(row.kind == "result" and (row.due or 0.0) < soon for row in rows)
+            await self._erase(state, name, retention, rows if is_simple else None).wait()
 
         await state.load()
         if self._is_due(state.latest, retention):
@@ -155,7 +162,7 @@ class Retention(WorkKind):
         return record.ended is not None and not record.parents and record.ended + retention <= self._clock.now()
 
     def _erase(self, state: KeyState, name: bytes, retention: float, rows: list[Entry] | None) -> Batch:
-        """Queue the erasure of a loaded key. ``rows`` are all its items, or None if there are too many."""
+        """Queue the erasure of a loaded key. ``rows`` are all its items and results; None leaves them to sweeps."""
         head, now = state.latest, self._clock.now()
         record, changes = _record_of(head), Changes(Entry("reminder", name, None))
         changes.may_use_reserve = True
@@ -166,21 +173,28 @@ class Retention(WorkKind):
             return state.submit(changes)
         marks = tuple([result.without_contents() for result in head.results if self._may_be_repeated(result, now)])
         generations = head.generations
-        has_more = head.sent or head.incarnation or head.spilled_until or (generations and any(generations.values()))
-        if rows is None or has_more or record.has_results:
+        has_more = head.incarnation or head.spilled_until or (generations and any(generations.values()))
+        # The messages of a run are never set aside, so it may forget their numbers as ``compact`` would.
+        needs_numbers = head.unsent or (head.sent and not state.slot.storage.formats.releases_receipts)
+        if rows is None or has_more or needs_numbers:
             erasure = Changes(results=marks)
             erasure.erase(head)
             del erasure.entries["bundle", BUNDLE]  # it has no other reminder, and finding that out reads the whole slot
             erasure.fields.update(is_erasing=False, has_bundle=False)
             state.submit(erasure, merge=True)
         else:
-            changes.fields.update(schema=0, value=(), journal=(), generations=None, results=marks)
+            changes.fields.update(schema=0, value=(), journal=(), generations=None, results=marks, sent=0, series=0)
             for row in rows:
-                changes.add(Entry("item", row.name, None))
+                if erased := Entry("item", row.name, None) if row.kind == "item" else erase_result(row, 1):
+                    changes.add(erased)
         return state.submit(changes)
 
     def _may_be_repeated(self, result: Result, now: float) -> bool:
         return result.expires > now and result.number >= self._answered.get(result.caller, 0)
+
+
+def _may_have_rows(head: Head) -> bool:
+    return bool(head.generations or head.has_bundle or _record_of(head).has_results)
 
 
 def _record_of(head: Head) -> _Record:
