@@ -8,6 +8,7 @@ import quorate.app as q
 from app.support.apps.scripted_workflow_app import Declined, in_world
 from app.support.fault_rig import PATIENCE, until
 from quorate import CallFailed
+from quorate.app.workflows import handle
 from quorate.app.workflows.operations import answers
 
 pytestmark = pytest.mark.portable
@@ -88,3 +89,14 @@ async def test_caller_asks_for_the_result_that_middleware_has_not_released(world
             host.activations()[0].fail()
         await until(tasks[0].done)
     assert (await result, len(tasks), requests_of(world)) == ("A", 2, 2)
+
+
+@in_world
+async def test_execute_waits_for_middleware_that_is_slower_than_one_poll(world, monkeypatch):
+    async def check_slowly(call, proceed):
+        await asyncio.sleep(10 * handle.PAUSE_SECONDS)
+        await proceed()
+
+    monkeypatch.setattr(answers, "HOLD_SECONDS", 0.0)
+    monkeypatch.setattr(handle, "ANSWER_SECONDS", handle.PAUSE_SECONDS)
+    assert await wrap_result(world, check_slowly).execute(None, timeout=PATIENCE) == "A"

@@ -32,14 +32,14 @@ READ_AHEAD: Final = 64
 _decode_receipt: Final = msgspec.msgpack.Decoder(Receipt).decode
 
 
-class _Evidence(NamedTuple):
+class _Lookup(NamedTuple):
     """What the store has said about a message, and the counters of its key at that time."""
 
     state: StateView
     failures: int
     releases: int
     receipt: Receipt
-    doubt: str
+    refusal: str
 
 
 @final
@@ -49,16 +49,16 @@ class IncomingMessage(BaseIncomingMessage, Incoming):
     The messages of a pair take effect in order, so the last sequence number identifies all duplicates.
     ``delivery/receipts.py`` has the rules for a pair whose receipt may have been released.
 
-    A method that ``takes_copies`` needs no receipt, which saves two reads and a sweep. Its messages are sent one at a
-    time, so each first arrives after the one before it has taken effect.
+    A method that ``tolerates_duplicates`` needs no receipt, which saves two reads and a sweep. Its messages are sent
+    one at a time, so each first arrives after the one before it has taken effect.
     """
 
-    __slots__ = ("_evidence", "_trial")
+    __slots__ = ("_lookup", "_trial")
 
     limit: float
     _poison: PoisonDetector
     _trial: Trial
-    _evidence: _Evidence
+    _lookup: _Lookup
 
     def _end_trial(self, key: KeyState, has_failed: bool) -> Awaitable[None] | None:
         if has_failed and self._trial.mark.is_alone and self._poison.is_alive():  # the worker has survived the attempt
@@ -91,26 +91,27 @@ class IncomingMessage(BaseIncomingMessage, Incoming):
         return error
 
     async def _check_receipt(self, state: StateView) -> bool | None:
-        evidence = getattr(self, "_evidence", None)
-        if evidence is None or evidence.state is not state or evidence.failures != state.key.failures:
-            evidence = await self._read_with_others(state)
-        last = self._last = evidence.receipt
-        self._releases = evidence.releases
+        lookup = getattr(self, "_lookup", None)
+        if lookup is None or lookup.state is not state or lookup.failures != state.key.failures:
+            lookup = await self._read_with_others(state)
+        last = self._last = lookup.receipt
+        self._releases = lookup.releases
         if self._sequence <= last.sequence:
             return last.is_skipped and self._sequence == last.sequence
         # A skipped predecessor does not count: its sender may still have to learn that it was skipped.
         if self.extra.after and (last.sequence < self.extra.after or last.is_skipped):
             raise Moved("the message before this one has not been handled")
-        if evidence.doubt:
-            raise Moved(evidence.doubt)
+        if lookup.refusal:
+            raise Moved(lookup.refusal)
         if self.extra.inherited and not self._is_skipped:
             await self._prepare_trial(state.key)
         return None
 
-    async def _read_with_others(self, state: StateView) -> _Evidence:
+    async def _read_with_others(self, state: StateView) -> _Lookup:
         """Read for the messages that wait behind this one too, or the key would wait for the store between all of them.
 
-        Only a message changes the receipt of its pair, so what is read for the first one of each pair stays true.
+        Only a message advances the receipt of its pair, so what is read for the first one of each pair stays true. A
+        sweep may delete the receipt meanwhile, which ``releases`` detects.
         """
         first = {self._pair: self}
         for other in (state.home.messages or ())[:READ_AHEAD] if state.home is not None else ():
@@ -126,22 +127,25 @@ class IncomingMessage(BaseIncomingMessage, Incoming):
         return own
 
     def _has_to_read(self, key: KeyState) -> bool:
-        return not (hasattr(self, "_evidence") or self.method.takes_copies or key.in_memory("received", self._pair))
+        return not (
+            hasattr(self, "_lookup") or self.method.tolerates_duplicates or key.in_memory("received", self._pair)
+        )
 
-    async def _read(self, state: StateView) -> _Evidence:
+    async def _read(self, state: StateView) -> _Lookup:
         key = state.key
         failures, releases = key.failures, key.releases
         entry = await key.get("received", self._pair)
         receipt = Receipt(0) if entry is None or entry.value is None else _decode_receipt(entry.value)
-        doubt = "" if receipt.sequence or self.extra.after else await self._why_late(key)
-        self._evidence = _Evidence(state, failures, releases, receipt, doubt)
-        return self._evidence
+        refusal = "" if receipt.sequence or self.extra.after else await self._why_late(key)
+        self._lookup = _Lookup(state, failures, releases, receipt, refusal)
+        return self._lookup
 
     async def _why_late(self, key: KeyState) -> str:
         """Return why this may be a late copy from the sender's former owner, whose receipt has been released."""
         if self.extra.sender is None:
-            is_doubtful = key.slot.storage.formats.releases_receipts
-            return "the message does not name its sender, so it may be a late copy; it was not run" * is_doubtful
+            if not key.slot.storage.formats.releases_receipts:
+                return ""
+            return "the message does not name its sender, so it may be a late copy; it was not run"
         if await is_in_outbox(key, Address(*self.extra.sender), self.extra.message, self.id.caller):
             return ""
         return "this is a late copy of a message that has left its outbox; it was not run again"

@@ -72,7 +72,7 @@ class Tracing(Observer):
         self._tracer = trace.get_tracer("quorate.app", __version__, provider)
         self._drops_children: bool | None = None
 
-    def _follows_parent(self) -> bool:
+    def _sampler_drops_children(self) -> bool:
         """Return whether the sampler drops every child of an unsampled span."""
         if self._drops_children is None:  # the program may set the global provider late
             sampler = getattr(self._provider or trace.get_tracer_provider(), "sampler", None)
@@ -84,13 +84,13 @@ class Tracing(Observer):
     def _would_drop_child(self, parent: context.Context) -> bool:
         origin = _origin.get()
         is_unsampled = origin.is_unsampled if origin is not None and origin.context is parent else _is_unsampled(parent)
-        return is_unsampled and (self._drops_children or self._follows_parent())
+        return is_unsampled and (self._drops_children or self._sampler_drops_children())
 
     def invoke(self, call: CallInfo) -> Finish | None:
         """See :class:`Observer`."""
         _received.set(call.headers)
         origin = _attach(call.headers)
-        if origin.is_unsampled and (self._drops_children or self._follows_parent()):
+        if origin.is_unsampled and (self._drops_children or self._sampler_drops_children()):
             return None
         span = self._tracer.start_span(
             f"{call.component or call.kind}.{call.method}",

@@ -51,7 +51,7 @@ from quorate.app.limits.records import (
 from quorate.app.limits.starts import Starts
 from quorate.app.model.clock import Alarm
 from quorate.app.model.component import Component
-from quorate.app.model.methods import call, read, stream, takes_copies
+from quorate.app.model.methods import call, read, stream, tolerates_duplicates
 from quorate.app.model.retry import Retry
 from quorate.app.runtime.activation import Activation
 from quorate.app.runtime.invocation import Refused
@@ -276,7 +276,7 @@ class LimitServer(Component[None]):
     # For runs
 
     @call(idempotent=True, retry=_FOREVER)
-    @takes_copies
+    @tolerates_duplicates
     async def enqueue(self, name: str, group: str, priority: int, since: float) -> None:
         """Let a run wait for its permit."""
         if name not in self._runs:
@@ -287,7 +287,7 @@ class LimitServer(Component[None]):
             self._grant_soon()
 
     @call(idempotent=True, retry=_FOREVER)
-    @takes_copies
+    @tolerates_duplicates
     async def confirm(self, name: str) -> None:
         """Count the start of a run that was admitted."""
         if (run := self._runs.get(name)) is not None and run.state == GRANTED:
@@ -296,7 +296,7 @@ class LimitServer(Component[None]):
             self._grant_soon()
 
     @call(idempotent=True, retry=_FOREVER)
-    @takes_copies
+    @tolerates_duplicates
     async def leave(self, name: str) -> None:
         """Free the permit of a run, or end its wait."""
         if name in self._runs:

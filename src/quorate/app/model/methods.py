@@ -47,7 +47,7 @@ from quorate.app.values.tuples import ignoring_removed_fields, without_removed_f
 from quorate.errors import CallFailed, ConfigError, InvalidArgument, LimitExceeded, Unsupported
 from quorate.mapping import models
 
-__all__ = ["Kind", "Method", "call", "cast", "get_mark", "read", "starts_run", "stream", "takes_copies"]
+__all__ = ["Kind", "Method", "call", "cast", "get_mark", "read", "starts_run", "stream", "tolerates_duplicates"]
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -57,7 +57,7 @@ CAST_SECONDS: Final = 600.0
 RETENTION_SECONDS: Final = 24 * 3600.0
 _MARK: Final = "__quorate_method__"
 _STARTS_RUN: Final = "__quorate_starts_run__"
-_TAKES_COPIES: Final = "__quorate_takes_copies__"
+_TOLERATES_DUPLICATES: Final = "__quorate_tolerates_duplicates__"
 
 _log = logging.getLogger("quorate.app")
 
@@ -196,9 +196,9 @@ def starts_run(function: Callable[P, R], /) -> Callable[P, R]:
     return function
 
 
-def takes_copies(function: Callable[P, R], /) -> Callable[P, R]:
-    """Mark a method of Quorate to which a copy of a message does no harm, however late; see ``delivery/inbox.py``."""
-    setattr(function, _TAKES_COPIES, True)
+def tolerates_duplicates(function: Callable[P, R], /) -> Callable[P, R]:
+    """Mark a method of Quorate to which even a late copy of a message does no harm; see ``delivery/inbox.py``."""
+    setattr(function, _TOLERATES_DUPLICATES, True)
     return function
 
 
@@ -242,7 +242,7 @@ class Method(BaseMethod):
         assert mark is not None, "only marked functions are methods"
         self.component = component
         self.name = "start" if hasattr(function, _STARTS_RUN) else name  # middleware sees one way to start a run
-        self.takes_copies: Final = hasattr(function, _TAKES_COPIES)
+        self.tolerates_duplicates: Final = hasattr(function, _TOLERATES_DUPLICATES)
         self.kind, self.idempotent, self.timeout, self.retention, self.retry, self.uses_thread = mark
         self.encode: Final = codec.encode
         self.codec: Final = codec

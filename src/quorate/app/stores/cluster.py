@@ -74,7 +74,7 @@ TRANSACTIONS_MAX: Final = 32
 BUSY_LOADS: Final = 2
 """With so many loads and commits in flight, the further loads of a pass of the loop are sent together."""
 SHARED_LOADS_MAX: Final = 64
-"""So many loads wait for each other's answers."""
+"""The maximum number of loads in one group."""
 BUSY_COMMITS: Final = 16
 LINGER_SECONDS: Final = 0.002
 """A transaction costs this process as much time as five commits in it. So while BUSY_COMMITS are in flight, further

@@ -364,9 +364,10 @@ class WorkflowHandle(_Reference, Generic[In, Out]):
         while True:
             is_unknown = started_with is not None and identity is None  # so the first answer has to come soon
             wait = min(max(deadline - time.monotonic(), 0.0), PAUSE_SECONDS if is_unknown else POLL_SECONDS)
+            for_middleware = float(min(self.timeout, deadline - time.monotonic()))
             try:
                 entry: JournalEntry = await self.caller.call(
-                    self._with(wait + ANSWER_SECONDS, None), method, (wait,), {}
+                    self._with(max(wait + ANSWER_SECONDS, for_middleware), None), method, (wait,), {}
                 )
                 if started_with is not None:
                     await self._check_sender(entry, identity, *started_with)

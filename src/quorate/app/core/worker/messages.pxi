@@ -36,7 +36,7 @@ cdef class BaseIncomingMessage(BaseInvocation):
         self._last, self._poison = NO_RECEIPT, poison
 
     cpdef object _find_earlier(self, BaseStateView state):
-        if self.method.takes_copies and self.extra.sender is not None and not self.extra.after:
+        if self.method.tolerates_duplicates and self.extra.sender is not None and not self.extra.after:
             self.needs_no_receipt = state.key.slot.storage.formats.has_newest_forms
             if self.needs_no_receipt:
                 return None

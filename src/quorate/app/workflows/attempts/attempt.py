@@ -284,7 +284,7 @@ class Attempt(AttemptResult):
             self._set_mark(trial.mark._replace(epoch=0, cause=0))  # it stays a suspect
             self._fail(worker_lost(self.step.name), self.step.policy.retry)
             return False
-        if mark.is_alone:  # its worker has survived, and that testimony is lost if another suspect kills it now
+        if mark.is_alone:  # store that its worker has survived it, before another suspect can kill that worker
             self._set_mark(trial.mark._replace(epoch=0))
             await self._store_mark_undisturbed()
             if self.is_stopped or self._is_abandoned:

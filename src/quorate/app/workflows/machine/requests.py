@@ -216,7 +216,7 @@ def _forget_delay(run: RunState, event: DelayEnded) -> None:
 def _return_stray_permit(run: RunState, event: Admit) -> None:
     """The run has left that queue, and said so. But a late copy of its request may have queued it again."""
     is_stray = run.phase == "absent" or run.record.token != event.token
-    if is_stray and event.limit and run.world.has_newest_forms:
+    if is_stray and event.limit:
         name = name_run(run.program.name, event.token, run.id)
         run.write().messages += (Message(PREFIX + event.limit, b"", "leave", (name,)),)
 

@@ -27,11 +27,12 @@ from quorate.app.workflows.journal.records import identity_of
 from quorate.app.workflows.journal.stored import StoredRun
 from quorate.errors import CallFailed, QuorateError, RequestTimeout
 
-__all__ = ["HOLD_SECONDS", "HeldAnswer", "Waiters", "deactivate", "name_sender", "scope_of_signal"]
+__all__ = ["HOLD_SECONDS", "HeldAnswer", "Waiters", "deactivate_ended", "name_sender", "scope_of_signal"]
 
 HOLD_SECONDS: Final = 1.0
 """The longest time for which an answer waits. It also waits at most half of the call's timeout."""
 SENDING_SECONDS: Final = 0.1
+"""How long an ended run stays active, so that its outbox finds its messages in memory."""
 
 
 class _Record(msgspec.Struct, gc=False):
@@ -56,7 +57,7 @@ def scope_of_signal(head: Head, name: str) -> str:
     return f"{name}/{identity_of(record.incarnation)}" if record is not None and record.has_replaced else name
 
 
-def deactivate(activation: Activation) -> None:
+def deactivate_ended(activation: Activation) -> None:
     """A run whose outcome has reached its caller is rarely read again. But its outbox would have to load it."""
     if activation.state.key.latest.unsent:
         activation.environment.deadlines.add(time.monotonic() + SENDING_SECONDS, Activation.end_if_idle, activation)
@@ -67,7 +68,8 @@ def deactivate(activation: Activation) -> None:
 class HeldAnswer:
     """Takes the answer of the running call, and holds it until :meth:`send`. An error passes at once.
 
-    So does the ``outcome`` of a run that has ended already, which may be erased before its caller could ask for it.
+    So does the ``outcome`` of a run that has ended already, which may be erased before its caller could ask for it,
+    unless middleware must see it first.
     """
 
     __slots__ = (
@@ -154,7 +156,7 @@ class _Reading(Invocation):
         """See :class:`Invocation`."""
         self._held.release(error if isinstance(error, CallFailed) and not is_transient(error) else None)
         if error is None:
-            self.runtime.loop.call_soon(deactivate, self._activation)
+            self.runtime.loop.call_soon(deactivate_ended, self._activation)
 
     def abandon(self) -> None:
         """End the invocation, because the answer has left without the outcome."""

@@ -15,7 +15,7 @@ from quorate.app.limits.records import PREFIX
 from quorate.app.model.component import Component
 from quorate.app.model.context import current
 from quorate.app.model.index import Index
-from quorate.app.model.methods import call, read, stream, takes_copies
+from quorate.app.model.methods import call, read, stream, tolerates_duplicates
 from quorate.app.model.retry import Retry
 from quorate.app.runtime.activation import Activation
 from quorate.app.runtime.incoming import Incoming
@@ -312,7 +312,7 @@ class Runs(Component[str]):
     # For limits
 
     @call(idempotent=True, retry=Retry(attempts=None))
-    @takes_copies
+    @tolerates_duplicates
     async def admit(self, token: str, must_confirm: bool) -> None:
         """Begin a queued run, unless it has left that queue."""
         await self._resume_trace()

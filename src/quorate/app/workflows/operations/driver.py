@@ -34,7 +34,7 @@ from quorate.app.workflows.machine.events import RunEvent
 from quorate.app.workflows.machine.machine import holdings_of, step, wanted_rows
 from quorate.app.workflows.machine.run import RunState
 from quorate.app.workflows.machine.waits import entry_of
-from quorate.app.workflows.operations.answers import Waiters, deactivate
+from quorate.app.workflows.operations.answers import Waiters, deactivate_ended
 from quorate.app.workflows.replay.program import Program
 from quorate.app.workflows.replay.replay import Fault, Replay
 from quorate.errors import Indeterminate, Moved, QuorateError
@@ -231,7 +231,7 @@ class Driver:
             if self._gone is not None and not self._gone.done():
                 self._gone.set_result(None)
             if self.waiters is not None and self.waiters.answer(self._durable_outcome()):
-                deactivate(self._activation)
+                deactivate_ended(self._activation)
 
     def _durable_outcome(self) -> JournalEntry | None:
         return self.stored.last_entry if self.stored.is_durable() else None
