@@ -13,7 +13,7 @@ from operator import attrgetter
 from typing import Any, Final, final
 from weakref import WeakSet
 
-from quorate.app.core._core import Starter, start_eagerly
+from quorate.app.core._core import Starter
 from quorate.app.core.durations import FOREVER_SECONDS
 from quorate.app.core.variables import current_headers
 from quorate.app.model.context import current
@@ -134,17 +134,6 @@ class Tasks:
         wrapper.__qualname__ = getattr(coroutine, "__qualname__", "task")  # type: ignore[attr-defined]
         task, is_created = self.loop.create_task(wrapper), True
         task.add_done_callback(close)
-        return task
-
-    def start_eagerly(self, coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None] | None:
-        """Like :meth:`start`, but take the first step now, outside of any task. Returns None if it was the last.
-
-        With a task factory, this is the same as :meth:`start`.
-        """
-        if self.starter.has_factory():
-            return self.start(coroutine)
-        if (task := start_eagerly(self.starter, coroutine)) is not None:
-            self.add(task)
         return task
 
     def add(self, task: asyncio.Task[None]) -> None:

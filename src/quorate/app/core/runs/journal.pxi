@@ -29,7 +29,8 @@ cpdef pack_step(str key, JournalEntry entry, str last_line, bint has_scalars):
 
     ``last_line`` is that of the previous step in this form, or empty.
     """
-    if not (entry.arguments and is_usual_step(entry) and entry.name == key[: key.rfind("#")]):
+    cdef str name = entry.name
+    if not (entry.arguments and is_usual_step(entry) and key.rfind("#") == len(name) and key.startswith(name)):
         return None
     cdef str line = entry.line
     cdef Py_ssize_t colon = line.rfind(":")

@@ -10,17 +10,53 @@ cdef extern from *:
     }
     #define swap_first_iteration(hook) quorate_swap_hook(&PyThreadState_Get()->async_gen_firstiter, hook)
     #define swap_finalizer(hook) quorate_swap_hook(&PyThreadState_Get()->async_gen_finalizer, hook)
+
+    /* Before Python 3.12, asyncio._set_running_loop() makes a system call for each new holder of the loop. This puts
+       another loop into the holder of the running one, and returns 0 if there is no such holder. */
+    static int quorate_swap_loop(PyObject *key, PyObject *running, PyObject *loop) {
+    #if PY_VERSION_HEX < 0x030C0000
+        typedef struct { PyObject_HEAD PyObject *loop; } Holder;
+        PyObject *table = PyThreadState_GetDict(), *holder = table ? PyDict_GetItem(table, key) : NULL;
+        int is_holder = holder != NULL && strcmp(Py_TYPE(holder)->tp_name, "_RunningLoopHolder") == 0;
+        if (is_holder && running != Py_None && ((Holder *)holder)->loop == running) {
+            Py_SETREF(((Holder *)holder)->loop, Py_NewRef(loop));
+            return 1;
+        }
+    #endif
+        return 0;
+    }
+
+    /* What sys._getframe() and sys.exc_info()[1] return. */
+    static PyObject *quorate_innermost_frame(void) {
+        PyObject *frame = (PyObject *)PyEval_GetFrame();
+        return Py_NewRef(frame == NULL ? Py_Ellipsis : frame);
+    }
+    static PyObject *quorate_handled_error(void) {
+        PyObject *type, *error, *traceback;
+        PyErr_GetExcInfo(&type, &error, &traceback);
+        Py_XDECREF(type);
+        Py_XDECREF(traceback);
+        return error == NULL ? Py_NewRef(Py_None) : error;
+    }
     """
+    bint quorate_swap_loop(object key, object running, object loop)
+    object quorate_innermost_frame()
+    object quorate_handled_error()
     object swap_first_iteration(object hook)
     object swap_finalizer(object hook)
 
 cdef object SET_RUNNING_LOOP = asyncio._set_running_loop, CURRENT_TASK = asyncio.current_task
 if sys.version_info < (3, 12):  # there it is a Python function around this table
     CURRENT_TASK = asyncio.tasks._current_tasks.get
-cdef object GET_ERROR = sys.exc_info, GET_FRAME = sys._getframe
+cdef object GET_FRAME = sys._getframe, RUNNING_LOOP_KEY = sys.intern("__asyncio_running_event_loop__")
 
 CALLBACKS_MAX = 200_000  # between two outcomes; code that polls with asyncio.sleep(0) would block its worker
 cdef str KEEPS_YIELDING = "run() keeps yielding without a step: wait for a step, a signal or self.sleep() instead"
+
+
+cdef inline replace_running_loop(object running, object loop):
+    if not quorate_swap_loop(RUNNING_LOOP_KEY, running, loop):
+        SET_RUNNING_LOOP(loop)
 
 
 @cython.final
@@ -49,10 +85,10 @@ cdef class BaseRunLoop:
     cdef enter(self):
         """Take the place of the worker's loop."""
         self.outer_task = CURRENT_TASK(self.outer)
-        self.outer_frame, self._outer_error = GET_FRAME(), (<tuple>GET_ERROR())[1]
+        self.outer_frame, self._outer_error = quorate_innermost_frame(), quorate_handled_error()
         if self.outer_task is not None:  # since Python 3.14, a thread has one current task for all loops
             LEAVE_TASK(self.outer, self.outer_task)
-        SET_RUNNING_LOOP(self)
+        replace_running_loop(self.outer, self)
         self.outer_finalizer = swap_finalizer(self._close_generator)
         self.outer_first_iteration = swap_first_iteration(None)
 
@@ -61,7 +97,7 @@ cdef class BaseRunLoop:
         swap_first_iteration(self.outer_first_iteration)
         swap_finalizer(self.outer_finalizer)
         self.outer_task = self.outer_first_iteration = self.outer_finalizer = self.outer_frame = self._outer_error = None
-        SET_RUNNING_LOOP(self.outer)
+        replace_running_loop(self, self.outer)
         if task is not None:
             ENTER_TASK(self.outer, task)
 

@@ -5,7 +5,7 @@ from quorate.app.workflows.attempts.engine cimport Engine
 from quorate.app.workflows.journal.stored cimport StoredRun
 from quorate.app.workflows.machine.events cimport AttemptResult
 
-cdef object current
+cdef object current, time, STORED_BYTES_MAX
 
 
 cdef class Site:

@@ -15,6 +15,8 @@ cdef class Engine:
     cdef public bint is_stopping, replays_always
     cdef bint _has_system_clock
     cdef list _ready
+    cdef object _starter
 
     cpdef double now(self)
+    cpdef start_eagerly(self, coroutine)
     cpdef schedule(self, run)

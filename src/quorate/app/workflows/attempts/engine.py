@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Container, Mapping, Sequence
-from typing import Final, Protocol
+from collections.abc import Callable, Container, Coroutine, Mapping, Sequence
+from typing import Any, Final, Protocol
 
 from quorate.app.calling.caller import Caller
-from quorate.app.core._core import THREADS, new_message_id
+from quorate.app.core._core import THREADS, new_message_id, start_eagerly
 from quorate.app.core.records.failures import RecentCalls
 from quorate.app.core.records.runs import AttemptToken, RunRecord
 from quorate.app.delivery.dispatcher import Dispatcher
@@ -65,6 +65,7 @@ class Engine:
         self._has_system_clock = type(self.clock) is Clock
         self.deadlines: Final = host.environment.deadlines
         self.tasks: Final = host.environment.tasks
+        self._starter = self.tasks.starter
         self.busy: Final[dict[BusyRun, None]] = {}
         """The runs that have work to do now. A test waits for them."""
         self.is_stopping = False
@@ -128,6 +129,17 @@ class Engine:
     def new_trial(self, program: Program, id: str, record: RunRecord) -> TrialReplay:
         """See :class:`Surroundings`."""
         return TrialReplay(program, id, record, self.runtime, self.resources[program])
+
+    def start_eagerly(self, coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None] | None:
+        """Start a task, and take its first step now, outside of any task. Returns None if that was the last.
+
+        A program's task factory has to see the task, which then starts in the next pass of the event loop.
+        """
+        if self._starter.has_factory():
+            return self.tasks.start(coroutine)
+        if (task := start_eagerly(self._starter, coroutine)) is not None:
+            self.tasks.add(task)
+        return task
 
     def schedule(self, run: BusyRun) -> None:
         """Advance a run in the next pass of the event loop, outside of any task."""

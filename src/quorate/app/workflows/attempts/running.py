@@ -67,7 +67,7 @@ class RunningAttempts(Site):
             permits.inherited.discard(step.key)
         attempt = Attempt(self, instance, step, entry, is_inherited, tickets or ())
         self.by_key[step.key] = attempt
-        attempt.task = self.engine.tasks.start_eagerly(attempt.run())
+        attempt.task = self.engine.start_eagerly(attempt.run())
 
     def collect(self, key: str, entry: JournalEntry, is_abandoned: bool) -> None:
         """Wait for an attempt that goes on in another worker."""
@@ -114,7 +114,7 @@ class RunningAttempts(Site):
 
     def when_unused(self, instance: object, function: Callable[[], None]) -> None:
         """Call a function as soon as no step is executing on an instance of the workflow."""
-        for attempt in (*self.by_key.values(), *self._dropped):
+        for attempt in (*self.by_key.values(), *self._dropped) if self.by_key or self._dropped else ():
             is_user = isinstance(attempt, Attempt) and attempt.instance is instance and attempt.is_executing
             if is_user and attempt.task is not None and not attempt.task.done():
                 attempt.task.add_done_callback(lambda _: self.when_unused(instance, function))

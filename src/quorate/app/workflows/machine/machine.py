@@ -25,10 +25,17 @@ def step(run: RunState, event: RunEvent, now: float) -> Decision:
 
 
 def holdings_of(run: RunState) -> Holdings:
-    """Return what a run holds."""
+    """Return what a run holds. It is the same object as long as that stays the same."""
     is_active = run.awaits is not None or run.phase in _ACTIVE
     is_busy = is_active and (run.awaits is not None or run.phase != "resting")
-    return Holdings(is_active, is_busy, run.alarm, run.permits, run.problems)
+    held = run.holdings
+    if (
+        held is None
+        or (held.is_active != is_active or held.is_busy != is_busy or held.alarm != run.alarm)
+        or (held.permits is not run.permits or held.problems is not run.problems)
+    ):
+        held = run.holdings = Holdings(is_active, is_busy, run.alarm, run.permits, run.problems)
+    return held
 
 
 def wanted_rows(run: RunState) -> Wanted | None:

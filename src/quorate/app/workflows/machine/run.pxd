@@ -2,6 +2,7 @@ cimport cython
 
 from quorate.app.core._core cimport BaseReplay, RunRecord
 from quorate.app.workflows.journal.commit cimport RunCommit
+from quorate.app.workflows.machine.decision cimport Holdings
 from quorate.app.workflows.machine.steps cimport OpenStep, OpenSteps
 
 
@@ -16,6 +17,7 @@ cdef class RunState:
     cdef public object awaits, waits, repair, permits, problems
     cdef public OpenSteps steps
     cdef public Py_ssize_t position, loaded_at
+    cdef public Holdings holdings
     cdef public tuple first_parent
     cdef public list storing, outcomes, actions
     cdef public bint is_inherited, is_late

@@ -44,7 +44,7 @@ from quorate.app.core.records.runs import JournalEntry, RunRecord
 from quorate.app.stats.problems import FailingStep
 from quorate.app.workflows.journal.commit import RunCommit
 from quorate.app.workflows.journal.records import Parent
-from quorate.app.workflows.machine.decision import Action, AskForTurn, LoadCode, LookAgain, Unload
+from quorate.app.workflows.machine.decision import Action, AskForTurn, Holdings, LoadCode, LookAgain, Unload
 from quorate.app.workflows.machine.events import RunEvent
 from quorate.app.workflows.machine.steps import OpenStep, OpenSteps
 from quorate.app.workflows.machine.waits import Waits
@@ -152,9 +152,9 @@ class RunState:
     """One run under one owner. ``value_max`` and ``entries_max`` bound a value and the entries of a commit."""
 
     __slots__ = (
-        "actions", "alarm", "awaits", "code", "commit", "entries_max", "epoch", "first_parent", "id", "is_inherited",
-        "is_late", "loaded_at", "now", "outcomes", "permits", "phase", "position", "problems", "program", "record",
-        "repair", "rests_until", "shown", "steps", "storing", "value_max", "waits", "world",
+        "actions", "alarm", "awaits", "code", "commit", "entries_max", "epoch", "first_parent", "holdings", "id",
+        "is_inherited", "is_late", "loaded_at", "now", "outcomes", "permits", "phase", "position", "problems",
+        "program", "record", "repair", "rests_until", "shown", "steps", "storing", "value_max", "waits", "world",
     )  # fmt: skip
 
     def __init__(
@@ -194,6 +194,7 @@ class RunState:
         """Its row, if this machine has written it. Then the end of the run need not read it."""
 
         # See Holdings.
+        self.holdings: Holdings | None = None
         self.alarm = math.inf
         self.permits: Container[str] | None = () if record is None else None
         self.problems: Mapping[str, FailingStep] | None = NO_PROBLEMS if record is None else None

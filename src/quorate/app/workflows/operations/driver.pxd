@@ -8,6 +8,9 @@ from quorate.app.workflows.machine.decision cimport Decision, Holdings
 from quorate.app.workflows.machine.machine cimport holdings_of, step, wanted_rows
 from quorate.app.workflows.machine.run cimport RunState
 
+cdef object AttemptsEnded, Committed, partial
+cdef dict _PERFORMERS
+
 
 @cython.final
 cdef class Driver:

@@ -8,12 +8,12 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import functools
 import itertools
 import logging
 import math
 import time
 from collections.abc import Awaitable, Callable, Container, Coroutine, Iterator
+from functools import partial
 from typing import Any, Final
 
 from quorate.app.core.records.runs import INPUT, RUNNING, TIMER, JournalEntry
@@ -30,7 +30,7 @@ from quorate.app.workflows.machine import decision as actions
 from quorate.app.workflows.machine import events
 from quorate.app.workflows.machine.commits import WAITS_SHOWN
 from quorate.app.workflows.machine.decision import Decision, Holdings
-from quorate.app.workflows.machine.events import RunEvent
+from quorate.app.workflows.machine.events import AttemptsEnded, Committed, RunEvent
 from quorate.app.workflows.machine.machine import holdings_of, step, wanted_rows
 from quorate.app.workflows.machine.run import RunState
 from quorate.app.workflows.machine.waits import entry_of
@@ -122,7 +122,7 @@ class Driver:
         if self._commit is not None:
             self._watch_request()
         while (event := self._next_event()) is not None:
-            if self._has_turn and type(event) is events.Committed:  # only now, so that no request overtakes this event
+            if self._has_turn and type(event) is Committed:  # only now, so that no request overtakes this event
                 self._engine.failing_since = None
                 self._end_turn()
             try:
@@ -151,7 +151,7 @@ class Driver:
                 return event
             if attempts.ended:
                 ended, attempts.ended = attempts.ended, []
-                return events.AttemptsEnded(ended)
+                return AttemptsEnded(ended)
         if self._events:
             return self._events.pop(0)
         return self._take_turn() if self._wants_turn else None
@@ -161,7 +161,7 @@ class Driver:
         if self.stored.state.refusal is None:
             self._is_closing = True
             return events.Close(attempts.executing(), self._may_hand_over())
-        ends = [event for event in self._events if isinstance(event, (events.Abort, events.Committed))]
+        ends = [event for event in self._events if isinstance(event, (events.Abort, Committed))]
         if type(self.run.awaits) is RunCommit and not ends:
             return None
         return next((event for event in ends if isinstance(event, events.Abort)), events.Abort(None))
@@ -183,7 +183,8 @@ class Driver:
             self._hold = self._activation.hold(self)
         for action in decision.actions:
             _PERFORMERS[type(action)](self, action)
-        self._hold_only(holds)
+        if holds is not self._held:
+            self._hold_only(holds)
 
     def _start(self, work: Coroutine[Any, Any, object]) -> None:
         """Do something that waits in a task. If it fails, the machine is told."""
@@ -255,7 +256,7 @@ class Driver:
             if not self.stored.can_write(commit):
                 self._start(self._write(commit))
                 return
-            self.stored.submit(commit).callbacks.append(functools.partial(self._on_commit, commit))
+            self.stored.submit(commit).callbacks.append(partial(self._on_commit, commit))
         except BaseException:
             self.stored.state.mark_stale()
             raise
@@ -276,7 +277,7 @@ class Driver:
                 self.stored.outputs.wake_readers()
 
     def _on_commit(self, commit: RunCommit, error: BaseException | None) -> None:
-        self._send(events.Committed(commit) if error is None else events.Abort(error))
+        self._send(Committed(commit) if error is None else events.Abort(error))
 
     def _watch_request(self) -> None:
         async def wait(commit: RunCommit) -> None:
@@ -286,7 +287,7 @@ class Driver:
         commit, self._commit, state = self._commit, None, self.stored.state
         assert commit is not None, "a request has made it"
         if state.pending is not None and not state.key.transaction:
-            state.pending.callbacks.append(functools.partial(self._on_commit, commit))
+            state.pending.callbacks.append(partial(self._on_commit, commit))
         elif self.stored.is_durable():
             self._on_commit(commit, None)
         else:
@@ -337,7 +338,7 @@ class Driver:
         await self._in_turn(use_turn)
         self._engine.failing_since = None
         for commit in commits:
-            self._send(events.Committed(commit))
+            self._send(Committed(commit))
 
     async def _in_turn(self, function: Callable[[], Awaitable[None]]) -> None:
         async def run() -> None:
