@@ -164,10 +164,12 @@ def main() -> None:
         run(importlib.import_module("peers.durable.commits").print_commits(load))
     if "production" in options.only:
         rivals = {"quorate": ""} | {name: program for name, program in peers.items() if name != "temporal"}
-        run(importlib.import_module("peers.durable.production").print_production(rivals, options.rounds, load))
+        production = importlib.import_module("peers.durable.production")
+        rounds = ([run(production.measure(*system, load)) for system in rivals.items()] for _ in range(options.rounds))
+        production.print_production(list(map(dict, rounds)))
     if "features" in options.only:
         features = importlib.import_module("peers.durable.features")
-        run(features.print_features(options.rounds, options.feature, options.stores))
+        run(features.print_features(3 * options.rounds, options.feature, options.stores))
 
 
 if __name__ == "__main__":

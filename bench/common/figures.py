@@ -138,7 +138,7 @@ def with_current_rates(readme: str) -> str:
     """Replace the rate of stored calls, and that of workflows in production, in the README."""
     calls = {row[0]: row[1] for row in map(cells, tables("stored-state.md")[0].splitlines())}
     systems, _, three_steps, *_ = map(cells, tables("workflows.md")[7].splitlines())
-    runs = {system.partition(" ")[0]: rate for system, rate in zip(systems, three_steps, strict=True)}
+    runs = {system.partition(" ")[0]: rate for system, rate in zip(systems[:-1], three_steps, strict=False)}
     for label, ours, theirs in (
         ("stored calls a second", calls["64 keys"], calls.get("Restate, 64 keys")),
         ("workflows of three steps a second", runs["Quorate"], runs.get("Restate")),

@@ -1,13 +1,14 @@
 """What the features of production add to a run of three steps: the processor time of a worker with local callers.
 
-All variants take short turns in one process, so the machine need not be quiet. A turn lasts until its messages are
-delivered and removed. Each ratio is the median of the rounds' own ratios.
+All variants take short turns in one process, in changing order, so the machine need not be quiet. A turn lasts until
+its messages are delivered and removed. Each ratio is the median of the rounds' own ratios.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import random
 import statistics
 import time
 import uuid
@@ -108,7 +109,8 @@ async def measure(url: str, names: Sequence[str], rounds: int) -> dict[str, tupl
     async with contextlib.AsyncExitStack() as stack:
         for one in app, measured, traced:
             await stack.enter_async_context(one.run(url, ttl=30))
-        turns = [{name: await take_turn(VARIANTS[name]) for name in names} for _ in range(rounds + 1)][1:]
+        orders = [random.Random(number).sample(names, len(names)) for number in range(rounds + 1)]
+        turns = [{name: await take_turn(VARIANTS[name]) for name in order} for order in orders][1:]
     return {
         name: (
             1e6 * statistics.median(turn[name] for turn in turns),

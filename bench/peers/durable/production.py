@@ -46,11 +46,10 @@ async def measure(name: str, program: str, load: Load) -> tuple[str, dict[str, f
             return system.name, rates
 
 
-async def print_production(systems: dict[str, str], rounds: int, load: Load) -> None:
+def print_production(results: list[dict[str, dict[str, float]]]) -> None:
     """Print the medians of some rounds. A ratio is the median of the rounds' own ratios."""
-    results = [dict([await measure(*system, load) for system in systems.items()]) for _ in range(rounds)]
     print(f"| {CALLERS} callers, runs a second | {' | '.join(results[0])} | Quorate / best peer |")
-    print(f"|---|{'---:|' * (len(systems) + 1)}")
+    print(f"|---|{'---:|' * (len(results[0]) + 1)}")
     for workload, label in ROWS.items():
         rates = [[system.get(workload, 0.0) for system in result.values()] for result in results]
         medians = [f"{statistics.median(column):,.0f}" if any(column) else "–" for column in zip(*rates, strict=True)]
