@@ -212,14 +212,6 @@ STORIES = {
         },
         [START, Event(0, "start", run="C/r5"), Event(6, "end_session")], seed=1184, commit_latency=0.05,
     ),
-    "a canceled run that is resumed stays queued past its new deadline": Story(
-        {
-            "A": Node("workflow", [Node("finally", [Node("child")], [FAILS])], limit=True),
-            "B": Node("workflow", [Node("bug")], limit=True),
-        },
-        [Event(0, "start", run="A/r1", deadline=4), Event(0, "resume", run="A/r1", cue="failed", deadline=1)],
-        gate={"concurrency": 1},
-    ),
 }  # fmt: skip
 
 

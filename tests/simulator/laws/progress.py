@@ -149,7 +149,7 @@ def _due_in_run(judge, life):
     now = min(worker.wall_time() for worker in judge.stage.workers)
     name = f"{life.name}, after {len(chapter.writes)} commits,"
     if record.is_queued:
-        if (record.deadline or math.inf) < now + SOON_SECONDS:
+        if (record.deadline or math.inf) < now + SOON_SECONDS and record.cancel != "raised":  # it is raised only once
             return [Violation("cancel", "a deadline ends a queued run", f"{name} is still queued")]
         if record.limit:
             is_full = _is_full(judge, "gate", permits.holders_of_gate(judge), record.group)

@@ -190,6 +190,7 @@ class BaseMethod:
     is_cast: bool
     is_stream: bool
     is_exactly_once: bool
+    tolerates_duplicates: bool
     _has_records: bool
     encode_result: Callable[[Any], bytes]
     _names: list[str]

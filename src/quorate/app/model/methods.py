@@ -242,7 +242,7 @@ class Method(BaseMethod):
         assert mark is not None, "only marked functions are methods"
         self.component = component
         self.name = "start" if hasattr(function, _STARTS_RUN) else name  # middleware sees one way to start a run
-        self.tolerates_duplicates: Final = hasattr(function, _TOLERATES_DUPLICATES)
+        self.tolerates_duplicates = hasattr(function, _TOLERATES_DUPLICATES)
         self.kind, self.idempotent, self.timeout, self.retention, self.retry, self.uses_thread = mark
         self.encode: Final = codec.encode
         self.codec: Final = codec

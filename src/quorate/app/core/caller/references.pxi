@@ -52,7 +52,7 @@ cdef class BaseMethod:
     cdef public object component, name, shown, timeout, retention, retry, function, signature
     cdef public list keywords, _names
     cdef public dict _defaults
-    cdef public bint is_read, is_cast, is_stream, is_exactly_once, _has_records
+    cdef public bint is_read, is_cast, is_stream, is_exactly_once, tolerates_duplicates, _has_records
     cdef public object encode_result, _encode_arguments, _decode_exact, _decode_result
 
     start = decode_arguments = _bind = _without_dropped = _cannot_encode = _too_long = _misfit = abstract

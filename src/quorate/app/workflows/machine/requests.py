@@ -259,13 +259,13 @@ def _cancel_queued(run: RunState, event: CancelRequest | DeadlinePassed) -> None
     """A run that has never begun ends at once, without running any code.
 
     One that is queued again, after a repair or a restart, may have something to undo. It leaves the queue, and gets the
-    cancel as a running one does, without a permit. If it has had its cancel already, it finishes its clean-up in that
-    way. Until the app has the newest forms, it ends at once too.
+    cancel as a running one does, without a permit. Until the app has the newest forms, it ends at once too.
     """
     has_begun = run.record.admitted or run.record.repairs
     if has_begun and run.world.has_newest_forms:
-        leave_limit(run)
-        _begin(run)
+        if not run.record.cancel:  # a run that has caught its cancel must not escape its limit by a second one
+            leave_limit(run)
+            _begin(run)
         _request_cancel(run, event)
     else:
         reason = " because its deadline has passed" if isinstance(event, DeadlinePassed) else ""
