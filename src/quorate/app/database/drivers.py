@@ -1,0 +1,412 @@
+"""One interface to the connections and pools of asyncpg, psycopg 3, SQLAlchemy 2 and Django.
+
+A driver is recognized by the names of its classes, so it is imported only by a program that uses it already. Statements
+have ``?`` as their placeholder, and none depends on the session, so they work through PgBouncer in transaction mode.
+
+A sequence of statements is written once, as a *script*: a generator that yields each statement with its parameters, and
+receives its rows. Sync and async connections both run scripts.
+"""
+
+from __future__ import annotations
+
+import abc
+import contextlib
+import functools
+import itertools
+import re
+from collections.abc import AsyncIterator, Callable, Generator, Iterator, Sequence
+from typing import Any, ClassVar, Final, Literal, TypeAlias, TypeVar, cast
+
+from quorate.errors import ConfigError, InvalidArgument
+
+__all__ = [
+    "ISOLATION_LEVELS", "MISSING_TABLE", "Dialect", "Script", "SqlConnection", "SqlPool", "connection_of", "pool_of",
+    "sqlstate",
+]  # fmt: skip
+
+T = TypeVar("T")
+Dialect: TypeAlias = Literal["postgresql", "sqlite"]
+Rows: TypeAlias = Sequence[Sequence[Any]]
+Script: TypeAlias = Generator[tuple[Any, ...], Rows, T]
+"""Yields ``(text, *parameters)``. The error of a statement is raised by whoever runs the script, and not inside it."""
+
+MISSING_TABLE: Final = "42P01"
+ISOLATION_LEVELS: Final = ("read committed", "repeatable read", "serializable")
+SUPPORTED: Final = "asyncpg or psycopg 3 on PostgreSQL, or SQLAlchemy 2 or Django on PostgreSQL or SQLite"
+_SQLITE_STATES: Final = {"no such table": MISSING_TABLE, "database is locked": "busy", "is locked": "locked"}
+
+
+def sqlstate(error: BaseException) -> str:
+    """Return the SQLSTATE of a driver's error, which SQLAlchemy or Django may have wrapped, or an empty text.
+
+    SQLite has none: its errors are "busy", "locked" or ``MISSING_TABLE``.
+    """
+    library = _library_of(error)
+    if library in ("sqlalchemy", "django"):
+        cause = getattr(error, "orig", None) or error.__cause__
+        return "" if cause is None else sqlstate(cause)
+    if library == "sqlite3":
+        return next((state for text, state in _SQLITE_STATES.items() if text in str(error)), "")
+    return getattr(error, "sqlstate", None) or getattr(error, "pgcode", None) or ""
+
+
+@functools.lru_cache(maxsize=256)
+def _in_style(text: str, paramstyle: str) -> str:
+    """Return a statement with the placeholders of a driver.
+
+    >>> _in_style("SELECT ? % ?", "numeric_dollar"), _in_style("SELECT ? % ?", "format")
+    ('SELECT $1 % $2', 'SELECT %s %% %s')
+    """
+    if paramstyle == "numeric_dollar":
+        numbers = itertools.count(1)
+        return re.sub(r"\?", lambda _: f"${next(numbers)}", text)
+    return text if paramstyle == "qmark" else text.replace("%", "%%").replace("?", "%s")
+
+
+def _check_dialect(name: str) -> Dialect:
+    if name not in ("postgresql", "sqlite"):
+        raise InvalidArgument(f"unsupported database {name!r}: use {SUPPORTED}")
+    return cast(Dialect, name)
+
+
+# Connections
+
+
+class SqlConnection(abc.ABC):
+    """Runs Quorate's statements on ``raw``, which is a connection or a session of a driver."""
+
+    is_async: ClassVar[bool] = False
+
+    def __init__(self, raw: Any) -> None:
+        self.raw = raw
+
+    @property
+    def dialect(self) -> Dialect:
+        """The kind of the database. Raises InvalidArgument for an unsupported one."""
+        return "postgresql"
+
+    @property
+    def is_closed(self) -> bool:
+        """Whether the connection has been closed, or returned to its pool."""
+        return bool(getattr(self.raw, "closed", False))
+
+    @abc.abstractmethod
+    def execute(self, text: str, *parameters: Any) -> Any:
+        """Run a statement, and return its rows. The result of an async connection has to be awaited."""
+
+    async def run(self, script: Script[T]) -> T:
+        """Run a script on an async connection, and return its result."""
+        rows: Any = None
+        while True:
+            try:
+                statement = script.send(rows)
+            except StopIteration as end:
+                return cast(T, end.value)
+            rows = await self.execute(*statement)
+
+    def run_sync(self, script: Script[T]) -> T:
+        """Run a script on a sync connection, and return its result."""
+        rows: Any = None
+        while True:
+            try:
+                statement = script.send(rows)
+            except StopIteration as end:
+                return cast(T, end.value)
+            rows = self.execute(*statement)
+
+
+class _Asyncpg(SqlConnection):
+    is_async = True
+
+    @property
+    def is_closed(self) -> bool:
+        import asyncpg
+
+        try:
+            return bool(self.raw.is_closed())
+        except asyncpg.InterfaceError:  # it is back in its pool
+            return True
+
+    def execute(self, text: str, *parameters: Any) -> Any:
+        return self.raw.fetch(_in_style(text, "numeric_dollar"), *parameters)
+
+
+class _Psycopg(SqlConnection):
+    def execute(self, text: str, *parameters: Any) -> Rows:
+        import psycopg
+
+        with psycopg.Cursor(self.raw, row_factory=psycopg.rows.tuple_row) as cursor:
+            cursor.execute(_in_style(text, "format"), parameters, prepare=False)
+            return cursor.fetchall() if cursor.description else []
+
+
+class _AsyncPsycopg(SqlConnection):
+    is_async = True
+
+    async def execute(self, text: str, *parameters: Any) -> Rows:
+        import psycopg
+
+        async with psycopg.AsyncCursor(self.raw, row_factory=psycopg.rows.tuple_row) as cursor:
+            await cursor.execute(_in_style(text, "format"), parameters, prepare=False)
+            return await cursor.fetchall() if cursor.description else []
+
+
+class _Alchemy(SqlConnection):
+    """A connection or a session."""
+
+    @property
+    def dialect(self) -> Dialect:
+        return _check_dialect((self.raw.get_bind() if hasattr(self.raw, "get_bind") else self.raw).dialect.name)
+
+    def execute(self, text: str, *parameters: Any) -> Any:
+        return self._execute(self.raw, text, parameters)
+
+    @staticmethod
+    def _execute(raw: Any, text: str, parameters: tuple[Any, ...]) -> Any:
+        connection = raw.connection() if hasattr(raw, "get_bind") else raw
+        result = connection.exec_driver_sql(_in_style(text, connection.dialect.paramstyle), parameters)
+        return result.all() if result.returns_rows else []
+
+
+class _AsyncAlchemy(_Alchemy):
+    is_async = True
+
+    def execute(self, text: str, *parameters: Any) -> Any:
+        return self.raw.run_sync(self._execute, text, parameters)
+
+
+class _Django(SqlConnection):
+    @property
+    def dialect(self) -> Dialect:
+        return _check_dialect(self.raw.vendor)
+
+    @property
+    def is_closed(self) -> bool:
+        return bool(self.raw.closed_in_transaction and self.raw.in_atomic_block)  # otherwise Django connects again
+
+    def execute(self, text: str, *parameters: Any) -> Rows:
+        with self.raw.cursor() as cursor:
+            cursor.execute(_in_style(text, "format"), parameters)
+            return cursor.fetchall() if cursor.description else []
+
+
+# Pools
+
+
+class SqlPool(abc.ABC):
+    """Lends the connections of ``raw``, which is the resource that a worker provides for a database."""
+
+    is_async: ClassVar[bool] = False
+    dialect: Dialect = "postgresql"
+
+    def __init__(self, raw: Any) -> None:
+        self.raw = raw
+
+    @abc.abstractmethod
+    def transaction(self, isolation: str | None = None, *, writes: bool = True) -> Any:
+        """Return a context manager, async or not, that yields a :class:`SqlConnection` in a new transaction.
+
+        It commits at the end, and rolls back on any error. ``isolation`` is one of ``ISOLATION_LEVELS``. On SQLite, a
+        transaction that ``writes`` takes the lock for that at once.
+        """
+
+    def reading(self) -> Any:
+        """Do the same for a single read, without a transaction if the driver allows that."""
+        return self.transaction(writes=False)
+
+    def release(self) -> None:  # noqa: B027
+        """Close the connection of the current thread, if the driver keeps one."""
+
+    def _begin(self, isolation: str | None, writes: bool, is_open: Callable[[], bool] = bool) -> Script[None]:
+        """Finish the start of a transaction. SQLite is always serializable, and its driver may not have begun yet."""
+        if self.dialect == "sqlite":
+            if writes and is_open():
+                yield ("ROLLBACK",)
+            if writes:
+                yield ("BEGIN IMMEDIATE",)
+        elif isolation is not None:
+            assert isolation in ISOLATION_LEVELS, "it becomes a part of the statement"
+            yield (f"SET TRANSACTION ISOLATION LEVEL {isolation}",)
+
+
+class _AsyncpgPool(SqlPool):
+    is_async = True
+
+    @contextlib.asynccontextmanager
+    async def transaction(self, isolation: str | None = None, *, writes: bool = True) -> AsyncIterator[SqlConnection]:
+        async with self.raw.acquire() as raw, raw.transaction(isolation=isolation and isolation.replace(" ", "_")):
+            yield _Asyncpg(raw)
+
+    @contextlib.asynccontextmanager
+    async def reading(self) -> AsyncIterator[SqlConnection]:
+        async with self.raw.acquire() as raw:
+            yield _Asyncpg(raw)
+
+
+class _PsycopgPool(SqlPool):
+    @contextlib.contextmanager
+    def transaction(self, isolation: str | None = None, *, writes: bool = True) -> Iterator[SqlConnection]:
+        with self.raw.connection() as raw, raw.transaction():
+            (connection := _Psycopg(raw)).run_sync(self._begin(isolation, writes))
+            yield connection
+
+
+class _AsyncPsycopgPool(SqlPool):
+    is_async = True
+
+    @contextlib.asynccontextmanager
+    async def transaction(self, isolation: str | None = None, *, writes: bool = True) -> AsyncIterator[SqlConnection]:
+        async with self.raw.connection() as raw, raw.transaction():
+            await (connection := _AsyncPsycopg(raw)).run(self._begin(isolation, writes))
+            yield connection
+
+
+class _AlchemyPool(SqlPool):
+    """An engine, which lends connections, or a ``sessionmaker``, which lends sessions."""
+
+    def __init__(self, raw: Any) -> None:
+        super().__init__(raw)
+        self._engine = raw.kw.get("bind") if callable(raw) else raw
+        if not hasattr(self._engine, "connect"):
+            raise InvalidArgument(f"{raw!r} has no engine: create it with bind=engine")
+        self.dialect = _check_dialect(self._engine.dialect.name)
+
+    def _start(self, raw: Any, isolation: str | None, writes: bool) -> None:
+        """Begin a transaction on a sync connection. Closing that rolls back."""
+        if self.dialect == "postgresql" and getattr(raw.connection.dbapi_connection, "autocommit", False):
+            raw.execution_options(isolation_level="READ COMMITTED")
+        raw.begin()
+        _Alchemy(raw).run_sync(self._begin(isolation, writes, lambda: raw.connection.driver_connection.in_transaction))
+
+    @contextlib.contextmanager
+    def transaction(self, isolation: str | None = None, *, writes: bool = True) -> Any:
+        with self._engine.connect() as raw:
+            self._start(raw, isolation, writes)
+            if self.raw is self._engine:
+                yield _Alchemy(raw)
+            else:
+                with self.raw(bind=raw, join_transaction_mode="rollback_only") as session:
+                    yield _Alchemy(session)
+                    session.commit()  # this only flushes
+            raw.commit()
+
+
+class _AsyncAlchemyPool(_AlchemyPool):
+    is_async = True
+
+    @contextlib.asynccontextmanager
+    async def transaction(self, isolation: str | None = None, *, writes: bool = True) -> Any:
+        async with self._engine.connect() as raw:
+            await raw.run_sync(self._start, isolation, writes)
+            if self.raw is self._engine:
+                yield _AsyncAlchemy(raw)
+            else:
+                async with self.raw(bind=raw, join_transaction_mode="rollback_only") as session:
+                    yield _AsyncAlchemy(session)
+                    await session.commit()
+            await raw.commit()
+
+
+class _DjangoPool(SqlPool):
+    """The alias of a database in Django's settings. Each thread has a connection of its own."""
+
+    def __init__(self, raw: str) -> None:
+        super().__init__(raw)
+        try:
+            from django.db import connections
+
+            vendor = connections[raw].vendor
+        except Exception as error:  # Django is missing, not configured, or has no such alias
+            shown = "a URL" if "://" in raw else repr(raw)  # which may have a password
+            raise InvalidArgument(
+                f"{shown} is not the alias of a database of Django ({type(error).__name__}): pass a pool or an engine"
+            ) from None
+        self.dialect, self._connections = _check_dialect(vendor), connections
+
+    @contextlib.contextmanager
+    def transaction(self, isolation: str | None = None, *, writes: bool = True) -> Iterator[SqlConnection]:
+        from django.db.transaction import atomic
+
+        with self.reading() as connection, atomic(self.raw, durable=True):
+            connection.run_sync(self._begin(isolation, writes, lambda: connection.raw.connection.in_transaction))
+            yield connection
+
+    @contextlib.contextmanager
+    def reading(self) -> Iterator[SqlConnection]:
+        raw = self._connections[self.raw]
+        try:
+            yield _Django(raw)
+        finally:
+            if raw.errors_occurred and not raw.in_atomic_block:  # the server may have ended the connection
+                raw.close_if_unusable_or_obsolete()
+
+    def release(self) -> None:
+        self._connections[self.raw].close()
+
+
+# Recognizing a driver
+
+CONNECTIONS: Final[dict[str, Callable[[Any], SqlConnection]]] = {
+    "asyncpg.Connection": _Asyncpg,
+    "asyncpg.PoolConnectionProxy": _Asyncpg,
+    "psycopg.Connection": _Psycopg,
+    "psycopg.AsyncConnection": _AsyncPsycopg,
+    "sqlalchemy.Connection": _Alchemy,
+    "sqlalchemy.Session": _Alchemy,
+    "sqlalchemy.scoped_session": lambda registry: _Alchemy(registry()),
+    "sqlalchemy.AsyncConnection": _AsyncAlchemy,
+    "sqlalchemy.AsyncSession": _AsyncAlchemy,
+    "sqlalchemy.async_scoped_session": lambda registry: _AsyncAlchemy(registry()),
+    "django.BaseDatabaseWrapper": _Django,
+    "django.ConnectionProxy": _Django,
+}
+POOLS: Final[dict[str, Callable[[Any], SqlPool]]] = {
+    "asyncpg.Pool": _AsyncpgPool,
+    "psycopg_pool.ConnectionPool": _PsycopgPool,
+    "psycopg_pool.AsyncConnectionPool": _AsyncPsycopgPool,
+    "sqlalchemy.Engine": _AlchemyPool,
+    "sqlalchemy.sessionmaker": _AlchemyPool,
+    "sqlalchemy.AsyncEngine": _AsyncAlchemyPool,
+    "sqlalchemy.async_sessionmaker": _AsyncAlchemyPool,
+    "builtins.str": _DjangoPool,
+}
+
+
+def _library_of(value: object) -> str:
+    return type(value).__module__.partition(".")[0]
+
+
+@functools.lru_cache(maxsize=64)
+def _name_of(cls: type) -> str:
+    """Return the name of the first supported class among a class and its bases, or else that of the class."""
+    names = [f"{base.__module__.partition('.')[0]}.{base.__name__}" for base in cls.__mro__]
+    return next((name for name in names if name in CONNECTIONS or name in POOLS), names[0])
+
+
+def connection_of(raw: Any) -> SqlConnection:
+    """Wrap an open connection or session of the caller. Raises InvalidArgument for anything else."""
+    if isinstance(raw, SqlConnection):
+        return raw
+    name = _name_of(type(raw))
+    if name in POOLS and not isinstance(raw, str):
+        raise InvalidArgument(f"expected a connection, not a {name}: pass the connection that has your transaction")
+    if name not in CONNECTIONS:
+        raise InvalidArgument(f"unsupported connection of type {name}: use {SUPPORTED}")
+    if (connection := CONNECTIONS[name](raw)).is_closed:
+        raise InvalidArgument(f"the {name} is closed, or back in its pool: use it inside the block that has opened it")
+    return connection
+
+
+def pool_of(raw: Any, database: str) -> SqlPool:
+    """Wrap the pool, engine, ``sessionmaker`` or Django alias for the database with this name. Raises ConfigError."""
+    if isinstance(raw, SqlPool):
+        return raw
+    name = _name_of(type(raw))
+    try:
+        if name in CONNECTIONS:
+            raise InvalidArgument(f"expected a pool or an engine, not a {name}")
+        if name not in POOLS:
+            raise InvalidArgument(f"unsupported pool of type {name}: use {SUPPORTED}")
+        return POOLS[name](raw)
+    except InvalidArgument as error:
+        raise ConfigError(f"cannot use the database {database}: {error}") from None
