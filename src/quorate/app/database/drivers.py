@@ -10,18 +10,20 @@ receives its rows. Sync and async connections both run scripts.
 from __future__ import annotations
 
 import abc
+import asyncio
 import contextlib
 import functools
 import itertools
 import re
 from collections.abc import AsyncIterator, Callable, Generator, Iterator, Sequence
+from concurrent.futures import Executor
 from typing import Any, ClassVar, Final, Literal, TypeAlias, TypeVar, cast
 
 from quorate.errors import ConfigError, InvalidArgument
 
 __all__ = [
-    "ISOLATION_LEVELS", "MISSING_TABLE", "Dialect", "Script", "SqlConnection", "SqlPool", "connection_of", "pool_of",
-    "sqlstate",
+    "ISOLATION_LEVELS", "MISSING_TABLE", "Dialect", "Script", "SqlConnection", "SqlPool", "check_dialect",
+    "connection_of", "pool_of", "sqlstate",
 ]  # fmt: skip
 
 T = TypeVar("T")
@@ -63,7 +65,8 @@ def _in_style(text: str, paramstyle: str) -> str:
     return text if paramstyle == "qmark" else text.replace("%", "%%").replace("?", "%s")
 
 
-def _check_dialect(name: str) -> Dialect:
+def check_dialect(name: str) -> Dialect:
+    """Return the name of a supported kind of database. Raises InvalidArgument for any other."""
     if name not in ("postgresql", "sqlite"):
         raise InvalidArgument(f"unsupported database {name!r}: use {SUPPORTED}")
     return cast(Dialect, name)
@@ -156,7 +159,7 @@ class _Alchemy(SqlConnection):
 
     @property
     def dialect(self) -> Dialect:
-        return _check_dialect((self.raw.get_bind() if hasattr(self.raw, "get_bind") else self.raw).dialect.name)
+        return check_dialect((self.raw.get_bind() if hasattr(self.raw, "get_bind") else self.raw).dialect.name)
 
     def execute(self, text: str, *parameters: Any) -> Any:
         return self._execute(self.raw, text, parameters)
@@ -178,7 +181,7 @@ class _AsyncAlchemy(_Alchemy):
 class _Django(SqlConnection):
     @property
     def dialect(self) -> Dialect:
-        return _check_dialect(self.raw.vendor)
+        return check_dialect(self.raw.vendor)
 
     @property
     def is_closed(self) -> bool:
@@ -213,6 +216,18 @@ class SqlPool(abc.ABC):
     def reading(self) -> Any:
         """Do the same for a single read, without a transaction if the driver allows that."""
         return self.transaction(writes=False)
+
+    async def run(self, script: Script[T], context: Any, thread: Executor | None = None) -> T:
+        """Run a script in the ``context`` of one of those two methods. A sync pool needs a ``thread``."""
+
+        def run_sync() -> T:
+            with context as connection:
+                return cast(T, connection.run_sync(script))
+
+        if not self.is_async:
+            return await asyncio.get_running_loop().run_in_executor(thread, run_sync)
+        async with context as connection:
+            return cast(T, await connection.run(script))
 
     def release(self) -> None:  # noqa: B027
         """Close the connection of the current thread, if the driver keeps one."""
@@ -269,7 +284,7 @@ class _AlchemyPool(SqlPool):
         self._engine = raw.kw.get("bind") if callable(raw) else raw
         if not hasattr(self._engine, "connect"):
             raise InvalidArgument(f"{raw!r} has no engine: create it with bind=engine")
-        self.dialect = _check_dialect(self._engine.dialect.name)
+        self.dialect = check_dialect(self._engine.dialect.name)
 
     def _start(self, raw: Any, isolation: str | None, writes: bool) -> None:
         """Begin a transaction on a sync connection. Closing that rolls back."""
@@ -321,7 +336,7 @@ class _DjangoPool(SqlPool):
             raise InvalidArgument(
                 f"{shown} is not the alias of a database of Django ({type(error).__name__}): pass a pool or an engine"
             ) from None
-        self.dialect, self._connections = _check_dialect(vendor), connections
+        self.dialect, self._connections = check_dialect(vendor), connections
 
     @contextlib.contextmanager
     def transaction(self, isolation: str | None = None, *, writes: bool = True) -> Iterator[SqlConnection]:

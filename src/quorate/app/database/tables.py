@@ -6,13 +6,15 @@ Their names have no schema, so the connection's ``search_path`` finds them, like
 from __future__ import annotations
 
 import contextlib
+import logging
 from collections.abc import Iterator
 from typing import Any, Final
 
 from quorate.app.database.drivers import MISSING_TABLE, Dialect, Script, sqlstate
 from quorate.errors import ConfigError
+from quorate.postgres.rights import privately
 
-__all__ = ["create", "declare", "explaining_missing_tables", "statements"]
+__all__ = ["create", "declare", "explaining_missing_tables", "statements", "warn_of_open_rights"]
 
 COLUMNS: Final = {
     "quorate_outbox": {
@@ -34,16 +36,15 @@ _TYPES: Final[dict[Dialect, dict[str, str]]] = {
     "sqlite": {"serial": "integer", "bytea": "blob"},
 }
 
-_IS_OPEN: Final = "(grantee = 0 OR grantee::regrole::text IN ('anon', 'authenticated'))"
-OPEN_RIGHTS: Final = f"""SELECT DISTINCT c.oid::regclass::text AS name,
-        CASE grantee WHEN 0 THEN 'PUBLIC' ELSE grantee::regrole::text END AS role
-        FROM pg_class c, aclexplode(relacl) WHERE grantee <> relowner AND {_IS_OPEN}
-        AND c.oid IN ({", ".join(f"to_regclass('{table}')" for table in COLUMNS)})"""
-"""The tables on which a role that anybody can use has rights, each with that role."""
-REVOKE: Final = f"""DO $$ DECLARE granted record; BEGIN
-    FOR granted IN {OPEN_RIGHTS}
-    LOOP EXECUTE 'REVOKE ALL ON ' || granted.name || ' FROM ' || granted.role; END LOOP;
-END $$"""
+_REVOKE: Final = "DO $$" + privately("", [*COLUMNS]).replace("'{schema}'", "quote_ident(current_schema())") + "$$"
+# The right to insert is the right to call any method of the app.
+_OPEN_RIGHTS: Final = f"""SELECT DISTINCT role
+    FROM (SELECT rolname::text FROM pg_roles WHERE rolname IN ('anon', 'authenticated') UNION SELECT 'public') r (role),
+        unnest(ARRAY{[*COLUMNS]}) name
+    WHERE has_any_column_privilege(role, to_regclass(name), 'SELECT, INSERT, UPDATE')
+        OR has_table_privilege(role, to_regclass(name), 'DELETE, TRUNCATE')"""
+
+_log = logging.getLogger("quorate.app")
 
 
 def statements(dialect: Dialect) -> list[str]:
@@ -58,7 +59,7 @@ def statements(dialect: Dialect) -> list[str]:
         texts.append(f"CREATE TABLE IF NOT EXISTS {table} (\n    {body}\n)")
     for index, (table, names) in INDEXES.items():
         texts.append(f"CREATE INDEX IF NOT EXISTS {index} ON {table} ({', '.join(names)})")
-    return [*texts, REVOKE] if dialect == "postgresql" else texts
+    return [*texts, _REVOKE] if dialect == "postgresql" else texts
 
 
 def create(dialect: Dialect) -> Script[None]:
@@ -67,6 +68,17 @@ def create(dialect: Dialect) -> Script[None]:
         yield ("SELECT 1 FROM pg_advisory_xact_lock(hashtext('quorate'), hashtext('quorate_outbox'))",)
     for text in statements(dialect):
         yield (text,)
+
+
+def warn_of_open_rights(dialect: Dialect, database: str) -> Script[None]:
+    """Log a warning if a role that anybody can use has rights on the tables."""
+    if dialect == "postgresql" and (rows := (yield (_OPEN_RIGHTS,))):
+        roles = ", ".join(sorted(row[0] for row in rows)).replace("public", "PUBLIC")
+        _log.warning(
+            "Quorate's tables in the database %s are open to %s, and the right to insert is the right to call the app. "
+            "Have their owner run: REVOKE ALL ON %s FROM %s;",
+            database, roles, ", ".join(COLUMNS), roles,
+        )  # fmt: skip
 
 
 def declare(metadata: Any) -> list[Any]:
@@ -88,7 +100,8 @@ def declare(metadata: Any) -> list[Any]:
         ]  # fmt: skip
         indexes = [sa.Index(index, *names) for index, (table, names) in INDEXES.items() if table == name]
         known[name] = sa.Table(name, metadata, *columns, *indexes)
-        sa.event.listen(known[name], "after_create", sa.DDL(REVOKE).execute_if(dialect="postgresql"))
+        revoke = sa.DDL(_REVOKE.replace("%", "%%"))  # type: ignore[no-untyped-call]
+        sa.event.listen(known[name], "after_create", revoke.execute_if(dialect="postgresql"))
     return [known[name] for name in COLUMNS]
 
 

@@ -1,0 +1,179 @@
+"""``app.database(name)``: sends messages in the team's transactions, from any process, and declares the tables."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import re
+from collections.abc import Awaitable, Callable, Coroutine, Mapping
+from types import SimpleNamespace
+from typing import Any, Final, Literal, ParamSpec, TypeVar, final, overload
+
+import msgspec
+
+from quorate.app.calling.detached import DetachedCaller
+from quorate.app.core._core import BaseKeyState, BaseStateView, new_message
+from quorate.app.core.durations import CALL_TIMEOUT
+from quorate.app.core.records.head import EMPTY
+from quorate.app.core.records.messages import StoredMessage
+from quorate.app.database import rows, tables
+from quorate.app.database.drivers import SqlConnection, SqlPool, check_dialect, connection_of, pool_of
+from quorate.app.database.relay import define_relay, is_callable
+from quorate.app.model.clock import Clock
+from quorate.app.model.definition import Declarer, Definition
+from quorate.app.model.functions import now
+from quorate.app.model.resources import Resources
+from quorate.app.workflows.handle import WorkflowHandle
+from quorate.app.workflows.journal.records import StartOptions
+from quorate.errors import ConfigError, InvalidArgument, LimitExceeded
+
+__all__ = ["Database"]
+
+P = ParamSpec("P")
+H = TypeVar("H", bound=WorkflowHandle[Any, Any])
+
+ARGUMENTS_BYTES_MAX: Final = 1_000_000
+"""The message of a row has to fit into one value of the app's store, which the sender does not know."""
+_STARTS: Final = ("start", "start_with", "execute")
+_FOR_SENT_RUNS: Final = DetachedCaller(missing="wait")
+
+
+@final
+class Database:
+    """The team's own database, which :meth:`App.database` declares. Workers provide it as the resource ``name``."""
+
+    def __init__(self, app: Declarer, name: str, definitions: Mapping[str, Definition]) -> None:
+        if not (isinstance(name, str) and re.fullmatch(r"[A-Za-z0-9_-]{1,64}", name)):
+            shown = "URL" if "://" in str(name) else repr(name)  # which may have a password
+            raise ConfigError(f"invalid name of a database {shown}: use 1 to 64 letters, digits, '-' and '_'")
+        self.name: Final = name
+        self.definition: Final = define_relay(app, name)
+        self._app = app
+        self._definitions = definitions
+        # Messages are checked and encoded for the state of their sender, which here is the relay without a store.
+        slot = SimpleNamespace(storage=SimpleNamespace(store=None, window=None, clock=Clock()))
+        self._sender: Any = BaseStateView(BaseKeyState(slot, None, name, EMPTY), self.definition)  # type: ignore
+
+    @overload
+    async def send(
+        self, connection: Any, method: Callable[P, Coroutine[Any, Any, H]], /, *arguments: P.args, **named: P.kwargs
+    ) -> H: ...
+    @overload
+    async def send(
+        self, connection: Any, method: Callable[P, Awaitable[Any]], /, *arguments: P.args, **named: P.kwargs
+    ) -> Any: ...
+    async def send(self, connection: Any, method: Callable[..., Any], /, *arguments: Any, **named: Any) -> Any:
+        """Send a message if and only if a transaction commits: ``await shop.send(connection, resize.start, path)``.
+
+        * ``connection``: an async connection or session. Without an open transaction, its driver says when it commits.
+        * ``method``: the ``start`` of a task or a run, or an idempotent method, as for :meth:`Component.send`.
+        * ``arguments``, ``named``: the arguments of that method. ``after=`` and ``deadline=`` count from now.
+
+        This inserts one row, and needs neither a worker nor a running app. Returns the handle of a run that it starts,
+        whose ``result()`` also waits for the delivery, and otherwise None.
+
+        Raises InvalidArgument if the connection, the method or its arguments do not fit, LimitExceeded if they are too
+        large, ConfigError if the table is missing, and the other errors of the driver.
+        """
+        sql, message = self._prepare(connection, True, method, arguments, named)
+        with tables.explaining_missing_tables(self.name):
+            await sql.run(rows.insert(self._app.name, message))
+        return self._handle_of(message, method)
+
+    @overload
+    def send_sync(
+        self, connection: Any, method: Callable[P, Coroutine[Any, Any, H]], /, *arguments: P.args, **named: P.kwargs
+    ) -> H: ...
+    @overload
+    def send_sync(
+        self, connection: Any, method: Callable[P, Awaitable[Any]], /, *arguments: P.args, **named: P.kwargs
+    ) -> Any: ...
+    def send_sync(self, connection: Any, method: Callable[..., Any], /, *arguments: Any, **named: Any) -> Any:
+        """Do the same as :meth:`send` on a sync ``connection``, with ``method``, ``arguments`` and ``named``.
+
+        Raises the same errors.
+        """
+        sql, message = self._prepare(connection, False, method, arguments, named)
+        with tables.explaining_missing_tables(self.name):
+            sql.run_sync(rows.insert(self._app.name, message))
+        return self._handle_of(message, method)
+
+    def _prepare(
+        self, connection: Any, is_async: bool, method: Any, arguments: tuple[Any, ...], named: dict[str, Any]
+    ) -> tuple[SqlConnection, StoredMessage]:
+        sql = connection_of(connection)
+        if sql.is_async is not is_async:
+            kind, call = ("async", "await {}.send") if sql.is_async else ("sync", "{}.send_sync")
+            raise InvalidArgument(f"the connection is {kind}: write `{call.format(self.name)}(connection, ...)`")
+        check_dialect(sql.dialect)
+        if (create := getattr(method, "__quorate_message__", None)) and hasattr(method, "__self__"):
+            message: StoredMessage = create(method.__self__, self._sender, *arguments, **named)
+        else:
+            message = new_message(self._sender, method, arguments, named)
+        definition, data = self._definitions.get(message.component), message.arguments
+        if definition is None or not is_callable(definition, message.method):
+            raise InvalidArgument(
+                f"cannot send to {method!r}: expected a method that the app {self._app.name} declares"
+            )
+        if len(data) > ARGUMENTS_BYTES_MAX:
+            raise LimitExceeded(
+                f"{message.component}.{message.method}(): arguments of {len(data)} bytes are too long: at most "
+                f"{ARGUMENTS_BYTES_MAX} bytes fit into a row; store the data elsewhere and pass a reference to it"
+            )
+        sent_at, headers = now().timestamp(), self._app.extensions.outgoing_headers()
+        if definition.is_workflow and message.method == "start_with":
+            data = _counted_from(sent_at, data)
+        return sql, msgspec.structs.replace(message, arguments=data, sent_at=sent_at, headers=headers)
+
+    def _handle_of(self, message: StoredMessage, method: Any) -> WorkflowHandle[Any, Any] | None:
+        definition = self._definitions[message.component]
+        if not (definition.is_workflow and message.method in _STARTS):
+            return None
+        timeout = getattr(method.__self__, "timeout", CALL_TIMEOUT)
+        return WorkflowHandle(definition, _FOR_SENT_RUNS, message.key, definition.slot_of(message.key), timeout, None)
+
+    def schema(self, dialect: Literal["postgresql", "sqlite"] = "postgresql") -> list[str]:
+        """Return the statements that create Quorate's tables in this ``dialect``. They may be repeated.
+
+        Raises InvalidArgument for another dialect.
+        """
+        return tables.statements(check_dialect(dialect))
+
+    async def create_tables(self, pool: Any) -> None:
+        """Create Quorate's tables, unless they exist, and revoke the rights of roles that anybody can use.
+
+        ``pool`` is a pool or an engine, sync or async, as the workers provide it. Raises ConfigError for anything else.
+        """
+        sql = pool_of(pool, self.name)
+        if sql.is_async:
+            await sql.run(tables.create(sql.dialect), sql.transaction())
+        else:
+            await asyncio.to_thread(self.create_tables_sync, sql)
+
+    def create_tables_sync(self, pool: Any) -> None:
+        """Do the same as :meth:`create_tables` without an event loop. Raises ConfigError unless ``pool`` is sync."""
+        if (sql := pool_of(pool, self.name)).is_async:
+            raise ConfigError(f"the pool is async: write `await {self.name}.create_tables(pool)`")
+        with contextlib.ExitStack() as stack:
+            stack.callback(sql.release)
+            stack.enter_context(sql.transaction()).run_sync(tables.create(sql.dialect))
+
+    def tables(self, metadata: Any) -> list[Any]:
+        """Add Quorate's tables to SQLAlchemy's ``metadata``, where Alembic finds them, and return them."""
+        return tables.declare(metadata)
+
+    def _find_pool(self, resources: Resources) -> SqlPool:
+        """Return the resource of a worker. Raises ConfigError."""
+        return pool_of(resources.named("database", self.name), self.name)
+
+    def __repr__(self) -> str:
+        return f"<Database {self.name}>"
+
+
+def _counted_from(moment: float, data: bytes) -> bytes:
+    """Return the arguments of ``start_with`` with the time from which their durations count."""
+    input, encoded, *notes = msgspec.msgpack.decode(data, type=list[msgspec.Raw])
+    options = msgspec.msgpack.decode(encoded, type=StartOptions)
+    if not options.after and options.deadline is None:
+        return data
+    return msgspec.msgpack.encode([input, msgspec.structs.replace(options, since=moment), *notes])
