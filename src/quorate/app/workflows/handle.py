@@ -12,7 +12,7 @@ from collections.abc import Coroutine
 from dataclasses import dataclass
 from datetime import timedelta
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, final, overload
+from typing import TYPE_CHECKING, Any, Final, Generic, Literal, TypeVar, final, overload
 
 import msgspec
 
@@ -26,6 +26,7 @@ from quorate.app.limits.records import check_group, check_priority
 from quorate.app.model.context import current
 from quorate.app.model.listing import Listing
 from quorate.app.model.methods import Method, read
+from quorate.app.model.retry import backoff
 from quorate.app.state.view import StateView
 from quorate.app.values.codec import Codec
 from quorate.app.workflows.journal.records import StartOptions, WorkflowStatus, restore_error
@@ -53,6 +54,8 @@ POLL_SECONDS: Final = 30.0
 """How long one request waits for the end of a run."""
 ANSWER_SECONDS: Final = 1.0
 PAUSE_SECONDS: Final = 0.05
+MISSING_SECONDS: Final = (0.005, 0.5)
+"""The first and the longest pause while a run is not started."""
 
 
 def current_replay(action: str) -> Replay:
@@ -330,17 +333,27 @@ class WorkflowHandle(_Reference, Generic[In, Out]):
 
         return Listing(read_events(repr(self), ask, after, decode))
 
-    def result(self, *, timeout: Duration | None = None) -> Coroutine[Any, Any, Out]:
+    def result(
+        self, *, timeout: Duration | None = None, missing: Literal["raise", "wait"] | None = None
+    ) -> Coroutine[Any, Any, Out]:
         """Wait for the end of the run, and return its result or raise its error.
 
         The wait goes on through moves, outages and the death of a worker. After ``timeout`` it raises RequestTimeout,
         or a subclass of NotHappened if no worker serves the run then. Raises NoSuchRun for an unknown id.
+
+        With ``missing="wait"``, it waits for an unknown run to be started instead. That is the default for a handle
+        that :meth:`Database.send` has returned. Inside another run it raises InvalidArgument.
         """
+        if missing not in (None, "raise", "wait"):
+            raise InvalidArgument(f"invalid missing={missing!r}: expected 'raise' or 'wait'")
+        may_be_missing = (missing or getattr(self.caller, "missing", None)) == "wait"
         seconds = None if timeout is None else seconds_to_wait(timeout, "timeout")
         context = current.get()
+        if isinstance(context, RunContext) and may_be_missing:
+            raise InvalidArgument("run() cannot wait for a run that is missing: start that run, or wait for a signal")
         if isinstance(context, RunContext):
             return context.replay.result(self, seconds, self._decode_result)  # type: ignore[arg-type, no-any-return]
-        return self._wait_for_result(math.inf if seconds is None else seconds)
+        return self._wait_for_result(math.inf if seconds is None else seconds, None, may_be_missing)
 
     def _decode_result(self, data: bytes) -> Any:
         return self._program.decode(data, self._program.result_type, "the result")
@@ -354,13 +367,16 @@ class WorkflowHandle(_Reference, Generic[In, Out]):
         ):
             raise NoSuchRun(f"{self!r} was erased before its outcome was read, and its id belongs to another run now")
 
-    async def _wait_for_result(self, seconds: float, started_with: tuple[Any] | None = None) -> Any:
+    async def _wait_for_result(
+        self, seconds: float, started_with: tuple[Any] | None = None, may_be_missing: bool = False
+    ) -> Any:
         """With the input of a start that has just returned, accept only the outcome of the run that it has found."""
         method, context = _outcome_method(self.definition.name), current.get()
         deadline = time.monotonic() + seconds
         if context is not None and context.deadline is not None:
             deadline = min(deadline, context.deadline)
         identity: str | None = None
+        misses = 0
         while True:
             is_unknown = started_with is not None and identity is None  # so the first answer has to come soon
             wait = min(max(deadline - time.monotonic(), 0.0), PAUSE_SECONDS if is_unknown else POLL_SECONDS)
@@ -373,6 +389,12 @@ class WorkflowHandle(_Reference, Generic[In, Out]):
                     await self._check_sender(entry, identity, *started_with)
                     identity = entry.line
             except QuorateError as error:
+                if may_be_missing and isinstance(error, NoSuchRun):
+                    if (left := deadline - time.monotonic()) <= 0:
+                        text = "has not been started within the timeout: its row may wait, or have been rolled back"
+                        raise RequestTimeout(f"{self!r} {text}") from None
+                    await asyncio.sleep(min(backoff(misses := misses + 1, *MISSING_SECONDS), left))
+                    continue
                 if not is_transient(error):
                     raise
                 if time.monotonic() >= deadline:
@@ -381,6 +403,7 @@ class WorkflowHandle(_Reference, Generic[In, Out]):
                     raise
                 await asyncio.sleep(PAUSE_SECONDS)
                 continue
+            may_be_missing = False
             if entry.error is not None:
                 raise restore_error(entry.error, self._program.extensions.exceptions)
             if entry.ended is not None:

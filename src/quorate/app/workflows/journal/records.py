@@ -121,6 +121,14 @@ class StartOptions(msgspec.Struct, frozen=True, omit_defaults=True):
     priority: int | None = None
     after: float = 0.0
     deadline: float | None = None
+    since: float | None = None
+    """When a row of an outbox was sent, in seconds since 1970. Both durations count from then."""
+
+    def left_at(self, now: float) -> StartOptions:
+        """Return these options with durations that count from now."""
+        elapsed = 0.0 if self.since is None else max(now - self.since, 0.0)
+        deadline = None if self.deadline is None else max(self.deadline - elapsed, 0.0)
+        return StartOptions(self.group, self.priority, max(self.after - elapsed, 0.0), deadline)
 
     def for_child_of(self, group: str, priority: int) -> StartOptions:
         """Return these options with the defaults of a parent."""

@@ -156,6 +156,8 @@ class Runs(Component[str]):
                 await stored.state.prepare("a workflow", format=3)
             digest, shape = program.describe_input(input)
             headers = program.extensions.outgoing_headers()
+            if options is not None and options.since is not None:
+                options = options.left_at(self.engine.clock.now())
             await driver.request(events.Start(data, digest, shape, headers, options, parent))
         return True
 
