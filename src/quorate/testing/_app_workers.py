@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import secrets
+import time
 from collections.abc import AsyncIterator, Sequence
 from typing import Final
 
@@ -15,12 +16,13 @@ from quorate.app.model.context import Context
 from quorate.app.placement.plan import next_plan
 from quorate.app.state.store import StateStore
 from quorate.app.stores.binding import CLUSTER
+from quorate.app.transport.waiting import wait_for
 from quorate.app.workflows.attempts.engine import Engine
 from quorate.app.workflows.journal.records import name_step
 from quorate.app.workflows.replay.program import StepContext
-from quorate.errors import QuorateError
+from quorate.errors import QuorateError, RequestTimeout
 
-__all__ = ["empty_store", "find_work", "flush_connections", "is_placed", "kill_worker"]
+__all__ = ["drain_outboxes", "empty_store", "find_work", "flush_connections", "is_placed", "kill_worker"]
 
 PING_SECONDS: Final = 30.0
 
@@ -84,6 +86,15 @@ def _all_jobs_wait_for_limits(running: Running, scheduler: JobScheduler) -> bool
     )
     is_stepping = scheduler._stepping or scheduler._changed.is_set() or not scheduler._next_steps.is_idle
     return not is_stepping and len(waiting) == sum(len(runner.tasks) for runner in scheduler.runners.values())
+
+
+async def drain_outboxes(workers: Sequence[Running], deadline: float) -> None:
+    """Wait until the relays have taken all committed rows for which they have room."""
+    for name, relay in [item for one in workers if one.databases for item in one.databases.relays.items()]:
+        try:
+            await wait_for(relay.catch_up(), deadline - time.monotonic())
+        except asyncio.TimeoutError:  # noqa: PERF203
+            raise RequestTimeout(f"the app has not settled, because the outbox of {name} is still busy") from None
 
 
 async def flush_connections(callers: Sequence[Running]) -> None:

@@ -30,7 +30,14 @@ from quorate.app.state.store import StateStore
 from quorate.app.workflows.operations.control import export_journal
 from quorate.client.urls import is_postgres
 from quorate.errors import ConfigError, InvalidArgument, RequestTimeout, Unreachable
-from quorate.testing._app_workers import empty_store, find_work, flush_connections, is_placed, kill_worker
+from quorate.testing._app_workers import (
+    drain_outboxes,
+    empty_store,
+    find_work,
+    flush_connections,
+    is_placed,
+    kill_worker,
+)
 
 __all__ = ["AppRig", "ManualClock", "run_app"]
 
@@ -141,12 +148,14 @@ class AppRig:
     async def settle(self, timeout: Duration = SETTLE_SECONDS) -> None:
         """Wait until all calls, casts, messages, broadcasts, steps, due reminders and due jobs have ended.
 
+        That includes the committed rows of an outbox that can be delivered.
         Streams stay open. Raises RequestTimeout after ``timeout`` in real time.
         """
         deadline = time.monotonic() + to_seconds(timeout, "timeout")
         while True:
             await self._wait_until_quiet(deadline)
             self._has_worked = False
+            await drain_outboxes(self.workers, deadline)
             await flush_connections(self._callers)  # a cast may still be on its way
             if not (self._find_work() or self._has_worked):
                 return

@@ -14,7 +14,7 @@ first told to skip the number. An operator can therefore retry the message witho
 from __future__ import annotations
 
 import math
-from collections.abc import Hashable, Mapping
+from collections.abc import Callable, Hashable, Mapping
 from typing import Final, final
 
 import msgspec
@@ -53,6 +53,7 @@ from quorate.errors import (
     Indeterminate,
     InvalidArgument,
     Moved,
+    NoSuchRun,
     QuorateError,
 )
 
@@ -87,6 +88,8 @@ class Outbox(WorkKind):
         self._signals = signals
         self._lost_at: dict[str, float] = {}
         """When a worker of each component last vanished during a delivery."""
+        self.relays: Final[dict[str, Callable[[Address, int], None]]] = {}
+        """The senders that relay the rows of a database. Each is told how many messages for a receiver have left."""
 
     def receiver_of(self, entry: Entry) -> Address:
         """Return the receiver of a stored message."""
@@ -137,10 +140,11 @@ class Outbox(WorkKind):
             return Later(due)
         message = _decode(entries[0].value or b"")
         receiver = self._locate(message)
-        owner = self._find_owner(receiver, message.method)
+        owner = self.find_owner(receiver, message.method)
         return owner if isinstance(owner, Absent) else Routed(receiver, message.failures > 0)
 
-    def _find_owner(self, receiver: Address, method: str) -> Claim | Absent:
+    def find_owner(self, receiver: Address, method: str) -> Claim | Absent:
+        """Return the claim of a receiver's slot, or why no worker can take a message for this method now."""
         component, slot = receiver.component, receiver.slot
         definition, claim = self._definitions.get(component), self._table.claim(component, slot)
         worker = None if claim is None else self._table.workers.get(claim.worker)
@@ -170,7 +174,7 @@ class Outbox(WorkKind):
             return Later(due)
         messages = [_decode(entry.value or b"") for entry in entries[:count]]
         receiver = self._locate(messages[0])
-        owner = self._find_owner(receiver, messages[0].method)
+        owner = self.find_owner(receiver, messages[0].method)
         if isinstance(owner, Absent):
             return owner
         sender = (*item.owned.slot_id, item.key) if storage.formats.releases_receipts else None
@@ -196,6 +200,8 @@ class Outbox(WorkKind):
                     await state.unbundle()
                 break
         if changes:
+            if self.relays and (note := self.relays.get(item.owned.slot_id[0])):
+                note(receiver, sum(entry.value is None for entry in changes.entries.values()))
             await state.commit(changes)
         return verdict
 
@@ -232,6 +238,9 @@ class Outbox(WorkKind):
                 return Done(True)
             return Prevented(error, owner if is_transient(error) else None)
         policy = self._definitions[message.component].methods[message.method].retry or RETRY
+        is_final = isinstance(error, InvalidArgument) and not isinstance(error, NoSuchRun)
+        if is_final and policy.attempts and state.address.component in self.relays:  # a row is set aside at once
+            message = msgspec.structs.replace(message, failures=max(message.failures, policy.attempts - 1))
         failures = message.failures + 1
         retry_at = now if failures == policy.attempts else now + policy.pause_after(failures, storage.clock)
         changes.add(Entry("message", entry.name, _count_failure(message, error, storage.store.value_max), retry_at))

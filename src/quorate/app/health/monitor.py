@@ -112,6 +112,8 @@ class HealthMonitor:
         self.find_deadlocks: Callable[[], Awaitable[dict[str, str]]] | None = None
         self.limits: Callable[[], dict[str, LimitLoad]] = dict
         """A worker with workflows or limits replaces these three; see :class:`Report`."""
+        self.add_rows: Callable[[dict[str, Backlog]], Awaitable[None]] | None = None
+        """Set if the app has a database. It adds the rows of the outbox to a backlog."""
         self.growth: StoreGrowth | None = None
         """Set if the app keeps its state in the cluster."""
         self._count_stuck_runs = count_stuck_runs
@@ -229,6 +231,8 @@ class HealthMonitor:
         start = time.monotonic()
         try:
             backlog = await self._counter.count()
+            if self.add_rows is not None:
+                await self.add_rows(backlog)
             stuck = await self._count_stuck_runs()
             deadlocks = {} if self.find_deadlocks is None else await self.find_deadlocks()
             for component, piles in backlog.items():
