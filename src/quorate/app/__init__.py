@@ -25,6 +25,7 @@ except ImportError as error:
     raise ImportError("quorate.app needs msgspec: pip install msgspec cronsim") from error
 
 from quorate.app.application import App
+from quorate.app.database.database import Database
 from quorate.app.jobs.job import Run
 from quorate.app.limits.limit import Limit, Rate
 from quorate.app.limits.records import LimitStatus
@@ -55,6 +56,7 @@ __all__ = [
     "CallInfo",
     "Canceled",
     "Component",
+    "Database",
     "Feed",
     "GiveUp",
     "HttpCall",

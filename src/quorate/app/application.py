@@ -12,10 +12,12 @@ from collections.abc import Callable, Coroutine, Sequence
 from datetime import timedelta
 from typing import Annotated, Any, Literal, ParamSpec, TypeVar, final, overload
 
+from quorate.app.calling.detached import DetachedCaller
 from quorate.app.core._core import RuntimeFinder
 from quorate.app.core.durations import Duration
 from quorate.app.core.records.runs import Status
 from quorate.app.core.records.slots import Declaration
+from quorate.app.database.database import Database
 from quorate.app.health.metrics import CallStatistics, Source, add_to_registry
 from quorate.app.health.monitor import HealthMonitor
 from quorate.app.jobs.component import define_jobs
@@ -100,12 +102,23 @@ class App:
         self.subscriptions: list[Subscription] = []
         self.jobs: dict[str, Job] = {}
         self.limits: dict[str, Limit] = {}
+        self.databases: dict[str, Database] = {}
         self.lifespans: list[Lifespan] = []
         self.extensions = Extensions()
         self._statistics = CallStatistics()
         self._running: list[Running] = []
         runtime = RuntimeFinder(self._running, lambda: self.running.runtime)
-        self._declarer = Declarer(name, self.extensions, runtime)
+        self._detached = DetachedCaller()
+        self._declarer = Declarer(name, self.extensions, runtime, RuntimeFinder(self._running, self._for_references))
+
+    def _for_references(self) -> object:
+        """Return the runtime. An app with a database also makes references without one, for its ``send``."""
+        try:
+            return self.running.runtime
+        except ConfigError:
+            if not self.databases:
+                raise
+            return self._detached
 
     # Declaring
 
@@ -281,6 +294,20 @@ class App:
         self._define(limit.definition)
         self.limits[name] = limit
         return limit
+
+    def database(self, name: str) -> Database:
+        """Declare the team's own database, in whose transactions work can start: ``shop = app.database("shop")``.
+
+        Each worker provides a pool or an engine as the resource with this ``name``, or for Django the alias.
+
+        Raises ConfigError if the name is invalid or taken.
+        """
+        database = Database(self._declarer, name, self.definitions)
+        if name in self.databases:
+            raise ConfigError(f"the app {self.name} has a database {name} already: use that one, or another name")
+        self._define(database.definition)
+        self.databases[name] = database
+        return database
 
     @overload
     def error(self, cls: E, /) -> E: ...

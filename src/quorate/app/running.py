@@ -26,6 +26,8 @@ from quorate.app.cleanup.expiry import ExpiryScan
 from quorate.app.cleanup.sweeps import Sweeps
 from quorate.app.core._core import THREADS, Deadlines
 from quorate.app.core.records.wire import End, HandOver, SendAnswer
+from quorate.app.database.database import Database
+from quorate.app.database.relay import Databases
 from quorate.app.delivery.dispatcher import Dispatcher
 from quorate.app.delivery.inbox import Inbox
 from quorate.app.delivery.orphans import OrphanFinder
@@ -94,6 +96,7 @@ class Blueprint(Protocol):
     subscriptions: list[Subscription]
     jobs: dict[str, Job]
     limits: dict[str, Limit]
+    databases: dict[str, Database]
     lifespans: list[Lifespan]
     _declarer: Declarer
     _running: list[Running]
@@ -137,6 +140,8 @@ class Running:
         self.membership: Membership | None = None
         self.limit_clients: LimitClients | None = None
         """Asks for the permits of limits; None if this process is not a worker."""
+        self.databases: Databases | None = None
+        """The pools and relays of this worker; None if the app has no database."""
         self.engine: Engine | None = None
         """Serves the runs of this worker; None if the app has no workflow."""
         self.deployment: DeploymentCheck | None = None
@@ -245,6 +250,11 @@ class Running:
             self.scheduler = JobScheduler(host, table, definitions["jobs"], jobs)
             stack.callback(self.scheduler.close)
             self.resources.add({JobScheduler: self.scheduler})
+        if self.app.databases:
+            pools = {name: database._find_pool(self.resources) for name, database in self.app.databases.items()}
+            self.databases = Databases(self.app.name, pools, definitions, host, table, outbox)
+            stack.push_async_callback(self.databases.close)
+            self.resources.add({Databases: self.databases})
         self.limit_clients = clients = LimitClients(host, self.caller, self.watcher, lambda: self.name)
         stack.enter_context(open_clients(clients, self.app.limits))
         self.resources.add({LimitClients: clients})
@@ -267,6 +277,7 @@ class Running:
         runtime = host.environment.runtime
         self.monitor = monitor = HealthMonitor(host, self.watcher, lambda: count_stuck_runs(table, runtime))
         monitor.limits = clients.loads
+        monitor.add_rows = None if self.databases is None else self.databases.add_rows
         if self.engine is not None:
             monitor.recent_failures = self.engine.recent_failures
             monitor.find_deadlocks = functools.partial(find_deadlocks, self.engine)
@@ -353,7 +364,7 @@ class Running:
         if self.deployment is not None:
             self.deployment.start(self.name)
             stack.push_async_callback(self.deployment.stop)
-        if self.app.limits or any(program.outputs for program in programs):
+        if self.app.limits or self.app.databases or any(program.outputs for program in programs):
             await guard.finalize(RUNS_FORMAT)
         stack.callback(tasks.repeat(finalizer.update, after=await finalizer.update(), wake=finalizer.changed).cancel)
         await stack.enter_context(closing(self.expiry)).start()

@@ -36,6 +36,8 @@ class Declarer(NamedTuple):
     name: str
     extensions: Extensions
     runtime: Callable[[], Runtime]
+    for_references: Callable[[], Any] | None = None
+    """Takes the place of ``runtime`` in ``at()``, which needs only the attribute ``reference`` of the result."""
 
 
 @final
@@ -64,7 +66,7 @@ class Definition(BaseDefinition):
             raise ConfigError(f"{cls.__name__} has an invalid name={name!r}: use 1 to 100 letters, digits, '-' and '_'")
         self.app: Declarer = app
         self._app_extensions = app.extensions
-        self._find_runtime = app.runtime
+        self._find_runtime = app.for_references or app.runtime
         self.cls: Final = cls
         self.name = str.__str__(name or cls.__name__)  # a member of an Enum would be formatted with its class
         self.declaration: Final = declaration

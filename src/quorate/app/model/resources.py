@@ -102,6 +102,10 @@ class Resources:
                 needs.append(_Need(parameter.name, cls, is_required))
         return self._select(f"{where}: the parameter ", needs)
 
+    def named(self, kind: str, name: str) -> object:
+        """Return the resource for something that has the same name, such as a database. Raises ConfigError."""
+        return self._select(f"the {kind} ", [_Need(name, None, True)])[name]
+
     def _select(self, prefix: str, needs: Iterable[_Need]) -> dict[str, object]:
         selected: dict[str, object] = {}
         first_names: dict[type, str] = {}

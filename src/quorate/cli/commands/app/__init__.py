@@ -9,7 +9,7 @@ import importlib
 
 import click
 
-from quorate.cli.commands.app import call, finalize, find, jobs, limits, run, runs
+from quorate.cli.commands.app import call, finalize, find, jobs, limits, run, runs, schema
 from quorate.cli.commands.app.erase import ERASE_COMMANDS
 from quorate.cli.commands.app.placement import PLACEMENT_COMMANDS
 from quorate.cli.commands.app.state import STATE_COMMANDS
@@ -29,6 +29,7 @@ __all__ = ["app"]
         *PLACEMENT_COMMANDS,
         *STATE_COMMANDS,
         find.find,
+        schema.schema,
         *ERASE_COMMANDS,
         finalize.finalize,
         *TRANSFER_COMMANDS,
