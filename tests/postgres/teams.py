@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import contextvars
 import functools
 import itertools
 from concurrent.futures import ThreadPoolExecutor
@@ -64,7 +65,8 @@ class Team:
                 yield Transaction(unwrap(connection), _await)
             return
         with ThreadPoolExecutor(1) as thread:
-            call, stack = functools.partial(asyncio.get_running_loop().run_in_executor, thread), contextlib.ExitStack()
+            stack, context = contextlib.ExitStack(), contextvars.copy_context()
+            call = functools.partial(asyncio.get_running_loop().run_in_executor, thread, context.run)
             stack.callback(self._sql.release)
             try:
                 yield Transaction(unwrap(await call(lambda: stack.enter_context(begin()))), call)

@@ -1,0 +1,358 @@
+"""The relay, over SQLite. tests/postgres/test_outbox.py has what depends on the driver or the server."""
+
+import asyncio
+import contextlib
+import itertools
+
+import pytest
+from click.testing import CliRunner
+
+import quorate.aio
+import quorate.app as q
+from app.support.apps.outbox_app import create_shop
+from app.support.event_loop import in_event_loop
+from postgres.teams import open_team
+from quorate import ConfigError, InvalidArgument, RequestTimeout
+from quorate.app.admin.connection import open_admin
+from quorate.app.admin.readers import WorkerReader
+from quorate.app.admin.state import Inspector
+from quorate.app.admin.status import read_health
+from quorate.app.database import lanes, relay
+from quorate.app.database.drivers import SqlPool, pool_of
+from quorate.app.stats.problems import read_problems
+from quorate.cli.commands.app import app as app_command
+from quorate.testing import run_app
+
+
+class Till:
+    """A shop with its database."""
+
+    def __init__(self, team, shop):
+        self.team = team
+        vars(self).update(vars(shop))
+
+    async def send(self, *calls, **named):
+        """Send each method with its arguments in one transaction, and return the last result."""
+        async with self.team.transaction() as transaction:
+            return [await transaction.send(self.database, *call, **named) for call in calls][-1]
+
+    async def count(self):
+        return (await self.team.execute("SELECT count(*) FROM quorate_outbox"))[0][0]
+
+    def run(self, pool=None, **options):
+        return run_app(self.app, provide={"db": pool or self.team.pool}, **options)
+
+
+@pytest.fixture
+def open_till(request):
+    @contextlib.asynccontextmanager
+    async def open_till(**options):
+        async with open_team("alchemy on sqlite", request.getfixturevalue, **options) as team:
+            yield Till(team, create_shop())
+
+    return open_till
+
+
+async def eventually(read, expected):
+    while await read() != expected:
+        await asyncio.sleep(0.01)
+
+
+class FaultyPool(SqlPool):
+    """Raises before or after the commits of the transactions that write, while ``fault`` says so."""
+
+    dialect = "sqlite"
+
+    def __init__(self, engine):
+        super().__init__(pool_of(engine, "db"))
+        self.fault, self.statements = "", []
+
+    @contextlib.contextmanager
+    def transaction(self, isolation=None, *, writes=True):
+        with self.raw.transaction(isolation, writes=writes) as connection:
+            execute = connection.execute
+            connection.execute = lambda text, *values: self.statements.append(text) or execute(text, *values)
+            yield connection
+            if writes and self.fault == "before":
+                raise OSError("the connection is lost")
+        if writes and self.fault == "after":
+            raise OSError("the connection is lost")
+
+
+# Sending
+
+
+def test_only_an_app_with_a_database_makes_references_while_it_does_not_run():
+    shop = create_shop()
+    anna, run = shop.Account.at("anna"), shop.Checkout.at("o1")
+    for call in (anna.entries, run.status, lambda: asyncio.run(run.result())):
+        with pytest.raises(ConfigError, match="the app shop is not running in this process"):
+            call()
+    with pytest.raises(InvalidArgument, match="wrong type"):
+        shop.Render.at("seven")
+
+
+def test_names_of_databases_are_checked():
+    app = create_shop().app
+    with pytest.raises(ConfigError, match="has a database db already"):
+        app.database("db")
+    with pytest.raises(ConfigError, match="invalid name of a database URL: use"):
+        app.database("postgresql://anna:hidden@db/shop")
+
+
+@in_event_loop
+async def test_worker_needs_the_resource():
+    for provide, text in ({"other": 1}, "the database db needs a resource"), ({"db": 1}, "unsupported pool of type"):
+        with pytest.raises(ConfigError, match=text):
+            async with run_app(create_shop().app, provide=provide):
+                pass
+
+
+def test_schema_command_prints_the_sql():
+    target = "app.support.apps.outbox_app:app"
+    assert "REVOKE ALL" in CliRunner().invoke(app_command, ["schema", target]).output
+    output = CliRunner().invoke(app_command, ["schema", target, "--dialect", "sqlite"]).output
+    assert output == "".join(f"{statement};\n" for statement in create_shop().database.schema("sqlite"))
+
+
+@in_event_loop
+async def test_headers_daemons_and_other_keys_travel_in_rows(open_till):
+    async with open_till() as till, till.run() as rig:
+        with q.headers(user="anna"):
+            await till.send((till.Log.at(worker="test").add, "a"), (till.Render.at(7).add, "b"))
+        await rig.settle()
+        assert (await till.Log.at(worker="test").entries(), await till.Render.at(7).entries()) == (["a"], ["b"])
+        assert till.headers == [{"user": "anna"}] * 2
+        assert rig.running.watcher.table.is_finalized
+
+
+@in_event_loop
+async def test_after_and_deadline_count_from_send(open_till):
+    async with open_till() as till, till.run() as rig:
+        async with till.team.transaction() as transaction:
+            late = await transaction.send(till.database, till.Checkout.at("late").start, 5, after=100)
+            short = await transaction.send(till.database, till.Checkout.at("short").start, 5, deadline=30)
+            await rig.clock.advance(70)
+        await rig.clock.advance(29)
+        assert ((await late.status()).status, (await short.status()).status) == ("queued", "canceled")
+        await rig.clock.advance(1)
+        assert (await late.status()).status == "completed"
+
+
+@in_event_loop
+async def test_result_waits_for_a_run_that_is_not_started_yet(open_till):
+    async with open_till() as till, till.run():
+        async with till.team.transaction() as transaction:
+            run = await transaction.send(till.database, till.Checkout.at("o1").start, 5)
+            waiting = asyncio.gather(run.result(), till.Checkout.at("o1").result(missing="wait"))
+            with pytest.raises(RequestTimeout, match="has not been started within the timeout"):
+                await run.result(timeout=0.05)
+            for handle, options in (run, {"missing": "raise"}), (till.Checkout.at("o1"), {}):
+                with pytest.raises(q.NoSuchRun):
+                    await handle.result(**options)
+            with pytest.raises(InvalidArgument, match="invalid missing='soon'"):
+                run.result(missing="soon")
+        assert await waiting == [5, 5]
+        assert "cannot wait for a run that is missing" in await till.Follow.at("f").execute("o1")
+
+
+# Exactly once
+
+
+@pytest.mark.parametrize("fault", ["before", "after"])
+@in_event_loop
+async def test_row_takes_effect_once_although_its_deletion_fails_for_longer_than_any_retention(open_till, fault):
+    async with open_till() as till, till.run(pool := FaultyPool(till.team.pool), workers=2) as rig:
+        pool.fault, anna = fault, till.Account.at("anna")
+        run = await till.send((anna.add, "once"), (till.Checkout.at("o1").start, 5))
+        assert await run.result() == 5
+        await rig.kill(next(worker for worker in rig.workers if worker.databases.relays))
+        await rig.clock.advance(3 * 86_400)
+        assert await till.count() == (2 if fault == "before" else 0)
+        assert "OSError: the connection is lost" in (await rig.running.health())["outbox:db"]
+        pool.fault = ""
+        await till.send((anna.add, "next"))
+        await rig.settle()
+        assert (await anna.entries(), await till.count(), await rig.running.health()) == (["once", "next"], 0, {})
+        with pytest.raises(q.NoSuchRun):
+            await run.status()
+
+
+@in_event_loop
+async def test_new_row_with_the_number_of_a_relayed_one_is_delivered(open_till):
+    """That happens after a restore, and in SQLite whenever the table was empty."""
+    async with open_till() as till, till.run(pool := FaultyPool(till.team.pool)) as rig:
+        pool.fault, anna = "after", till.Account.at("anna")
+        await till.send((anna.add, "first"))
+        await rig.settle()
+        await till.send((anna.add, "second"))
+        assert await till.team.execute("SELECT number FROM quorate_outbox") == [(1,)]
+        pool.fault = ""
+        await rig.settle()
+        await eventually(anna.entries, ["first", "second"])
+
+
+@in_event_loop
+async def test_rows_keep_their_order_through_crashes_of_the_relay(open_till, monkeypatch):
+    monkeypatch.setattr(relay, "PAGE_ROWS", 7)
+    async with open_till() as till, till.run() as rig:
+        entries = [str(number) for number in range(150)]
+        await till.send(*[(till.Account.at(key).add, entry) for entry in entries for key in "ab"])
+        while count := await till.count():
+            await rig.crash(till.app.definitions["outbox:db"].cls.at())
+            while await till.count() == count:
+                await asyncio.sleep(0.001)
+        await rig.settle()
+        assert [await till.Account.at(key).entries() for key in "ab"] == [entries] * 2
+
+
+@in_event_loop
+async def test_apps_share_a_database(open_till):
+    async with open_till() as till:
+        other = Till(till.team, create_shop("other"))
+        await till.send((till.Account.at("anna").add, "shop"))
+        await other.send((other.Account.at("anna").add, "other"))
+        for one, left in (till, 1), (other, 0):
+            async with one.run():
+                assert (await one.Account.at("anna").entries(), await till.count()) == ([one.app.name], left)
+
+
+@in_event_loop
+async def test_rows_that_exceed_a_commit_together_are_spread_over_several(open_till):
+    async with open_till() as till, till.run() as rig:
+        await till.send(*[(till.Account.at(key).add, key * 600_000) for key in "abcd"])
+        await rig.settle()
+        assert [await till.Account.at(key).entries() == [key * 600_000] for key in "abcd"] == [True] * 4
+
+
+# Receivers that hold up only their own rows
+
+
+@in_event_loop
+async def test_rows_wait_in_the_table_for_a_pool_without_workers(open_till):
+    async def problems():
+        rows = await read_problems(running.client)
+        return [(problem.action, problem.error) for problem in itertools.chain(*rows.values())]
+
+    async with open_till() as till, quorate.aio.local() as client:
+        await till.send(*[(till.Render.at(number % 3).add, str(number)) for number in range(300)])
+        await till.team.execute("UPDATE quorate_outbox SET sent_at = sent_at - 600")
+        pool = FaultyPool(till.team.pool)
+        async with till.app.run(client, provide={"db": pool}) as running, open_admin(client, "shop") as admin:
+            assert await (await till.send((till.Checkout.at("o1").start, 5))).result() == 5
+            await eventually(till.count, 300)
+            assert sum(text.startswith("SELECT number, id, component") for text in pool.statements) == 1
+            await eventually(problems, [("relay to Render", "no worker hosts Render: start one")])
+            assert "outbox:db has 300 waiting messages, the oldest for 10 min" in str(await read_health(admin, 60.0))
+            async with till.app.run(client, name="gpu", labels=["gpu"], provide={"db": till.team.pool}):
+                await eventually(till.Render.at(2).entries, [str(number) for number in range(2, 300, 3)])
+
+
+@in_event_loop
+async def test_slow_receivers_hold_up_only_their_own_rows(open_till, monkeypatch):
+    for name, value in {"PAGE_ROWS": 8, "WINDOW": 4, "MESSAGES_MAX": 10, "SEARCH_PAGES": 2}.items():
+        monkeypatch.setattr(lanes, name, value)
+    async with open_till() as till, till.run() as rig:
+        entries, slow = [str(number) for number in range(20)], [till.Account.at(f"slow {key}") for key in "abcde"]
+        await till.send(*[(account.add, entry) for account in slow for entry in entries])
+        for key in ("anna", "zoe"):
+            await till.send((till.Account.at(key).add, "1"), (till.Account.at(key).add, "2"))
+            await eventually(till.Account.at(key).entries, ["1", "2"])
+        await rig.crash(till.app.definitions["outbox:db"].cls.at())  # the next instance counts what is in flight
+        assert await (await till.send((till.Checkout.at("o1").start, 5))).result() == 5
+        assert await till.count() >= 100 - 10 - len(slow)
+        till.gate.set()
+        await rig.settle()
+        assert [await account.entries() for account in slow] == [entries] * 5
+
+
+@in_event_loop
+async def test_receivers_in_flight_are_bounded_for_each_component(open_till, monkeypatch):
+    monkeypatch.setattr(lanes, "RECEIVERS_MAX", 5)
+    async with open_till() as till, till.run() as rig:
+        await till.send(*[(till.Account.at(f"slow {number}").add, "x") for number in range(20)])
+        assert await (await till.send((till.Checkout.at("o1").start, 5))).result() == 5
+        await eventually(till.count, 15)
+        till.gate.set()
+        await rig.settle()
+        assert (len(till.headers), await till.count()) == (20, 0)
+
+
+@in_event_loop
+async def test_rows_wait_for_code_that_knows_their_method_and_later_ones_stay_behind_them(open_till):
+    async with open_till() as till, quorate.aio.local() as client:
+        old, provide = create_shop(has_refunds=False), {"db": till.team.pool}
+        anna, ben = till.Account.at("anna"), till.Account.at("ben")
+        await till.send((anna.add, "1"), (anna.refund, "2"), (anna.add, "3"), (ben.add, "4"))
+        async with old.app.run(client, provide=provide):
+            await eventually(old.Account.at("ben").entries, ["4"])
+            await eventually(till.count, 2)
+        async with till.app.run(client, provide=provide):
+            await eventually(anna.entries, ["1", "refund 2", "3"])
+
+
+@pytest.mark.parametrize(
+    ("change", "obstacle"),
+    [
+        ("component = 'Invoice'", "has no Invoice that takes messages"),
+        ("component = 'outbox:db'", "has no outbox:db.start() that"),
+        ("method = 'terminate'", "has no Checkout.terminate() that"),
+        ("method = 'status'", "has no Checkout.status() that"),
+        ("format = 2", "row 1 has the format 2: upgrade Quorate"),
+        ("message = zeroblob(9000000)", "9,000,000 bytes, which do not fit"),
+    ],
+)
+@in_event_loop
+async def test_row_that_this_app_cannot_deliver_stays_in_the_table(open_till, change, obstacle):
+    async with open_till() as till:
+        await till.send((till.Checkout.at("o1").start, 5), (till.Checkout.at("o2").start, 6))
+        await till.team.execute(f"UPDATE quorate_outbox SET {change} WHERE number = 1")
+        async with till.run() as rig:
+            assert (await till.Checkout.at("o2").result(), await till.count()) == (6, 1)
+            assert obstacle in str(rig.running.databases.relays["db"]._obstacles)
+
+
+# Rows that are set aside
+
+
+@pytest.mark.parametrize(
+    ("change", "error"),
+    [
+        ("message = x'c1'", "the row cannot be decoded"),
+        ("message = 'text'", "the row cannot be decoded"),
+        ("receiver = x'ff'", "the row cannot be decoded"),
+        ("message = x'93c40391a178c0c400'", "input: Expected `int`, got `str`"),
+        ("receiver = CAST('started' AS blob)", "was started with another input"),
+    ],
+)
+@in_event_loop
+async def test_bad_row_is_set_aside_at_once_and_can_be_retried_or_dropped(open_till, change, error):
+    async def listed():
+        return [(one["state"], one["method"]) for one in (await inspector.messages(None, None, 10))["messages"]]
+
+    async with open_till() as till, till.run() as rig, open_admin(rig.client, "shop") as admin:
+        inspector = Inspector(admin, WorkerReader(admin))
+        await till.Checkout.at("started").start(0)
+        async with till.team.transaction() as transaction:
+            await transaction.send(till.database, till.Checkout.at("o1").start, 5)
+            await transaction.execute(f"UPDATE quorate_outbox SET {change}")
+            await transaction.send(till.database, till.Checkout.at("o1").start, 6)
+        await rig.settle()
+        assert (await till.Checkout.at("o1").result(), await till.count()) == (6, 0)
+        assert error in (await inspector.messages("outbox:db", None, 10))["messages"][0]["error"]
+        assert "outbox:db has 1 set-aside message" in str(await read_health(admin, 60.0))
+        assert await inspector.settle("outbox:db", "all", "retry") == 1
+        await rig.settle()
+        assert [method for _, method in await listed()] == ["start"]
+        assert await inspector.settle("outbox:db", "all", "drop", waiting=True) == 1
+        assert await listed() == []
+
+
+@in_event_loop
+async def test_missing_table_shows_in_health_until_it_is_created(open_till):
+    async with open_till(has_tables=False) as till, till.run() as rig:
+        await rig.settle()
+        assert "quorate app schema" in (await rig.running.health())["outbox:db"]
+        await till.database.create_tables(till.team.pool)
+        await rig.settle()
+        assert await rig.running.health() == {}
