@@ -67,6 +67,8 @@ cdef class StepContext(Context):  # context.pxi
     cdef public tuple step  # the incarnation, the key and the generation, from which its id is made on demand
     cdef public object mistake  # a reason for the run to be stuck, with its line
     cdef public object emit  # adds an encoded item to an output; None unless the workflow has outputs
+    cdef public object starts  # counts the tasks that it has started under new ids, by name and arguments; or None
+    cdef public object transaction  # set if the step has transaction=
 
 
 @cython.final

@@ -5,7 +5,7 @@ import asyncio
 import contextvars
 from collections import deque
 from collections.abc import Awaitable as _Awaitable
-from collections.abc import Callable, Coroutine, Generator, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Generator, Iterator, Mapping, Sequence
 from types import FrameType
 from typing import Any, Final, Generic, Literal, NoReturn, TypeVar, final
 
@@ -135,6 +135,8 @@ class StepContext(Context):
     attempt: int
     mistake: tuple[str, str] | None
     emit: Callable[[str, bytes], Coroutine[Any, Any, None]]
+    starts: dict[tuple[str, bytes], Iterator[int]] | None
+    transaction: Any
 
 # The caller
 

@@ -12,7 +12,7 @@ import functools
 import inspect
 import logging
 import re
-from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
+from collections.abc import AsyncIterator, Callable, Container, Coroutine, Sequence
 from types import SimpleNamespace
 from typing import (
     Any,
@@ -47,7 +47,10 @@ from quorate.app.values.tuples import ignoring_removed_fields, without_removed_f
 from quorate.errors import CallFailed, ConfigError, InvalidArgument, LimitExceeded, Unsupported
 from quorate.mapping import models
 
-__all__ = ["Kind", "Method", "call", "cast", "get_mark", "read", "starts_run", "stream", "tolerates_duplicates"]
+__all__ = [
+    "Kind", "Method", "call", "cast", "get_mark", "read", "starts_run", "stream", "tolerates_duplicates",
+    "without_parameters",
+]  # fmt: skip
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -202,6 +205,15 @@ def tolerates_duplicates(function: Callable[P, R], /) -> Callable[P, R]:
     return function
 
 
+def without_parameters(function: Callable[..., Any], names: Container[str]) -> Any:
+    """Return a wrapper of a function for which a :class:`Method` sees only the other parameters."""
+    wrapper, signature = _as_coroutine_function(function), inspect.signature(function)
+    wrapper.__signature__ = signature.replace(
+        parameters=[parameter for parameter in signature.parameters.values() if parameter.name not in names]
+    )
+    return wrapper
+
+
 def get_mark(function: object) -> Mark | None:
     """Return the mark of a method; None if other processes cannot call it."""
     mark: Mark | None = getattr(function, _MARK, None)
@@ -265,11 +277,11 @@ class Method(BaseMethod):
         try:
             hints = self._types = _type_hints(function, [*self._names, "return"])
             result = hints.get("return", Any)
-            result = self._result_type = (get_args(result) or (Any,))[0] if self.is_stream else result
+            result = self.result_type = (get_args(result) or (Any,))[0] if self.is_stream else result
             fields: list[Any] = [
                 self._field(parameter, codec.adapt(hints.get(parameter.name, Any))) for parameter in self._parameters
             ]
-            arguments = msgspec.defstruct(f"{component}_{name}", fields, array_like=True, kw_only=False)
+            arguments = msgspec.defstruct(f"{component}_{name}", fields, array_like=True, kw_only=True)
             self._arguments: Final = codec.decoder(arguments)
             exact = codec.decoder(tuple[tuple(field[1] for field in fields)])  # type: ignore[misc]
             decoder = codec.decoder(result)
@@ -324,7 +336,7 @@ class Method(BaseMethod):
 
     def _annotations(self) -> list[tuple[str, Any]]:
         parameters = [(f"the parameter {name!r}", self._types.get(name, Any)) for name in self._names]
-        return [*parameters, ("the result", self._result_type)]
+        return [*parameters, ("the result", self.result_type)]
 
     def _type_problems(self) -> list[str]:
         problems = []
@@ -504,6 +516,12 @@ class Method(BaseMethod):
                 f"{self.shown}: unexpected argument {next(iter(unused))!r}; the parameters are: {names}"
             )
         return tuple(values)
+
+    def check_arguments(self, arguments: tuple[Any, ...], named: dict[str, Any]) -> dict[str, Any]:
+        """Return all arguments by name. Raises InvalidArgument or LimitExceeded if a receiver would refuse them."""
+        values = self._bind(arguments, named)
+        self.decode_arguments(self.encode_arguments(values, {}))
+        return dict(zip(self._names, values, strict=True))
 
     def receive_arguments(self, data: bytes, signature: bytes) -> tuple[Any, ...]:
         """Decode the arguments of a call or a message. Raises Unsupported if this version would drop a part of them."""

@@ -31,6 +31,7 @@ IDLE_SECONDS: Final = 10.0
 _INTERNAL: Final = (
     "on_reminder", "child_ended", "entries", "resume", "repair", "terminate", "add_items", "last_items", "admit",
     "record", "has_token", "resume_with", "preview", "rejoin", "check_child", "begins_again", "has_input",
+    "needs_mark",
 )  # fmt: skip
 """Middleware and observers do not see these."""
 _LATER_NAMES: Final = {"leave_limit", "resume", "events", "execute", "_execute", "__getattr__"}
@@ -51,6 +52,9 @@ def define_workflow(
     name = str.__str__(name) if isinstance(name, str) else name  # as Definition does, which refuses any other
     program = Program(name or cls.__name__, cls, app.extensions, types, signals, seconds, outputs, limit)
     _check_limits(program)
+    for shown, transaction in program.transactions:
+        if transaction.database.definition.app.extensions is not app.extensions:
+            raise ConfigError(f"{shown} uses a database of another app: declare it with database() of its own app")
 
     async def start(self: Runs, input: Any) -> None:
         await self._start(input)

@@ -5,16 +5,38 @@ from __future__ import annotations
 import functools
 import inspect
 from collections.abc import Awaitable, Callable, Coroutine
-from typing import TYPE_CHECKING, Any, ClassVar, Final, Generic, Literal, NoReturn, ParamSpec, TypeVar, overload
+from typing import (
+    TYPE_CHECKING,
+    Any,
+    ClassVar,
+    Concatenate,
+    Final,
+    Generic,
+    Literal,
+    NoReturn,
+    ParamSpec,
+    Protocol,
+    TypeVar,
+    get_args,
+    overload,
+)
 
 from quorate.app.core.durations import CALL_TIMEOUT, Duration, to_seconds
 from quorate.app.limits.limit import Limit
 from quorate.app.model.context import current
 from quorate.app.model.methods import Decorator, call
 from quorate.app.model.retry import Retry
+from quorate.app.workflows.attempts.transaction import in_transaction
 from quorate.app.workflows.handle import WorkflowHandle, current_replay, seconds_to_wait
 from quorate.app.workflows.journal.records import name_step
-from quorate.app.workflows.replay.program import POLICY, StepContext, StepPolicy
+from quorate.app.workflows.replay.program import (
+    POLICY,
+    Isolation,
+    StepContext,
+    StepPolicy,
+    TransactionPolicy,
+    Transactions,
+)
 from quorate.app.workflows.replay.replay import RunContext
 from quorate.errors import ConfigError, InvalidArgument
 
@@ -22,6 +44,7 @@ __all__ = ["ID_BYTES_MAX", "Workflow", "attempt", "step", "step_id"]
 
 P = ParamSpec("P")
 R = TypeVar("R")
+W = TypeVar("W")
 In = TypeVar("In")
 Out = TypeVar("Out")
 
@@ -74,7 +97,7 @@ class Workflow(Generic[In, Out]):
     def on_failure(self, method: Callable[P, Awaitable[Any]], /, *arguments: P.args, **named: P.kwargs) -> None:
         """Add a compensation, which runs if the run fails: ``self.on_failure(self.refund, order.id)``.
 
-        * ``method``: a step or an idempotent call.
+        * ``method``: a step, an idempotent call, or the ``start`` of a workflow or a task.
         * ``arguments``, ``named``: the arguments of that method.
 
         The last one added runs first. Add it before the action that it undoes. It also runs if that action failed or
@@ -82,7 +105,10 @@ class Workflow(Generic[In, Out]):
 
         Raises ConfigError outside of :meth:`run`.
         """
-        current_replay("self.on_failure()").on_failure(method, arguments, named)
+        replay, call = current_replay("self.on_failure()"), (method, arguments, named)
+        if convert := getattr(method, "__quorate_call__", None):  # the start of a task
+            call = convert(method.__self__, *arguments, **named)  # type: ignore[attr-defined]
+        replay.on_failure(*call)
 
     def patched(self, name: str) -> bool:
         """Return False for runs that passed this point before the patch existed, and True for all others.
@@ -140,6 +166,19 @@ class Workflow(Generic[In, Out]):
         return WorkflowHandle(definition, base.caller, base.key, base.slot, base.timeout, idempotency_key)
 
 
+class TransactionalDecorator(Protocol):
+    """The type of ``@step(transaction=...)``. Callers leave the connection out."""
+
+    @overload
+    def __call__(
+        self, function: Callable[Concatenate[W, Any, P], Coroutine[Any, Any, R]], /
+    ) -> Callable[Concatenate[W, P], Coroutine[Any, Any, R]]: ...
+    @overload
+    def __call__(
+        self, function: Callable[Concatenate[W, Any, P], R], /
+    ) -> Callable[Concatenate[W, P], Coroutine[Any, Any, R]]: ...
+
+
 @overload
 def step(function: Callable[P, Coroutine[Any, Any, R]], /) -> Callable[P, Coroutine[Any, Any, R]]: ...
 @overload
@@ -153,6 +192,17 @@ def step(
     limit: Limit | None = None,
     on_exhausted: Literal["fail", "stuck"] = "fail",
 ) -> Decorator: ...
+@overload
+def step(
+    *,
+    retry: Retry = ...,
+    timeout: Duration = STEP_SECONDS,
+    concurrency: int | None = None,
+    limit: Limit | None = None,
+    on_exhausted: Literal["fail", "stuck"] = "fail",
+    transaction: Transactions,
+    isolation: Isolation | None = None,
+) -> TransactionalDecorator: ...
 def step(
     function: Callable[..., Any] | None = None,
     /,
@@ -162,6 +212,8 @@ def step(
     concurrency: int | None = None,
     limit: Limit | None = None,
     on_exhausted: Literal["fail", "stuck"] = "fail",
+    transaction: Transactions | None = None,
+    isolation: Isolation | None = None,
 ) -> Any:
     """Mark a method of a workflow whose outcome is stored. It runs at least once; a plain ``def`` runs in a thread.
 
@@ -172,6 +224,8 @@ def step(
     * ``limit``: a limit of the app, of which each attempt holds a permit. The wait does not count toward ``timeout``.
     * ``on_exhausted``: after the last attempt, "fail" raises StepFailed in ``run``. "stuck" lets the run wait for a
       fix, and gives the step fresh attempts when the run is resumed.
+    * ``transaction``: a :class:`Database`. The first parameter gets a connection in a transaction, which commits once.
+    * ``isolation``: its level: "read committed", "repeatable read" or "serializable". By default that of the pool.
 
     Raises InvalidArgument for an invalid timeout, and ConfigError for another invalid option or a method that yields.
     """
@@ -183,12 +237,21 @@ def step(
         raise ConfigError(f"invalid limit={limit!r}: pass the result of app.limit(NAME, concurrency=...)")
     if on_exhausted not in ("fail", "stuck"):
         raise ConfigError(f'invalid on_exhausted={on_exhausted!r}: expected "fail" or "stuck"')
+    if transaction is not None and not hasattr(transaction, "_open_marks"):
+        raise ConfigError(f"invalid transaction= of type {type(transaction).__name__}: pass app.database(NAME)")
+    level: Any = isolation.lower().replace("_", " ") if isinstance(isolation, str) else isolation
+    if level is not None and (transaction is None or level not in get_args(Isolation)):
+        levels = ", ".join(map(repr, get_args(Isolation)))
+        raise ConfigError(f"invalid isolation={isolation!r}: expected one of {levels}, together with transaction=")
     seconds = to_seconds(timeout, "timeout", may_be_infinite=True)
 
     def decorate(function: Callable[..., Any]) -> Any:
         if not inspect.isfunction(function) or inspect.isasyncgenfunction(function):
             raise ConfigError(f"@step decorates a method that returns, not {function!r}: write it directly above `def`")
-        policy = StepPolicy(call(function), retry, seconds, concurrency, on_exhausted, limit)
+        is_async = inspect.iscoroutinefunction(inspect.unwrap(function, stop=inspect.iscoroutinefunction))
+        options = None if transaction is None else TransactionPolicy(transaction, level, is_async)
+        method = call(function) if options is None else in_transaction(function)
+        policy = StepPolicy(method, retry, seconds, concurrency, on_exhausted, limit, options)
         action = f"the step {function.__name__}()"
 
         @functools.wraps(function, updated=())

@@ -10,9 +10,9 @@ from typing import Final, Literal, TypeAlias
 import msgspec
 
 __all__ = [
-    "END", "ERASURE", "INPUT", "JOURNAL", "NEXT_OWNER", "RUNNING", "SCHEMA", "TIMER", "VERSION", "AttemptFailure",
-    "AttemptToken", "Error", "JournalEntry", "Kind", "PatchMark", "Repair", "RunHead", "RunRecord", "Status",
-    "erasure_name", "is_erasure", "is_for_next_owner",
+    "BLOCKED", "END", "ERASURE", "INPUT", "JOURNAL", "NEXT_OWNER", "RUNNING", "SCHEMA", "TIMER", "VERSION",
+    "AttemptFailure", "AttemptToken", "Error", "JournalEntry", "Kind", "PatchMark", "Repair", "RunHead", "RunRecord",
+    "Status", "erasure_name", "is_erasure", "is_for_next_owner",
 ]  # fmt: skip
 
 SCHEMA: Final = 1
@@ -34,6 +34,8 @@ RUNNING: Final = b"quorate.running"
 """The reminder that a journal of version 1 has in place of that time."""
 ERASURE: Final = b"~"
 """The beginning of the reminder of an ended run. Its time follows, so that the names are in the order of time."""
+BLOCKED: Final = "blocked: "
+"""The beginning of the failure of an attempt that could not use its step's mark. The run's status shows it."""
 
 Status: TypeAlias = Literal["queued", "running", "stuck", "completed", "failed", "canceled"]
 Kind: TypeAlias = Literal["input", "step", "call", "read", "sleep", "signal", "child", "cancel", "end"]
@@ -110,6 +112,8 @@ class JournalEntry(msgspec.Struct, omit_defaults=True, gc=False):
     """When a repair has forgotten all that followed this outcome or input. The code goes on from that time."""
     saved_as: str = ""
     """The entry from which this outcome was taken without an attempt; see ``workflows/journal/kept.py``."""
+    mark: tuple[str, str] | None = None
+    """The database in which an attempt has begun a transaction, and the step's id; see ``attempts/transaction.py``."""
 
     @property
     def size(self) -> int:
@@ -120,7 +124,9 @@ class JournalEntry(msgspec.Struct, omit_defaults=True, gc=False):
 
     def summary(self) -> JournalEntry:
         """Return what an operator sees of an open entry in a list of runs."""
-        return JournalEntry(self.kind, self.name, self.started, self.line, until=self.until)
+        failure = self.failures[-1].text if self.failures else ""
+        name = f"{self.name} ({failure})" if failure.startswith(BLOCKED) else self.name
+        return JournalEntry(self.kind, name, self.started, self.line, until=self.until)
 
 
 class PatchMark(msgspec.Struct, frozen=True, array_like=True):

@@ -30,4 +30,4 @@ cdef class Attempt(AttemptResult):
     cdef _close_context(self, StepContext context, failure)
     cdef _take_result(self, StepContext context, result)
     cdef _start_code(self, StepContext context)
-    cdef _encode_result(self, result)
+    cpdef bytes encode_result(self, result)

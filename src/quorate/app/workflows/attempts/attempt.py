@@ -16,7 +16,7 @@ import msgspec
 
 from quorate.app.core._core import MESSAGE_SECONDS, Step, StepContext
 from quorate.app.core.records.failures import ENCODING_ERRORS
-from quorate.app.core.records.runs import AttemptFailure, Error, JournalEntry
+from quorate.app.core.records.runs import BLOCKED, AttemptFailure, Error, JournalEntry
 from quorate.app.core.records.wire import STEP, Call, Extra
 from quorate.app.core.variables import current_headers
 from quorate.app.delivery.outbox import RETRY
@@ -32,6 +32,7 @@ from quorate.app.runtime.activation import Activation
 from quorate.app.state.runs import HOLD_SECONDS, caller_of
 from quorate.app.workflows.attempts.emitter import Emitter
 from quorate.app.workflows.attempts.engine import Engine
+from quorate.app.workflows.attempts.transaction import Obstacle, StepMistake, StepTransaction
 from quorate.app.workflows.journal.commit import RunCommit
 from quorate.app.workflows.journal.earlier import with_earlier
 from quorate.app.workflows.journal.records import name_step, shorten
@@ -119,6 +120,11 @@ class Attempt(AttemptResult):
         return self.is_executing and not self.is_stopped
 
     @property
+    def is_interrupted(self) -> bool:
+        """Whether it has been stopped, given up, or has passed its time limit."""
+        return self.is_stopped or self._is_abandoned or self._is_late
+
+    @property
     def step_id(self) -> str:
         """What ``q.step_id()`` returns in this attempt."""
         return name_step(*self._id)
@@ -193,19 +199,38 @@ class Attempt(AttemptResult):
             entry.error = entry.error or Error("Canceled", "the run does not wait for this step any more")
         if entry.error is not None and self.step.kind == "call":
             await self._skip(entry.error)
+        elif entry.error is not None and entry.mark is not None:
+            await self._settle_transaction()
         elif entry.error is not None:
             entry.until = None
+
+    async def _settle_transaction(self) -> None:
+        """Let the error stand only if no attempt has committed, or ever will. Until that is known, the step pauses."""
+        try:
+            value = await StepTransaction(self._site, self, self.step_id).find_result()
+        except Obstacle as obstacle:
+            self._prevent(obstacle)
+        except StepMistake as mistake:
+            self.entry.until = self._site.engine.now()
+            self._refuse(str(mistake))
+        else:
+            self.entry.until = None
+            if value is not None:
+                self._succeed(value)
 
     # Results
 
     def _succeed(self, value: bytes) -> None:
-        if len(value) > (value_max := self._site.stored.value_max):
-            self._refuse(
-                f"the result of {self.step.name} has {len(value):,} bytes, and at most {value_max:,} fit: "
-                "store the data elsewhere, and return a reference to it"
-            )
+        if len(value) > self._site.stored.value_max:
+            self._refuse(self._too_large(value))
         else:
             self.entry.value, self.entry.error, self.entry.until = value, None, None
+
+    def _too_large(self, value: bytes) -> str:
+        return (
+            f"the result of {self.step.name} has {len(value):,} bytes, and at most {self._site.stored.value_max:,} "
+            "fit: store the data elsewhere, and return a reference to it"
+        )
 
     def _refuse(self, reason: str, line: str = "") -> None:
         self.fault = Fault(reason, line or self.step.line)
@@ -215,10 +240,11 @@ class Attempt(AttemptResult):
         entry.failures = (*entry.failures[1 - FAILURES_KEPT :], AttemptFailure(entry.started, now, shorten(text)[:500]))
         return now
 
-    def _prevent(self, error: QuorateError) -> None:
+    def _prevent(self, error: QuorateError | Obstacle) -> None:
         self.entry.prevented += 1
         pause = backoff(self.entry.prevented, 1.0, PREVENTED_SECONDS_MAX)
-        self.entry.until = self._note(f"prevented: {error}") + pause
+        text = f"{BLOCKED}{error}" if isinstance(error, Obstacle) else f"prevented: {error}"
+        self.entry.until = self._note(text) + pause
 
     def _fail(self, failure: CallFailed, policy: Retry, *, is_last: bool = False, is_declared: bool = False) -> None:
         step, entry, clock = self.step, self.entry, self._site.engine.clock
@@ -330,6 +356,8 @@ class Attempt(AttemptResult):
         context.runtime, context.deadline = engine.environment.runtime, time.monotonic() + step.policy.timeout
         context.program, context.run_id, context.step = program, self.instance.id, self._id
         context.attempt = self.entry.attempts + 1
+        if step.policy.transaction is not None:
+            context.transaction = StepTransaction(self._site, self, self.step_id)
         current.set(context)
         if step.headers is not None:
             current_headers.set(step.headers)
@@ -341,6 +369,7 @@ class Attempt(AttemptResult):
     def _close_context(self, context: StepContext, failure: CallFailed | None) -> None:
         self._site.engine.deadlines.remove(self)
         context.deadline = None  # tasks that the code leaves behind have none
+        context.transaction = None  # leaves no cycle
         for finish in self._finishes:
             finish(failure)
 
@@ -351,7 +380,10 @@ class Attempt(AttemptResult):
             self._refuse(*context.mistake)
         else:
             self.entry.attempts += 1
-            self._encode_result(result)
+            try:
+                self._succeed(self.encode_result(result))
+            except StepMistake as mistake:
+                self._refuse(str(mistake))
 
     def _take_error(self, context: StepContext, error: BaseException) -> None:
         """Note how the code has failed. An interruption is raised again."""
@@ -376,6 +408,8 @@ class Attempt(AttemptResult):
         current.set(None)
         if context.mistake is not None:
             self._refuse(*context.mistake)
+        elif isinstance(error, Obstacle):
+            self._prevent(error)
         elif isinstance(error, RetryAfter):
             self.entry.until = engine.now() + error.seconds
         elif failure._is_prevented:
@@ -419,16 +453,20 @@ class Attempt(AttemptResult):
         site.engine.environment.problems.count("interrupted", definition, shown, self.step.name, reason)
         self.task.cancel()
 
-    def _encode_result(self, result: Any) -> None:
+    def encode_result(self, result: Any) -> bytes:
+        """Return the stored form of a result. Raises StepMistake if it has none."""
         method = self.step.method
         try:
-            value = method.encode_result(result)
+            value: bytes = method.encode_result(result)
             method.decode_result(value)
         except _UNSTORABLE as error:
             problem = error.text if isinstance(error, CallFailed) else error
-            self._refuse(f"the result of {method.shown} cannot be stored: {problem}; correct it or its annotation")
-        else:
-            self._succeed(value)
+            raise StepMistake(
+                f"the result of {method.shown} cannot be stored: {problem}; correct it or its annotation"
+            ) from None
+        if len(value) > self._site.stored.value_max:
+            raise StepMistake(self._too_large(value))
+        return value
 
     # Calls and reads
 

@@ -16,7 +16,7 @@ from quorate.app.workflows.replay.replay import Fault, Replay, Step
 __all__ = [
     "AbandonAttempt", "Action", "AskForTurn", "CollectAttempt", "CountDropped", "CountEnd", "Decision", "Detach",
     "DropAttempts", "FindAgain", "ForgetAttempt", "Holdings", "LoadCode", "LogStuck", "LookAgain", "ReadJournal",
-    "ReleaseLogs", "RetractItems", "StartAttempt", "StopAttempt", "StoreItems", "Unload", "Warn",
+    "ReleaseLogs", "RemoveMark", "RetractItems", "StartAttempt", "StopAttempt", "StoreItems", "Unload", "Warn",
 ]  # fmt: skip
 
 
@@ -144,6 +144,13 @@ class ForgetAttempt(Action):
     """Tell the worker of a detached attempt that its result is not needed any more."""
 
     runner: AttemptToken
+
+
+class RemoveMark(Action):
+    """Remove the mark of a step from a database, because the result that it has is in the journal now."""
+
+    database: str
+    step_id: str
 
 
 class Unload(Action):

@@ -15,7 +15,7 @@ from quorate.app.workflows.journal.records import CHILD
 from quorate.app.workflows.machine import repairing
 from quorate.app.workflows.machine.advancing import advance, is_code_behind, leave, waits_of
 from quorate.app.workflows.machine.commits import commit_turn, drop_steps, is_cancel_due, store_cancel
-from quorate.app.workflows.machine.decision import ForgetAttempt, LoadCode, ReadJournal, ReleaseLogs, Unload
+from quorate.app.workflows.machine.decision import ForgetAttempt, LoadCode, ReadJournal, ReleaseLogs, RemoveMark, Unload
 from quorate.app.workflows.machine.events import (
     Abort,
     AttemptResult,
@@ -121,6 +121,8 @@ def _follow_commit(run: RunState, event: Committed) -> None:
         if open.runner is not None:
             run.actions.append(ForgetAttempt(open.runner))
             open.runner = None
+        if open.entry.mark is not None and open.entry.position and open.entry.error is None:
+            run.actions.append(RemoveMark(*open.entry.mark))
     if run.phase == "starting":
         _begin_code(run, outcomes[0][1])
     elif code is not None and code.held is not None:  # it has got its outcome early

@@ -24,7 +24,7 @@ from quorate.app.workflows.attempts.engine import Engine
 from quorate.app.workflows.journal.commit import DEADLINE, NO_ROWS, START
 from quorate.app.workflows.journal.kept import KEPT
 from quorate.app.workflows.journal.output_log import OutputPage
-from quorate.app.workflows.journal.records import Parent, StartOptions, WorkflowStatus, split_subscription
+from quorate.app.workflows.journal.records import Parent, StartOptions, WorkflowStatus, name_step, split_subscription
 from quorate.app.workflows.journal.stored import StoredRun
 from quorate.app.workflows.machine import events
 from quorate.app.workflows.machine.requests import is_crowded, refuse_absent, refuse_ended, would_begin_again
@@ -334,6 +334,19 @@ class Runs(Component[str]):
     async def record(self) -> AsyncIterator[RunRecord]:
         """Yield the record, for the search for a deadlock."""
         yield await self._record()
+
+    # For databases
+
+    @read
+    async def needs_mark(self, key: str, step_id: str) -> bool:
+        """Return whether the step of a mark that has been committed may still be attempted. A "no" is final."""
+        stored = (await self._load()).stored
+        record = stored.record
+        entry = None if record is None else await stored.entry(key)
+        await stored.state.wait_until_durable()
+        if entry is None or entry.position:
+            return False
+        return name_step(record.incarnation, key, entry.generation) == step_id
 
     # For operators
 

@@ -529,6 +529,7 @@ _PERFORMERS: Final[dict[type[actions.Action], Callable[[Driver, Any], object]]] 
     actions.DropAttempts: lambda driver, _: driver._running.drop(),
     actions.Detach: Driver._detach,
     actions.ForgetAttempt: Driver._forget_attempt,
+    actions.RemoveMark: lambda driver, action: driver._engine.remove_mark(action.database, action.step_id),
     actions.ReleaseLogs: Driver._release_logs,
     actions.LogStuck: Driver._log_stuck,
     actions.Warn: lambda driver, action: driver._warn(action.mistake),

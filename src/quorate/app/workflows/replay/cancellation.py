@@ -10,14 +10,14 @@ from __future__ import annotations
 import asyncio
 import gc
 import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from types import MethodType
 from typing import Any, Final, final
 
 from quorate import errors
 from quorate.app.workflows.replay.loop import RunLoop, RunTask, is_cancellation
 
-__all__ = ["Cancellation", "cancel_awaits"]
+__all__ = ["Canceled", "Cancellation", "cancel_awaits", "is_cancel_pending", "repeat_cancel"]
 
 _WAITING_MODULES: Final = ("asyncio.locks", "asyncio.queues", "asyncio.tasks")
 
@@ -29,15 +29,15 @@ class Canceled(errors.Canceled, asyncio.CancelledError):
 
 @final
 class Cancellation:
-    """Cancels all tasks of a loop, none of which may be running, and follows the steps of their clean-up.
+    """Cancels the tasks of a loop, and follows the steps of their clean-up.
 
     Only a run without ``waits_for_clean_up`` needs the latter. ``clean_up.py`` ends the others.
     """
 
-    def __init__(self, loop: RunLoop, text: str) -> None:
+    def __init__(self, loop: RunLoop, text: str, tasks: Collection[asyncio.Task[Any]]) -> None:
         self._loop: Final = loop
         self._text: Final = text
-        self._unaware: Final = set(loop.tasks)
+        self._unaware: Final = set(tasks)
         """The tasks that have not resumed since."""
         self._clean_up: Final[list[asyncio.Future[Any]]] = []
         """The futures of the steps that the clean-up has begun."""
@@ -46,7 +46,7 @@ class Cancellation:
         if (3, 11) <= sys.version_info < (3, 13):
             _prepare_task_groups(loop)
         # A group resumes before its tasks, so that they see its cancel and this one as one.
-        for task in list(loop.tasks):
+        for task in list(tasks):
             task.cancel()
             if isinstance(task, RunTask):
                 task.is_ending = True
@@ -84,6 +84,20 @@ class Cancellation:
         if not (self._waiter is None or self._waiter.done() or self._clean_up):
             self._waiter.set_result(None)
             self._loop.drain()
+
+
+def repeat_cancel(loop: RunLoop, cancel: Canceled) -> None:
+    """Raise a cancel that the running task has held back at its next await."""
+    task = asyncio.current_task(loop)
+    assert task is not None, "the code of a run calls this"
+    if sys.version_info >= (3, 11):
+        task.uncancel()  # it is the same cancel
+    Cancellation(loop, str(cancel), [task])
+
+
+def is_cancel_pending(task: asyncio.Task[Any] | None) -> bool:
+    """Return whether the next await of a running task will raise a cancel."""
+    return task is not None and bool(task._must_cancel)  # type: ignore[attr-defined]
 
 
 @final

@@ -11,7 +11,7 @@ import os
 import traceback
 from collections.abc import Callable, Iterable, Iterator
 from types import FrameType
-from typing import Any, Final, Literal, NamedTuple, final
+from typing import Any, Final, Literal, NamedTuple, Protocol, TypeAlias, final
 
 import msgspec
 
@@ -19,8 +19,10 @@ from quorate.app.core._core import StepContext
 from quorate.app.core.records.failures import ENCODING_ERRORS
 from quorate.app.core.records.runs import JournalEntry, RunRecord
 from quorate.app.limits.limit import Limit
+from quorate.app.model.definition import Definition
 from quorate.app.model.extensions import Extensions
 from quorate.app.model.methods import Method
+from quorate.app.model.resources import Resources
 from quorate.app.model.retry import Retry
 from quorate.app.values.annotations import Field, name_of
 from quorate.app.values.shapes import Shapes
@@ -28,12 +30,37 @@ from quorate.app.values.tuples import ignoring_removed_fields
 from quorate.errors import InvalidArgument
 from quorate.mapping import models
 
-__all__ = ["POLICY", "STORED_BYTES_MAX", "Program", "StepContext", "StepPolicy"]
+__all__ = [
+    "POLICY", "STORED_BYTES_MAX", "Isolation", "Program", "StepContext", "StepPolicy", "TransactionPolicy",
+    "Transactions",
+]  # fmt: skip
 
 POLICY: Final = "__quorate_step__"
 STORED_BYTES_MAX: Final = 2048
 """The journal must keep arguments of up to this size, because they may have no shape."""
 _FRAMEWORK: Final = ("quorate.app.", "asyncio.", "concurrent.", "contextlib")
+
+
+Isolation: TypeAlias = Literal["read committed", "repeatable read", "serializable"]
+
+
+class Transactions(Protocol):
+    """The part of a :class:`Database` that steps use."""
+
+    @property
+    def name(self) -> str: ...
+    @property
+    def definition(self) -> Definition: ...
+    def _open_marks(self, resources: Resources, start: Callable[..., Any]) -> Any:
+        """Return the :class:`Marks` for a worker with these resources, which starts tasks with ``start``."""
+
+
+class TransactionPolicy(NamedTuple):
+    """The options of a step with ``transaction=``."""
+
+    database: Transactions
+    isolation: Isolation | None
+    is_async: bool
 
 
 class StepPolicy(NamedTuple):
@@ -45,6 +72,7 @@ class StepPolicy(NamedTuple):
     concurrency: int | None
     on_exhausted: Literal["fail", "stuck"]
     limit: Limit | None
+    transaction: TransactionPolicy | None = None
 
 
 @final
@@ -63,6 +91,8 @@ class Program:
         """The type of each signal."""
         self.outputs: Final = outputs
         """The type of the items of each output."""
+        self.task: Final[Any] = vars(cls).get("__quorate_task__")
+        """The task whose only step this workflow has, or None."""
         self.limit: Final = limit
         self.retention: Final = retention
         members = dict(inspect.getmembers(cls, inspect.isfunction))
@@ -70,6 +100,14 @@ class Program:
             getattr(member, POLICY): attribute for attribute, member in members.items() if hasattr(member, POLICY)
         }
         self.step_limits: Final = {name: one.limit for one, name in self._policies.items() if one.limit is not None}
+        self.transactions: Final[list[tuple[str, TransactionPolicy]]] = [
+            (f"the task {name}()" if self.task else f"the step {name}.{attribute}()", policy.transaction)
+            for base in cls.__mro__  # a step may call the one that it overrides
+            for attribute, member in vars(base).items()
+            if inspect.isfunction(member) and (policy := getattr(member, POLICY, None)) and policy.transaction
+        ]
+        self.is_transaction: Final = bool(self.task and self.transactions)
+        """Whether a run completes if its SQL has committed, even after a cancel."""
         self._members = members
         self._modules = {base.__module__ for base in cls.__mro__ if not base.__module__.startswith(_FRAMEWORK)}
         self.methods: Final[dict[Callable[..., Any], Method]] = {}
@@ -85,8 +123,9 @@ class Program:
         method = self.methods.get(policy.function)
         if method is None:
             # The fallback is for steps called via super().
-            name = self._policies.get(policy, policy.function.__qualname__)
+            name = self.name if self.task else self._policies.get(policy, policy.function.__qualname__)
             method = self.methods[policy.function] = Method(self.name, name, policy.function, self.extensions.codec)
+            method.uses_thread |= policy.transaction is not None and not policy.transaction.is_async
         return method
 
     def check_types(self) -> None:
@@ -103,6 +142,8 @@ class Program:
 
     def functions(self) -> Iterator[tuple[str, Callable[..., Any]]]:
         """Yield the user's functions, with their names for the log."""
+        if self.task:
+            yield f"the task {self.name}()", self.task.function
         for name, member in self._members.items():
             if not inspect.unwrap(member).__module__.startswith(_FRAMEWORK):
                 yield f"{self.name}.{name}()", member
@@ -193,6 +234,8 @@ class Program:
 
     def line_at(self, innermost: FrameType, outermost: FrameType | None = None) -> str:
         """Return the line of the user's code that has led to a frame. The search ends before ``outermost``."""
+        if self.task:
+            return self.first_line
         frame: FrameType | None = innermost
         while frame is not None and frame is not outermost:  # fast path
             if frame.f_globals.get("__name__") in self._modules:
@@ -211,10 +254,10 @@ class Program:
                 line = f"{_file_name(frame.f_code.co_filename)}:{number}"
         return line
 
-    @property
+    @functools.cached_property
     def first_line(self) -> str:
-        """The line at which ``run`` begins."""
-        code = inspect.unwrap(self.cls.run).__code__
+        """The line at which ``run`` begins, or the function of a task."""
+        code = inspect.unwrap(self.task.function if self.task else self.cls.run).__code__
         return f"{_file_name(code.co_filename)}:{code.co_firstlineno}"
 
 

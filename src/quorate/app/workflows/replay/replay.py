@@ -33,7 +33,13 @@ from quorate.app.model.context import Context, Runtime, current
 from quorate.app.model.methods import Method
 from quorate.app.workflows.journal.records import STEPS_MAX, StartOptions, restore_error, shorten, store_error
 from quorate.app.workflows.replay.bugs import CanceledBug, describe_bug, report_unawaited, waiting_line
-from quorate.app.workflows.replay.cancellation import Cancellation, cancel_awaits
+from quorate.app.workflows.replay.cancellation import (
+    Canceled,
+    Cancellation,
+    cancel_awaits,
+    is_cancel_pending,
+    repeat_cancel,
+)
 from quorate.app.workflows.replay.children import Children, StepMaker
 from quorate.app.workflows.replay.clean_up import CleanUp, cancel_except
 from quorate.app.workflows.replay.loop import RunLoop, RunTask
@@ -46,6 +52,7 @@ from quorate.app.workflows.replay.steps import (
     Step,
     address_of,
     different_arguments,
+    different_database,
     different_step,
     is_workflow,
     why_not_a_step,
@@ -160,6 +167,8 @@ class Replay(BaseReplay):
     _unloaded_tasks: Sequence[asyncio.Task[Any]] = ()
     _late_cancel: Error | None = None
     """The cancel that was pending when ``run`` returned, if it has been delivered during the clean-up."""
+    _held_cancel: Canceled | None = None
+    """The cancel, if a step has committed its transaction nevertheless, so that its result has come first."""
 
     @functools.cached_property
     def _followed(self) -> dict[str, str]:
@@ -230,8 +239,10 @@ class Replay(BaseReplay):
             if len(self.new_waits) > len(self.waits):  # one that has ended would keep its result in memory
                 self.new_waits = [step for step in self.new_waits if self.waits.get(step.key) is step]
         for key, entry in items[:open_count]:
-            if entry.kind == "call":  # it may have taken effect, so it has to be settled
-                self._match(key, entry)
+            if entry.kind == "call" or entry.mark is not None:  # it may have taken effect, so it has to be settled
+                step = self._match(key, entry)
+                if step is not None and entry.mark is not None and (reason := different_database(step, entry.mark[0])):
+                    self._bug, self.fault = None, Fault(reason, step.line)
             elif entry.kind == "step" and key not in self.steps:
                 self._bug = None  # other code has come further, and may have added a compensation
         if self._record.ended is None and (reason := self._load_patches().find_skipped(entries)):
@@ -252,7 +263,7 @@ class Replay(BaseReplay):
                 self._begun += 1
                 self._check_count(step)
                 self._load_patches().close(key)
-            elif not step.is_abandoned:
+            elif not (step.is_abandoned and step.future.done()):  # see _await_transaction()
                 self._resolve(step, entry)
             if self._settled is not None and not self.steps:
                 self._settled.set_result(None)
@@ -320,7 +331,7 @@ class Replay(BaseReplay):
             return
         elif entry.cancels_tasks:
             self._restart = None  # a restart whose clean-up is still under way must not outlive the cancel
-            self._cancellation = Cancellation(self.loop, text)
+            self._cancellation = Cancellation(self.loop, text, self.loop.tasks)
         else:
             waits = [step for step in self.waits.values() if not (self._timers and step.key in self._timers)]
             pending = [step for step in (*self.steps.values(), *waits) if not step.is_abandoned]
@@ -387,6 +398,8 @@ class Replay(BaseReplay):
             if self.is_unloaded:
                 self._warn_of_swallowing(program.first_line)
                 return
+            if self._held_cancel is not None and is_cancel_pending(self._main):
+                raise self._held_cancel
             ending = Ending(b"" if self._restart else program.encode(result, program.result_type, "the result"))
         except BaseException as raised:
             if self.is_unloaded:
@@ -402,12 +415,13 @@ class Replay(BaseReplay):
         await self._end(ending)
 
     async def _end(self, ending: Ending) -> None:
-        is_first_return = ending.error is None and self._restart is None and not self._has_gone_on()
+        heeds_cancel = not self.program.is_transaction
+        is_first_return = heeds_cancel and ending.error is None and self._restart is None and not self._has_gone_on()
         has_missed_cancel = is_first_return and self.must_not_complete is not None and self.must_not_complete()
         self.is_ending = True
-        if self.is_canceled and (ending.error is None or self._restart is not None):
+        if heeds_cancel and self.is_canceled and (ending.error is None or self._restart is not None):
             self._warn_of_going_on("restarts" if self._restart else "returns", self.program.first_line)
-        if self._main._must_cancel:  # type: ignore[attr-defined]  # a TaskGroup repeats a cancel that it has replaced
+        if is_cancel_pending(self._main):  # a TaskGroup repeats a cancel that it has replaced
             with contextlib.suppress(asyncio.CancelledError):
                 await asyncio.sleep(0)
         if not self._record.waits_for_clean_up:
@@ -571,9 +585,24 @@ class Replay(BaseReplay):
     async def _await(self, step: Step) -> Any:
         try:
             return await self._begin(step)
-        except asyncio.CancelledError:
+        except asyncio.CancelledError as cancel:
             self._abandon(step)
+            is_transaction = step.kind == "step" and step.policy.transaction is not None and step.key in self.steps
+            if is_transaction and isinstance(cancel, Canceled) and not self.is_unloaded:
+                return await self._await_transaction(step, cancel)
             raise
+
+    async def _await_transaction(self, step: Step, cancel: Canceled) -> Any:
+        """Hold the run's cancel back until it is known whether a step has committed. If so, its result comes first."""
+        step.future = self.loop.create_future()
+        try:
+            result = await step.future
+        except Exception:
+            raise cancel from None
+        if not self.program.is_transaction:
+            self._held_cancel = cancel
+            repeat_cancel(self.loop, cancel)
+        return result
 
     def _may_begin(self, step: Step) -> bool:
         self._check_count(step)
@@ -590,6 +619,8 @@ class Replay(BaseReplay):
         return True
 
     def _begin_after_cancel(self, step: Step) -> None:
+        if self._held_cancel is not None and is_cancel_pending(asyncio.current_task(self.loop)):
+            return
         is_cleaning_up = self.loop.is_cleaning_up()
         if step.kind in WAITS:
             may_wait = self._cancellation is None or (self._record.waits_for_clean_up and step.until is not None)

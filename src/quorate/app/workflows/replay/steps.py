@@ -13,7 +13,7 @@ from quorate.app.model.methods import Method
 from quorate.app.workflows.replay.program import Program
 
 __all__ = [
-    "WAITS", "Ending", "Fault", "Step", "address_of", "different_arguments", "different_step",
+    "WAITS", "Ending", "Fault", "Step", "address_of", "different_arguments", "different_database", "different_step",
     "is_workflow", "why_not_a_step",
 ]  # fmt: skip
 
@@ -41,6 +41,16 @@ def different_arguments(step: Step, difference: str = "") -> str:
     return (
         f"{step.name} has different arguments than when it first ran{where}: take random values from a @q.step and "
         f"the time from q.now(). If the code has changed: {_ADVICE[0].lower()}{_ADVICE[1:]}"
+    )
+
+
+def different_database(step: Step, database: str) -> str:
+    """Return why a run is stuck whose step may have committed in a database, or nothing if the code still uses that."""
+    if step.policy.transaction is not None and step.policy.transaction.database.name == database:
+        return ""
+    return (
+        f"{step.name} has begun a transaction in the database {database}, which may have committed, but the code does "
+        "not use that database there: restore its transaction= until the run has passed this step"
     )
 
 

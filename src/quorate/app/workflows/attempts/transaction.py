@@ -1,0 +1,152 @@
+"""The run's side of a step with ``transaction=``. ``database/marks.py`` is the side of the team's database.
+
+The transaction first inserts the step's *mark*, which locks out every other attempt until it ends. The attempt then
+writes the step's open entry to the journal. Only the run's present owner can do that, and only for its current attempt.
+So an attempt has either been refused, or holds the mark of a step that had no outcome. Three things follow:
+
+* If the journal does not name a mark, no code has run in a transaction.
+* Whoever can insert the mark knows that no earlier attempt has committed, and that none ever will.
+* Once the outcome is durable, the mark is not needed, however long some worker has been paused.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import inspect
+from collections.abc import Callable
+from typing import Any, Final, NamedTuple, Protocol, final
+
+from quorate.app.core._core import Step
+from quorate.app.core.records.runs import JournalEntry
+from quorate.app.model.context import current
+from quorate.app.model.methods import call, without_parameters
+from quorate.app.model.retry import GiveUp, RetryAfter
+from quorate.app.workflows.journal.commit import RunCommit
+from quorate.errors import ConfigError, QuorateError
+
+__all__ = ["Marks", "Obstacle", "StepMark", "StepMistake", "StepTransaction", "in_transaction"]
+
+
+class Obstacle(RetryAfter):
+    """Prevents an attempt, which is not counted."""
+
+    def __init__(self, reason: str) -> None:
+        super().__init__(0.0)
+        self.args = (reason,)
+
+
+class StepMistake(GiveUp):
+    """Makes the run stuck."""
+
+
+class StepMark(NamedTuple):
+    """The id of a step, and where its entry is."""
+
+    step: str
+    workflow: str
+    run: bytes
+    key: str
+
+
+class Marks(Protocol):
+    """The marks in one database, for one worker."""
+
+    def check_step(self, shown: str, is_async: bool) -> None:
+        """Raise ConfigError unless the worker's driver fits a step."""
+
+    async def run(self, transaction: StepTransaction, code: Callable[[Any], Any]) -> bytes:
+        """Call code with a connection, unless an attempt has committed. Return the result that has been committed."""
+
+    async def find_result(self, mark: StepMark) -> bytes | None:
+        """Return the result that an attempt has committed, or None if none will. Raises Obstacle or StepMistake."""
+
+    def remove(self, step_id: str) -> asyncio.Task[None]:
+        """Remove a mark soon. Returns the task that does it."""
+
+
+class MarkedAttempt(Protocol):
+    """The parts of :class:`Attempt` that its transaction uses."""
+
+    entry: JournalEntry
+    step: Step
+
+    @property
+    def is_interrupted(self) -> bool: ...
+    def encode_result(self, result: Any) -> bytes: ...
+
+
+def in_transaction(function: Callable[..., Any]) -> Any:
+    """Return a step's method as its callers see it: without the connection, and marked as a call."""
+    names = list(inspect.signature(function).parameters)
+    if len(names) < 2:
+        raise ConfigError(f"{function.__name__}() has transaction=, so its first parameter must take the connection")
+
+    @functools.wraps(function)
+    async def run(self: object, /, *arguments: Any, **named: Any) -> Any:
+        context: Any = current.get()
+        try:
+            return await context.transaction.run(lambda connection: function(self, connection, *arguments, **named))
+        except StepMistake as mistake:
+            context.mistake = str(mistake), ""
+            raise
+
+    return call(without_parameters(run, names[1:2]))
+
+
+@final
+class StepTransaction:
+    """One attempt at a step, as the marks see it. ``site`` is the :class:`Site` of its run."""
+
+    def __init__(self, site: Any, attempt: MarkedAttempt, step_id: str) -> None:
+        policy = attempt.step.policy
+        self.mark: Final = StepMark(step_id, site.program.name, site.activation.key, attempt.step.key)
+        self.isolation: Final[str | None] = policy.transaction.isolation
+        self.seconds: Final[float] = policy.timeout
+        self._database: Final[str] = policy.transaction.database.name
+        self._marks: Final[Marks] = site.engine.marks[self._database]
+        self._site = site
+        self._attempt = attempt
+
+    async def run(self, code: Callable[[Any], Any]) -> Any:
+        """Return the result of the step's code, from this attempt or from the one that has committed."""
+        data = await self._marks.run(self, code)
+        try:
+            return self._attempt.step.method.decode_result(data)
+        except QuorateError as error:
+            raise StepMistake(f"the step has committed, but its result cannot be read: {error}") from None
+
+    async def find_result(self) -> bytes | None:
+        """See :meth:`Marks.find_result`."""
+        return await self._marks.find_result(self.mark)
+
+    async def confirm(self) -> None:
+        """Note the mark in the journal, once it has been inserted. Raises Obstacle unless this attempt is current."""
+        # In a task of its own, because interrupting a write would replace the instance.
+        if reason := await asyncio.shield(self._site.engine.tasks.start(self._note_mark())):
+            raise Obstacle(reason)
+
+    async def _note_mark(self) -> str:
+        site, attempt = self._site, self._attempt
+        stored, commit = site.stored, RunCommit(entries=[(self.mark.key, attempt.entry, False)])
+        try:
+            await stored.state.key.slot.storage.formats.require_newest_forms("transaction=")
+            if not stored.can_write(commit):
+                await stored.prepare(commit)
+        except QuorateError as error:
+            return str(error)
+        if attempt.is_interrupted or site.by_key.get(self.mark.key) is not attempt:
+            return "the run has moved or stopped before the transaction could begin"
+        attempt.entry.mark, attempt.entry.digest = (self._database, self.mark.step), attempt.step.digest
+        try:
+            await stored.write(commit)
+        except QuorateError as error:
+            site.on_error(attempt, error)
+            return str(error)
+        return ""
+
+    def encode(self, result: Any) -> bytes:
+        """Return what the mark stores. Raises if the transaction should roll back, as after a thread's time limit."""
+        if self._attempt.is_interrupted:
+            raise asyncio.CancelledError
+        return self._attempt.encode_result(result)
