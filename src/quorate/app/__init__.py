@@ -37,6 +37,7 @@ from quorate.app.model.functions import now, wait
 from quorate.app.model.index import Index
 from quorate.app.model.listing import Listing
 from quorate.app.model.methods import call, cast, read, stream
+from quorate.app.model.resources import resource
 from quorate.app.model.retry import GiveUp, Retry, RetryAfter
 from quorate.app.model.search import IndexNotReady
 from quorate.app.running import Running
@@ -46,6 +47,7 @@ from quorate.app.workflows.journal.records import WorkflowStatus
 from quorate.app.workflows.logs import is_replaying, logger
 from quorate.app.workflows.mapping import map
 from quorate.app.workflows.outputs import Output, Retried
+from quorate.app.workflows.task import Task, TaskHandle
 from quorate.app.workflows.workflow import Workflow, attempt, step, step_id
 from quorate.errors import Canceled, NoSuchRun, RunEnded, StepFailed, WaitTimeout
 
@@ -77,6 +79,8 @@ __all__ = [
     "Signal",
     "StateStore",
     "StepFailed",
+    "Task",
+    "TaskHandle",
     "WaitTimeout",
     "Workflow",
     "WorkflowHandle",
@@ -90,6 +94,7 @@ __all__ = [
     "map",
     "now",
     "read",
+    "resource",
     "step",
     "step_id",
     "stream",

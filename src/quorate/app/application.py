@@ -10,7 +10,7 @@ import re
 import socket
 from collections.abc import Callable, Coroutine, Sequence
 from datetime import timedelta
-from typing import Annotated, Any, Literal, ParamSpec, TypeVar, final, overload
+from typing import TYPE_CHECKING, Annotated, Any, Literal, ParamSpec, TypeVar, final, overload
 
 from quorate.app.core._core import RuntimeFinder
 from quorate.app.core.durations import Duration
@@ -39,10 +39,23 @@ from quorate.app.state.store import StateStore
 from quorate.app.sync import SyncRunning
 from quorate.app.workflows.definition import define_workflow
 from quorate.app.workflows.operations.listing import RunListing, find_runs
-from quorate.app.workflows.workflow import Workflow
+from quorate.app.workflows.replay.program import Isolation, Transactions
+from quorate.app.workflows.task import (
+    AsyncTask,
+    PlainTask,
+    Task,
+    TaskDecorator,
+    TaskOptions,
+    TransactionalTaskDecorator,
+    workflow_of,
+)
+from quorate.app.workflows.workflow import Workflow, step
 from quorate.errors import ConfigError, InvalidArgument
 from quorate.limits import SLOTS_MAX
 from quorate.ring import Member
+
+if TYPE_CHECKING:
+    from typing_extensions import Unpack
 
 __all__ = ["App"]
 
@@ -249,19 +262,61 @@ class App:
 
         return decorate if cls is None else decorate(cls)
 
-    def runs(
-        self, workflow: type[Workflow[Any, Any]], *, status: Status | None = None, group: str | None = None,
-        reverse: bool = False, limit: int | None = None, cursor: str | None = None,
-    ) -> RunListing:  # fmt: skip
-        """Yield the runs of a ``workflow``, or those with one ``status`` or of one ``group``, by status and start time.
+    @overload
+    def task(self, function: Callable[P, Coroutine[Any, Any, T]], /) -> AsyncTask[P, T]: ...  # type: ignore[overload-overlap]
+    @overload
+    def task(self, function: Callable[P, T], /) -> PlainTask[P, T]: ...
+    @overload
+    def task(self, **options: Unpack[TaskOptions]) -> TaskDecorator: ...
+    @overload
+    def task(
+        self, *, transaction: Transactions, isolation: Isolation | None = None, **options: Unpack[TaskOptions]
+    ) -> TransactionalTaskDecorator: ...
+    def task(
+        self,
+        function: Any = None,
+        *,
+        name: str | None = None,
+        retention: Duration = timedelta(days=7),
+        slots: int = 64,
+        where: Sequence[str] = (),
+        **options: Any,
+    ) -> Any:
+        """Declare a :class:`~quorate.app.Task`, which is a workflow of one step: ``@app.task(timeout=60)``.
 
+        * ``function``: the function. It runs at least once; a plain ``def`` runs in a thread.
+        * ``name``: the name under which its runs are stored; by default that of the function.
+        * ``retention``, ``slots``, ``where``: as in :meth:`workflow`.
+        * ``options``: those of :func:`~quorate.app.step`. A ``limit`` is held for each attempt.
+
+        Raises InvalidArgument for an invalid duration, and ConfigError for another mistake or a name that is taken.
+        """
+        if unknown := options.keys() - inspect.signature(step).parameters.keys():
+            raise ConfigError(f"@app.task has no option {min(unknown)}=: use the options of @q.step and @app.workflow")
+        mark_step = step(**options)
+
+        def decorate(function: Callable[..., Any]) -> Task[Any, Any]:
+            has_connection = options.get("transaction") is not None
+            task: Task[Any, Any] = Task(function, name, self.extensions.codec, mark_step, has_connection)
+            self.workflow(retention=retention, slots=slots, where=where)(task.workflow)
+            return task
+
+        return decorate if function is None else decorate(function)
+
+    def runs(
+        self, workflow: type[Workflow[Any, Any]] | Task[Any, Any], *, status: Status | None = None,
+        group: str | None = None, reverse: bool = False, limit: int | None = None, cursor: str | None = None,
+    ) -> RunListing:  # fmt: skip
+        """Yield the runs of a ``workflow`` or a task, by status and start time.
+
+        * ``status``, ``group``: only the runs with this status, or of this group.
         * ``reverse``: begin with the last run. With a ``status``, that is the newest one.
         * ``limit``: the highest number of runs.
         * ``cursor``: the ``cursor`` of an earlier listing with the same conditions, which this one continues.
 
         Raises InvalidArgument.
         """
-        return find_runs(workflow, status=status, group=group, reverse=reverse, limit=limit, cursor=cursor)
+        return find_runs(workflow_of(workflow), status=status, group=group, reverse=reverse, limit=limit, cursor=cursor)
 
     def limit(
         self, name: str, *, concurrency: int | None = None, per_group: int | None = None, rate: Rate | None = None

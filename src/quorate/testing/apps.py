@@ -16,10 +16,10 @@ import weakref
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from dataclasses import dataclass, field
 from datetime import datetime
-from typing import Any, Final, final
+from typing import Any, Final, TypeAlias, final
 
 from quorate import aio
-from quorate.app import App, Component, Running, WorkflowHandle
+from quorate.app import App, Component, Running, TaskHandle, WorkflowHandle
 from quorate.app.calling.reference import Reference
 from quorate.app.core.durations import Duration, to_seconds
 from quorate.app.model.clock import Alarm, Clock, use_outside
@@ -33,6 +33,8 @@ from quorate.errors import ConfigError, InvalidArgument, RequestTimeout, Unreach
 from quorate.testing._app_workers import empty_store, find_work, flush_connections, is_placed, kill_worker
 
 __all__ = ["AppRig", "ManualClock", "run_app"]
+
+AnyHandle: TypeAlias = WorkflowHandle[Any, Any] | TaskHandle[Any, Any]
 
 SETTLE_SECONDS: Final = 30.0
 QUIET_TURNS: Final = 4
@@ -215,18 +217,19 @@ class AppRig:
             self._has_alarm.discard(activation)
             self._used[activation] = None
 
-    async def journal(self, run: WorkflowHandle[Any, Any]) -> bytes:
+    async def journal(self, run: AnyHandle) -> bytes:
         """Return the stored form of a run as JSON, for :func:`quorate.testing.replay`.
 
         ``run`` is a handle, such as ``Checkout.at("order-17")``. Raises InvalidArgument for anything else.
         """
+        run = run.run if isinstance(run, TaskHandle) else run
         if not isinstance(run, WorkflowHandle):
             raise InvalidArgument(f"invalid run {run!r}: expected a handle, such as Checkout.at('order-17')")
         return await export_journal(run)
 
     # Faults
 
-    def worker_of(self, component: Component[Any] | WorkflowHandle[Any, Any]) -> Running:
+    def worker_of(self, component: Component[Any] | AnyHandle) -> Running:
         """Return the worker that owns a key: ``rig.worker_of(Cart.at("anna"))``.
 
         ``component`` is a reference or the handle of a run. Raises InvalidArgument for anything else, and Unreachable
@@ -238,7 +241,7 @@ class AppRig:
                 return worker
         raise Unreachable(f"no worker owns {reference!r}: start one with `await rig.start_worker()`")
 
-    async def crash(self, component: Component[Any] | WorkflowHandle[Any, Any]) -> None:
+    async def crash(self, component: Component[Any] | AnyHandle) -> None:
         """Discard an instance as the death of its worker would: ``await rig.crash(Cart.at("anna"))``.
 
         Its running call is interrupted, and ``on_deactivate`` is not called. The next call or reminder activates the
@@ -324,6 +327,7 @@ def _unsettled(work: object) -> RequestTimeout:
 
 
 def _reference_of(component: object) -> Reference:
+    component = component.run if isinstance(component, TaskHandle) else component
     if not isinstance(component, Reference):
         raise InvalidArgument(f"invalid key {component!r}: expected a reference, such as Cart.at('anna')")
     return component

@@ -12,13 +12,14 @@ from quorate.app import Workflow
 from quorate.app.core.records.runs import INPUT, VERSION
 from quorate.app.workflows.journal.records import Journal
 from quorate.app.workflows.operations.checking import Checker, offline_runtime
+from quorate.app.workflows.task import Task, workflow_of
 from quorate.errors import ConfigError, InvalidArgument
 
 __all__ = ["replay"]
 
 
 async def replay(
-    workflow: type[Workflow[Any, Any]],
+    workflow: type[Workflow[Any, Any]] | Task[Any, Any],
     journal: bytes | str | os.PathLike[str],
     *,
     provide: Mapping[str, object] | None = None,
@@ -32,9 +33,9 @@ async def replay(
     Raises InvalidArgument if the journal cannot be read or belongs to another workflow, and ConfigError if
     ``workflow`` is not part of an app.
     """
-    definition = vars(workflow).get("__quorate__")
+    definition = vars(workflow_of(workflow)).get("__quorate__")
     if definition is None:
-        raise ConfigError(f"{workflow.__name__} does not belong to an app: decorate it with @app.workflow")
+        raise ConfigError(f"{workflow_of(workflow).__name__} does not belong to an app: decorate it with @app.workflow")
     stored = Journal.from_json(_text_of(journal))
     if stored.workflow != definition.name or stored.record.version > VERSION or INPUT not in stored.entries:
         raise InvalidArgument(

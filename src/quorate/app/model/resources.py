@@ -24,7 +24,7 @@ import msgspec
 
 from quorate.errors import CallFailed, ConfigError
 
-__all__ = ["Lifespan", "Provided", "Resources", "parameter_class", "resource_names"]
+__all__ = ["RESOURCE", "Lifespan", "Provided", "Resources", "parameter_class", "resource", "resource_names"]
 
 Provided: TypeAlias = Mapping[Any, object] | Iterable[object]
 """A dict of resources by name or by class, or a list of resources that are found by their own types."""
@@ -35,6 +35,25 @@ _VALUES: Final = (
 """An attribute of such a type holds plain data, so it does not require a resource."""
 
 _log = logging.getLogger("quorate.app")
+
+
+class _Unprovided:
+    def __getattr__(self, name: str) -> Any:
+        raise AttributeError(f"q.resource() has no {name!r}: only a worker provides it, so pass one in a direct call")
+
+    def __repr__(self) -> str:
+        return "q.resource()"
+
+
+RESOURCE: Final = _Unprovided()
+
+
+def resource() -> Any:
+    """Mark a parameter of a task that the worker provides: ``def resize(path: str, *, bucket: Bucket = q.resource())``.
+
+    Its name selects the resource, or else its annotated class. Callers of ``start`` leave it out.
+    """
+    return RESOURCE
 
 
 class _Need(NamedTuple):
@@ -90,17 +109,14 @@ class Resources:
 
     def for_component(self, cls: type[Any]) -> dict[str, object]:
         """Return the resources for the annotated attributes of a class. Raises ConfigError."""
-        return self._select(f"{cls.__name__}.", _attributes(cls))
+        if (task := vars(cls).get("__quorate_task__")) is None:
+            return self._select(f"{cls.__name__}.", _attributes(cls))
+        needs = (need for need, default in _parameters(task.function) if default is RESOURCE)
+        return {"resources": self._select(f"the task {cls.__name__}: the parameter ", needs)}
 
     def for_function(self, function: Callable[..., Any], where: str, *, skip: int = 0) -> dict[str, object]:
         """Return keyword arguments for the parameters after the first ``skip``. Raises ConfigError."""
-        needs = []
-        for parameter in list(inspect.signature(function).parameters.values())[skip:]:
-            if parameter.kind not in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD):
-                is_required = parameter.default is parameter.empty
-                cls = parameter_class(function, parameter) if is_required else None
-                needs.append(_Need(parameter.name, cls, is_required))
-        return self._select(f"{where}: the parameter ", needs)
+        return self._select(f"{where}: the parameter ", (need for need, _ in _parameters(function, skip)))
 
     def _select(self, prefix: str, needs: Iterable[_Need]) -> dict[str, object]:
         selected: dict[str, object] = {}
@@ -164,6 +180,15 @@ class Lifespan:
         except Exception as error:
             name = type(error).__name__
             raise CallFailed(f"{self._shown} failed, {when}: {name}: {error}", type=name, text=str(error)) from error
+
+
+def _parameters(function: Callable[..., Any], skip: int = 0) -> Iterator[tuple[_Need, object]]:
+    """Yield the named parameters of a function, with their defaults."""
+    for parameter in list(inspect.signature(function).parameters.values())[skip:]:
+        if parameter.kind not in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD):
+            is_required = parameter.default is parameter.empty or parameter.default is RESOURCE
+            cls = parameter_class(function, parameter) if is_required else None
+            yield _Need(parameter.name, cls, is_required), parameter.default
 
 
 def parameter_class(function: Callable[..., Any], parameter: inspect.Parameter) -> type | None:

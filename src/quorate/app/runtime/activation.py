@@ -237,7 +237,7 @@ class Activation(Mailbox):
     def send(self, method: object, arguments: tuple[Any, ...], named: dict[str, Any]) -> Awaitable[None]:
         """See :meth:`Component.send`."""
         self.state.attempted_writes += 1
-        if named and (create := getattr(method, "__quorate_message__", None)):  # a workflow's start with options
+        if create := getattr(method, "__quorate_message__", None):  # the start of a workflow or a task
             return self.state.send(create(method.__self__, self.state, *arguments, **named))  # type: ignore[attr-defined]
         return self.state.send(new_message(self.state, method, arguments, named))
 

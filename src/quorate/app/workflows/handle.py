@@ -43,7 +43,7 @@ from quorate.errors import (
     Unsupported,
 )
 
-__all__ = ["Signal", "WorkflowHandle", "current_replay", "seconds_to_wait"]
+__all__ = ["Signal", "WorkflowHandle", "current_replay", "seconds_to_wait", "start_message", "start_options"]
 
 T = TypeVar("T")
 In = TypeVar("In")
@@ -118,10 +118,11 @@ def _outcome_method(workflow: str) -> Method:
     return Method(workflow, "result", read(outcome), Codec())
 
 
-def _start_options(
+def start_options(
     *, group: str | None = None, priority: int | None = None, after: Duration | None = None,
     deadline: Duration | None = None,
 ) -> StartOptions:  # fmt: skip
+    """Return the options of ``start``. Raises InvalidArgument."""
     return StartOptions(
         check_group(group), None if priority is None else check_priority(priority),
         0.0 if after is None else min(seconds_to_wait(after, "after"), FOREVER_SECONDS),
@@ -129,10 +130,16 @@ def _start_options(
     )  # fmt: skip
 
 
-def _message_with_options(run: object, sender: StateView, input: Any, **options: Any) -> StoredMessage:
+def start_message(run: Any, sender: StateView, /, *arguments: Any, **named: Any) -> StoredMessage:
     """Return the message for ``self.send(run.start, input, group=...)``."""
+    if not named:
+        return new_message(sender, run.start, arguments, named)
+    return _message_with_options(run, sender, *arguments, **named)
+
+
+def _message_with_options(run: object, sender: StateView, input: Any, **options: Any) -> StoredMessage:
     target = SimpleNamespace(__self__=run, __name__="start_with")
-    message = new_message(sender, target, (input, _start_options(**options)), {})
+    message = new_message(sender, target, (input, start_options(**options)), {})
     return msgspec.structs.replace(message, method="start_with")
 
 
@@ -204,12 +211,12 @@ class WorkflowHandle(_Reference, Generic[In, Out]):
         """
         if group is None and priority is None and after is None and deadline is None:
             return self._call("start", input)  # type: ignore[no-any-return]
-        options = _start_options(group=group, priority=priority, after=after, deadline=deadline)
+        options = start_options(group=group, priority=priority, after=after, deadline=deadline)
         if isinstance(context := current.get(), RunContext):
             return context.replay.call(self, self.definition.methods["start"], (input,), {}, options)  # type: ignore[arg-type]
         return self._call("start_with", input, options)  # type: ignore[no-any-return]
 
-    start.__quorate_message__ = _message_with_options  # type: ignore[attr-defined]
+    start.__quorate_message__ = start_message  # type: ignore[attr-defined]
 
     def execute(
         self, input: In, *, timeout: Duration | None = None, group: str | None = None, priority: int | None = None,
@@ -233,7 +240,7 @@ class WorkflowHandle(_Reference, Generic[In, Out]):
             return _one_after_another(start, result)
         if group is None and priority is None and after is None and deadline is None:
             return self._execute(input, seconds, None)
-        options = _start_options(group=group, priority=priority, after=after, deadline=deadline)
+        options = start_options(group=group, priority=priority, after=after, deadline=deadline)
         return self._execute(input, seconds, options)
 
     async def _execute(self, input: In, seconds: float, options: StartOptions | None) -> Any:

@@ -1,0 +1,340 @@
+"""``@app.task``: a function as a workflow of one step. Its input is a record of the function's arguments."""
+
+from __future__ import annotations
+
+import functools
+import inspect
+import itertools
+import types
+from collections.abc import Callable, Coroutine, Sequence
+from typing import (
+    TYPE_CHECKING,
+    Any,
+    Concatenate,
+    Final,
+    Generic,
+    Literal,
+    ParamSpec,
+    Protocol,
+    TypedDict,
+    TypeVar,
+    final,
+    overload,
+)
+
+import msgspec
+
+from quorate.app.core._core import Step, StepContext, new_message_id
+from quorate.app.core.durations import CALL_TIMEOUT, Duration
+from quorate.app.core.records.call_id import fingerprint
+from quorate.app.core.records.messages import StoredMessage
+from quorate.app.limits.limit import Limit
+from quorate.app.model.context import Context, current
+from quorate.app.model.functions import resolve
+from quorate.app.model.methods import Method, call, without_parameters
+from quorate.app.model.resources import RESOURCE
+from quorate.app.model.retry import Retry
+from quorate.app.values.annotations import NO_DEFAULT, Field
+from quorate.app.values.codec import Codec
+from quorate.app.workflows.handle import WorkflowHandle, start_message, start_options
+from quorate.app.workflows.journal.records import WorkflowStatus, name_step
+from quorate.app.workflows.replay.replay import RunContext
+from quorate.app.workflows.workflow import Workflow
+from quorate.errors import ConfigError, InvalidArgument, Unreachable
+
+__all__ = [
+    "AsyncTask", "PlainTask", "Task", "TaskDecorator", "TaskHandle", "TaskOptions", "TransactionalTaskDecorator",
+    "workflow_of",
+]  # fmt: skip
+
+P = ParamSpec("P")
+R = TypeVar("R")
+T = TypeVar("T")
+
+_NEEDS_WORKER: Final = "To store a task while no worker runs, send it through app.database()"
+
+
+class Task(Generic[P, R]):
+    """A function that workers run later. :meth:`App.task` creates it. Calling it calls the function here and now.
+
+    >>> import asyncio
+    >>> import quorate.app as q
+    >>> from quorate.testing import run_app
+    >>> app = q.App("greetings")
+    >>> @app.task
+    ... def greet(name: str, mark: str = "!") -> str:
+    ...     return f"Hello, {name}{mark}"
+    >>> async def main() -> str:
+    ...     async with run_app(app):
+    ...         run = await greet.start("Anna")
+    ...         return await run.result(timeout=30)
+    >>> asyncio.run(main())
+    'Hello, Anna!'
+    """
+
+    def __init__(
+        self, function: Callable[..., Any], name: str | None, codec: Codec, step: Callable[[Any], Any],
+        has_connection: bool,
+    ) -> None:  # fmt: skip
+        code = inspect.unwrap(function)
+        if not inspect.isfunction(code) or inspect.isasyncgenfunction(code) or inspect.isgeneratorfunction(code):
+            raise ConfigError(f"@app.task decorates a function that returns, not {function!r}: write it above `def`")
+        functools.update_wrapper(self, function, updated=())
+        name = function.__name__ if name is None else str(name)
+        parameters = list(inspect.signature(function).parameters.values())
+        self.function: Final = function
+        self._resources: Final = [parameter.name for parameter in parameters if parameter.default is RESOURCE]
+        if "self" in (parameter.name for parameter in parameters):
+            raise ConfigError(f"the task {name} takes self, but no worker has that instance: write a plain function")
+        if has_connection and not parameters:
+            raise ConfigError(f"the task {name} has transaction=, so its first parameter must take the connection")
+        unsent = [parameters[0].name, *self._resources] if has_connection else self._resources
+        self.method: Final = Method(name, "start", call(without_parameters(function, unsent)), codec)
+        """The parameters that callers pass."""
+        fields = [_field(parameter, codec) for parameter in self.method.parameters]
+        self._input_type: Final = msgspec.defstruct(name, fields, array_like=True, kw_only=True)
+        self.workflow: Final = self._create_workflow(name, codec, step, has_connection)
+        """The workflow whose runs are those of this task."""
+
+    def _create_workflow(
+        self, name: str, codec: Codec, step: Callable[[Any], Any], has_connection: bool
+    ) -> type[Workflow[Any, R]]:
+        function, input_type, names = self.function, self._input_type, [one.name for one in self.method.parameters]
+        parameters = inspect.signature(function).parameters
+        by_position = [one for one in names if parameters[one].kind is inspect.Parameter.POSITIONAL_ONLY]
+
+        # The step has no arguments, so a journal fits every later signature that can read the input.
+        async def run(self: Any, input: Any) -> Any:
+            self.input = codec.encode(input)  # each attempt gets a copy of its own
+            return await self.perform()
+
+        def perform(self: Any, *connection: Any) -> Any:
+            named = msgspec.structs.asdict(codec.decode(self.input, input_type))
+            return function(*connection, *map(named.pop, by_position), **named, **self.resources)
+
+        async def perform_async(self: Any, *connection: Any) -> Any:
+            return await resolve(perform(self, *connection))
+
+        is_async = inspect.iscoroutinefunction(inspect.unwrap(function, stop=inspect.iscoroutinefunction))
+        member: Any = perform_async if is_async else perform
+        example = (lambda self, connection: None) if has_connection else (lambda self: None)
+        member.__signature__ = inspect.signature(example)
+        member.__name__, member.__annotations__ = name, {"return": self.method.result_type}
+        members = {"run": run, "perform": step(member), "__quorate_task__": self, "__doc__": function.__doc__}
+        base = Workflow[input_type, self.method.result_type]  # type: ignore[name-defined, valid-type]
+        return types.new_class(name, (base,), exec_body=lambda body: body.update(members, __module__=__name__))
+
+    def __call__(self, *arguments: Any, **named: Any) -> Any:
+        """Call the function."""
+        return self.function(*arguments, **named)
+
+    def input(self, /, *arguments: P.args, **named: P.kwargs) -> Any:
+        """Return the input of :attr:`workflow` for ``arguments`` and ``named``. Raises as :meth:`start` does."""
+        for name in named.keys() & self._resources:
+            raise InvalidArgument(
+                f"{self.method.shown}: {name!r} is a resource, which the worker provides: leave it out"
+            )
+        return self._input_type(**self.method.check_arguments(arguments, named))
+
+    def at(
+        self, id: str | None = None, /, *, group: str | None = None, priority: int | None = None,
+        after: Duration | None = None, deadline: Duration | None = None, timeout: Duration = CALL_TIMEOUT,
+    ) -> TaskHandle[P, R]:  # fmt: skip
+        """Return the handle of one run, which need not exist yet: ``await resize.at("c.png", after=60).start(path)``.
+
+        * ``id``: the id of the run, which is text of 1 to 256 bytes. By default it is a new one.
+        * ``group``, ``priority``, ``after``, ``deadline``: as in :meth:`WorkflowHandle.start`.
+        * ``timeout``: as in :meth:`Component.at`, for each request of the handle.
+
+        Raises InvalidArgument for an invalid id or option.
+        """
+        given: dict[str, Any] = {"group": group, "priority": priority, "after": after, "deadline": deadline}
+        if options := {name: value for name, value in given.items() if value is not None}:
+            start_options(**options)
+        return TaskHandle(self, id, timeout, options)
+
+    def start(self, /, *arguments: P.args, **named: P.kwargs) -> Coroutine[Any, Any, WorkflowHandle[Any, R]]:
+        """Start a run under a new id, and return its handle when it is stored.
+
+        ``arguments`` and ``named`` are those of the function, without its resources. Raises InvalidArgument if they do
+        not fit, LimitExceeded if they are too large, and Unreachable if no worker runs.
+        """
+        return self.at().start(*arguments, **named)
+
+    def execute(self, /, *arguments: P.args, **named: P.kwargs) -> Coroutine[Any, Any, R]:
+        """Start a run with ``arguments`` and ``named`` as :meth:`start` does, and return its result.
+
+        Raises the errors of :meth:`start`, a declared error of the function, or StepFailed after its last attempt.
+        """
+        return self.at().execute(*arguments, **named)
+
+    def _message(self, sender: Any, /, *arguments: Any, **named: Any) -> StoredMessage:
+        return self.at()._message(sender, *arguments, **named)
+
+    start.__quorate_message__ = _message  # type: ignore[attr-defined]
+    start.__quorate_call__ = lambda self, *arguments, **named: self.at()._call(arguments, named)  # type: ignore[attr-defined]
+
+    def __repr__(self) -> str:
+        return f"<Task {self.method.component}>"
+
+
+def workflow_of(target: Any) -> Any:
+    """Return the workflow of a task. Anything else is returned as it is."""
+    return target.workflow if isinstance(target, Task) else target
+
+
+def _field(parameter: Field, codec: Codec) -> tuple[Any, ...]:
+    name, annotation, default = parameter.name, codec.adapt(parameter.annotation), parameter.default
+    if default is NO_DEFAULT:
+        return name, annotation
+    is_mutable = isinstance(default, (list, dict, set, bytearray, msgspec.Struct))  # msgspec refuses most of these
+    return name, annotation, msgspec.field(default_factory=lambda: default) if is_mutable and default else default
+
+
+@final
+class TaskHandle(Generic[P, R]):
+    """One run of a task, which need not exist yet, and the options for its start. :meth:`Task.at` returns it."""
+
+    def __init__(self, task: Task[P, R], id: str | None, timeout: Duration, options: dict[str, Any]) -> None:
+        self._task = task
+        self._timeout = timeout
+        self._options = options
+        self._context = current.get()
+        self._run: WorkflowHandle[Any, R] | None = None
+        if id is not None:
+            self._run = task.workflow.at(id, timeout=timeout)
+        elif type(self._context) is not StepContext:  # there, the id depends on the arguments if nobody asks earlier
+            self._find_run()
+
+    def _find_run(self, input: Any = None) -> WorkflowHandle[Any, R]:
+        if self._run is None:
+            self._run = self._task.workflow.at(_new_id(self._context, self._task, input), timeout=self._timeout)
+        return self._run
+
+    @property
+    def run(self) -> WorkflowHandle[Any, R]:
+        """The same run as that of a workflow."""
+        return self._find_run()
+
+    @property
+    def id(self) -> str:
+        """The id of the run."""
+        return self.run.id
+
+    def start(self, /, *arguments: P.args, **named: P.kwargs) -> Coroutine[Any, Any, WorkflowHandle[Any, R]]:
+        """Start the run with ``arguments`` and ``named``, and return its handle. Repeating this does nothing.
+
+        Raises as :meth:`Task.start` does, and InvalidArgument if the run was started with other arguments.
+        """
+        run = self._find_run(input := self._task.input(*arguments, **named))
+        return _started(run.start(input, **self._options), run)
+
+    def execute(self, /, *arguments: P.args, **named: P.kwargs) -> Coroutine[Any, Any, R]:
+        """Do what :meth:`start` and then :meth:`result` do, with ``arguments`` and ``named``. Raises their errors."""
+        run = self._find_run(input := self._task.input(*arguments, **named))
+        return _with_advice(run.execute(input, **self._options))
+
+    def result(self, *, timeout: Duration | None = None) -> Coroutine[Any, Any, R]:
+        """See :meth:`WorkflowHandle.result`, also for ``timeout`` and what it raises."""
+        return self.run.result(timeout=timeout)
+
+    def status(self) -> Coroutine[Any, Any, WorkflowStatus]:
+        """Return the state of the run. Raises NoSuchRun."""
+        return self.run.status()
+
+    def cancel(self) -> Coroutine[Any, Any, None]:
+        """Cancel the run. Does nothing if it has ended, and raises NoSuchRun."""
+        return self.run.cancel()
+
+    def resume(self, *, from_step: int | None = None, deadline: Duration | None = None) -> Coroutine[Any, Any, None]:
+        """See :meth:`WorkflowHandle.resume`, also for ``from_step``, ``deadline`` and what it raises."""
+        return self.run.resume(from_step=from_step, deadline=deadline)
+
+    def _message(self, sender: Any, /, *arguments: Any, **named: Any) -> StoredMessage:
+        run = self._find_run(input := self._task.input(*arguments, **named))
+        return start_message(run, sender, input, **self._options)
+
+    def _call(self, arguments: tuple[Any, ...], named: dict[str, Any]) -> tuple[Any, tuple[Any], dict[str, Any]]:
+        """Return the same start as a method of the workflow, with its arguments."""
+        run = self._find_run(input := self._task.input(*arguments, **named))
+        return run.start, (input,), self._options
+
+    start.__quorate_message__ = _message  # type: ignore[attr-defined]
+    start.__quorate_call__ = lambda self, *arguments, **named: self._call(arguments, named)  # type: ignore[attr-defined]
+
+    def __repr__(self) -> str:
+        return f"<TaskHandle {self._run or self._task.method.component!r}>"
+
+
+def _new_id(context: Context | None, task: Task[Any, Any], input: Any) -> str:
+    """Return an id that code which may be repeated makes again, and otherwise a random one."""
+    name = task.method.component
+    if isinstance(context, RunContext):
+        replay = context.replay
+        return fingerprint(replay._record.incarnation, replay._number(Step("call", f"{name}.at", "", None)).key)
+    if isinstance(context, StepContext):
+        digest = b"" if input is None else task.workflow.__quorate__.cls.__quorate_program__.describe_input(input)[0]
+        context.starts = context.starts or {}
+        number = next(context.starts.setdefault((name, digest), itertools.count()))
+        return fingerprint(name_step(*context.step), name, digest, number)
+    if context is not None and context.call_id is not None:
+        nested = context.call_id.nested(f"{name}.at")
+        return fingerprint(nested.caller, nested.number)
+    return new_message_id()
+
+
+async def _started(start: Coroutine[Any, Any, None], run: T) -> T:
+    await _with_advice(start)
+    return run
+
+
+async def _with_advice(request: Coroutine[Any, Any, T]) -> T:
+    try:
+        return await request
+    except Unreachable as error:
+        error.args = (f"{error}. {_NEEDS_WORKER}",)
+        raise
+
+
+if TYPE_CHECKING:  # only these know what a direct call takes and returns
+
+    class PlainTask(Task[P, R]):
+        def __call__(self, *arguments: P.args, **named: P.kwargs) -> R: ...
+
+    class AsyncTask(Task[P, R]):
+        def __call__(self, *arguments: P.args, **named: P.kwargs) -> Coroutine[Any, Any, R]: ...
+
+else:
+    PlainTask = AsyncTask = Task
+
+
+class TaskOptions(TypedDict, total=False):
+    """The options of ``@app.task``, for type checkers."""
+
+    name: str | None
+    retention: Duration
+    slots: int
+    where: Sequence[str]
+    retry: Retry
+    timeout: Duration
+    concurrency: int | None
+    limit: Limit | None
+    on_exhausted: Literal["fail", "stuck"]
+
+
+class TaskDecorator(Protocol):
+    """The type of ``@app.task(...)`` with options."""
+
+    @overload
+    def __call__(self, function: Callable[P, Coroutine[Any, Any, R]], /) -> AsyncTask[P, R]: ...  # type: ignore[overload-overlap]
+    @overload
+    def __call__(self, function: Callable[P, R], /) -> PlainTask[P, R]: ...
+
+
+class TransactionalTaskDecorator(Protocol):
+    """The type of ``@app.task(transaction=...)``. Callers leave the connection out."""
+
+    @overload
+    def __call__(self, function: Callable[Concatenate[Any, P], Coroutine[Any, Any, R]], /) -> Task[P, R]: ...
+    @overload
+    def __call__(self, function: Callable[Concatenate[Any, P], R], /) -> Task[P, R]: ...
