@@ -1,0 +1,89 @@
+"""Keeps Quorate's tables from the roles that anybody can use.
+
+The tables hold the secret of an app, and may be in a schema whose default privileges serve a public API, as ``public``
+does on Supabase. Roles that an administrator has chosen keep their rights, because they may be those of other workers.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Final
+
+if TYPE_CHECKING:
+    from quorate.postgres.database import Database
+
+__all__ = ["privately", "warn_of_readers"]
+
+# `grantee` is a column of aclexplode(), where 0 stands for PUBLIC.
+_GRANTEE: Final = "CASE grantee WHEN 0 THEN 'PUBLIC' ELSE grantee::regrole::text END"
+_IS_OPEN: Final = f"{_GRANTEE} IN ('PUBLIC', 'anon', 'authenticated')"
+
+# A replaced routine keeps its oid and its rights, on which running workers may depend. PostgreSQL lets PUBLIC execute a
+# new one, so the roles that may use the tables get that right in its place.
+_PRIVATELY: Final = f"""
+DECLARE
+    _former oid[] := ARRAY(SELECT oid FROM pg_proc WHERE pronamespace = to_regnamespace('{{schema}}'));
+    _change text;
+BEGIN
+    {{statements}}
+    FOR _change IN
+        WITH tables AS (
+            SELECT * FROM pg_class WHERE relnamespace = to_regnamespace('{{schema}}') AND relname IN ({{names}})
+        ), routines AS (
+            SELECT * FROM pg_proc WHERE pronamespace = to_regnamespace('{{schema}}') AND oid <> ALL (_former)
+                AND starts_with(proname, 'quorate_')
+        ), objects (name, owner, rights) AS (
+            SELECT 'TABLE ' || oid::regclass, relowner, relacl FROM tables
+            UNION ALL SELECT 'SEQUENCE ' || s.oid::regclass, s.relowner, s.relacl FROM tables t
+            JOIN pg_depend d ON (d.refclassid, d.refobjid, d.classid) = ('pg_class'::regclass, t.oid, d.refclassid)
+            JOIN pg_class s ON s.oid = d.objid AND s.relkind = 'S'
+            UNION ALL SELECT 'ROUTINE ' || oid::regprocedure, proowner, coalesce(proacl, acldefault('f', proowner))
+            FROM routines
+        )
+        SELECT format('REVOKE ALL ON %s FROM %s', name, {_GRANTEE}) FROM objects, aclexplode(rights)
+        WHERE grantee <> owner AND {_IS_OPEN}
+        UNION SELECT format('GRANT EXECUTE ON ROUTINE %s TO %s', r.oid::regprocedure, {_GRANTEE})
+        FROM routines r, tables, aclexplode(relacl) WHERE grantee <> proowner AND NOT {_IS_OPEN}
+    LOOP
+        EXECUTE _change;
+    END LOOP;
+END;
+"""
+
+# A worker that does not own the tables needs the rights of its role and of that role's groups, so those are left out.
+_READERS: Final = f"""
+SELECT DISTINCT relname::text, {_GRANTEE} FROM pg_class c, LATERAL (
+    SELECT relacl UNION ALL SELECT attacl FROM pg_attribute WHERE attrelid = c.oid
+) acl (rights), aclexplode(rights)
+WHERE relnamespace = to_regnamespace('public') AND relname = ANY ($1::text[]) AND privilege_type = 'SELECT'
+    AND grantee <> relowner AND grantee <> to_regrole(quote_ident(current_user))
+    AND CASE WHEN {_IS_OPEN} THEN true ELSE pg_has_role(relowner, 'USAGE') OR NOT pg_has_role(grantee, 'USAGE') END
+"""
+
+_log = logging.getLogger("quorate.postgres")
+
+
+def privately(statements: str, tables: Sequence[str]) -> str:
+    """Return a block of PL/pgSQL that runs ``statements``, which create ``tables`` in ``{schema}``.
+
+    PUBLIC, ``anon`` and ``authenticated`` get no rights on those tables, on their sequences, or on new routines whose
+    names begin with ``quorate_``. The block is for the body of :func:`~quorate.postgres.sql.exclusively`.
+    """
+    names = ", ".join(f"'{table}'" for table in tables)
+    return _PRIVATELY.replace("{names}", names).replace("{statements}", statements)
+
+
+async def warn_of_readers(database: Database, tables: Sequence[str]) -> None:
+    """Log one warning if the schema is ``public`` and other roles can read any of these tables.
+
+    Rights in another schema were granted with Quorate in mind, so they are not checked.
+    """
+    if database.url.schema != "public" or not (rows := await database.fetch(_READERS, list(tables))):
+        return
+    roles = ", ".join(sorted({role for _, role in rows}))
+    _log.warning(
+        "other roles can read Quorate's tables in %s, which may hold the state and the secret of an app: %s. Unless "
+        "they belong to your workers, have the owner of the tables run: REVOKE ALL ON %s FROM %s CASCADE;",
+        database.url.shown, roles, ", ".join(sorted({f"public.{table}" for table, _ in rows})), roles,
+    )  # fmt: skip
