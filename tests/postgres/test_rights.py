@@ -6,6 +6,10 @@ import itertools
 
 import pytest
 
+from postgres.ledger import deposit
+from postgres.test_upgrade import create_old_tables
+from quorate.errors import AccessDenied
+
 NUMBERS = itertools.count()
 OPEN_RIGHTS = """
 SELECT name FROM unnest(ARRAY['anon', 'authenticated', 'stranger']) role, LATERAL (
@@ -78,3 +82,72 @@ def test_only_the_new_objects_lose_their_default_rights(project):
             assert project.open_objects() == before
 
     asyncio.run(main())
+
+
+def warnings(caplog):
+    messages = [message for message in caplog.messages if "other roles can read" in message]
+    caplog.clear()
+    return messages
+
+
+def test_new_tables_give_open_roles_no_rights(project, caplog):
+    assert deposit(project.url(), "cluster") == 1
+    assert project.open_objects() == set()
+    assert warnings(caplog) == []
+
+
+def test_lists_of_tables_are_complete(project):
+    from quorate.app.stores.postgres import schema as store
+    from quorate.backends.postgres import schema as coordination
+
+    deposit(project.url(), "cluster")
+    tables = project.sql("SELECT tablename FROM pg_tables WHERE schemaname = 'public'").split()
+    assert sorted(tables) == sorted(store.TABLES + coordination.TABLES)
+
+
+def test_role_with_default_rights_on_tables_may_call_the_routines(project, caplog):
+    project.sql("ALTER DEFAULT PRIVILEGES FOR ROLE team GRANT SELECT, INSERT, UPDATE, DELETE ON TABLES TO workers")
+    assert deposit(project.url(), "cluster") == 1
+    assert len(warnings(caplog)) == 1
+    assert deposit(project.url("second"), "cluster") == 2
+    assert warnings(caplog) == [], "a worker is not told to revoke its own rights"
+
+
+def test_role_that_gets_rights_on_tables_later_is_told_about_the_routines(project):
+    deposit(project.url(), "cluster")
+    project.sql("GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA public TO second")
+    with pytest.raises(AccessDenied, match="run: GRANT EXECUTE") as caught:
+        deposit(project.url("second"), "cluster")
+    project.sql(str(caught.value).partition("run: ")[2].replace("the role", "second"))
+    assert deposit(project.url("second"), "cluster") == 2
+
+
+def test_upgrade_keeps_old_rights_and_opens_nothing_new(project, url):
+    create_old_tables(project, project.url(), "team")
+    project.sql("GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA public TO second")
+    before = project.open_objects()
+    assert (deposit(url, project.url()), deposit(url, project.url("second"))) == (1, 2)
+    assert project.open_objects() == before != set()
+
+
+@pytest.mark.parametrize("use", ["both", "store", "coordination"])
+def test_worker_names_readers_once_with_a_statement_that_stops_them(project, url, caplog, use):
+    target, store = {
+        "both": (project.url(), "cluster"),
+        "store": (url, project.url()),
+        "coordination": (project.url(), project.server.store_url()),
+    }[use]
+    deposit(target, store)
+    table = "quorate_heads (head)" if use == "store" else "quorate_kv_rows (value)"
+    project.sql(
+        "CREATE TABLE orders ()",
+        "GRANT SELECT ON ALL TABLES IN SCHEMA public TO anon, PUBLIC",
+        'GRANT SELECT {1} ON {0} TO "Reports"'.format(*table.split()),
+    )
+    deposit(target, store)
+    [warning] = warnings(caplog)
+    assert ': "Reports", PUBLIC, anon. ' in warning
+    project.sql("SET ROLE team", warning.partition("run: ")[2])
+    assert deposit(target, store) == 3
+    assert warnings(caplog) == []
+    assert project.open_objects() == {"orders"}

@@ -7,5 +7,6 @@
     pool.py      connections: several hosts, idle ones, and a server's limit; needs asyncpg
     database.py  statements, time limits, and the meaning of each error; needs asyncpg
     rights.py    keeps new tables from roles that anybody can use, and names their readers
+    copies.py    recognizes tables that were copied without their rows
     sql.py       pieces of SQL for the tables and routines of both
 """

@@ -18,10 +18,12 @@ from __future__ import annotations
 
 from typing import Final
 
+from quorate.postgres.rights import privately
 from quorate.postgres.sql import CREATE_SCHEMA, exclusively, has_table
 
-__all__ = ["HISTORY_BYTES", "create_statement"]
+__all__ = ["HISTORY_BYTES", "TABLES", "create_statement"]
 
+TABLES: Final = ("quorate_kv_head", "quorate_kv_rows", "quorate_kv_history", "quorate_kv_sessions")
 HISTORY_BYTES: Final = 16 << 20
 """The size of the history, if a change counts as its key, its old and its new value, and 200 bytes."""
 
@@ -470,7 +472,7 @@ def create_statement(max_lease: float) -> str:
     routines = f"{_ERAS}{_READS}{_WRITES}{_SESSIONS}"
     body = f"""
         IF NOT {has_table("quorate_kv_head")} THEN
-            {CREATE_SCHEMA}{_TABLES}{routines}{_FIRST_ROWS}
+            {CREATE_SCHEMA}{privately(_TABLES + routines, TABLES)}{_FIRST_ROWS}
         ELSIF EXISTS (SELECT FROM {{schema}}.quorate_kv_head WHERE version = 1) THEN
             {routines}
         END IF;

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import re
 from collections.abc import Mapping
 from typing import Final, NamedTuple
@@ -10,10 +11,13 @@ import msgspec
 
 from quorate.app.core.entropy import random_id
 from quorate.app.core.records.slots import Declaration
-from quorate.app.stores.postgres.schema import CREATE, REWRITE, UPGRADE, UPGRADES, VERSION
+from quorate.app.stores.postgres.schema import CREATE, REWRITE, TABLES, UPGRADE, UPGRADES, VERSION
 from quorate.app.stores.postgres.store import PostgresStore
-from quorate.errors import AccessDenied, ConfigError, QuorateError, Rejected, Unsupported
+from quorate.backends.postgres.schema import TABLES as COORDINATION_TABLES
+from quorate.errors import AccessDenied, ConfigError, QuorateError, Rejected, Unreachable, Unsupported
+from quorate.postgres.copies import refuse_empty_copy
 from quorate.postgres.database import Database
+from quorate.postgres.rights import warn_of_readers
 from quorate.postgres.url import parse_url
 
 __all__ = ["Catalog", "Registration"]
@@ -50,6 +54,11 @@ class Catalog:
         """Return the store of the app, which works while the app is assigned to ``cluster``."""
         return PostgresStore(self._database, registration.number, cluster)
 
+    async def warn_of_readers(self) -> None:
+        """Log a warning if other roles can read the tables of a store or of the coordination service in ``public``."""
+        with contextlib.suppress(Unreachable):  # advice must not keep a worker from starting
+            await warn_of_readers(self._database, TABLES + COORDINATION_TABLES)
+
     async def _has_table(self, name: str) -> bool:
         query = "SELECT 1 FROM pg_catalog.pg_tables WHERE schemaname = $1 AND tablename = $2"
         return bool(await self._database.fetch(query, self._database.url.schema, name))
@@ -59,6 +68,12 @@ class Catalog:
         if not await self._has_table("quorate_version"):
             return False
         [(version,)] = await self._database.fetch("SELECT max(version) FROM {schema}.quorate_version")
+        if version is None:
+            await refuse_empty_copy(self._database, TABLES)
+            raise Unreachable(
+                f"the store {self.shown} is unavailable: the table quorate_version is empty, as during pg_restore; let "
+                "the restore finish, or restore a complete dump"
+            )
         if version != VERSION:
             raise Unsupported(
                 f"the tables of the store {self.shown} have version {version}, and this release supports version "

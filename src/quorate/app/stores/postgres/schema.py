@@ -9,14 +9,21 @@ from __future__ import annotations
 from typing import Final
 
 from quorate.app.stores.postgres import schema_indexes as indexes
+from quorate.postgres.rights import privately
 from quorate.postgres.sql import CREATE_SCHEMA, exclusively, has_table
 
-__all__ = ["CREATE", "REWRITE", "UPGRADE", "UPGRADES", "VERSION", "WRITER_DAYS"]
+__all__ = ["CREATE", "REWRITE", "TABLES", "UPGRADE", "UPGRADES", "VERSION", "WRITER_DAYS"]
 
 VERSION: Final = 1
 UPGRADES: Final = 2
 WRITER_DAYS: Final = 30
 """How long a row of ``quorate_writers`` stays after its last write."""
+
+_TABLES_1: Final = ("quorate_upgrades", "quorate_writers")
+_TABLES_2: Final = ("quorate_indexed", "quorate_seals")
+TABLES: Final = (
+    "quorate_version", "quorate_apps", "quorate_slots", "quorate_heads", "quorate_entries", *_TABLES_1, *_TABLES_2,
+)  # fmt: skip
 
 _TABLES: Final = """
 CREATE TABLE {schema}.quorate_version (version integer PRIMARY KEY);
@@ -399,7 +406,7 @@ BEGIN
 END $$;
 """.replace("{writer_days}", str(WRITER_DAYS))
 
-# Whichever role upgrades, the additions get the owner and the grants of the existing tables.
+# Whichever role upgrades, the additions get the owner and the grants of the existing tables; see `privately`.
 _ADOPT: Final = """
 DECLARE
     _heads pg_class := (SELECT c FROM pg_class c WHERE oid = '{schema}.quorate_heads'::regclass);
@@ -427,12 +434,12 @@ INSERT INTO {{schema}}.quorate_upgrades VALUES (1);
 CREATE TABLE {{schema}}.quorate_writers (
     writer text COLLATE "C" PRIMARY KEY, number bigint NOT NULL, written_at timestamptz NOT NULL
 ) WITH (fillfactor = 20);
-{_UPGRADED}{_ADOPT.replace("{tables}", "['quorate_upgrades', 'quorate_writers']")}
+{_UPGRADED}{_ADOPT.replace("{tables}", str(list(_TABLES_1)))}
 """
 
 _UPGRADE_2: Final = f"""
 INSERT INTO {{schema}}.quorate_upgrades VALUES (2);
-{indexes.TABLES}{indexes.ROUTINES}{_ADOPT.replace("{tables}", "['quorate_indexed', 'quorate_seals']")}
+{indexes.TABLES}{indexes.ROUTINES}{_ADOPT.replace("{tables}", str(list(_TABLES_2)))}
 """
 
 
@@ -440,13 +447,13 @@ CREATE: Final = exclusively(f"""
     IF {has_table("quorate_version")} THEN
         RETURN;
     END IF;
-    {CREATE_SCHEMA}{_TABLES}{_CHECK}{_READS}{_WRITES}{_UPGRADE_1}{_UPGRADE_2}
+    {CREATE_SCHEMA}{privately(_TABLES + _CHECK + _READS + _WRITES + _UPGRADE_1 + _UPGRADE_2, TABLES)}
 """)
 """One statement that creates everything, unless it exists."""
 
 _UPGRADE_ONCE: Final = f"""
-    IF NOT {has_table("quorate_upgrades")} THEN {_UPGRADE_1} END IF;
-    IF NOT {has_table("quorate_indexed")} THEN {_UPGRADE_2} END IF;
+    IF NOT {has_table("quorate_upgrades")} THEN {privately(_UPGRADE_1, _TABLES_1)} END IF;
+    IF NOT {has_table("quorate_indexed")} THEN {privately(_UPGRADE_2, _TABLES_2)} END IF;
 """
 
 UPGRADE: Final = " ".join(exclusively(_UPGRADE_ONCE).split())
