@@ -167,6 +167,10 @@ async def open_store(
     if record is not None:
         record.check_finished(app)
     with open_catalog(app, store_of(client, target) if isinstance(target, str) else CLUSTER) as catalog:
+        service = postgres_of(client)
+        is_alone = service is not None and catalog is not None and service.database.shown == catalog.shown
+        if service is not None and not is_alone:
+            await _warn_of_readers(app, service.database.text)
         if catalog is None:
             store = ClusterStore(client) if isinstance(target, str) else target
             wanted = _describe(store)
@@ -181,10 +185,9 @@ async def open_store(
             raise _other_cluster(catalog)
         await _check_epochs(client, app, await catalog.highest_epoch(registration))
         await catalog.upgrade()
+        await catalog.warn_of_readers()
         postgres = catalog.open_store(registration, record.cluster)
         try:
-            service = postgres_of(client)
-            is_alone = service is not None and service.database.shown == catalog.shown
             failover = FailoverGuard(client, app, record.cluster, catalog, postgres.continuity, is_alone=is_alone)
             await postgres.continuity.attach(failover.follow)
             if registration.components != declarations or not registration.is_complete:
@@ -230,6 +233,12 @@ async def read_record(client: Client) -> tuple[StoreRecord | None, int]:
         if record.version == 1:
             return record, row.mod_revision
     raise Unsupported("the record of the app's store was written by a later version or by hand: upgrade Quorate")
+
+
+async def _warn_of_readers(app: str, url: str) -> None:
+    with open_catalog(app, url) as catalog:
+        assert catalog is not None, "the URL is that of a database"
+        await catalog.warn_of_readers()
 
 
 def _other_cluster(catalog: Catalog) -> ConfigError:
