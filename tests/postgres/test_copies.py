@@ -1,6 +1,7 @@
 """Renamed schemas and copied databases never act on their original, and never serve beside it."""
 
 import asyncio
+import contextlib
 import subprocess
 
 import pytest
@@ -165,3 +166,45 @@ def test_database_that_is_replaced_in_place_is_followed_only_if_it_is_complete(p
                 await account("anna").deposit(1)
 
     asyncio.run(main())
+
+
+@pytest.mark.parametrize("is_alone", [False, True])
+def test_copy_without_rows_is_named_with_its_remedy(postgres, url, is_alone):
+    original, copy = database(postgres, "with_rows"), database(postgres, "without_rows")
+    assert deposit(original if is_alone else url, original, name="original") == 1
+    dump = subprocess.run([postgres._programs / "pg_dump", "--schema-only", original], capture_output=True, check=True)
+    subprocess.run([postgres._programs / "psql", "-Xq", copy], input=dump.stdout, capture_output=True, check=True)
+    with pytest.raises(ConfigError, match="pg_dump --schema-only") as caught:
+        deposit(copy if is_alone else url, copy)
+    postgres.sql(r"\connect without_rows", str(caught.value).partition("run: ")[2])
+    assert deposit(copy if is_alone else url, copy) == 1
+
+
+@pytest.mark.parametrize("is_alone", [False, True])
+def test_restore_that_has_not_reached_the_rows_is_not_taken_for_an_empty_copy(postgres, url, is_alone):
+    store = database(postgres, "early")
+    deposit(store if is_alone else url, store)
+    dump = dump_of(postgres, store)
+    database(postgres, "early")
+    subprocess.run([postgres._programs / "pg_restore", "--section=pre-data", "-d", store], input=dump, check=True)
+    with pytest.raises(Unreachable, match="let the restore finish"):
+        asyncio.run(attach(store)) if is_alone else deposit(url, store)
+
+
+async def attach(url):
+    """Make one attempt. A client would repeat it until its timeout."""
+    from quorate.backends.postgres.channel import StatementChannel
+    from quorate.postgres.url import parse_url
+
+    channel = StatementChannel(parse_url(url), lambda has_lost: None)
+    with contextlib.closing(channel.database):
+        await channel.attached()
+
+
+def test_tables_with_state_are_never_to_be_dropped(postgres, url):
+    store = database(postgres, "damaged")
+    deposit(url, store)
+    postgres.sql(r"\connect damaged", "TRUNCATE quorate.quorate_version")
+    with pytest.raises(Unreachable, match="restore") as caught:
+        deposit(url, store)
+    assert "DROP" not in str(caught.value)

@@ -25,13 +25,17 @@ from quorate.postgres.pool import Pool, PooledConnection
 from quorate.postgres.sql import OTHER_OWNER, OTHER_SERVER, OTHER_VERSION
 from quorate.postgres.url import DatabaseUrl
 
-__all__ = ["Database", "ServerChanged"]
+__all__ = ["Database", "NotReady", "ServerChanged"]
 
 CONFLICTS_MAX: Final = 20
 
 
 class ServerChanged(Unreachable):
     """The statement was meant for a server that has since been restarted or replaced."""
+
+
+class NotReady(Unreachable):
+    """The server answers, but the tables are not in a state in which they can be used."""
 
 
 _REFUSALS: Final[dict[str, type[QuorateError]]] = {
@@ -51,6 +55,7 @@ _REFUSALS: Final[dict[str, type[QuorateError]]] = {
     "53100": LimitExceeded,  # disk full
     "54": LimitExceeded,
     "55": Unreachable,  # lock timeout
+    "55000": NotReady,
     "P0": Rejected,  # a trigger
 }
 """The SQLSTATE codes and classes that prove a rollback. Any other error, even a cancellation, may follow the commit."""
@@ -157,11 +162,11 @@ class Database:
             if code == "08P01" and "authentication failed" in reason:  # PgBouncer has one code for all its errors
                 kind = AccessDenied
             if code == "42501" and "quorate_" in reason:
-                is_routine = "function" in reason or "procedure" in reason
-                rights = "EXECUTE ON ALL ROUTINES" if is_routine else "SELECT, INSERT, UPDATE, DELETE ON ALL TABLES"
-                reason += self.expand(
-                    f"; have the owner of the tables run: GRANT {rights} IN SCHEMA {{schema}} TO the role"
-                )
+                rights = ["EXECUTE ON ALL ROUTINES"]
+                if "function" not in reason and "procedure" not in reason:
+                    rights.insert(0, "SELECT, INSERT, UPDATE, DELETE ON ALL TABLES")
+                grants = "; ".join(f"GRANT {right} IN SCHEMA {{schema}} TO the role" for right in rights)
+                reason += self.expand(f"; have the owner of the tables run: {grants}")
             if kind is not None and (error.severity_en == "ERROR" or not may_be_stored):
                 verdict = "is full" if code == "53100" else "refused the request"
                 return kind(f"{self._subject} {verdict}: {reason}")

@@ -20,9 +20,10 @@ import time
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple, final
 
-from quorate.backends.postgres.schema import create_statement
+from quorate.backends.postgres.schema import TABLES, create_statement
 from quorate.errors import AccessDenied, ConfigError, Indeterminate, QuorateError, Rejected, Unreachable
-from quorate.postgres.database import Database, ServerChanged
+from quorate.postgres.copies import refuse_empty_copy
+from quorate.postgres.database import Database, NotReady, ServerChanged
 from quorate.postgres.url import DatabaseUrl
 
 __all__ = ["Head", "StatementChannel"]
@@ -146,6 +147,10 @@ class StatementChannel:
     async def _read_head(self) -> Head:
         try:
             rows = await self.database.fetch(_ATTACH, self.url.schema, self.revision)
+        except NotReady as error:
+            if self.head is None:  # a running client waits for the rows that it has known
+                await refuse_empty_copy(self.database, TABLES)
+            raise Unreachable(str(error)) from None
         except ConfigError as error:
             if self.head is not None:  # new tables would get in the way of a restore
                 raise Unreachable(f"{error}; restore its tables, or restart this process to create new ones") from None
