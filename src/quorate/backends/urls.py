@@ -14,7 +14,16 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 from urllib.parse import unquote, urlencode
 
-from quorate.client.urls import VARIABLE, bare, is_postgres, parse_options, parse_switch, parse_timeout, redact
+from quorate.client.urls import (
+    VARIABLE,
+    bare,
+    has_credential,
+    is_postgres,
+    parse_options,
+    parse_switch,
+    parse_timeout,
+    redact,
+)
 from quorate.engine.imports import lazy_import
 from quorate.errors import ConfigError
 from quorate.limits import KEY_BYTES_MAX
@@ -37,7 +46,7 @@ HOSTS_MAX: Final = 32
 _log = logging.getLogger("quorate.backends")
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, repr=False)
 class ServiceUrl:
     """A parsed URL."""
 
@@ -45,11 +54,14 @@ class ServiceUrl:
     hosts: tuple[tuple[str, int], ...]
     namespace: str = ""
     """The prefix of every key. It is empty or ends with a slash."""
-    user: str | None = field(default=None, repr=False)  # for Consul, it may be the token
-    password: str | None = field(default=None, repr=False)
+    user: str | None = None  # for Consul, it may be the token
+    password: str | None = None
     options: Mapping[str, str] = field(default_factory=dict)
     database: DatabaseUrl | None = None
     """For PostgreSQL, which has its credentials and most of its options here."""
+
+    def __repr__(self) -> str:
+        return f"ServiceUrl({self.shown!r})"
 
     @property
     def addresses(self) -> list[str]:
@@ -116,12 +128,12 @@ def parse_service_url(url: str | None, *, environ: Mapping[str, str] | None = No
     try:
         return _parse(text, where)
     except ConfigError:
-        if not re.search(r"(?s)://.*[/?].*@", text):
+        if not re.search(r"(?s)://(.*[/?].*@|[^/?@]*%40[^/?@]*([/?]|$))", text):
             raise
     # The first error may quote a part of the password as an address or an option.
     raise ConfigError(
         f"{where} cannot be read; in a user, password or token write '/' as %2F and '?' as %3F, and in a prefix or an "
-        "option write '@' as %40"
+        "option write '@' as %40, but not before the host"
     )
 
 
@@ -146,6 +158,11 @@ def _parse(text: str, where: str) -> ServiceUrl:
     form = f"{scheme}://host:{SERVICES.get(scheme, 0)},host:{SERVICES.get(scheme, 0)}/prefix?timeout=5"
     if scheme not in SERVICES or "://" not in text:
         raise ConfigError(f"{where} does not name a service; write {form}")
+    if has_credential(text):
+        raise ConfigError(
+            f"{where} has a password, token or key in the wrong place; write {scheme}://USER:PASSWORD@host, or "
+            "consul://:TOKEN@host, with special characters percent-encoded, and give a key as the path of its file"
+        )
     user, colon, password = credentials.partition(":")
     addresses = _hosts(hosts, SERVICES[scheme], where, form)
     options = parse_options(query, (*OPTIONS, *OWN_OPTIONS[scheme]), where)

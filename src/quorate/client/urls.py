@@ -22,7 +22,10 @@ __all__ = [
     "WORDS",
     "Target",
     "bare",
+    "has_credential",
+    "has_keywords",
     "is_postgres",
+    "is_utf8",
     "parse_cluster",
     "parse_options",
     "parse_switch",
@@ -37,9 +40,19 @@ VARIABLE: Final = "QUORATE_URL"
 """The environment variable that is read where no address is given."""
 
 FORM: Final = "quorate://host:7400,host:7400/namespace?timeout=5 or unix:/path/to/socket"
+FORMS: Final = f"{FORM}, or postgresql://, zookeeper://, etcd:// or consul://"
 OPTIONS: Final = ("cluster", "follow", "label", "namespace", "near", "secret", "timeout")
 OTHER_SERVICES: Final = {"zookeeper": "ZooKeeper", "consul": "Consul", "etcd": "etcd"}
 WORDS: Final = {"1": True, "true": True, "yes": True, "on": True, "0": False, "false": False, "no": False, "off": False}
+
+_CREDENTIAL: Final = re.compile(
+    r"""(?isx) (?: password | [?&;,\s] [\w-]* (?:passwd|pwd|token|api_?key) | [?&;,\s] pass ) \s* =
+    | password (?: ["'] \s* : | :\s )  # JSON and YAML
+    | :// .* :// (?= .* @ )  # a second URL
+    | (?= -----BEGIN | quorate1 (?:[\s+]|%20) \w )  # the content of a file, in place of its path
+    """
+)
+"""Matches up to the start of a credential that is not in the ``user:password@`` of a URL."""
 
 
 @dataclass(frozen=True)
@@ -88,22 +101,26 @@ def parse_url(url: str | None = None, *, environ: Mapping[str, str] | None = Non
     if not isinstance(url, str):
         raise ConfigError(f"invalid URL: expected text such as {FORM}, not {type(url).__name__}")
     url = bare(url)
-    if not url.isascii() and any("\ud800" <= character <= "\udfff" for character in url):
+    if not is_utf8(url):
         raise ConfigError(f"invalid {source} {redact(url)!r}: not valid UTF-8; write other bytes as %XX")
+    where = f"invalid {source} {redact(url)!r}"
+    if service := "PostgreSQL" if is_postgres(url) else OTHER_SERVICES.get(url.partition("://")[0].lower()):
+        raise ConfigError(f"{where}: this is {service}, but a Quorate cluster is needed: {FORM}")
+    if has_credential(url):
+        raise ConfigError(
+            f"{where}: it contains a password, token or key; expected {FORMS}. A cluster takes ?secret=FILE"
+        )
     if url.startswith("unix:"):
         hosts, _, query = url.partition("?")
-        return _target(hosts.split(","), "", query, f"invalid {source} {redact(url)!r}")
+        return _target(hosts.split(","), "", query, where)
     scheme, separator, rest = re.sub(r"^quorate:(?!//)", "quorate://", url, flags=re.IGNORECASE).partition("://")
     scheme = scheme.lower()
-    where = f"invalid {source} {redact(url)!r}"
-    if not separator or ":" in scheme:
+    if not separator and re.fullmatch(r"[^=]*(\?.*)?", url):
         raise ConfigError(f"{where}: no scheme; write quorate://{redact(url) or 'host:7400'}")
-    if service := "PostgreSQL" if is_postgres(url) else OTHER_SERVICES.get(scheme):
-        raise ConfigError(f"{where}: this is {service}, but a Quorate cluster is needed: {FORM}")
+    if not separator or not re.fullmatch(r"[\w+.-]+", scheme):
+        raise ConfigError(f"{where}: expected {FORMS}")
     if scheme != "quorate":
-        raise ConfigError(
-            f"{where}: unknown scheme {scheme!r}; expected {FORM}, or postgresql://, zookeeper://, etcd:// or consul://"
-        )
+        raise ConfigError(f"{where}: unknown scheme {scheme!r}; expected {FORMS}")
     rest, hash_mark, _ = rest.partition("#")
     if hash_mark:
         raise ConfigError(f"{where}: fragments ('#...') are not supported; write %23 if '#' is part of a name")
@@ -119,7 +136,7 @@ def parse_url(url: str | None = None, *, environ: Mapping[str, str] | None = Non
     except UnicodeDecodeError:
         raise ConfigError(f"{where}: the namespace is not valid UTF-8; encode it as UTF-8 before %XX") from None
     except ConfigError:
-        if "@" not in url:
+        if "@" not in unquote(url):
             raise
     # The first error may quote a part of a password with "/" or "?".
     raise ConfigError(f"{no_users}, or write %40 if '@' is part of a name")
@@ -127,16 +144,43 @@ def parse_url(url: str | None = None, *, environ: Mapping[str, str] | None = Non
 
 def bare(url: str) -> str:
     """Remove the spaces, quotation marks and byte order mark around a URL."""
-    return url.strip().strip("\"'\ufeff").strip()
+    text = url.strip().strip("\"'\ufeff").strip()
+    if not has_keywords(text):
+        return text
+    text = url.lstrip().lstrip("\ufeff")  # the last value may end with a quotation mark or an escaped space
+    return text.rstrip()[1:].removesuffix(text[0]) if text[0] in "\"'" else text
+
+
+def is_utf8(text: str) -> bool:
+    """Return whether text can be encoded. Python reads invalid bytes of arguments and variables as surrogates."""
+    return re.search(r"[\ud800-\udfff]", text) is None
+
+
+def has_keywords(text: str) -> bool:
+    """Return whether text is in libpq's other form. It need not be valid.
+
+    >>> has_keywords("sslmode=require host = db"), has_keywords("URL=quorate://h1")
+    (True, False)
+    """
+    return re.match(r"(?s)\s*(\w+\s*=.*\s)?(host|hostaddr|port|dbname|user|password|service)\s*=", text) is not None
+
+
+def has_credential(text: str) -> bool:
+    """Return whether a part of a URL contains a password, token or key, so that no message may quote it.
+
+    >>> has_credential("5;password=abc"), has_credential("/run/secrets/password")
+    (True, False)
+    """
+    return _CREDENTIAL.search(text) is not None
 
 
 def is_postgres(url: str) -> bool:
-    """Return whether a URL has a scheme of PostgreSQL. The URL need not be valid.
+    """Return whether text is a URL or a connection string of PostgreSQL. It need not be valid.
 
     >>> is_postgres("postgresql+asyncpg://db/shop"), is_postgres("postgres:7400")
     (True, False)
     """
-    return re.match(r"(?i)postgres(ql)?(\+\w+)?:/", url) is not None
+    return re.match(r"(?i)postgres(ql)?(\+\w+)?:/|jdbc:postgres(ql)?:", url) is not None or has_keywords(url)
 
 
 def redact(url: str) -> str:
@@ -145,11 +189,12 @@ def redact(url: str) -> str:
     >>> redact("zk://anna:a/b@c@host/app"), redact("consul://host?token=abc")
     ('zk://***@host/app', 'consul://host?token=***')
     """
-    option = re.search(r"(?i)[?&;][\w-]*(pass|pwd|token|auth|user)[\w-]*=", url)
+    options = re.search(r"(?i)(^|[?&;\s])[\w-]*(pass|pwd|token|auth|user)[\w-]*(=|%3D)", url), _CREDENTIAL.search(url)
+    option = min(filter(None, options), key=re.Match.end, default=None)
     end = len(url) if option is None else option.end()
-    scheme = re.match(r"[A-Za-z][\w+.-]*://", url)
+    scheme = re.match(r"(?i)(jdbc:)?[a-z][\w+.-]*://", url)
     start = 0 if scheme is None else scheme.end()
-    at = -1 if url.startswith("unix:") else url.rfind("@")
+    at = -1 if url.startswith("unix:") else max(url.rfind("@"), url.rfind("%40"))
     shown = url[:end] if at < 0 else f"{url[:start]}***{url[at:end]}"
     return shown if option is None or at >= end else f"{shown}***"
 

@@ -3,6 +3,7 @@
 ::
 
     url.py       a URL, and its form without credentials
+    dialects.py  libpq's keywords and JDBC's URLs, rewritten as such a URL
     driver.py    imports asyncpg, or says how to get it
     pool.py      connections: several hosts, idle ones, and a server's limit; needs asyncpg
     database.py  statements, time limits, and the meaning of each error; needs asyncpg

@@ -1,7 +1,7 @@
 """The URL of a PostgreSQL database. No message quotes it, because it may contain a password anywhere.
 
-Users paste URLs that were written for libpq, SQLAlchemy or Prisma. asyncpg would send each option that it does not know
-to the server as a setting, so the options of those clients are translated, dropped or refused here.
+Users paste URLs that were written for other clients. asyncpg would send each option that it does not know to the server
+as a setting, so their options are translated, dropped or refused here. An option that protects is never dropped.
 """
 
 from __future__ import annotations
@@ -16,7 +16,9 @@ from typing import Final
 from urllib.parse import parse_qsl, quote, unquote, urlencode
 
 from quorate._system import TCP_KEEPIDLE
+from quorate.client.urls import bare, has_credential, is_utf8
 from quorate.errors import ConfigError
+from quorate.postgres.dialects import PASSWORDS, as_url
 
 __all__ = ["DatabaseUrl", "parse_url"]
 
@@ -29,26 +31,60 @@ _URL: Final = re.compile(
 _ALIASES: Final = {
     "connection_limit": "connections", "socket_timeout": "timeout", "command_timeout": "timeout",
     "fallback_application_name": "application_name",
+    "ApplicationName": "application_name", "connectTimeout": "connect_timeout", "loginTimeout": "connect_timeout",
+    "socketTimeout": "timeout", "sslNegotiation": "sslnegotiation",
 }  # fmt: skip
+_TIMEOUTS: Final = ("connect_timeout", "socket_timeout", "connectTimeout", "loginTimeout", "socketTimeout")
+"""Other clients take 0 for no limit. Every wait has a limit here, so the default applies."""
 _IGNORED: Final = (
     "async_fallback", "client_encoding", "gssdelegation", "load_balance_hosts", "max_cacheable_statement_size",
     "max_cached_statement_lifetime", "max_connection_lifetime", "max_idle_connection_lifetime", "max_protocol_version",
-    "pgbouncer", "pool_timeout", "prepare_threshold", "prepared_statement_cache_size", "sslcompression",
-    "statement_cache_size",
+    "pgbouncer", "prepare_threshold", "prepared_statement_cache_size", "sslcompression", "statement_cache_size",
+    # Supabase, SQLAlchemy, Django and node-postgres
+    "supa", "workaround", "max_overflow", "conn_health_checks", "conn_max_age", "uselibpqcompat",
+    # Rails
+    "advisory_locks", "checkout_timeout", "encoding", "idle_timeout", "min_messages", "pool", "prepared_statements",
+    "reaping_frequency", "reconnect", "statement_limit",
+    # pgx and lib/pq
+    "binary_parameters", "default_query_exec_mode", "description_cache_capacity", "prefer_simple_protocol",
+    "statement_cache_capacity", "statement_cache_mode",
+    # JDBC
+    "assumeMinServerVersion", "binaryTransfer", "defaultRowFetchSize", "hostRecheckSeconds", "loadBalanceHosts",
+    "preferQueryMode", "prepareThreshold", "preparedStatementCacheQueries", "preparedStatementCacheSizeMiB",
+    "reWriteBatchedInserts", "stringtype", "tcpKeepAlive",
 )  # fmt: skip
-"""Options that tune a pool, cache or feature which Quorate does not have."""
+"""Options that tune a pool, cache or feature which Quorate does not have. So do all that begin with ``pool_``."""
 _UNSUPPORTED: Final[dict[str, tuple[str, ...]]] = {
-    "channel_binding": ("disable", "prefer"), "gssencmode": ("disable", "prefer"), "require_auth": (),
-    "requirepeer": (), "sslcertmode": ("allow",), "sslcrldir": (), "sslidentity": (), "sslsni": ("1",),
+    "channel_binding": ("disable", "prefer"), "gssencmode": ("disable", "prefer"), "sslcertmode": ("allow",),
+    "channelBinding": ("disable", "prefer"), "gssEncMode": ("disable", "allow", "prefer"), "sslsni": ("1",),
+    "ssl_renegotiation_limit": ("0",),
 }  # fmt: skip
-"""Protections that asyncpg lacks, each with the values that do not demand it."""
+"""Protections that asyncpg lacks, each with the values that do not demand it. Its SCRAM never binds the channel."""
+_PROTECTION: Final = re.compile(r"(?i)(ssl|tls|gss|krb|require|channel|auth|oauth|scram|socketFactory)\w*")
+_ENFORCED: Final = (
+    "gsslib", "krbsrvname", "ssl_max_protocol_version", "ssl_min_protocol_version", "sslcert", "sslcrl", "sslkey",
+    "sslmode", "sslnegotiation", "sslpassword", "sslrootcert",
+)  # fmt: skip
+"""The protections that asyncpg has. Any other would be sent as a setting, which a pooler may ignore."""
+_OWN_SCHEMA: Final = (
+    "write schema=NAME to put Quorate's tables into that schema, or remove it to use the schema quorate"
+)
+_REFUSED: Final[dict[str, tuple[tuple[str, ...], str]]] = {
+    "hostaddr": ((), "remove it, and give the address as the host"),
+    "currentSchema": ((), _OWN_SCHEMA),
+    "schema_search_path": ((), _OWN_SCHEMA),
+    "readOnly": (("false",), "remove it, and use a role that may only read"),
+    "targetServerType": (("any", "primary", "master", "preferPrimary"), "remove it, because Quorate needs the primary"),
+}
+"""Other options that cannot be honored, each with its harmless values and the advice."""
 _SSL_MODES: Final = ("disable", "allow", "prefer", "require", "verify-ca", "verify-full")
 _SSL_SPELLINGS: Final = {
     "ssl": {"true": "require", "1": "require", "false": "disable", "0": "disable"}
     | {mode: mode for mode in _SSL_MODES},
     "requiressl": {"1": "require", "0": ""},
     "sslaccept": {"strict": "verify-full", "accept_invalid_certs": ""},
-    "sslmode": {"": ""} | {spelling: mode for mode in _SSL_MODES for spelling in (mode, mode.replace("-", "_"))},
+    "sslmode": {"": "", "no-verify": "require"}
+    | {spelling: mode for mode in _SSL_MODES for spelling in (mode, mode.replace("-", "_"))},
 }
 _TCP_OPTIONS: Final = {
     "keepalives_idle": (TCP_KEEPIDLE, 30), "keepalives_interval": ("TCP_KEEPINTVL", 0),
@@ -74,7 +110,7 @@ class DatabaseUrl:
     files: dict[str, str]
     """The paths of certificates and keys, by option."""
     text: str = field(repr=False)
-    """The whole URL."""
+    """The whole URL, also if it was given in another form."""
     hosts: tuple[tuple[str, int], ...]
     """The servers that are reached over TCP, as far as the URL and PGHOST name them."""
     max_lease: float
@@ -88,11 +124,12 @@ def parse_url(text: str, invalid: str = "invalid store: expected 'cluster' or") 
     >>> parse_url(" Postgres://anna:secret@db:5432/shop?sslmode=require&password=secret ").shown
     'postgresql://db:5432/shop?schema=quorate'
     """
-    match = _URL.fullmatch(text.strip())
-    if match is None:
+    text = as_url(bare(text)) if is_utf8(text) else ""
+    match = _URL.fullmatch(text)
+    if match is None or has_credential(match["user"] or ""):  # as in "host;password=a@b"
         raise ConfigError(
             f"{invalid} postgresql://USER:PASSWORD@HOST:PORT/DATABASE?schema=NAME, with special characters "
-            "percent-encoded (%40 for @, %2F for /, %3F for ?, %23 for #)"
+            "percent-encoded (%40 for @, %2F for /, %3F for ?, %23 for #), or host=HOST dbname=DATABASE user=USER"
         )
     options = _read_options(match["query"] or "")
     _refuse_conflicts(match, options)
@@ -118,7 +155,7 @@ def parse_url(text: str, invalid: str = "invalid store: expected 'cluster' or") 
     dsns = tuple(f"postgresql://{match['user'] or ''}{host}{path}?{urlencode(options)}" for host in hosts)
     files = {name: options[name] for name in ("sslrootcert", "sslcert", "sslkey", "sslcrl") if options.get(name)}
     return DatabaseUrl(
-        dsns, shown, schema, timeout, connect_timeout, connections, socket_options, files, text.strip(),
+        dsns, shown, schema, timeout, connect_timeout, connections, socket_options, files, text,
         tuple(filter(None, (_tcp_address(host, options) for host in hosts))), max_lease, client_options,
     )  # fmt: skip
 
@@ -138,14 +175,27 @@ def _tcp_address(address: str, options: dict[str, str]) -> tuple[str, int] | Non
 def _read_options(query: str) -> dict[str, str]:
     options: dict[str, str] = {}
     for name, value in parse_qsl(query, keep_blank_values=True):
+        _refuse_option(name, value)
         is_list = name in ("host", "port") and name in options  # SQLAlchemy repeats them
-        is_unlimited = name in ("connect_timeout", "socket_timeout") and value == "0"  # every wait has a limit here
-        if name not in _IGNORED and not is_unlimited:
+        is_unlimited = name in _TIMEOUTS and value == "0"
+        if name not in _IGNORED and name not in _REFUSED and not name.startswith("pool_") and not is_unlimited:
             options[name] = f"{options[name]},{value}" if is_list else value
     for alias, name in _ALIASES.items():
         if alias in options:
             options.setdefault(name, options.pop(alias))
     return options
+
+
+def _refuse_option(name: str, value: str) -> None:
+    """Raise ConfigError if an option cannot be honored, or if a message of the server could quote a password in it."""
+    visible = re.sub(r"\w+\.\w+=", "", value) if name == "options" else value  # the custom settings of an app
+    if has_credential(name) or (name not in PASSWORDS and has_credential(visible)):
+        raise ConfigError(
+            "invalid options in the PostgreSQL URL: one of them contains a password, token or key. Separate options "
+            "with '&', and give a key as the path of its file"
+        )
+    if name in _REFUSED and value not in _REFUSED[name][0]:
+        raise ConfigError(f"invalid option {name} in the PostgreSQL URL: {_REFUSED[name][1]}")
 
 
 def _refuse_conflicts(match: re.Match[str], options: dict[str, str]) -> None:
@@ -184,11 +234,13 @@ def _pop_socket_options(options: dict[str, str]) -> tuple[tuple[int, int, int], 
 
 def _translate_security(options: dict[str, str]) -> None:
     """Express the options for TLS as asyncpg knows them. Of several modes, the strictest applies."""
-    for name, harmless in _UNSUPPORTED.items():
-        if name in options and options.pop(name) not in ("", *harmless):
+    for name in [name for name in options if _PROTECTION.fullmatch(name)]:
+        is_known = name in _ENFORCED or name in _SSL_SPELLINGS
+        if not is_known and options.pop(name) not in ("", *_UNSUPPORTED.get(name, ())):
             raise ConfigError(
-                f"invalid option {name} in the PostgreSQL URL: asyncpg cannot enforce it. Remove it, and use "
-                "sslmode=verify-full with sslrootcert=FILE or sslrootcert=system to authenticate the server"
+                f"invalid option {name} in the PostgreSQL URL: the driver, asyncpg, cannot enforce it. To authenticate "
+                "the server by its certificate, replace it with sslrootcert=system if a public authority has signed "
+                "that, as for Neon, or else with sslmode=verify-full&sslrootcert=FILE"
             )
     for variable in ("PGCHANNELBINDING", "PGGSSENCMODE", "PGREQUIREAUTH"):
         if os.environ.get(variable, "") not in ("", "disable", "prefer"):
@@ -214,8 +266,6 @@ def _translate_security(options: dict[str, str]) -> None:
 
 def _pop_hosts(options: dict[str, str], authority: str) -> list[str]:
     """Return each host with its port, for a URL. A single host stays where it is, so that asyncpg's defaults apply."""
-    if "hostaddr" in options:
-        raise ConfigError("invalid option hostaddr in the PostgreSQL URL: remove it, and give the address as the host")
     hosts = authority.split(",")
     if not authority:
         listed = options.get("host") or ("" if "service" in options else os.environ.get("PGHOST", ""))

@@ -34,7 +34,8 @@ async def empty_store(store: str | StateStore | None) -> AsyncIterator[str | Sta
     from quorate.postgres.database import Database
     from quorate.postgres.url import parse_url
 
-    url = f"{store.strip()}{'&' if '?' in store else '?'}schema=quorate_test_{secrets.token_hex(8)}"  # the last counts
+    url = parse_url(store).text
+    url += f"{'&' if '?' in url else '?'}schema=quorate_test_{secrets.token_hex(8)}"  # the last counts
     with contextlib.closing(Database(parse_url(url))) as database:
         await database.fetch("SELECT 1")  # otherwise the failure to drop the schema would hide that of the start
         try:
