@@ -201,7 +201,10 @@ class Running:
             return await stack.enter_async_context(client_of(self._target))
         if self._target is None or isinstance(self._target, str):
             return await stack.enter_async_context(aio.connect(self._target))
-        raise ConfigError(f"invalid target {self._target!r}: expected a URL, a quorate.Node or a quorate.aio.Client")
+        raise ConfigError(  # the value may be an object that contains a password
+            f"invalid target of type {type(self._target).__name__}: expected a URL as text, a quorate.Node or a "
+            "quorate.aio.Client"
+        )
 
     async def _secret(self) -> bytes:
         """Return the app's secret from the cluster. Workers prove to each other that they can read it."""
