@@ -13,6 +13,7 @@ import errno
 import importlib
 import io
 import os
+import re
 import sys
 from typing import Any, Final
 
@@ -73,6 +74,10 @@ class LazyGroup(click.Group):
         with formatter.section("Commands"):
             formatter.write_dl([(name, COMMANDS[name][2]) for name in self.list_commands(ctx)])
 
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        ctx.meta["quorate.words"] = list(args)
+        return super().parse_args(ctx, args)
+
     def invoke(self, ctx: click.Context) -> Any:
         """Run the command. Quorate errors and OS errors become one line instead of a traceback."""
         try:
@@ -82,6 +87,9 @@ class LazyGroup(click.Group):
                 raise
             advice = f"To pass {error.option_name!r} as a value, write -- before it."
             raise click.UsageError(f"{error.format_message()} {advice}", error.ctx) from None
+        except click.UsageError as error:
+            error.message = _hide_credentials(error.message, ctx.meta["quorate.words"])
+            raise
 
     def _invoke(self, ctx: click.Context) -> Any:
         for stream in (sys.stdout, sys.stderr):
@@ -102,6 +110,17 @@ class LazyGroup(click.Group):
                 raise  # the reader closed the pipe, and click exits quietly
             _drop_unwritable_output()
             raise click.ClickException(_message(error)) from error
+
+
+def _hide_credentials(message: str, words: list[str]) -> str:
+    """Redact the arguments that a message quotes, such as a URL without its --url, or a part that a shell split off."""
+    from quorate.client.urls import has_credential, redact
+
+    for word in sorted(words, key=len, reverse=True):
+        if has_credential(word) or re.search(r"(?s):.*(@|%40)", word):
+            for spelling in (word, visible(word), repr(word)[1:-1]):
+                message = message.replace(spelling, visible(redact(word)))
+    return message
 
 
 def _drop_unwritable_output() -> None:
