@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import logging
 import os
+import re
 import shlex
 import stat
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Final
+
+from quorate.errors import ConfigError
 
 if TYPE_CHECKING:
     from quorate.engine._engine import Secret
@@ -48,6 +51,8 @@ def secret_of(path: str | os.PathLike[str] | None, *, environ: Mapping[str, str]
         path = (os.environ if environ is None else environ).get(VARIABLE, "").strip().strip("\"'")
     if not os.fspath(path):
         return None
+    if re.search(r"(?m)^\s*quorate1\s", os.fspath(path)):  # the error for a missing file would quote it
+        raise ConfigError("invalid secret: expected the path of a file, not its content; save that in a file")
     from quorate.engine._engine import Secret
 
     secret = Secret(path)
