@@ -76,7 +76,9 @@ def test_only_the_new_objects_lose_their_default_rights(project):
             await database.fetch(exclusively(create("quorate_old") + create("orders")))
             before = project.open_objects()
             replace = create("quorate_old").partition(";")[2]
-            await database.fetch(exclusively(privately(create("quorate_new") + replace, ["quorate_new"])))
+            await database.fetch(
+                exclusively(privately(create("quorate_new") + replace, ["quorate_new", "quorate_old"]))
+            )
             await database.fetch("INSERT INTO {schema}.quorate_new VALUES ({schema}.quorate_new_count())")
             assert len(before) == 8
             assert project.open_objects() == before

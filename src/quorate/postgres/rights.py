@@ -19,11 +19,12 @@ __all__ = ["privately", "warn_of_readers"]
 _GRANTEE: Final = "CASE grantee WHEN 0 THEN 'PUBLIC' ELSE grantee::regrole::text END"
 _IS_OPEN: Final = f"{_GRANTEE} IN ('PUBLIC', 'anon', 'authenticated')"
 
-# A replaced routine keeps its oid and its rights, on which running workers may depend. PostgreSQL lets PUBLIC execute a
-# new one, so the roles that may use the tables get that right in its place.
+# Existing tables and replaced routines keep their rights, on which running workers may depend. PostgreSQL lets PUBLIC
+# execute a new routine, so the roles that may use the tables get that right in its place.
 _PRIVATELY: Final = f"""
 DECLARE
     _former oid[] := ARRAY(SELECT oid FROM pg_proc WHERE pronamespace = to_regnamespace('{{schema}}'));
+    _former_tables oid[] := ARRAY(SELECT oid FROM pg_class WHERE relnamespace = to_regnamespace('{{schema}}'));
     _change text;
 BEGIN
     {{statements}}
@@ -34,10 +35,10 @@ BEGIN
             SELECT * FROM pg_proc WHERE pronamespace = to_regnamespace('{{schema}}') AND oid <> ALL (_former)
                 AND starts_with(proname, 'quorate_')
         ), objects (name, owner, rights) AS (
-            SELECT 'TABLE ' || oid::regclass, relowner, relacl FROM tables
+            SELECT 'TABLE ' || oid::regclass, relowner, relacl FROM tables WHERE oid <> ALL (_former_tables)
             UNION ALL SELECT 'SEQUENCE ' || s.oid::regclass, s.relowner, s.relacl FROM tables t
             JOIN pg_depend d ON (d.refclassid, d.refobjid, d.classid) = ('pg_class'::regclass, t.oid, d.refclassid)
-            JOIN pg_class s ON s.oid = d.objid AND s.relkind = 'S'
+            JOIN pg_class s ON s.oid = d.objid AND s.relkind = 'S' AND s.oid <> ALL (_former_tables)
             UNION ALL SELECT 'ROUTINE ' || oid::regprocedure, proowner, coalesce(proacl, acldefault('f', proowner))
             FROM routines
         )
@@ -65,9 +66,9 @@ _log = logging.getLogger("quorate.postgres")
 
 
 def privately(statements: str, tables: Sequence[str]) -> str:
-    """Return a block of PL/pgSQL that runs ``statements``, which create ``tables`` in ``{schema}``.
+    """Return a block of PL/pgSQL that runs ``statements``, which create or upgrade ``tables`` in ``{schema}``.
 
-    PUBLIC, ``anon`` and ``authenticated`` get no rights on those tables, on their sequences, or on new routines whose
+    PUBLIC, ``anon`` and ``authenticated`` get no rights on the new ones, on their sequences, or on new routines whose
     names begin with ``quorate_``. The block is for the body of :func:`~quorate.postgres.sql.exclusively`.
     """
     names = ", ".join(f"'{table}'" for table in tables)

@@ -474,7 +474,7 @@ def create_statement(max_lease: float) -> str:
         IF NOT {has_table("quorate_kv_head")} THEN
             {CREATE_SCHEMA}{privately(_TABLES + routines, TABLES)}{_FIRST_ROWS}
         ELSIF EXISTS (SELECT FROM {{schema}}.quorate_kv_head WHERE version = 1) THEN
-            {routines}
+            {privately(routines, TABLES)}
         END IF;
     """
     for placeholder, text in (

@@ -19,10 +19,9 @@ UPGRADES: Final = 2
 WRITER_DAYS: Final = 30
 """How long a row of ``quorate_writers`` stays after its last write."""
 
-_TABLES_1: Final = ("quorate_upgrades", "quorate_writers")
-_TABLES_2: Final = ("quorate_indexed", "quorate_seals")
 TABLES: Final = (
-    "quorate_version", "quorate_apps", "quorate_slots", "quorate_heads", "quorate_entries", *_TABLES_1, *_TABLES_2,
+    "quorate_version", "quorate_apps", "quorate_slots", "quorate_heads", "quorate_entries", "quorate_upgrades",
+    "quorate_writers", "quorate_indexed", "quorate_seals",
 )  # fmt: skip
 
 _TABLES: Final = """
@@ -434,12 +433,12 @@ INSERT INTO {{schema}}.quorate_upgrades VALUES (1);
 CREATE TABLE {{schema}}.quorate_writers (
     writer text COLLATE "C" PRIMARY KEY, number bigint NOT NULL, written_at timestamptz NOT NULL
 ) WITH (fillfactor = 20);
-{_UPGRADED}{_ADOPT.replace("{tables}", str(list(_TABLES_1)))}
+{_UPGRADED}{_ADOPT.replace("{tables}", "['quorate_upgrades', 'quorate_writers']")}
 """
 
 _UPGRADE_2: Final = f"""
 INSERT INTO {{schema}}.quorate_upgrades VALUES (2);
-{indexes.TABLES}{indexes.ROUTINES}{_ADOPT.replace("{tables}", str(list(_TABLES_2)))}
+{indexes.TABLES}{indexes.ROUTINES}{_ADOPT.replace("{tables}", "['quorate_indexed', 'quorate_seals']")}
 """
 
 
@@ -452,8 +451,8 @@ CREATE: Final = exclusively(f"""
 """One statement that creates everything, unless it exists."""
 
 _UPGRADE_ONCE: Final = f"""
-    IF NOT {has_table("quorate_upgrades")} THEN {privately(_UPGRADE_1, _TABLES_1)} END IF;
-    IF NOT {has_table("quorate_indexed")} THEN {privately(_UPGRADE_2, _TABLES_2)} END IF;
+    IF NOT {has_table("quorate_upgrades")} THEN {privately(_UPGRADE_1, TABLES)} END IF;
+    IF NOT {has_table("quorate_indexed")} THEN {privately(_UPGRADE_2, TABLES)} END IF;
 """
 
 UPGRADE: Final = " ".join(exclusively(_UPGRADE_ONCE).split())
