@@ -88,8 +88,10 @@ class LazyGroup(click.Group):
             advice = f"To pass {error.option_name!r} as a value, write -- before it."
             raise click.UsageError(f"{error.format_message()} {advice}", error.ctx) from None
         except click.UsageError as error:
-            error.message = _hide_credentials(error.message, ctx.meta["quorate.words"])
-            raise
+            message = _hide_credentials(error.format_message(), ctx.meta["quorate.words"])
+            if message == error.format_message():
+                raise
+            raise click.UsageError(message, error.ctx) from None
 
     def _invoke(self, ctx: click.Context) -> Any:
         for stream in (sys.stdout, sys.stderr):
