@@ -9,6 +9,7 @@ import pytest
 from app.support.fault_rig import Gate, end_session, until
 from cli.running import invoke
 from postgres.ledger import PATIENCE, deposit, make_app
+from postgres.setups import connect
 from postgres.test_upgrade import create_old_tables
 from quorate.errors import ConfigError, Unreachable
 
@@ -176,6 +177,9 @@ def test_copy_without_rows_is_named_with_its_remedy(postgres, url, is_alone):
     subprocess.run([postgres._programs / "psql", "-Xq", copy], input=dump.stdout, capture_output=True, check=True)
     with pytest.raises(ConfigError, match="pg_dump --schema-only") as caught:
         deposit(copy if is_alone else url, copy)
+    if is_alone:
+        with connect(copy) as client, pytest.raises(ConfigError, match="pg_dump --schema-only"):
+            client.get("key")
     postgres.sql(r"\connect without_rows", str(caught.value).partition("run: ")[2])
     assert deposit(copy if is_alone else url, copy) == 1
 
