@@ -38,6 +38,7 @@ from quorate.app.model.functions import now, wait
 from quorate.app.model.index import Index
 from quorate.app.model.listing import Listing
 from quorate.app.model.methods import call, cast, read, stream
+from quorate.app.model.resources import resource
 from quorate.app.model.retry import GiveUp, Retry, RetryAfter
 from quorate.app.model.search import IndexNotReady
 from quorate.app.running import Running
@@ -47,6 +48,7 @@ from quorate.app.workflows.journal.records import WorkflowStatus
 from quorate.app.workflows.logs import is_replaying, logger
 from quorate.app.workflows.mapping import map
 from quorate.app.workflows.outputs import Output, Retried
+from quorate.app.workflows.task import Task, TaskHandle
 from quorate.app.workflows.workflow import Workflow, attempt, step, step_id
 from quorate.errors import Canceled, NoSuchRun, RunEnded, StepFailed, WaitTimeout
 
@@ -79,6 +81,8 @@ __all__ = [
     "Signal",
     "StateStore",
     "StepFailed",
+    "Task",
+    "TaskHandle",
     "WaitTimeout",
     "Workflow",
     "WorkflowHandle",
@@ -92,6 +96,7 @@ __all__ = [
     "map",
     "now",
     "read",
+    "resource",
     "step",
     "step_id",
     "stream",
