@@ -128,13 +128,14 @@ async def test_relay_goes_on_after_the_server_has_ended_its_connection(name, req
 async def test_row_that_cannot_be_deleted_is_not_delivered_again(request):
     shop = create_shop()
     async with open_team("asyncpg on postgres", request.getfixturevalue) as team:
-        await team.execute("CREATE RULE keep AS ON DELETE TO quorate_outbox DO INSTEAD NOTHING")
+        await team.execute("CREATE FUNCTION skip() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RETURN NULL; END'")
+        await team.execute("CREATE TRIGGER keep BEFORE DELETE ON quorate_outbox FOR EACH ROW EXECUTE FUNCTION skip()")
         async with team.transaction() as transaction:
             await transaction.send(shop.database, shop.Account.at("anna").add, "once")
         async with run_app(shop.app, provide={"db": team.pool}) as rig:
             await rig.settle()
             assert "a deleted row of quorate_outbox is still there" in (await rig.running.health())["outbox:db"]
-            await team.execute("DROP RULE keep ON quorate_outbox")
+            await team.execute("DROP TRIGGER keep ON quorate_outbox")
             await rig.settle()
             assert await team.execute(COUNT) == [(0,)]
             assert await shop.Account.at("anna").entries() == ["once"]

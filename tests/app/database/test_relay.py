@@ -127,6 +127,19 @@ async def test_headers_daemons_and_other_keys_travel_in_rows(open_till):
 
 
 @in_event_loop
+async def test_tasks_are_sent_while_the_app_does_not_run(open_till):
+    async with open_till() as till:
+        first = await till.send((till.double.start, 4), plus=1)
+        second = await till.send((till.double.at("mine", group="acme", after=5).start, 5))
+        with pytest.raises(InvalidArgument, match="number: Expected `int`"):
+            await till.send((till.double.start, "4"))
+        async with till.run() as rig:
+            assert await first.result() == 9
+            await rig.clock.advance(10)
+            assert (second.id, await till.double.at("mine").result(missing="wait")) == ("mine", 10)
+
+
+@in_event_loop
 async def test_after_and_deadline_count_from_send(open_till):
     async with open_till() as till, till.run() as rig:
         async with till.team.transaction() as transaction:

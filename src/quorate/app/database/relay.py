@@ -240,8 +240,8 @@ class Relay(Component[None]):
             await databases.run(self._name, tables.warn_of_open_rights(self._pool.dialect, self._name))
             self._deleted = []
         undeleted = [] if relayed == self._deleted else relayed
-        if not (undeleted or await databases.run(self._name, self._table.has_rows(), self._pool.reading())):
-            self._show_obstacles({})
+        is_known_to_have_rows = undeleted or self._positions
+        if not (is_known_to_have_rows or await databases.run(self._name, self._table.has_rows(), self._pool.reading())):
             return None
         await self._recount()
         choice = Choice(
@@ -253,7 +253,9 @@ class Relay(Component[None]):
         self._deleted, self._positions = relayed, choice.positions
         self._show_obstacles(choice.obstacles)
         if not stored.keys().isdisjoint(relayed):
-            raise ConfigError("a deleted row of quorate_outbox is still there: remove the table's policies and rules")
+            raise ConfigError(
+                "a deleted row of quorate_outbox is still there: remove the table's policies and triggers"
+            )
         if rows := [row for row in choice.rows.values() if row[:2] in stored]:
             await self._commit(state, rows, stored)
         return choice
@@ -263,7 +265,8 @@ class Relay(Component[None]):
         if undeleted:
             yield from self._table.delete(undeleted)
         yield from choice.make()
-        return (yield from self._table.messages([*choice.rows.values()])) if choice.rows else {}
+        rows = [*undeleted, *choice.rows.values()]  # a policy or a trigger can prevent a deletion without an error
+        return (yield from self._table.messages(rows)) if rows else {}
 
     async def _commit(self, state: object, rows: list[OutboxRow], stored: Mapping[RowId, bytes]) -> None:
         """Store the messages of some rows, unless the relay has another ``state`` than before they were read."""

@@ -15,6 +15,7 @@ import msgspec
 from quorate.app.core.entropy import random_bits
 from quorate.app.core.records.messages import StoredMessage
 from quorate.app.database.drivers import Dialect, Script
+from quorate.app.database.tables import INDEXED
 from quorate.app.health.status import WorkCount
 
 __all__ = ["FORMAT", "OutboxRow", "OutboxTable", "RowId", "decode_message", "insert"]
@@ -40,19 +41,21 @@ _SETTINGS: Final = """SELECT set_config('enable_seqscan', 'off', true), set_conf
     set_config('idle_in_transaction_session_timeout', '10s', true),
     set_config('synchronous_commit', replace(current_setting('synchronous_commit'), 'off', 'on'), true)"""
 
+_OF_APP: Final = f"FROM quorate_outbox WHERE {INDEXED} AND app = ?"
+
 # This takes one step in the index for each component, however many rows it has.
-_COMPONENTS: Final = """WITH RECURSIVE names (name) AS (
-    SELECT min(component) FROM quorate_outbox WHERE app = ? UNION ALL
-    SELECT (SELECT min(component) FROM quorate_outbox WHERE app = ? AND component > name) FROM names
+_COMPONENTS: Final = f"""WITH RECURSIVE names (name) AS (
+    SELECT (SELECT component {_OF_APP} ORDER BY component LIMIT 1) UNION ALL
+    SELECT (SELECT component {_OF_APP} AND component > name ORDER BY component LIMIT 1) FROM names
     WHERE name IS NOT NULL
 ) SELECT name FROM names WHERE name IS NOT NULL"""
 
 # With an equality, PostgreSQL might follow the primary key through the rows of all other components.
 _BY_AGE: Final[dict[Dialect, str]] = {
-    "postgresql": "FROM quorate_outbox WHERE app = ? AND component BETWEEN ? AND ? ORDER BY component, number",
-    "sqlite": "FROM quorate_outbox WHERE app = ? AND component = ? AND component = ? ORDER BY number",
+    "postgresql": f"{_OF_APP} AND component BETWEEN ? AND ? ORDER BY component, number",
+    "sqlite": f"{_OF_APP} AND component = ? AND component = ? ORDER BY number",
 }
-_BY_RECEIVER: Final = "FROM quorate_outbox WHERE app = ? AND component = ? AND receiver >= ? ORDER BY receiver, number"
+_BY_RECEIVER: Final = f"{_OF_APP} AND component = ? AND receiver >= ? ORDER BY receiver, number"
 _COLUMNS: Final = "number, id, component, receiver, method, format, length(message)"
 
 # A list of numbers is one text, so that all drivers can pass it, and the statement stays the same.
@@ -89,8 +92,7 @@ class OutboxTable(NamedTuple):
 
     def has_rows(self) -> Script[bool]:
         """Return whether any row waits. This is the only statement of an idle relay."""
-        rows = yield "SELECT min(component) FROM quorate_outbox WHERE app = ?", self.app
-        return rows[0][0] is not None
+        return bool((yield f"SELECT 1 {_OF_APP} ORDER BY component LIMIT 1", self.app))
 
     def configure(self) -> Script[None]:
         """Prepare a transaction for the methods below."""
@@ -111,9 +113,9 @@ class OutboxTable(NamedTuple):
         rows = yield f"SELECT {_COLUMNS} {_BY_RECEIVER} LIMIT {limit}", self.app, component, start
         return list(map(_row_of, rows))
 
-    def messages(self, rows: Sequence[OutboxRow]) -> Script[dict[RowId, bytes]]:
-        """Return the messages of those rows that still exist."""
-        numbers = ",".join([str(row.number) for row in rows])
+    def messages(self, rows: Sequence[Sequence[object]]) -> Script[dict[RowId, bytes]]:
+        """Return the messages of the existing rows with the numbers of these."""
+        numbers = ",".join([str(row[0]) for row in rows])
         stored = yield f"SELECT number, id, message FROM quorate_outbox WHERE number {_IN_LIST[self.dialect]}", numbers
         return {(number, id): _as_bytes(message) for number, id, message in stored}
 

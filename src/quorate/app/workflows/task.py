@@ -234,9 +234,11 @@ class TaskHandle(Generic[P, R]):
         run = self._find_run(input := self._task.input(*arguments, **named))
         return _with_advice(run.execute(input, **self._options))
 
-    def result(self, *, timeout: Duration | None = None) -> Coroutine[Any, Any, R]:
-        """See :meth:`WorkflowHandle.result`, also for ``timeout`` and what it raises."""
-        return self.run.result(timeout=timeout)
+    def result(
+        self, *, timeout: Duration | None = None, missing: Literal["raise", "wait"] | None = None
+    ) -> Coroutine[Any, Any, R]:
+        """See :meth:`WorkflowHandle.result`, also for ``timeout``, ``missing`` and what it raises."""
+        return self.run.result(timeout=timeout, missing=missing)
 
     def status(self) -> Coroutine[Any, Any, WorkflowStatus]:
         """Return the state of the run. Raises NoSuchRun."""

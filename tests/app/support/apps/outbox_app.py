@@ -54,7 +54,11 @@ def create_shop(name="shop", *, has_refunds=True):
             except InvalidArgument as error:
                 return str(error)
 
-    vars(shop).update(Account=Account, Render=Render, Log=Log, Checkout=Checkout, Follow=Follow)
+    @app.task
+    def double(number: int, *, plus: int = 0) -> int:
+        return 2 * number + plus
+
+    vars(shop).update(double=double, Account=Account, Render=Render, Log=Log, Checkout=Checkout, Follow=Follow)
     return shop
 
 
