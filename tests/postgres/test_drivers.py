@@ -12,7 +12,7 @@ from postgres.teams import TEAMS, open_team
 from quorate import ConfigError, InvalidArgument
 from quorate.app.database.drivers import MISSING_TABLE, connection_of, pool_of, sqlstate
 
-MARK = "INSERT INTO quorate_marks VALUES ('shop', ?, 1, 'open', ?)"
+MARK = "INSERT INTO quorate_marks VALUES ('shop', ?, 'book', '', 'book#1', ?)"
 
 
 @pytest.mark.parametrize("name", TEAMS)

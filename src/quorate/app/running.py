@@ -271,6 +271,7 @@ class Running:
                 self.resources,
                 lambda: self.name,
                 self.limit_clients,
+                {} if self.databases is None else self.databases.marks,
             )
             self.engine.app_version = options.worker.version
             self.resources.add({Engine: self.engine})
@@ -367,7 +368,9 @@ class Running:
         if self.deployment is not None:
             self.deployment.start(self.name)
             stack.push_async_callback(self.deployment.stop)
-        if self.app.limits or self.app.databases or any(program.outputs for program in programs):
+        if self.app.databases:  # a worker of Quorate 0.4 would repeat a step whose transaction has committed
+            await guard.finalize()
+        elif self.app.limits or any(program.outputs for program in programs):
             await guard.finalize(RUNS_FORMAT)
         stack.callback(tasks.repeat(finalizer.update, after=await finalizer.update(), wake=finalizer.changed).cancel)
         await stack.enter_context(closing(self.expiry)).start()

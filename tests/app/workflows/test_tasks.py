@@ -42,7 +42,7 @@ def resizing():
     app = q.App("images")
 
     @app.task
-    def resize(path: str, width: int = 800, *, bucket: Bucket = q.resource()) -> str:  # noqa: B008
+    def resize(path: str, width: int = 800, *, bucket: Bucket = q.resource()) -> str:
         """Scale an image."""
         return f"{bucket.name}/{width}/{path}"
 

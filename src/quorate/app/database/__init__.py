@@ -7,5 +7,6 @@
     rows.py      a row of the outbox, and the statements that write and read it
     lanes.py     chooses the rows that are relayed next, so that no receiver holds up another
     relay.py     the singleton that turns rows into messages, exactly once
+    marks.py     the transaction of a step, and the row by which it commits once
     database.py  the public class, which turns the arguments of ``send`` into a row
 """

@@ -22,8 +22,8 @@ from typing import Any, ClassVar, Final, Literal, TypeAlias, TypeVar, cast
 from quorate.errors import ConfigError, InvalidArgument
 
 __all__ = [
-    "ISOLATION_LEVELS", "MISSING_TABLE", "Dialect", "Script", "SqlConnection", "SqlPool", "check_dialect",
-    "connection_of", "pool_of", "sqlstate",
+    "ISOLATION_LEVELS", "MISSING_TABLE", "NO_SAVEPOINT", "Dialect", "Script", "SqlConnection", "SqlPool",
+    "check_dialect", "connection_of", "pool_of", "sqlstate",
 ]  # fmt: skip
 
 T = TypeVar("T")
@@ -33,15 +33,21 @@ Script: TypeAlias = Generator[tuple[Any, ...], Rows, T]
 """Yields ``(text, *parameters)``. The error of a statement is raised by whoever runs the script, and not inside it."""
 
 MISSING_TABLE: Final = "42P01"
+NO_SAVEPOINT: Final = "3B001"
 ISOLATION_LEVELS: Final = ("read committed", "repeatable read", "serializable")
 SUPPORTED: Final = "asyncpg or psycopg 3 on PostgreSQL, or SQLAlchemy 2 or Django on PostgreSQL or SQLite"
-_SQLITE_STATES: Final = {"no such table": MISSING_TABLE, "database is locked": "busy", "is locked": "locked"}
+_SQLITE_STATES: Final = {
+    "no such table": MISSING_TABLE,
+    "no such savepoint": NO_SAVEPOINT,
+    "database is locked": "busy",
+    "is locked": "locked",
+}
 
 
 def sqlstate(error: BaseException) -> str:
     """Return the SQLSTATE of a driver's error, which SQLAlchemy or Django may have wrapped, or an empty text.
 
-    SQLite has none: its errors are "busy", "locked" or ``MISSING_TABLE``.
+    SQLite has none: its errors are "busy", "locked", ``MISSING_TABLE`` or ``NO_SAVEPOINT``.
     """
     library = _library_of(error)
     if library in ("sqlalchemy", "django"):
@@ -229,6 +235,10 @@ class SqlPool(abc.ABC):
         async with context as connection:
             return cast(T, await connection.run(script))
 
+    def as_request(self) -> contextlib.AbstractContextManager[None]:
+        """Return a block around which a driver treats the connection of the current thread as around a request."""
+        return contextlib.nullcontext()
+
     def release(self) -> None:  # noqa: B027
         """Close the connection of the current thread, if the driver keeps one."""
 
@@ -354,6 +364,14 @@ class _DjangoPool(SqlPool):
         finally:
             if raw.errors_occurred and not raw.in_atomic_block:  # the server may have ended the connection
                 raw.close_if_unusable_or_obsolete()
+
+    @contextlib.contextmanager
+    def as_request(self) -> Iterator[None]:
+        (raw := self._connections[self.raw]).close_if_unusable_or_obsolete()
+        try:
+            yield
+        finally:
+            raw.close_if_unusable_or_obsolete()
 
     def release(self) -> None:
         self._connections[self.raw].close()

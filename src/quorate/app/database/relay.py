@@ -10,6 +10,7 @@ A former owner may still read and delete. The store refuses its commit, and it d
 from __future__ import annotations
 
 import asyncio
+import functools
 import logging
 import math
 import time
@@ -25,6 +26,7 @@ from quorate.app.core.records.slots import Declaration
 from quorate.app.database import tables
 from quorate.app.database.drivers import Script, SqlPool
 from quorate.app.database.lanes import PAGE_ROWS, Choice, InFlight
+from quorate.app.database.marks import DatabaseMarks
 from quorate.app.database.rows import FORMAT, OutboxRow, OutboxTable, RowId, decode_message
 from quorate.app.delivery.outbox import Outbox
 from quorate.app.delivery.work import Absent
@@ -38,6 +40,7 @@ from quorate.app.runtime.host import Host
 from quorate.app.state.store import Address, Entry
 from quorate.app.stats.problems import first_line
 from quorate.app.transport.waiting import wait_for
+from quorate.app.workflows.attempts.transaction import StepMark
 from quorate.errors import ConfigError, Moved, Unreachable
 
 __all__ = ["Databases", "define_relay", "is_callable"]
@@ -51,6 +54,8 @@ IDLE_SECONDS = 0.1
 RETRY_SECONDS: Final = 0.1
 RETRY_SECONDS_MAX: Final = 5.0
 TIMEOUT_SECONDS: Final = 30.0
+SWEEP_SECONDS = 30.0
+ASK_SECONDS: Final = 5.0
 STOP_SECONDS: Final = 1.0
 RECOUNT_SECONDS: Final = 1.0
 RECOUNT_ENTRIES: Final = 100
@@ -87,9 +92,16 @@ class Databases:
         self._storage = host.storage
         self._table = table
         self._threads = {name: ThreadPoolExecutor(1, f"{app}-{name}") for name in pools if not pools[name].is_async}
+        self.marks: Final = {
+            name: DatabaseMarks(app, name, pool, functools.partial(self.run, name), host.environment.tasks.start)
+            for name, pool in pools.items()
+        }
+        self._runtime = host.environment.runtime
 
     async def close(self) -> None:
-        """Let the threads end, and give them a moment to return their connections."""
+        """Remove the last marks. Let the threads end, and give them a moment to return their connections."""
+        for marks in self.marks.values():
+            await marks.finish(STOP_SECONDS)
         for name, thread in self._threads.items():
             released = asyncio.wrap_future(thread.submit(self.pools[name].release))
             thread.shutdown(wait=False)
@@ -116,6 +128,14 @@ class Databases:
             else:
                 pile.count, pile.age = pile.count + rows.count, max(pile.age, rows.age)
                 pile.is_partial |= rows.is_partial
+
+    async def needs_mark(self, mark: StepMark) -> bool:
+        """Ask a run whether it needs a mark. A workflow that this worker does not know may be a newer one."""
+        definition = self._definitions.get(mark.workflow)
+        if definition is None or not definition.is_workflow:
+            return True
+        run = self._runtime.reference(definition, mark.run, definition.slot_of(mark.run), ASK_SECONDS)
+        return bool(await run.needs_mark(mark.key, mark.step))
 
     def address_of(self, row: OutboxRow) -> Address:
         """Return the receiver of a row for a known component."""
@@ -147,7 +167,7 @@ class Databases:
 
 
 class Relay(Component[None]):
-    """Relays the rows of one database. It has no methods for callers."""
+    """Relays the rows of one database, and sweeps its marks. It has no methods for callers."""
 
     databases: Databases
     _activation: Activation = None  # type: ignore[assignment]
@@ -170,6 +190,16 @@ class Relay(Component[None]):
         databases.relays[self._name] = self
         databases.outbox.relays[PREFIX + self._name] = self._note_delivery
         self._task = activation.environment.tasks.repeat(self._step, wake=self.wake)
+        self._marks: set[str] = set()
+        """The ids of the steps whose marks the last sweep has left."""
+        self._sweeps = activation.environment.tasks.repeat(self._sweep, after=SWEEP_SECONDS)
+
+    async def _sweep(self) -> float:
+        try:
+            self._marks = await self.databases.marks[self._name].sweep(self.databases.needs_mark, self._marks)
+        except Exception as error:  # if the database is away, the rounds report that
+            _log.info("cannot look for unneeded marks in the database %s: %r", self._name, error)
+        return SWEEP_SECONDS
 
     async def on_deactivate(self, reason: str, deadline: float) -> None:
         """Let the last round end. A driver that is interrupted may have to drop its connection."""
@@ -179,6 +209,7 @@ class Relay(Component[None]):
 
     def _stop(self) -> None:
         self._task.cancel()
+        self._sweeps.cancel()
         self._release_waiters(len(self._waiters))
         if self.databases.relays.get(self._name) is self:
             del self.databases.relays[self._name], self.databases.outbox.relays[PREFIX + self._name]

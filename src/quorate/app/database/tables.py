@@ -21,7 +21,9 @@ COLUMNS: Final = {
         "number": "serial", "id": "bigint", "app": "text", "component": "text", "receiver": "bytea", "method": "text",
         "sent_at": "double precision", "format": "integer", "message": "bytea",
     },
-    "quorate_marks": {"app": "text", "step": "text", "round": "integer", "state": "text", "result": "bytea"},
+    "quorate_marks": {
+        "app": "text", "step": "text", "workflow": "text", "run": "bytea", "entry": "text", "result": "bytea",
+    },
 }  # fmt: skip
 NULLABLE: Final = {"result"}
 PRIMARY_KEYS: Final = {"quorate_outbox": ("number",), "quorate_marks": ("app", "step")}

@@ -237,7 +237,7 @@ def step(
         raise ConfigError(f"invalid limit={limit!r}: pass the result of app.limit(NAME, concurrency=...)")
     if on_exhausted not in ("fail", "stuck"):
         raise ConfigError(f'invalid on_exhausted={on_exhausted!r}: expected "fail" or "stuck"')
-    if transaction is not None and not hasattr(transaction, "_open_marks"):
+    if transaction is not None and not hasattr(transaction, "create_tables"):
         raise ConfigError(f"invalid transaction= of type {type(transaction).__name__}: pass app.database(NAME)")
     level: Any = isolation.lower().replace("_", " ") if isinstance(isolation, str) else isolation
     if level is not None and (transaction is None or level not in get_args(Isolation)):

@@ -77,6 +77,52 @@ class Import(q.Workflow[list[str], int]):
             return len(chunk)
 
 
+shop = app.database("shop")
+
+
+@app.task
+async def mail(to: str) -> None: ...
+
+
+@app.task(retry=q.Retry(attempts=5), limit=model)
+def resize(path: str, width: int = 800, *, bucket: Payment = q.resource()) -> str:
+    return path
+
+
+@app.task(transaction=shop, timeout=5)
+async def book(connection: object, cents: int) -> int:
+    return cents
+
+
+@app.workflow
+class Booking(q.Workflow[int, int]):
+    async def run(self, cents: int) -> int:
+        await self.book(None, cents)  # wrong: callers leave the connection out
+        return await self.book(cents) + await self.file(cents=cents) + await book.execute(cents)
+
+    @q.step(transaction=shop, isolation="serializable")
+    async def book(self, connection: object, cents: int) -> int:
+        return cents
+
+    @q.step(transaction=shop)
+    def file(self, connection: object, cents: int) -> int:
+        return cents
+
+
+async def use_tasks(connection: object) -> str:
+    await mail("anna")
+    resize("a.png").upper()
+    resize(1)  # wrong: a direct call is checked too
+    await resize.start("a.png", width="wide")  # wrong: the width is a number
+    await resize.at("a", after=60).start()  # wrong: the path is missing
+    await book.start(connection, 5)  # wrong: callers leave the connection out
+    await shop.send(connection, resize.start, 7)  # wrong: the path is text
+    shop.send_sync(connection, Checkout.at("o1").start, "5")  # wrong: the input is a number
+    size: int = await resize.execute("a.png")  # wrong: the result is text
+    sent = await shop.send(connection, resize.at(priority=size).start, "a.png")
+    return await sent.result() + await (await resize.start("b.png")).result()
+
+
 async def follow() -> int:
     run = Import.at("1")
     await run.start(["a"], group="acme", priority=1, after=60, deadline=timedelta(days=1))

@@ -60,6 +60,7 @@ class Engine:
     def __init__(
         self, host: Host, dispatcher: Dispatcher, caller: Caller, watcher: TableWatcher, programs: Sequence[Program],
         resources: Resources, worker_name: Callable[[], str], limit_clients: LimitClients | None,
+        marks: Mapping[str, Marks],
     ) -> None:  # fmt: skip
         self.environment: Final = host.environment
         self.clock: Final = host.environment.runtime.clock
@@ -81,19 +82,18 @@ class Engine:
         self.table: Final = watcher.table
         self.runtime = runtime_for_runs(host.environment.runtime)
         self.resources = {program: resources.for_component(program.cls) for program in programs}
-        self.marks: Final[dict[str, Marks]] = {}
-        """By the name of each database that a step uses."""
-        for shown, (database, _, is_async) in [step for program in programs for step in program.transactions]:
-            if database.name not in self.marks:
-                self.marks[database.name] = database._open_marks(resources, self.tasks.start)
-            self.marks[database.name].check_step(shown, is_async)
+        self.marks: Final = marks
+        """By the name of each database."""
+        for program in programs:
+            for shown, transaction in program.transactions:
+                marks[transaction.database.name].check_step(shown, transaction.is_async)
         self.loading: Final = asyncio.Semaphore(LOADING_MAX)
         self.budget: Final = ReadingBudget()
         self.retention: Final = Retention(host)
         self.app_version = ""
         self.detached: Final = DetachedAttempts(host.environment.deadlines)
         self.confirmations: Final[set[asyncio.Task[None]]] = set()
-        """The tasks that tell other workers and databases that the results of attempts are stored."""
+        """The messages that tell other workers that the results of their attempts are stored."""
         self.waits_for_attempts = True
         """Whether a stopping worker waits for its attempts. A test may clear it."""
         self.parking: Final = Parking(host, dispatcher, limit_clients)
@@ -169,12 +169,6 @@ class Engine:
         """Keep an attempt whose run moves, and return what its next owner needs to find it."""
         worker = self.table.workers[self._worker_name()]
         return AttemptToken(worker.name, worker.session, self.detached.add(attempt))
-
-    def remove_mark(self, database: str, step_id: str) -> None:
-        """Remove the mark of a step in the background, because its outcome is durable."""
-        if database in self.marks and (task := self.marks[database].remove(step_id)) not in self.confirmations:
-            self.confirmations.add(task)
-            task.add_done_callback(self.confirmations.discard)
 
     def stop(self) -> None:
         """Start no more attempts, because the worker is stopping."""

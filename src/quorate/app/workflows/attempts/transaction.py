@@ -61,8 +61,8 @@ class Marks(Protocol):
     async def find_result(self, mark: StepMark) -> bytes | None:
         """Return the result that an attempt has committed, or None if none will. Raises Obstacle or StepMistake."""
 
-    def remove(self, step_id: str) -> asyncio.Task[None]:
-        """Remove a mark soon. Returns the task that does it."""
+    def remove(self, step_id: str) -> None:
+        """Remove a mark soon."""
 
 
 class MarkedAttempt(Protocol):

@@ -440,6 +440,10 @@ class Driver:
         if self._may_hand_over() and (entries := self._running.detach()):
             self._events.insert(0, events.Detached(entries))
 
+    def _remove_mark(self, action: actions.RemoveMark) -> None:
+        if (marks := self._engine.marks.get(action.database)) is not None:
+            marks.remove(action.step_id)
+
     # Logs and counts
 
     def _warn(self, mistake: Fault) -> None:
@@ -529,7 +533,7 @@ _PERFORMERS: Final[dict[type[actions.Action], Callable[[Driver, Any], object]]] 
     actions.DropAttempts: lambda driver, _: driver._running.drop(),
     actions.Detach: Driver._detach,
     actions.ForgetAttempt: Driver._forget_attempt,
-    actions.RemoveMark: lambda driver, action: driver._engine.remove_mark(action.database, action.step_id),
+    actions.RemoveMark: Driver._remove_mark,
     actions.ReleaseLogs: Driver._release_logs,
     actions.LogStuck: Driver._log_stuck,
     actions.Warn: lambda driver, action: driver._warn(action.mistake),

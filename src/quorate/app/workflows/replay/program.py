@@ -22,7 +22,6 @@ from quorate.app.limits.limit import Limit
 from quorate.app.model.definition import Definition
 from quorate.app.model.extensions import Extensions
 from quorate.app.model.methods import Method
-from quorate.app.model.resources import Resources
 from quorate.app.model.retry import Retry
 from quorate.app.values.annotations import Field, name_of
 from quorate.app.values.shapes import Shapes
@@ -51,8 +50,7 @@ class Transactions(Protocol):
     def name(self) -> str: ...
     @property
     def definition(self) -> Definition: ...
-    def _open_marks(self, resources: Resources, start: Callable[..., Any]) -> Any:
-        """Return the :class:`Marks` for a worker with these resources, which starts tasks with ``start``."""
+    def schema(self) -> list[str]: ...
 
 
 class TransactionPolicy(NamedTuple):

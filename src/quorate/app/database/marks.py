@@ -1,0 +1,262 @@
+"""The marks by which the SQL of a step commits once. ``workflows/attempts/transaction.py`` explains why that works.
+
+A mark is a row that the step's transaction inserts first, and gives the result last. Its worker removes it when the
+outcome is in the journal. :meth:`DatabaseMarks.sweep` removes those that a crash, a repair or an erasure has left.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import logging
+import math
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
+from typing import Any, Final, NamedTuple, TypeVar, final
+
+from quorate.app.core.entropy import random_fraction
+from quorate.app.database.drivers import NO_SAVEPOINT, Dialect, Script, SqlPool, sqlstate
+from quorate.app.database.tables import explaining_missing_tables
+from quorate.app.model.functions import call_function, resolve
+from quorate.app.model.retry import backoff
+from quorate.app.workflows.attempts.transaction import Obstacle, StepMark, StepMistake, StepTransaction
+from quorate.errors import ConfigError, QuorateError
+
+__all__ = ["DatabaseMarks"]
+
+T = TypeVar("T")
+
+LOCK_WAIT_MS: Final = 200
+"""How long one try waits for the open transaction of another attempt."""
+OWN_SECONDS: Final = 30.0
+"""The time limit of a transaction without the user's code, and of a thread's wait for the journal."""
+REMOVAL_SECONDS: Final = 0.05
+BATCH_MAX: Final = 1000
+_CONFLICTS: Final = ("40001", "40P01", "busy", "locked")
+"""A serialization failure, a deadlock, and another writer of SQLite."""
+_LOCK_TIMEOUT: Final = "55P03"
+
+_INSERT: Final = (
+    "INSERT INTO quorate_marks (app, step, workflow, run, entry) VALUES (?, ?, ?, ?, ?) ON CONFLICT DO NOTHING"
+)
+_UPDATE: Final = "UPDATE quorate_marks SET result = ? WHERE app = ? AND step = ?"
+_UPDATE_IN_TRANSACTION: Final = f"{_UPDATE} AND txid_current() = ? RETURNING 1"
+_LIST: Final = "SELECT step, workflow, run, entry FROM quorate_marks WHERE app = ? AND step > ? ORDER BY step LIMIT ?"
+_SET_BOUNDS: Final = f"""SELECT current_setting('lock_timeout'), set_config('lock_timeout', '{LOCK_WAIT_MS}', true),
+    set_config('statement_timeout', ?, true), set_config('idle_in_transaction_session_timeout', ?, true),
+    CASE current_setting('synchronous_commit') WHEN 'off' THEN set_config('synchronous_commit', 'local', true) END"""
+_IS_LISTED: Final[dict[Dialect, str]] = {
+    "postgresql": "step = ANY(ARRAY(SELECT json_array_elements_text(CAST(CAST(? AS text) AS json))))",
+    "sqlite": "step IN (SELECT value FROM json_each(?))",
+}
+
+_log = logging.getLogger("quorate.app")
+
+
+class _Claim(NamedTuple):
+    """The number of the transaction that has inserted a mark, or the result in one that was there."""
+
+    transaction: int = 0
+    result: bytes | None = None
+
+
+@final
+class DatabaseMarks:
+    """The marks of an app in one database, for one worker.
+
+    ``run_script`` runs a script in a context of the pool, within a time limit. ``start`` starts a task of the worker.
+    """
+
+    def __init__(
+        self, app: str, database: str, pool: SqlPool, run_script: Callable[..., Awaitable[Any]],
+        start: Callable[[Coroutine[Any, Any, None]], asyncio.Task[None]],
+    ) -> None:  # fmt: skip
+        self._app = app
+        self._database = database
+        self._pool = pool
+        self._run_script = run_script
+        self._start = start
+        self._turn: Any = asyncio.Lock() if pool.dialect == "sqlite" else contextlib.nullcontext()
+        """SQLite has one writer, and lets the others poll."""
+        self._removable: list[str] = []
+        self._removal: asyncio.Task[None] | None = None
+
+    def check_step(self, shown: str, is_async: bool) -> None:
+        """See :class:`Marks`."""
+        if is_async != self._pool.is_async:
+            kind, other = ("sync", "a plain `def`") if is_async else ("async", "`async def`")
+            raise ConfigError(
+                f"{shown} cannot use the {kind} driver of the database {self._database}: make it {other}, or provide "
+                "a pool of the other kind"
+            )
+
+    # An attempt
+
+    async def run(self, transaction: StepTransaction, code: Callable[[Any], Any]) -> bytes:
+        """See :class:`Marks`. Conflicts are retried until the step's time limit cancels this."""
+        conflicts = 0
+        while True:
+            try:
+                async with self._turn:
+                    if self._pool.is_async:
+                        return await self._run_async(transaction, code)
+                    loop = asyncio.get_running_loop()
+                    return bytes(await call_function(self._run_sync, transaction, code, loop))
+            except Exception as error:
+                if sqlstate(error) not in _CONFLICTS:
+                    raise
+            conflicts += 1
+            await asyncio.sleep(backoff(conflicts, 0.005, 0.5) * (0.5 + random_fraction()))
+
+    async def _run_async(self, transaction: StepTransaction, code: Callable[[Any], Any]) -> bytes:
+        async with self._pool.transaction(transaction.isolation) as connection:
+            with self._explaining_errors():
+                claim: _Claim = await connection.run(self._claim(transaction.mark, transaction.seconds))
+            if claim.result is not None:
+                return claim.result
+            await transaction.confirm()
+            result = transaction.encode(await resolve(code(connection.raw)))
+            with self._explaining_errors():
+                await connection.run(self._store(transaction.mark, claim, result))
+            return result
+        raise self._ended_by_code()  # psycopg swallows its Rollback
+
+    def _run_sync(
+        self, transaction: StepTransaction, code: Callable[[Any], Any], loop: asyncio.AbstractEventLoop
+    ) -> bytes:
+        with self._pool.as_request(), self._pool.transaction(transaction.isolation) as connection:
+            with self._explaining_errors():
+                claim: _Claim = connection.run_sync(self._claim(transaction.mark, transaction.seconds))
+            if claim.result is not None:
+                return claim.result
+            asyncio.run_coroutine_threadsafe(transaction.confirm(), loop).result(OWN_SECONDS)
+            result = transaction.encode(code(connection.raw))
+            with self._explaining_errors():
+                connection.run_sync(self._store(transaction.mark, claim, result))
+            return result
+        raise self._ended_by_code()
+
+    def _claim(self, mark: StepMark, seconds: float) -> Script[_Claim]:
+        """Insert a mark. That waits for an open transaction which has inserted it, and fails if that commits."""
+        if self._pool.dialect == "postgresql":
+            limit_ms = "0" if math.isinf(seconds) else str(min(math.ceil(seconds * 1000) or 1, 2**31 - 1))
+            [(usual, *_)] = yield _SET_BOUNDS, limit_ms, limit_ms
+            text = f"{_INSERT} RETURNING txid_current(), set_config('lock_timeout', ?, true)"
+            if rows := (yield text, self._app, *mark, usual):
+                return _Claim(rows[0][0])
+        rows = yield "SELECT result FROM quorate_marks WHERE app = ? AND step = ?", self._app, mark.step
+        if rows and rows[0][0] is None:
+            raise self._ended_by_code()
+        if rows:
+            return _Claim(result=bytes(rows[0][0]))
+        if self._pool.dialect == "postgresql":
+            raise Obstacle("another attempt has given the step its outcome")
+        yield _INSERT, self._app, *mark
+        yield ("SAVEPOINT quorate_step",)
+        return _Claim()
+
+    def _store(self, mark: StepMark, claim: _Claim, result: bytes) -> Script[None]:
+        """Give a mark its result, if the transaction is still the one that has inserted it."""
+        if self._pool.dialect == "sqlite":
+            yield ("RELEASE quorate_step",)
+            yield _UPDATE, result, self._app, mark.step
+        elif not (yield _UPDATE_IN_TRANSACTION, result, self._app, mark.step, claim.transaction):
+            raise self._ended_by_code()
+
+    def _ended_by_code(self) -> StepMistake:
+        return StepMistake(
+            f"the step has ended its transaction in {self._database} by itself, so a part of its SQL may have "
+            "happened: remove its commit or rollback, check the data, and resume the run with from_step="
+        )
+
+    @contextlib.contextmanager
+    def _explaining_errors(self) -> Iterator[None]:
+        """Only Quorate's statements belong in the block."""
+        try:
+            with explaining_missing_tables(self._database):
+                yield
+        except Exception as error:
+            if sqlstate(error) == _LOCK_TIMEOUT:
+                raise Obstacle(f"another attempt has an open transaction in {self._database}") from None
+            if sqlstate(error) == NO_SAVEPOINT:
+                raise self._ended_by_code() from None
+            raise
+
+    # Before a cancel or a last failure
+
+    async def find_result(self, mark: StepMark) -> bytes | None:
+        """See :class:`Marks`."""
+
+        def look() -> Script[bytes | None]:
+            claim = yield from self._claim(mark, OWN_SECONDS)
+            if claim.result is None:
+                yield from self._delete([mark.step])
+            return claim.result
+
+        try:
+            with self._explaining_errors():
+                return await self._write(look())
+        except (Obstacle, StepMistake):
+            raise
+        except Exception as error:
+            raise Obstacle(
+                f"cannot ask {self._database} whether the step has committed: {type(error).__name__}: {error}"
+            ) from None
+
+    async def _write(self, script: Script[T]) -> T:
+        async with self._turn:
+            result: T = await self._run_script(script, self._pool.transaction("read committed"))
+            return result
+
+    # Removing
+
+    def _delete(self, step_ids: Sequence[str]) -> Script[None]:
+        text = f"DELETE FROM quorate_marks WHERE app = ? AND {_IS_LISTED[self._pool.dialect]}"
+        yield text, self._app, json.dumps(step_ids)
+
+    def remove(self, step_id: str) -> None:
+        """See :class:`Marks`. If that fails, :meth:`sweep` finds the mark."""
+        self._removable.append(step_id)
+        if self._removal is None or self._removal.done():
+            self._removal = self._start(self._remove_all())
+
+    async def finish(self, seconds: float) -> None:
+        """Give the removals that are under way some time, because the worker stops."""
+        if self._removal is not None:
+            await asyncio.wait([self._removal], timeout=seconds)
+
+    async def _remove_all(self) -> None:
+        while self._removable:
+            await asyncio.sleep(REMOVAL_SECONDS)
+            step_ids, self._removable = self._removable, []
+            try:
+                await self._write(self._delete(step_ids))
+            except Exception as error:
+                _log.info("%d marks stay in the database %s for now: %r", len(step_ids), self._database, error)
+
+    async def sweep(self, is_needed: Callable[[StepMark], Awaitable[bool]], earlier: set[str]) -> set[str]:
+        """Remove the marks that their runs do not need, and return those that stay.
+
+        Most marks are about to be removed anyway, so only those that were there ``earlier`` too are asked about.
+        """
+
+        def read(after: str) -> Script[list[StepMark]]:
+            rows = yield _LIST, self._app, after, BATCH_MAX
+            return [StepMark(step, workflow, bytes(run), entry) for step, workflow, run, entry in rows]
+
+        staying: set[str] = set()
+        silent: set[str] = set()
+        after = ""
+        while marks := await self._run_script(read(after)):
+            after, unneeded = marks[-1].step, []
+            for mark in marks:
+                try:
+                    if mark.step in earlier and mark.workflow not in silent and not await is_needed(mark):
+                        unneeded.append(mark.step)
+                        continue
+                except QuorateError:  # it has no worker now, so each further question would wait as long
+                    silent.add(mark.workflow)
+                staying.add(mark.step)
+            if unneeded:
+                await self._write(self._delete(unneeded))
+        return staying
