@@ -26,7 +26,7 @@ from quorate.app.core.records.call_id import CallId, fingerprint
 from quorate.app.core.records.failures import MovedTo, decode_error
 from quorate.app.core.records.slots import Claim, place_of
 from quorate.app.core.records.wire import CREDITS, Call, End, Extra, Failure, HandOver, Message, Publish, Reply
-from quorate.app.model.context import MAYBE, Context, current
+from quorate.app.model.context import MAYBE, Context, current, read_only_refusal
 from quorate.app.model.definition import Definition
 from quorate.app.model.extensions import Extensions
 from quorate.app.model.methods import Method
@@ -229,6 +229,8 @@ class Caller(BaseCaller):
 
     async def _nest(self, context: Context, reference: Reference, method: Method, call: Call) -> None:
         """Give a nested call the deadline and the chain of the running invocation. Raises CallCycle."""
+        if not (method.is_read or method.is_stream) and (refusal := read_only_refusal(context)):
+            raise refusal
         await _prepare_effect(context, changes_state=not method.is_read)
         if context.deadline is not None and not method.is_stream:
             call.seconds = min(call.seconds, context.deadline - time.monotonic())
@@ -408,6 +410,8 @@ class Caller(BaseCaller):
             raise ConfigError(self._ended)
         context = current.get()
         if context is not None:
+            if refusal := read_only_refusal(context):
+                raise refusal
             await _prepare_effect(context, changes_state=True)
         listening = [
             worker

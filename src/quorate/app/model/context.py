@@ -14,12 +14,14 @@ from quorate.app.core._core import Context, current
 from quorate.app.core.variables import current_headers
 from quorate.app.model.clock import Clock
 from quorate.app.model.extensions import Extensions
-from quorate.errors import InvalidArgument, LimitExceeded
+from quorate.errors import AccessDenied, InvalidArgument, LimitExceeded
 
-__all__ = ["MAYBE", "Context", "Runtime", "current", "headers"]
+__all__ = ["MAYBE", "READ_ONLY", "Context", "Runtime", "current", "headers", "read_only_refusal"]
 
 MAYBE: Final = "?"
 """Marks a component in a call chain that might not be waiting for the call, because a separate task made the call."""
+READ_ONLY: Final = "quorate-read-only"
+"""The header of a read or a stream that must not change anything. Nested calls inherit it, as they do all headers."""
 HEADERS_MAX: Final = 64
 HEADER_BYTES_MAX: Final = 8192
 """The size of all names and values together."""
@@ -67,6 +69,16 @@ def headers(**values: str) -> Iterator[Mapping[str, str]]:
         yield MappingProxyType(merged)
     finally:
         current_headers.reset(token)
+
+
+def read_only_refusal(context: Context) -> AccessDenied | None:
+    """Return the error for a change, if the running code may only read.
+
+    Other code than reads and streams ignores the header, which an older worker may have stored in a message or a run.
+    """
+    if (context.is_read or context.is_stream) and READ_ONLY in (current_headers.get() or ()):
+        return AccessDenied("this request may only read, because a link on another site has caused it: use POST")
+    return None
 
 
 def _check_size(values: Mapping[str, str], bytes_max: int) -> None:

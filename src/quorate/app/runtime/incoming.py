@@ -15,11 +15,13 @@ from quorate.app.core._core import Line, TooLarge
 from quorate.app.core.records.failures import encode_error
 from quorate.app.core.records.wire import CREDITS, Call, End, Reply, SendAnswer
 from quorate.app.model.component import Component
+from quorate.app.model.context import read_only_refusal
 from quorate.app.model.functions import resolve
 from quorate.app.model.methods import Method
 from quorate.app.runtime.invocation import Invocation, Refused
 from quorate.app.state.view import StateView
 from quorate.errors import (
+    AccessDenied,
     CallFailed,
     Indeterminate,
     InvalidArgument,
@@ -128,6 +130,7 @@ class Stream(Incoming):
     def run(self, component: Component[Any], state: StateView) -> Awaitable[Any]:
         """See :class:`Invocation`."""
         arguments = self._arguments()
+        self.refusal: QuorateError | None = self.refusal or read_only_refusal(self)
         return self.around(lambda: self._send_values(self.method.start(component, arguments), state))
 
     async def _send_values(self, values: Any, state: StateView) -> None:
@@ -142,7 +145,7 @@ class Stream(Incoming):
                     self._credits -= 1
                     self.send(Reply(self.call.id, data))
         except QuorateError as error:
-            if state.refusal is None:
+            if state.refusal is None or type(error) is type(self.refusal) is AccessDenied:  # or it may only read
                 raise
             raise Refused(Indeterminate(str(error))) from None  # a write that it has waited for was dropped
 

@@ -24,7 +24,7 @@ from quorate.app.core.records.failures import ENCODING_ERRORS
 from quorate.app.core.records.head import Result
 from quorate.app.core.records.messages import StoredMessage
 from quorate.app.model.component import Component
-from quorate.app.model.context import Context, current
+from quorate.app.model.context import Context, current, read_only_refusal
 from quorate.app.model.definition import Definition
 from quorate.app.model.state import State, StateMap
 from quorate.app.state.key import KeyState
@@ -229,7 +229,7 @@ class StateView(BaseStateView, State):
 
     def _check_write(self, context: Context | None) -> None:
         """Raise the reason if a write is refused."""
-        refusal = (context.refusal if context is not None else None) or self.refusal
+        refusal = (None if context is None else context.refusal or read_only_refusal(context)) or self.refusal
         if refusal is not None:
             self.mark_stale()
             raise type(refusal)(*refusal.args)
