@@ -29,6 +29,9 @@ __all__ = [
     "opaque_parts", "validate",
 ]  # fmt: skip
 
+PROBLEMS_MAX: Final = 1000
+"""pydantic describes all problems of a value or none, and holds the GIL meanwhile."""
+
 _SCALARS: Final = frozenset({str, int, float, bool, bytes, type(None)})
 _IMMUTABLE: Final = (date, time, timedelta, Decimal, UUID, Enum)
 _ENCODABLE: Final = (*_IMMUTABLE, bytearray)
@@ -282,6 +285,8 @@ def validate(annotation: Any, data: Any, *, by_alias: bool = False) -> Any:
     try:
         return _adapter(annotation).validate_python(data, strict=False, by_name=True, by_alias=by_alias)
     except ValidationError as error:
+        if error.error_count() > PROBLEMS_MAX:
+            raise ValueError(f"{error.title}: {error.error_count():,} parts are invalid or missing") from None
         problems = [
             f"{'.'.join(map(str, (error.title, *problem['loc'])))}: {problem['msg']}" for problem in error.errors()[:5]
         ]
