@@ -26,7 +26,8 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from datetime import datetime
 from decimal import Decimal
-from typing import Annotated, Any, Final, Protocol, TypeAlias, final, get_args
+from enum import Enum
+from typing import Annotated, Any, Final, Literal, Protocol, TypeAlias, final, get_args
 
 import msgspec
 
@@ -355,6 +356,8 @@ class _Reader:
     def _prepare(self, value: Any, kinds: list[Any], position: Position) -> Any:
         """Note the numbers and fields of a value, and tag what JSON can only write as text."""
         if isinstance(value, Number):
+            if value.is_integer() and abs(value) <= 2**53 and _takes_only_integers(kinds) and value.is_exact:
+                return int(value)  # in a JSON schema, 1.0 is an integer
             self._numbers[position] = value
             self._places.setdefault(position, id(kinds) if kinds else _field(position))
             return float(value)
@@ -464,6 +467,17 @@ def _is_only(kinds: list[Any], classes: tuple[type, ...]) -> bool:
     return bool(kinds) and all(isinstance(kind, type) and issubclass(kind, classes) for kind in kinds)
 
 
+def _takes_only_integers(kinds: list[Any]) -> bool:
+    """Return whether some types have a place for an integer, and none for another number."""
+    classes: set[Any] = set()
+    for kind in kinds:
+        if isinstance(cls := class_of(kind), type) and issubclass(cls, Enum):
+            classes |= {type(member.value) for member in cls}
+        else:
+            classes |= set(map(type, get_args(kind))) if cls is Literal else {cls}
+    return int in classes and classes.isdisjoint((float, Decimal, Any, object))
+
+
 def _with_number_keys(value: dict[str, Any], kinds: list[Any]) -> list[list[Any]]:
     """Return the pairs of an object for a dict whose keys are declared as numbers, or else nothing."""
     if any(is_record(class_of(kind)) for kind in kinds) or not _is_only(item_kinds(kinds, 0), (int, float)):
@@ -485,7 +499,8 @@ def _is_encodable(part: Any) -> bool:
 def _path_inside(error: msgspec.DecodeError) -> str:
     """Return the rest of the path to a wrong field. msgspec's path ends at a model, and before a missing field."""
     if hasattr(cause := error.__cause__ and error.__cause__.__context__, "errors"):
-        return _shown(cause.errors()[0]["loc"])  # type: ignore[union-attr]
+        is_short = cause.error_count() <= models.PROBLEMS_MAX  # type: ignore[union-attr]
+        return _shown(cause.errors()[0]["loc"]) if is_short else ""  # type: ignore[union-attr]
     named = re.match(r"Object (?:missing required|contains unknown) field `(.*?)`", str(error))
     return f".{named[1]}" if named else ""
 
