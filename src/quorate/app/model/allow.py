@@ -1,15 +1,42 @@
-"""What the ``authorize`` function of an HTTP router receives and returns. This module does not need FastAPI."""
+"""The arguments of an HTTP router, and what its ``authorize`` receives and returns. None of it needs FastAPI."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import KW_ONLY, dataclass
-from typing import Any, NamedTuple, final
+from typing import Any, Literal, NamedTuple, TypeAlias, final, get_args
 
 from quorate.app.model import context
-from quorate.errors import InvalidArgument
+from quorate.errors import ConfigError, InvalidArgument
 
-__all__ = ["Allow", "HttpCall"]
+__all__ = ["Allow", "HttpCall", "RunRequest", "request"]
+
+RequestName: TypeAlias = Literal["start", "status", "result", "cancel", "resume", "list"]
+
+
+@final
+@dataclass(frozen=True, slots=True)
+class RunRequest:
+    """The result of :func:`request`."""
+
+    workflow: object
+    name: RequestName
+
+    def __repr__(self) -> str:
+        return f"q.request({getattr(self.workflow, '__qualname__', self.workflow)}, {self.name!r})"
+
+
+def request(workflow: object, name: RequestName) -> RunRequest:
+    """Name one request of a workflow for the ``expose`` of a router: ``expose=[q.request(Review, "status")]``.
+
+    * ``workflow``: the class of the workflow.
+    * ``name``: "start", "status", "result" or "cancel", which the class alone exposes together, or "resume" or "list".
+
+    Raises ConfigError for another name.
+    """
+    if name not in get_args(RequestName):
+        raise ConfigError(f"invalid request {name!r}: expected one of {', '.join(get_args(RequestName))}")
+    return RunRequest(workflow, name)
 
 
 @final
@@ -17,7 +44,8 @@ class HttpCall(NamedTuple):
     """What an HTTP request asks for. ``key`` and ``arguments`` are the parsed values that the call will use.
 
     For a workflow, ``key`` is the id of the run, and ``method`` is "start" (with the argument "input"), "status",
-    "result", "cancel", "signals/NAME" (with the argument "value") or "outputs/NAME".
+    "result", "cancel", "resume", "signals/NAME" (with the argument "value") or "outputs/NAME". For "list", ``key`` is
+    None.
     """
 
     component: str
@@ -33,7 +61,8 @@ class Allow:
 
     * ``principal``: the user or service that asks. Each principal has its own idempotency keys.
     * ``headers``: travel with the call, as those of :func:`headers` do.
-    * ``group``, ``priority``: the options of ``start``, if the request starts a run.
+    * ``group``, ``priority``: the options of ``start``, if the request starts a run. A list has the runs of
+      this ``group``, and is refused without one.
 
     Raises InvalidArgument for an empty principal or a value of the wrong type, and LimitExceeded for long headers.
     """
