@@ -28,7 +28,7 @@ from quorate.app.application import App
 from quorate.app.jobs.job import Run
 from quorate.app.limits.limit import Limit, Rate
 from quorate.app.limits.records import LimitStatus
-from quorate.app.model.allow import Allow, HttpCall
+from quorate.app.model.allow import Allow, HttpCall, request
 from quorate.app.model.component import Component
 from quorate.app.model.context import headers
 from quorate.app.model.extensions import CallInfo, Proceed
@@ -90,6 +90,7 @@ __all__ = [
     "map",
     "now",
     "read",
+    "request",
     "step",
     "step_id",
     "stream",
