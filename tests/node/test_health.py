@@ -66,6 +66,15 @@ def fetch(port: int, path: str) -> tuple[int, bytes]:
         return answer.status, answer.read()
 
 
+def test_answers_are_not_cached_and_other_methods_are_refused_with_allow(port: int) -> None:
+    for method, status in ("GET", 200), ("HEAD", 200), ("POST", 405), ("OPTIONS", 405):
+        with contextlib.closing(http.client.HTTPConnection("127.0.0.1", port, timeout=PATIENCE)) as connection:
+            connection.request(method, "/ready")
+            answer = connection.getresponse()
+            assert (answer.status, answer.headers["Cache-Control"]) == (status, "no-store")
+            assert answer.headers["Allow"] == ("GET, HEAD" if status == 405 else None)
+
+
 def test_answers_report_a_healthy_and_a_failed_node(node: Node, port: int) -> None:
     assert fetch(port, "/live")[0] == 200
     assert fetch(port, "/ready?verbose")[0] == 200

@@ -203,6 +203,11 @@ class _Handler(BaseHTTPRequestHandler):
 
     do_HEAD = do_GET
 
+    def do_POST(self) -> None:
+        self._answer(405, {"error": "method not allowed; expected GET or HEAD"})
+
+    do_PUT = do_PATCH = do_DELETE = do_OPTIONS = do_POST
+
     def _metrics(self) -> None:
         try:
             text = self.parent.metrics()
@@ -220,6 +225,9 @@ class _Handler(BaseHTTPRequestHandler):
         self.send_response(code)
         self.send_header("Content-Type", kind)
         self.send_header("Content-Length", str(len(body)))
+        self.send_header("Cache-Control", "no-store")
+        if code == 405:
+            self.send_header("Allow", "GET, HEAD")
         self.end_headers()
         if self.command != "HEAD":
             self.wfile.write(body)
