@@ -46,12 +46,13 @@ site = get_wsgi_application()
 @contextlib.contextmanager
 def serve(command, folder, url, modules):
     """Start a server on a listening socket, whose descriptor replaces the braces. Yield a client."""
+    path = os.pathsep.join(filter(None, [str(modules), os.environ.get("PYTHONPATH")]))
     with socket.create_server(("127.0.0.1", 0)) as listener:
         address = f"http://127.0.0.1:{listener.getsockname()[1]}"
         server = subprocess.Popen(
             [sys.executable, "-m", *command.format(listener.fileno()).split()],
             cwd=folder, pass_fds=[listener.fileno()], start_new_session=True,
-            env={**os.environ, "QUORATE_URL": url, "PYTHONPATH": str(modules), "HOME": str(folder)},
+            env={**os.environ, "QUORATE_URL": url, "PYTHONPATH": path, "HOME": str(folder)},
         )  # fmt: skip
     try:
         with httpx.Client(base_url=address, timeout=PATIENCE, trust_env=False, headers={"Connection": "close"}) as web:
