@@ -1,12 +1,13 @@
-"""Chromium's EventSource follows an output through the loss of its connection."""
+"""Chromium's EventSource follows an output through the loss of its connection, an overload and an outage."""
 
 import asyncio
-import shutil
 
 import pytest
 
 from app.support.apps.http_app import Import, allow_all, create_api
-from app.support.web import PATIENCE, eventually, shop
+from app.support.web import PATIENCE, chromium_page, eventually, shop
+from quorate import NoQuorum, Overloaded
+from quorate.app.http import events
 
 FOLLOW = """() => {
     window.skus = [];
@@ -16,20 +17,18 @@ FOLLOW = """() => {
 
 
 @pytest.mark.slow
-def test_event_source_resumes_an_output_and_stops_at_its_end():
-    browsers = pytest.importorskip("playwright.async_api")
-    chromium = shutil.which("chromium") or pytest.skip("chromium is not on the PATH")
+def test_event_source_resumes_an_output_and_stops_at_its_end(monkeypatch):
+    monkeypatch.setattr(events, "RETRY_MILLISECONDS", (10, 10))
     requests = []
 
     async def authorize(request, call):
         requests.append((request.headers.get("Last-Event-ID"), asyncio.current_task()))
+        if error := {2: Overloaded, 3: NoQuorum}.get(len(requests)):
+            raise error("try again")
         return await allow_all(request, call)
 
     async def main():
-        options = ["--disable-gpu", "--disable-quic", "--disable-background-networking"]
-        async with shop(create_api(authorize=authorize)) as web, browsers.async_playwright() as playwright:
-            page = await (await playwright.chromium.launch(executable_path=chromium, args=options)).new_page()
-            page.set_default_timeout(PATIENCE * 1000)
+        async with shop(create_api(authorize=authorize)) as web, chromium_page() as page:
             run = Import.at("i1", timeout=PATIENCE)
             await run.start("line\nbreak")
             await page.goto(str(web.base_url.join("/openapi.json")))
@@ -43,4 +42,4 @@ def test_event_source_resumes_an_output_and_stops_at_its_end():
             return await page.evaluate("skus")
 
     assert asyncio.run(main()) == ["line\nbreak", "missed", "end"]
-    assert [last_event_id for last_event_id, _ in requests] == [None, "1", "3"]
+    assert [last_event_id for last_event_id, _ in requests] == [None, "1", "1", "1", "3"]

@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import json
+import re
 import resource
 import sys
 
@@ -10,7 +11,7 @@ import pytest
 from fastapi import FastAPI
 
 import quorate.aio
-from app.support.apps.http_app import allow_all, gates, ran
+from app.support.apps.http_app import allow_all, create_api, gates, ran
 from app.support.apps.streaming_app import Streaming
 from app.support.event_loop import in_event_loop
 from app.support.web import eventually, parse_events, problem, send_raw, serve, shop, status_of
@@ -95,7 +96,8 @@ async def test_output_that_a_restart_has_dropped_is_gone():
         assert [data["sku"] for _, _, data in kept] == ["again", "end"]
         gone = await web.get(path, headers={"Last-Event-ID": "0"})
         assert problem(gone) == (410, "Compacted")
-        assert gone.headers["Cache-Control"] == "no-store"  # a cache may keep a 410, and a new reader has the same URL
+        # A cache may keep a 410, and a new reader has the same URL.
+        assert gone.headers["Cache-Control"] == "private, no-store"
         assert parse_events((await web.get(path, params={"after": gone.json()["after"]})).text) == kept
 
 
@@ -167,4 +169,28 @@ async def test_browser_that_resumes_an_output_during_an_outage_is_not_told_to_gi
         async with world.app.connect(client), serve(api, "") as web:
             response = await web.get("/Flow/run/outputs/words", headers={"Last-Event-ID": "0"})
     assert response.status_code == 200
-    assert response.text.startswith("event: problem\n")
+    assert response.text.startswith("event: problem\nretry: ")
+
+
+@in_event_loop
+async def test_overload_and_outage_end_a_200_stream_only_for_an_output_that_accepts_events():
+    path, accept = "/Import/i1/outputs/progress", {"Accept": "application/json, Text/Event-Stream;q=0.9"}
+
+    async def check(status, name):
+        assert problem(await web.get(path)) == (status, name)
+        assert problem(await web.get("/Cart/a/quiet", headers=accept)) == (status, name)
+        response = await web.get(path, headers=accept)
+        assert (response.status_code, response.headers["Cache-Control"]) == (200, "private, no-store")
+        assert response.headers["Content-Type"].startswith("text/event-stream")
+        assert re.match(r"event: problem\nretry: \d{4}\ndata: ", response.text)
+        assert [data["type"] for _, _, data in parse_events(response.text)] == [name]
+
+    async with shop(max_streams=1) as web:
+        with contextlib.closing((await send_raw(web, "GET /shop/Cart/a/quiet"))[1]):
+            await eventually(lambda: "quiet started" in ran)
+            await check(429, "Overloaded")
+    async with shop() as web:
+        assert problem(await web.get(path, headers=accept)) == (404, "NoSuchRun")
+    async with serve(api := create_api()) as web:  # the app is not running
+        await check(503, "NotHappened")
+    assert {"429", "503"} <= api.openapi()["paths"]["/shop/Import/{id}/outputs/progress"]["get"]["responses"].keys()

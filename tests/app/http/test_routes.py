@@ -125,7 +125,8 @@ async def test_status_says_whether_the_call_has_happened():
         async with quorate.aio.local() as client, app.connect(client):
             for response in await web.post("/Cart/a/add", json=LAMP), await web.get("/Checkout/a/result"):
                 assert problem(response) == (503, "NotHappened")
-                assert (response.json()["detail"], response.headers["Retry-After"]) == ("", "1")
+                assert response.json()["detail"] == "the log of the web server has the cause"
+                assert response.headers["Retry-After"] == "1"
     async with shop(timeout=0.2) as web:
 
         async def has_unknown_outcome():

@@ -3,9 +3,11 @@
 import asyncio
 import contextlib
 import json
+import shutil
 import socket
 
 import httpx
+import pytest
 import uvicorn
 
 import quorate.aio
@@ -46,6 +48,18 @@ async def shop(api=None, *, is_remote=False, **options):
         serve(api or http_app.create_api(**options)) as web,
     ):
         yield web
+
+
+@contextlib.asynccontextmanager
+async def chromium_page():
+    """Yield a page of a browser, or skip the test."""
+    browsers = pytest.importorskip("playwright.async_api")
+    chromium = shutil.which("chromium") or pytest.skip("chromium is not on the PATH")
+    options = ["--disable-gpu", "--disable-quic", "--disable-background-networking"]
+    async with browsers.async_playwright() as playwright:
+        page = await (await playwright.chromium.launch(executable_path=chromium, args=options)).new_page()
+        page.set_default_timeout(PATIENCE * 1000)
+        yield page
 
 
 async def send_raw(web, target, *headers, body=b""):

@@ -13,10 +13,11 @@ except ImportError as error:
 
 import logging
 from collections.abc import Iterable
+from typing import Any
 
 from quorate.app.application import App
 from quorate.app.core.durations import DefaultTimeout, Duration, to_seconds
-from quorate.app.http.endpoint import Authorize, RouteHandler
+from quorate.app.http.endpoint import Authorize, RouteHandler, serve_by_verb
 from quorate.app.http.events import RequestCounter
 from quorate.app.http.openapi import describe_route
 from quorate.app.http.operations import find_operations
@@ -46,8 +47,8 @@ def router(
     The process serves them while it is inside ``app.run()`` or ``app.connect()``.
 
     * ``app``: the app whose parts are served.
-    * ``expose``: methods of components, workflows, and signals and outputs of workflows. For a member that several
-      classes inherit, write a pair: ``(Cart, Cart.add)``.
+    * ``expose``: methods of components, workflows, signals and outputs of workflows, and single requests such as
+      ``q.request(Review, "status")``. For a member that several classes inherit, write a pair: ``(Cart, Cart.add)``.
     * ``authorize``: is called with the request and its :class:`~quorate.app.HttpCall`, and returns
       :class:`~quorate.app.Allow`. Any other result, and any exception, refuses the request.
     * ``timeout``: how long a call may take. The default of 15 seconds also leaves time for the replacement of a
@@ -67,16 +68,36 @@ def router(
     seconds = _TIMEOUT if timeout is _TIMEOUT else to_seconds(timeout, "timeout")
     streams = RequestCounter(max_streams, "streams")
     routes, schemas, limits = APIRouter(), Schemas(app), BodyLimits(max_body_bytes, seconds)
+    paths: dict[str, dict[str, tuple[RouteHandler, dict[str, Any]]]] = {}
     for operation in find_operations(app, expose):
         parser = RequestParser(operation, schemas, limits)
         descriptions = {verb: describe_route(operation, verb, schemas) for verb in operation.verbs}
         endpoint = RouteHandler(operation, parser, authorize, seconds, streams)
-        for verb, description in descriptions.items():
-            routes.add_api_route(operation.path, endpoint.serve, methods=[verb], response_class=Response, **description)
+        paths.setdefault(operation.path, {}).update({verb: (endpoint, one) for verb, one in descriptions.items()})
         if is_open(operation.result):
             _log.warning(
                 "the router cannot mask secrets in the responses of %s.%s, because their type has a place for any "
                 "value: annotate every part of it",
                 operation.definition.name, operation.name,
             )  # fmt: skip
+    _add_routes(routes, paths)
     return routes
+
+
+def _add_routes(routes: APIRouter, paths: dict[str, dict[str, tuple[RouteHandler, dict[str, Any]]]]) -> None:
+    """Add the handler and the description of each path and verb.
+
+    FastAPI takes the ``Allow`` of a 405 from the first route of a path, but can describe only one verb in a route. So
+    a path with ``GET``, which also has ``HEAD``, is served by a hidden route that comes before the described ones.
+    """
+    for path, verbs in paths.items():
+        if "GET" in verbs:
+            endpoint, description = verbs["GET"]
+            handlers = {"HEAD": endpoint} | {verb: handler for verb, (handler, _) in verbs.items()}
+            routes.add_api_route(
+                path, serve_by_verb(handlers), methods=list(handlers), response_class=Response,
+                name=description["name"], tags=description["tags"], include_in_schema=False,
+            )  # fmt: skip
+    for path, verbs in paths.items():
+        for verb, (endpoint, description) in verbs.items():
+            routes.add_api_route(path, endpoint.serve, methods=[verb], response_class=Response, **description)

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
+import functools
 import inspect
-from collections.abc import AsyncGenerator, Awaitable, Callable
+from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
 from typing import Any, Final, TypeAlias, final
 
 import msgspec
@@ -13,15 +15,31 @@ from starlette.concurrency import run_in_threadpool
 from starlette.requests import ClientDisconnect
 
 from quorate.app.core.transient import is_transient
-from quorate.app.http.events import EventStream, RequestCounter, format_event, until_disconnect
-from quorate.app.http.operations import Operation, RunStatus
+from quorate.app.http.events import (
+    COMMENT,
+    MEDIA_TYPE,
+    NO_STORE,
+    EventStream,
+    RequestCounter,
+    format_event,
+    format_problem,
+    retry_response,
+    until_disconnect,
+    until_shutdown,
+)
+from quorate.app.http.operations import Operation, RunPage, RunStatus
 from quorate.app.http.parsing import ParsedRequest, RequestParser
-from quorate.app.http.problems import HttpProblem, problem_of
+from quorate.app.http.problems import HttpProblem, invalid, problem_of, unavailable
 from quorate.app.http.results import json_encoder
+from quorate.app.limits.records import check_group
 from quorate.app.model.allow import Allow, HttpCall
-from quorate.app.model.context import headers
+from quorate.app.model.context import READ_ONLY, headers
+from quorate.app.transport.waiting import wait_for
+from quorate.app.workflows.operations.listing import find_runs
 from quorate.app.workflows.outputs import Retried
 from quorate.errors import (
+    AccessDenied,
+    CallFailed,
     Indeterminate,
     InvalidArgument,
     LimitExceeded,
@@ -29,9 +47,11 @@ from quorate.errors import (
     NotHappened,
     Overloaded,
     QuorateError,
+    RunEnded,
+    Unreachable,
 )
 
-__all__ = ["Authorize", "RouteHandler"]
+__all__ = ["Authorize", "RouteHandler", "serve_by_verb"]
 
 Authorize: TypeAlias = Callable[[Request, HttpCall], Awaitable[Allow | None] | Allow | None]
 
@@ -64,7 +84,8 @@ class RouteHandler:
         try:
             parsed = await self._parser.parse(request)
             allow = await self._ask(request, parsed.call)
-            with headers(**allow.headers) if allow.headers else contextlib.nullcontext():
+            values = {**(allow.headers or {}), READ_ONLY: "1"} if parsed.may_only_read else allow.headers
+            with headers(**values) if values else contextlib.nullcontext():
                 answer = await self._answer(parsed, allow)
         except ClientDisconnect:
             answer = Response(status_code=499)  # only for the host's log, as in nginx
@@ -73,9 +94,18 @@ class RouteHandler:
                 if _has_handler(request, error):
                     raise
                 error = self._problem_of_authorize(error)
-            answer = problem_of(error, self._extensions).response(self._extensions)
+            answer = self._refuse(request, problem_of(error, self._extensions))
         answer.raw_headers += response.raw_headers
+        answer.headers.setdefault("Cache-Control", NO_STORE)  # a cache cannot know that a cookie has authorized it
         return answer
+
+    def _refuse(self, request: Request, problem: HttpProblem) -> Response:
+        if self._operation.action == "output" and problem.is_temporary and _accepts_events(request):
+            return retry_response(problem, self._extensions)
+        return problem.response(self._extensions)
+
+    def _event_stream(self, parsed: ParsedRequest, events: AsyncGenerator[bytes, None]) -> Response:
+        return EventStream(events, self._streams, self._extensions, functools.partial(self._refuse, parsed.request))
 
     # Authorization
 
@@ -102,7 +132,7 @@ class RouteHandler:
         if self._extensions.exceptions.declared_class(error) is not None:
             return error
         if isinstance(error, (NotHappened, Indeterminate)):
-            return HttpProblem("Overloaded" if isinstance(error, Overloaded) else "NotHappened")
+            return unavailable("Overloaded" if isinstance(error, Overloaded) else "NotHappened", error)
         failure = RuntimeError("authorize has raised an error")
         failure.__cause__ = error
         return failure
@@ -122,20 +152,31 @@ class RouteHandler:
         return Response(status_code=202)
 
     async def _read(self, parsed: ParsedRequest, allow: Allow) -> Response:
-        return await until_disconnect(parsed.receive, self._call(parsed, allow))
+        try:
+            return await until_disconnect(parsed.request.receive, self._call(parsed, allow))
+        except CallFailed as error:
+            _check_refused_change(parsed, error)
+            raise
 
     async def _stream(self, parsed: ParsedRequest, allow: Allow) -> Response:
         reference = self._at(parsed.call.key, timeout=QUIET_SECONDS)
 
         async def events() -> AsyncGenerator[bytes, None]:
+            if parsed.request.method == "HEAD":  # a link checker must not start the stream
+                yield COMMENT
+                return
             yield b""
             values = getattr(reference, self._operation.name)(*parsed.call.arguments.values())
-            async with contextlib.aclosing(values):
-                async for value in values:
-                    yield format_event(self._encode(value))
+            try:
+                async with contextlib.aclosing(values):
+                    async for value in values:
+                        yield format_event(self._encode(value))
+            except CallFailed as error:
+                _check_refused_change(parsed, error)
+                raise
             yield format_event(b"null", name="end")  # without it, a browser would start the stream again
 
-        return EventStream(events(), self._streams, self._extensions)
+        return self._event_stream(parsed, events())
 
     # Workflows
 
@@ -164,15 +205,53 @@ class RouteHandler:
         await self._target(parsed).cancel()
         return Response(status_code=202)
 
+    async def _resume(self, parsed: ParsedRequest, allow: Allow) -> Response:
+        try:
+            await self._at(parsed.call.key, timeout=self._timeout, idempotency_key=_scoped(parsed, allow)).resume()
+        except (NoSuchRun, RunEnded):
+            raise
+        except InvalidArgument:
+            raise HttpProblem("NotResumable", "an operator has to repair it") from None  # its text names steps and runs
+        return Response(status_code=202)
+
     async def _status(self, parsed: ParsedRequest, allow: Allow) -> Response:
-        return _status_response(await until_disconnect(parsed.receive, self._target(parsed).status()), 200)
+        return _status_response(await until_disconnect(parsed.request.receive, self._target(parsed).status()), 200)
+
+    async def _list(self, parsed: ParsedRequest, allow: Allow) -> Response:
+        operation, arguments = self._operation, parsed.call.arguments
+        if allow.group is None:  # the runs of all groups would be listed
+            operation.definition.warn_once("a list of runs is refused: return q.Allow(principal, group=...) for it")
+            raise HttpProblem("Forbidden")
+        try:
+            check_group(allow.group)
+        except InvalidArgument as error:
+            raise RuntimeError("authorize has returned an invalid group") from error
+
+        async def read_page() -> Response:
+            assert operation.program is not None
+            listing = find_runs(operation.program.cls, group=allow.group, **arguments)
+            runs = [msgspec.convert(run, RunStatus, from_attributes=True) async for run in listing]
+            # The cursor of a full page is that of its last run. Any other one might name a run of another group.
+            cursor = listing.cursor if len(runs) == arguments["limit"] else None
+            return Response(msgspec.json.encode(RunPage(runs, cursor)), media_type=_JSON)
+
+        try:
+            return await until_disconnect(parsed.request.receive, wait_for(read_page(), self._timeout))
+        except asyncio.TimeoutError:
+            raise Unreachable(f"{operation.shown} has not filled a page within {self._timeout:g} s") from None
+        except InvalidArgument as error:
+            if arguments["cursor"] is None:
+                raise RuntimeError("the runs cannot be listed in this process") from error
+            raise invalid("cursor", "invalid cursor: pass that of the last page with the same conditions") from None
 
     async def _result(self, parsed: ParsedRequest, allow: Allow) -> Response:
         run = self._target(parsed)
 
         async def wait() -> Response:
             try:
-                return Response(self._encode(await run.result(timeout=parsed.wait)), media_type=_JSON)
+                result = run.result(timeout=parsed.wait)
+                value = await (until_shutdown(result) if parsed.wait else result)
+                return Response(self._encode(value), media_type=_JSON)
             except QuorateError as error:
                 if not is_transient(error):
                     raise
@@ -183,7 +262,7 @@ class RouteHandler:
 
         try:
             with self._streams.hold() if parsed.wait else contextlib.nullcontext():
-                return await until_disconnect(parsed.receive, wait())
+                return await until_disconnect(parsed.request.receive, wait())
         except NoSuchRun:
             raise
         except InvalidArgument as error:  # no fault of the request
@@ -204,10 +283,29 @@ class RouteHandler:
             except QuorateError as error:
                 if not is_transient(error):
                     raise
-                # A browser connects again only after the status 200.
-                yield format_event(problem_of(error, self._extensions).encode(self._extensions), name="problem")
+                yield format_problem(problem_of(error, self._extensions), self._extensions)  # with any Accept
 
-        return EventStream(events(), self._streams, self._extensions)
+        return self._event_stream(parsed, events())
+
+
+def serve_by_verb(handlers: Mapping[str, RouteHandler]) -> Callable[[Request, Response], Awaitable[Response]]:
+    """Return the endpoint for all verbs of a path."""
+
+    async def serve(request: Request, response: Response) -> Response:
+        return await handlers[request.method].serve(request, response)
+
+    return serve
+
+
+def _accepts_events(request: Request) -> bool:
+    ranges = ",".join(request.headers.getlist("Accept")).lower().split(",")
+    return any(one.partition(";")[0].strip() == MEDIA_TYPE for one in ranges)
+
+
+def _check_refused_change(parsed: ParsedRequest, error: CallFailed) -> None:
+    """Raise HttpProblem if a method has failed because its request may only read."""
+    if parsed.may_only_read and error._is_prevented and error.original.type == AccessDenied.__name__:
+        raise HttpProblem("Forbidden", "a request from another site may only read: use POST") from None
 
 
 def _has_handler(request: Request, error: Exception) -> bool:

@@ -1,12 +1,14 @@
-"""Responses that last: server-sent events, and work that ends when its client disconnects."""
+"""Responses that last: server-sent events, and work that ends when its client or its server does."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
 import contextvars
-from collections.abc import AsyncGenerator, Awaitable, Iterator
-from typing import Final, TypeVar, final
+import random
+import signal
+from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Iterator
+from typing import Any, Final, Literal, TypeVar, final
 
 from fastapi import Response
 from starlette.requests import ClientDisconnect
@@ -15,8 +17,12 @@ from starlette.types import Receive, Scope, Send
 from quorate.app.http.problems import HttpProblem, problem_of
 from quorate.app.model.extensions import Extensions
 from quorate.app.transport.waiting import wait_for
+from quorate.errors import ConnectionLost
 
-__all__ = ["EventStream", "RequestCounter", "format_event", "until_disconnect"]
+__all__ = [
+    "COMMENT", "MEDIA_TYPE", "NO_STORE", "EventStream", "RequestCounter", "format_event", "format_problem",
+    "retry_response", "until_disconnect", "until_shutdown",
+]  # fmt: skip
 
 T = TypeVar("T")
 
@@ -26,7 +32,15 @@ PING_SECONDS: Final = 15.0
 """Proxies close a connection that is quiet for long."""
 STALL_SECONDS: Final = 60.0
 """A client that accepts no data for this long loses its stream."""
-_HEADERS: Final = {"Cache-Control": "no-store", "X-Accel-Buffering": "no"}  # the second one is for nginx
+SHUTDOWN_POLL_SECONDS: Final = 1.0
+RETRY_MILLISECONDS: Final = (1000, 3000)
+"""The range of a browser's pause after an outage. Each gets another one, so that they do not all return at once."""
+MEDIA_TYPE: Final = "text/event-stream"
+NO_STORE: Final = "private, no-store"
+COMMENT: Final = b":\n\n"
+_HEADERS: Final = {"Cache-Control": NO_STORE, "X-Accel-Buffering": "no"}  # the second one is for nginx
+_LINE_BREAKS: Final = {character.encode(): b"\\u%04x" % ord(character) for character in "\x85\u2028\u2029"}
+"""JSON allows these in text, but clients that use ``str.splitlines()``, such as httpx, end a line there."""
 
 
 @final
@@ -56,7 +70,27 @@ async def until_disconnect(receive: Receive, work: Awaitable[T]) -> T:
         while (await receive())["type"] != "http.disconnect":
             pass
 
-    working, listening = asyncio.ensure_future(work), asyncio.create_task(listen())
+    return await _until(listen(), work, ClientDisconnect)
+
+
+async def until_shutdown(work: Awaitable[T]) -> T:
+    """Return the result of some work. If uvicorn begins to stop first, cancel it and raise ConnectionLost.
+
+    uvicorn waits for all responses before it ends the lifespan, and ASGI has no event for the time before that. Its
+    signal handlers are methods of its server, which has the flag.
+    """
+    servers = [getattr(signal.getsignal(number), "__self__", None) for number in (signal.SIGTERM, signal.SIGINT)]
+
+    async def listen() -> None:
+        await asyncio.sleep(SHUTDOWN_POLL_SECONDS)  # a stopping server may still take requests, which must not spin
+        while not any(getattr(server, "should_exit", False) for server in servers):
+            await asyncio.sleep(SHUTDOWN_POLL_SECONDS)
+
+    return await _until(listen(), work, lambda: ConnectionLost("the web server is stopping"))
+
+
+async def _until(end: Coroutine[Any, Any, None], work: Awaitable[T], error: Callable[[], Exception]) -> T:
+    working, listening = asyncio.ensure_future(work), asyncio.create_task(end)
     try:
         await asyncio.wait([working, listening], return_when=asyncio.FIRST_COMPLETED)
     finally:
@@ -64,14 +98,30 @@ async def until_disconnect(receive: Receive, work: Awaitable[T]) -> T:
         if is_abandoned := working.cancel():
             await asyncio.wait([working])
     if is_abandoned and working.cancelled():
-        raise ClientDisconnect
+        raise error()
     return working.result()
 
 
-def format_event(data: bytes, *, name: str = "", number: int | None = None) -> bytes:
+def format_event(data: bytes, *, name: str = "", number: int | None = None, retry_ms: int = 0) -> bytes:
     """Return an event whose data is one line of JSON."""
     head = (f"event: {name}\n" if name else "") + ("" if number is None else f"id: {number}\n")
+    if retry_ms:
+        head += f"retry: {retry_ms}\n"
+    if not data.isascii():
+        for character, escaped in _LINE_BREAKS.items():
+            data = data.replace(character, escaped)
     return head.encode() + b"data: " + data + b"\n\n"
+
+
+def format_problem(problem: HttpProblem, extensions: Extensions) -> bytes:
+    """Return the event that ends a stream with an error."""
+    retry_ms = random.randint(*RETRY_MILLISECONDS) if problem.is_temporary else 0
+    return format_event(problem.encode(extensions), name="problem", retry_ms=retry_ms)
+
+
+def retry_response(problem: HttpProblem, extensions: Extensions) -> Response:
+    """Return a problem as a whole stream. An ``EventSource`` connects again only after the status 200 (HTML §9.2.3)."""
+    return Response(format_problem(problem, extensions), 200, _HEADERS, MEDIA_TYPE)
 
 
 @final
@@ -79,74 +129,87 @@ class EventStream(Response):
     """Sends formatted events. The status is that of an early error, or 204 if there are no events.
 
     The source yields empty bytes to say that its first event may take long. The status then waits for that event only
-    for ``FIRST_EVENT_SECONDS``.
+    for ``FIRST_EVENT_SECONDS``. ``refuse`` returns the response for an early error.
     """
 
-    media_type = "text/event-stream"
+    media_type = MEDIA_TYPE
 
-    def __init__(self, events: AsyncGenerator[bytes, None], streams: RequestCounter, extensions: Extensions) -> None:
+    def __init__(
+        self, events: AsyncGenerator[bytes, None], streams: RequestCounter, extensions: Extensions,
+        refuse: Callable[[HttpProblem], Response],
+    ) -> None:  # fmt: skip
         self.status_code, self.background = 200, None
         self.init_headers(_HEADERS)
         self._events = events
         self._streams = streams
         self._extensions = extensions
         self._context = contextvars.copy_context()  # has the headers of the call
-        self._has_started = False
+        self._refuse = refuse
+        self._is_head = False
+        self._state: Literal["new", "open", "ended"] = "new"
         self._writing = asyncio.Lock()
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Serve the stream until it ends, fails or loses its client."""
         other: Response | None = None
+        self._is_head = scope["method"] == "HEAD"
         try:
             with self._streams.hold():
                 await until_disconnect(receive, self._context.run(asyncio.create_task, self._forward(send)))
-            other = None if self._has_started else Response(status_code=204)
+            other = Response(status_code=204) if self._state == "new" else None
         except ClientDisconnect:
-            other = None if self._has_started else Response(status_code=499)
+            other = Response(status_code=499) if self._state == "new" else None
         except HttpProblem as problem:
-            other = problem.response(self._extensions)
+            other = self._refuse(problem)
         if other is not None:
-            other.raw_headers += [header for header in self.raw_headers if header[0] != b"content-type"]
+            missing = [header for header in self.raw_headers if header not in other.raw_headers]
+            other.raw_headers += [header for header in missing if header[0] != b"content-type"]
             await other(scope, receive, send)
         if self.background is not None:
             await self.background()
 
     async def _forward(self, send: Send) -> None:
-        pinging: asyncio.Task[None] | None = None
         problem: HttpProblem | None = None
+        try:
+            await until_shutdown(self._write_events(send))
+        except ClientDisconnect:
+            raise
+        except Exception as error:
+            problem = problem_of(error, self._extensions)
+        if self._state != "new":
+            await self._write(send, b"" if problem is None else format_problem(problem, self._extensions), is_last=True)
+        elif problem is not None:
+            raise problem
+
+    async def _write_events(self, send: Send) -> None:
+        pinging: asyncio.Task[None] | None = None
         try:
             async with contextlib.aclosing(self._events) as events:
                 async for event in events:
                     if event:
                         await self._write(send, event)
                     pinging = pinging or asyncio.create_task(self._ping(send))
-        except ClientDisconnect:
-            raise
-        except Exception as error:
-            problem = problem_of(error, self._extensions)
         finally:
             if pinging is not None and pinging.cancel():
                 await asyncio.wait([pinging])  # it may be sending the status
-        if self._has_started:
-            last = b"" if problem is None else format_event(problem.encode(self._extensions), name="problem")
-            await self._write(send, last, is_last=True)
-        elif problem is not None:
-            raise problem
 
     async def _ping(self, send: Send) -> None:
         await asyncio.sleep(FIRST_EVENT_SECONDS)
         with contextlib.suppress(ClientDisconnect):
             while True:
-                await self._write(send, b":\n\n")
+                await self._write(send, COMMENT)
                 await asyncio.sleep(PING_SECONDS)
 
     async def _write(self, send: Send, data: bytes, *, is_last: bool = False) -> None:
         async def write() -> None:
             async with self._writing:
-                if not self._has_started:
+                if self._state == "new":
                     await send({"type": "http.response.start", "status": 200, "headers": self.raw_headers})
-                    self._has_started = True
-                await send({"type": "http.response.body", "body": data, "more_body": not is_last})
+                    self._state = "open"
+                if self._state == "open":
+                    has_more = not (is_last or self._is_head)  # the server reports the end of a HEAD as a disconnect
+                    await send({"type": "http.response.body", "body": data, "more_body": has_more})
+                    self._state = "open" if has_more else "ended"
 
         try:
             await wait_for(write(), STALL_SECONDS)

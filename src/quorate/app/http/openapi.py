@@ -19,11 +19,13 @@ __all__ = ["describe_route"]
 _JSON: Final = "application/json"
 _TEXT: Final = {"type": "string"}
 _ALWAYS: Final = ("Forbidden", "InvalidArgument", "Overloaded", "Failed", "NotHappened", "Indeterminate")
+_OF_BODIES: Final = ("TooLarge", "NotJson", "Compressed")
 _OF_RUNS: Final = {
     "start": ("AnotherInput",),
     "status": ("NoSuchRun",),
     "result": ("NoSuchRun", "Canceled", "WaitTimeout"),
     "cancel": ("NoSuchRun",),
+    "resume": ("NoSuchRun", "RunEnded", "NotResumable"),
     "signal": ("NoSuchRun", "RunEnded"),
     "output": ("NoSuchRun", "Compacted"),
 }
@@ -87,7 +89,7 @@ def _body(operation: Operation, schemas: Schemas) -> Schema:
 
 
 def _successes(operation: Operation, schemas: Schemas) -> dict[int, Schema]:
-    if operation.action in ("cast", "start", "signal", "cancel"):
+    if operation.action in ("cast", "start", "signal", "cancel", "resume"):
         return {202: {"description": "Sent" if operation.action == "cast" else "Stored"}}
     result = schemas.of(operation.result, "serialization")
     if operation.action in ("stream", "output"):
@@ -106,6 +108,7 @@ def _events(operation: Operation, value: Schema, schemas: Schemas) -> dict[int, 
         properties = {
             "event": {**_TEXT, "const": name},
             "id": _TEXT,
+            "retry": {"type": "integer"},
             "data": {**_TEXT, "contentMediaType": _JSON, "contentSchema": data},
         }
         required = ["data"] if name == "message" else ["event", "data"]
@@ -124,7 +127,7 @@ def _events(operation: Operation, value: Schema, schemas: Schemas) -> dict[int, 
 
 def _failures(operation: Operation, verb: str, schemas: Schemas) -> dict[int, Schema]:
     """Describe the errors. Any method, middleware or ``authorize`` may raise any declared error."""
-    types = [*_ALWAYS, *_OF_RUNS.get(operation.action, ()), *(() if verb == "GET" else ("TooLarge", "NotJson"))]
+    types = [*_ALWAYS, *_OF_RUNS.get(operation.action, ()), *(() if verb == "GET" else _OF_BODIES)]
     problem = schemas.add("Problem", _problem({**_TEXT, "enum": list(TYPES)}, field=_TEXT, after={"type": "integer"}))
     cases = [(*TYPES[name], problem) for name in types]
     exceptions = operation.definition.extensions.exceptions

@@ -6,12 +6,13 @@ import inspect
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from datetime import datetime
-from typing import Any, Final, Literal, TypeAlias, final, get_args, get_type_hints
+from typing import Annotated, Any, Final, Literal, TypeAlias, final, get_args, get_type_hints
 
 import msgspec
 
 from quorate.app.application import App
 from quorate.app.core.records.runs import Status
+from quorate.app.model.allow import RunRequest
 from quorate.app.model.definition import Definition
 from quorate.app.model.methods import Kind
 from quorate.app.values.annotations import Field
@@ -21,11 +22,19 @@ from quorate.app.workflows.outputs import Output
 from quorate.app.workflows.replay.program import Program
 from quorate.errors import ConfigError
 
-__all__ = ["Operation", "RunStatus", "find_operations"]
+__all__ = ["Operation", "RunPage", "RunStatus", "find_operations"]
 
-Action: TypeAlias = Kind | Literal["start", "status", "result", "cancel", "signal", "output"]
+Action: TypeAlias = Kind | Literal["start", "status", "result", "cancel", "resume", "list", "signal", "output"]
 
-_VERBS: Final = {"start": "PUT", "status": "GET", "result": "GET", "output": "GET"}
+_VERBS: Final = {"start": "PUT", "status": "GET", "result": "GET", "list": "GET", "output": "GET"}
+_OF_WORKFLOW: Final = ("start", "status", "result", "cancel")
+"""The requests that the name of a workflow exposes."""
+_LIST_PARAMETERS: Final = (
+    Field("status", 0, Status | None, None),
+    Field("reverse", 1, bool, False),
+    Field("limit", 2, Annotated[int, msgspec.Meta(ge=1, le=200)], 50),
+    Field("cursor", 3, str | None, None),
+)
 
 
 class RunStatus(msgspec.Struct, frozen=True):
@@ -41,6 +50,13 @@ class RunStatus(msgspec.Struct, frozen=True):
     waits: tuple[str, ...]
     group: str | None
     priority: int
+
+
+class RunPage(msgspec.Struct, frozen=True):
+    """Some runs of a list. Pass `cursor` to get the next ones; it is null at the end."""
+
+    runs: list[RunStatus]
+    cursor: str | None
 
 
 @final
@@ -77,14 +93,16 @@ class Operation:
 
     @property
     def key_name(self) -> str:
-        """The name of the key in the path; empty for a singleton."""
+        """The name of the key in the path; empty for a singleton and for a list."""
+        if self.action == "list":
+            return ""
         return "id" if self.program else "key" if self.definition.declaration.kind == "sharded" else ""
 
     @property
     def path(self) -> str:
         """The path below the router's prefix."""
         key = f"/{{{self.key_name}}}" if self.key_name else ""
-        return f"/{self.definition.name}{key}" + ("" if self.action in ("start", "status") else f"/{self.name}")
+        return f"/{self.definition.name}{key}" + ("" if self.action in ("start", "status", "list") else f"/{self.name}")
 
     @property
     def verbs(self) -> tuple[str, ...]:
@@ -108,13 +126,19 @@ def find_operations(app: App, expose: Iterable[object]) -> list[Operation]:
     operations: dict[tuple[str, str], Operation] = {}
     for item in expose:
         owner, member = item if isinstance(item, tuple) and len(item) == 2 else (None, item)
+        requests: Sequence[str] = _OF_WORKFLOW
+        if isinstance(member, RunRequest):
+            requests, member = (member.name,), member.workflow
         shown = getattr(member, "__qualname__", None) or getattr(member, "name", None) or repr(member)
         matches = [
             operation
             for definition in definitions
             if owner is None or getattr(owner, "__quorate__", None) is definition
             for operation in _operations_of(definition, member)
+            if operation.program is None or operation.member is not None or operation.name in requests
         ]
+        if requests is not _OF_WORKFLOW and not (matches and matches[0].name in requests and matches[0].program):
+            raise ConfigError(f"cannot expose {item!r}: expected a workflow of the app {app.name} in q.request()")
         owners = list(dict.fromkeys(operation.definition.cls.__name__ for operation in matches))
         if not owners:
             raise ConfigError(
@@ -155,6 +179,10 @@ def _operations_of(definition: Definition, member: object) -> Iterator[Operation
         description = "Return the result of the run, or its state while it goes on."
         yield Operation(definition, "result", "result", description, result=program.result_type)
         yield Operation(definition, "cancel", "cancel", "Cancel the run. Does nothing if it has ended.")
+        description = "Continue a stuck or failed run. Its failed steps get fresh attempts."
+        yield Operation(definition, "resume", "resume", description, takes_idempotency_key=True)
+        description = "List the runs of the caller's group, by status and then by start time."
+        yield Operation(definition, "list", "list", description, _LIST_PARAMETERS, RunPage)
     elif isinstance(member, Signal) and _is_member(member, program):
         description = "Send a signal, which is kept until the run waits for it."
         yield Operation(

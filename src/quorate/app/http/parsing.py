@@ -17,7 +17,7 @@ from typing import Any, Final, NamedTuple, TypeAlias, final
 from urllib.parse import parse_qsl, unquote_to_bytes
 
 from fastapi import Request
-from starlette.types import Receive, Scope
+from starlette.types import Scope
 
 from quorate.app.http.events import RequestCounter
 from quorate.app.http.operations import Operation
@@ -44,8 +44,12 @@ EXPONENT_MAX: Final = 1000
 IDEMPOTENCY_KEY: Final = re.compile(r'^(?:"((?:[ !#-\[\]-~]|\\["\\]){1,255})"|([!#-~][ -~]{0,254}))$')
 """A string of RFC 8941, or printable ASCII that does not begin with a quote."""
 _HEADERS: Final = {
-    name.lower().encode(): name for name in ("Content-Length", "Content-Type", "Idempotency-Key", "Last-Event-ID")
-}
+    name.lower().encode(): name
+    for name in (
+        "Content-Encoding", "Content-Length", "Content-Type", "Idempotency-Key", "Last-Event-ID", "Origin",
+        "Sec-Fetch-Site",
+    )
+}  # fmt: skip
 _NOT_BRACKETS: Final = bytes(set(range(256)) - set(b"[]{}"))
 _LEAVES: Final = frozenset({str, int, bool, float, Decimal, type(None)})
 
@@ -56,10 +60,12 @@ class ParsedRequest(NamedTuple):
     """A valid request. ``wait`` is in seconds, and ``after`` is the number of the last event that the client has."""
 
     call: HttpCall
-    receive: Receive
+    request: Request
     idempotency_key: str | None
     wait: int
     after: int | None
+    may_only_read: bool
+    """Whether a link or an image on another site has caused it. The browser may have added the user's cookies."""
 
 
 def is_text(annotation: Any, schemas: Schemas) -> bool:
@@ -117,7 +123,7 @@ class RequestParser:
             if header in _HEADERS:
                 headers.setdefault(_HEADERS[header], []).append(text.decode("latin-1"))
         key = self._key(scope, query) if self._key_name else None
-        if scope["method"] == "GET":
+        if is_safe := scope["method"] in ("GET", "HEAD"):
             read, source = self._arguments_in, scope["query_string"]
         else:
             read, source = self._arguments_of, await self._body(request, headers)
@@ -129,7 +135,8 @@ class RequestParser:
         elif operation.action == "output":  # a browser repeats the URL when it resumes, so the header counts first
             last = headers.get("Last-Event-ID")
             after = _number(last or query.get("after", ()), "Last-Event-ID" if last else "after", 2**53 - 1)
-        return ParsedRequest(call, request.receive, self._idempotency_key(headers), wait, after)
+        may_only_read = is_safe and "cross-site" in headers.get("Sec-Fetch-Site", ()) and "Origin" not in headers
+        return ParsedRequest(call, request, self._idempotency_key(headers), wait, after, may_only_read)
 
     def _key(self, scope: Scope, query: Fields) -> Any:
         name, definition = self._key_name, self._operation.definition
@@ -172,6 +179,9 @@ class RequestParser:
         if size > self._limits.size:
             raise HttpProblem("TooLarge", f"a body may have at most {self._limits.size:,} bytes")
         request._body = b"".join(chunks)  # as request.body() does, so that authorize can read it again
+        is_encoded = any(coding.lower() != "identity" for coding in headers.get("Content-Encoding", ()))
+        if is_encoded and not _is_utf8(request._body):  # middleware may have decompressed it, and left the header
+            raise HttpProblem("Compressed", "send the body without compression")
         return request._body
 
     def _arguments_of(self, body: bytes, /) -> dict[str, Any]:

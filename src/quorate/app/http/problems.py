@@ -7,6 +7,7 @@ workers, addresses and data.
 from __future__ import annotations
 
 import logging
+import time
 from typing import Any, Final, final
 
 from fastapi import Response
@@ -28,7 +29,7 @@ from quorate.errors import (
     WaitTimeout,
 )
 
-__all__ = ["MEDIA_TYPE", "TYPES", "HttpProblem", "invalid", "problem_of"]
+__all__ = ["MEDIA_TYPE", "TYPES", "HttpProblem", "invalid", "problem_of", "unavailable"]
 
 MEDIA_TYPE: Final = "application/problem+json"
 DETAIL_CHARACTERS_MAX: Final = 1000
@@ -37,11 +38,13 @@ TYPES: Final = {
     "NoSuchRun": (404, "There is no such run"),
     "AnotherInput": (409, "The run was started with another input"),
     "RunEnded": (409, "The run has ended"),
+    "NotResumable": (409, "The run cannot be resumed in this way"),
     "Canceled": (409, "The run was canceled"),
     "WaitTimeout": (409, "A wait of the run has timed out"),
     "Compacted": (410, "These events no longer exist"),
     "TooLarge": (413, "The request is too large"),
     "NotJson": (415, "The request needs Content-Type: application/json"),
+    "Compressed": (415, "The body must not have a Content-Encoding"),
     "InvalidArgument": (422, "The request is invalid"),
     "Overloaded": (429, "The service is overloaded, and nothing has happened"),
     "Failed": (500, "The request has failed"),
@@ -50,10 +53,14 @@ TYPES: Final = {
 }
 """The status and the title of each type of problem that is not a declared error."""
 _SHOWN: Final = (NoSuchRun, RunEnded, InvalidArgument)
-_HIDDEN: Final = (Canceled, WaitTimeout, Overloaded, NotHappened, Indeterminate)
-"""The first two have the reason of a run as their text, which may name other runs."""
+_HIDDEN: Final = (Canceled, WaitTimeout)
+"""These have the reason of a run as their text, which may name other runs."""
+_TEMPORARY: Final = (Overloaded, NotHappened, Indeterminate)
+LOG_PAUSE_SECONDS: Final = 1.0
 
 _log = logging.getLogger("quorate.app")
+_quiet_until: Final[dict[type, float]] = {}
+"""For each class of error, when it may be logged again. An outage fails every request in the same way."""
 
 
 @final
@@ -64,6 +71,11 @@ class HttpProblem(Exception):
         status, title = TYPES.get(type, (500, type))
         self.members: Final = {"type": type, "title": title, "status": status, "detail": _shortened(detail), **members}
 
+    @property
+    def is_temporary(self) -> bool:
+        """Whether the status stands for overload or an outage."""
+        return self.members["status"] in (429, 503, 504)
+
     def encode(self, extensions: Extensions) -> bytes:
         """Return the problem as one line of JSON."""
         return json_encoder(Any, extensions.codec)(self.members)
@@ -72,12 +84,22 @@ class HttpProblem(Exception):
         """Return the problem as a whole response."""
         status = self.members["status"]
         headers = {"Retry-After": "1"} if status in (429, 503) else None
+        if self.members["type"] == "Compressed":
+            headers = {"Accept-Encoding": "identity"}  # RFC 9110 §12.5.3
         return Response(self.encode(extensions), status, headers, MEDIA_TYPE)
 
 
 def invalid(field: str, detail: str) -> HttpProblem:
     """Return the problem of an invalid argument, parameter or header."""
     return HttpProblem("InvalidArgument", detail, field=_shortened(field))
+
+
+def unavailable(name: str, cause: Exception) -> HttpProblem:
+    """Return the problem of an overload or an outage, and log its cause, which the client must not see."""
+    if (now := time.monotonic()) >= _quiet_until.get(type(cause), now):
+        _quiet_until[type(cause)] = now + LOG_PAUSE_SECONDS
+        _log.warning("an HTTP request has ended with %s: %s: %s", name, type(cause).__name__, _shortened(str(cause)))
+    return HttpProblem(name, "the log of the web server has the cause")
 
 
 def _shortened(text: str) -> str:
@@ -107,7 +129,15 @@ def problem_of(error: Exception, extensions: Extensions) -> HttpProblem:
     for cls in (*_SHOWN, *_HIDDEN):
         if isinstance(error, cls):
             return HttpProblem(cls.__name__, str(error) if cls in _SHOWN else "")
-    if isinstance(error, CallFailed):  # after an outage inside the method, a part of its work may be done
-        return HttpProblem("NotHappened" if not error._has_run else "Indeterminate" if error._is_outage else "Failed")
+    for temporary in _TEMPORARY:
+        if isinstance(error, temporary):
+            return unavailable(temporary.__name__, error)
+    if isinstance(error, CallFailed):
+        if not error._has_run:
+            return unavailable("NotHappened", error)
+        # After an outage inside the method, a part of its work may be done.
+        return unavailable("Indeterminate", error) if error._is_outage else HttpProblem("Failed")
+    if isinstance(error, ConfigError):  # the app is not running here
+        return unavailable("NotHappened", error)
     _log.error("an HTTP request has failed", exc_info=error)
-    return HttpProblem("NotHappened" if isinstance(error, ConfigError) else "Failed")  # the app is not running here
+    return HttpProblem("Failed")

@@ -32,6 +32,7 @@ Mode: TypeAlias = Literal["validation", "serialization"]
 _SHARED: Final = "#/components/schemas/"
 _LOCAL: Final = "#/$defs/"
 _JSON_TYPES: Final = {str: "string", int: "integer", float: "number", bool: "boolean", type(None): "null"}
+_NULL: Final = {"type": "null"}
 _names: Final[weakref.WeakKeyDictionary[App, dict[str, str]]] = weakref.WeakKeyDictionary()
 """For each app, the content that each name stands for. Several routers may share one document."""
 
@@ -59,9 +60,13 @@ class Schemas:
                 local = schema.pop("$defs", {})
         except (TypeError, pydantic.PydanticUserError) as error:
             raise ConfigError(f"{name_of(annotation)} has no JSON schema, so it cannot be exposed: {error}") from error
+        if mode == "serialization":
+            for part in schema, *local.values():
+                _allow_null_floats(part)
         names = {_LOCAL + name: _SHARED + self._choose_name(name, _content_of(name, local)) for name in local}
         for name, definition in local.items():
-            self._named[names[_LOCAL + name].removeprefix(_SHARED)] = _renamed(definition, names)
+            shared = names[_LOCAL + name].removeprefix(_SHARED)
+            self._named[shared] = _renamed(definition, names) | {"title": shared}  # generators name classes by it
         renamed: Schema = _renamed(schema, names)
         return renamed
 
@@ -74,7 +79,7 @@ class Schemas:
     def add(self, name: str, schema: Schema) -> Schema:
         """Give a schema a name, and return a reference to it."""
         name = self._choose_name(name, json.dumps(schema, default=repr))
-        self._named[name] = schema
+        self._named[name] = schema | {"title": name}
         return {"$ref": _SHARED + name}
 
     def _choose_name(self, name: str, content: str) -> str:
@@ -115,6 +120,29 @@ def _check_keys(annotation: Any) -> None:
                 for key in map(class_of, members(get_args(kind)[0])):
                     if key in (bool, tuple, frozenset, type(None)) or is_record(key):
                         raise TypeError(f"{name_of(key)} cannot be a key in JSON; use text or numbers, or a list")
+
+
+def _allow_null_floats(schema: Any) -> None:
+    """Add null to each float of a schema that may be NaN or infinite, because a response has null for those."""
+
+    def may_be_null(part: Schema) -> bool:
+        is_bounded = part.keys() & {"minimum", "exclusiveMinimum"} and part.keys() & {"maximum", "exclusiveMaximum"}
+        return part.get("type") == "number" and not (is_bounded or part.keys() & {"enum", "const"})
+
+    if not isinstance(schema, dict):
+        return
+    if may_be_null(schema):
+        notes = {key: schema.pop(key) for key in ("title", "description", "default") if key in schema}
+        options = [dict(schema)]
+        schema.clear()
+        schema.update(notes, anyOf=options)
+    options = schema.get("anyOf", [])
+    if any(map(may_be_null, options)) and _NULL not in options:
+        options.append(dict(_NULL))
+    inner = [schema.get("items"), schema.get("additionalProperties"), *schema.get("prefixItems", ())]
+    inner += [*schema.get("properties", {}).values(), *schema.get("patternProperties", {}).values()]
+    for part in inner + [option for option in options if not may_be_null(option)]:
+        _allow_null_floats(part)
 
 
 def _references(part: Any) -> Iterator[str]:
