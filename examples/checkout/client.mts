@@ -8,7 +8,7 @@
 import createClient from "openapi-fetch";
 import type { paths } from "./api.js";
 
-/** Repeat a request while its status says "not yet", "nothing has happened" or "unknown". */
+/** Repeat a request that takes effect only once, while its status says "not yet", "try again" or "unknown". */
 async function persist<T extends { response: Response }>(request: () => Promise<T>, ...more: number[]): Promise<T> {
   for (let attempt = 1; ; attempt++) {
     const answer = await request();

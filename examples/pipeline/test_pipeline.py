@@ -79,7 +79,7 @@ async def test_failed_import_is_resumed_after_a_fix_without_repeating_its_work(s
     with pytest.raises(q.StepFailed, match="does not include French"):
         await run.result(timeout=30)
     await service.provider.fix()
-    (await service.http.post("/resume/acme:1")).raise_for_status()
+    (await service.http.post("/Import/acme:1/resume", json={})).raise_for_status()
     await run.signal(Import.approved, True)
     await service.rig.clock.advance(10)
     assert await run.result(timeout=30) == "About: tea café"

@@ -18,13 +18,12 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 
-from fastapi import FastAPI, HTTPException, Request
+from fastapi import FastAPI, Request
 from fastapi.responses import FileResponse
 from pipeline import Import, app
 from provider import Provider
 
 import quorate.app as q
-from quorate import InvalidArgument
 from quorate.app.http import router
 
 
@@ -47,19 +46,12 @@ async def authorize(request: Request, call: q.HttpCall) -> q.Allow | None:
     return q.Allow(tenant, group=tenant, priority=priority) if tenant.isalnum() and len(tenant) <= 40 else None
 
 
+EXPOSED = [Import, q.request(Import, "resume"), Import.approved, Import.progress, Import.tokens]
+
 api = FastAPI(title="Pipeline", lifespan=lifespan)
-api.include_router(router(app, expose=[Import, Import.approved, Import.progress, Import.tokens], authorize=authorize))
+api.include_router(router(app, expose=EXPOSED, authorize=authorize))
 
 
 @api.get("/", include_in_schema=False)
 async def page() -> FileResponse:
     return FileResponse(Path(__file__).with_name("page.html"))
-
-
-@api.post("/resume/{id}")
-async def resume(id: str) -> None:
-    """Give the failed steps of an import fresh attempts. Those that have succeeded are not repeated."""
-    try:
-        await Import.at(id).resume()
-    except InvalidArgument as error:
-        raise HTTPException(409, str(error)) from None
