@@ -29,7 +29,7 @@ from quorate.app.database.database import Database
 from quorate.app.jobs.job import Run
 from quorate.app.limits.limit import Limit, Rate
 from quorate.app.limits.records import LimitStatus
-from quorate.app.model.allow import Allow, HttpCall
+from quorate.app.model.allow import Allow, HttpCall, request
 from quorate.app.model.component import Component
 from quorate.app.model.context import headers
 from quorate.app.model.extensions import CallInfo, Proceed
@@ -96,6 +96,7 @@ __all__ = [
     "map",
     "now",
     "read",
+    "request",
     "resource",
     "step",
     "step_id",
