@@ -365,6 +365,8 @@ class Placer:
     ) -> Iterator[SlotId]:
         """Yield the daemon's slot if this worker should claim it. A daemon needs no plan: the oldest worker of a node
         owns the node's slot."""
+        if me.dedicated:  # a daemon has no where=
+            return
         slot = me.name
         owner: str | None = me.name
         if declaration.kind == "daemon per node":

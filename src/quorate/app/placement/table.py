@@ -72,6 +72,10 @@ NEW_APP: Final = b"new"
 RELEASED: Final = b"released"
 """The values of the row ``RECEIPTS``. An app that an older worker has created has no such row."""
 
+NOT_DEDICATED: Final = ("(not dedicated)",)
+"""The ``where`` with which a dedicated worker offers the components outside of its pool. No worker has this label, so
+the planners of earlier releases leave that worker out too."""
+
 
 class Worker(msgspec.Struct, frozen=True, omit_defaults=True):
     """A worker as others see it. ``joined`` and ``session`` are the create revision and the session of its row."""
@@ -103,6 +107,13 @@ class Worker(msgspec.Struct, frozen=True, omit_defaults=True):
     blockers: tuple[str, ...] = ()
     """The epochs that it has lost with a session although it lived on, and the attempts that had blocked its event loop
     then; see ``delivery/poison.py``."""
+    dedicated: bool = False
+
+    def restrict(self, offer: Offer, *, is_internal: bool) -> Offer:
+        """Return an offer as this worker announces it. A dedicated one stands by for Quorate's own components."""
+        if not self.dedicated or offer.where:
+            return offer
+        return msgspec.structs.replace(offer, where=NOT_DEDICATED, is_standby=is_internal)
 
 
 _ComponentClaims: TypeAlias = tuple[dict[Slot, Claim], set[Slot]]
@@ -339,12 +350,14 @@ class Table:
 
     def candidates(self, component: str) -> list[Worker]:
         """Return the workers that may own slots of a component, in the order in which they joined."""
-        workers = [
-            worker
+        offers = [
+            (worker, offer)
             for worker in self.workers.values()
             if not worker.leaving
             and worker.name not in self.drains
             and (offer := worker.offers.get(component)) is not None
-            and (not offer.where or set(offer.where) <= set(worker.labels))
         ]
+        workers = [worker for worker, offer in offers if not offer.where or set(offer.where) <= set(worker.labels)]
+        # Earlier releases know no standby. They agree all the same, because only a candidate writes a plan.
+        workers = workers or [worker for worker, offer in offers if offer.is_standby]
         return sorted(workers, key=lambda worker: (worker.joined, worker.name))

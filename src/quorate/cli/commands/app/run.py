@@ -47,6 +47,7 @@ __all__ = ["run"]
 )
 @click.option("--zone", help="Zone of this machine. The keys of a failed zone are spread over the others.")
 @click.option("--label", "labels", multiple=True, help="Label that components can require. Can be repeated.")
+@click.option("--dedicated", is_flag=True, help="Host only the components and tasks that require one of these labels.")
 @click.option(
     "--store", metavar="URL",
     help="Where to store state: postgresql://user@host/database.  [default: QUORATE_APP_STORE, or the cluster]",
@@ -76,6 +77,7 @@ def run(
     advertise: str | None,
     zone: str | None,
     labels: tuple[str, ...],
+    dedicated: bool,
     store: str | None,
     stop_seconds: float,
     http: str | None,
@@ -106,8 +108,9 @@ def run(
         raise ConfigError(f"invalid --advertise {advertise!r} for {workers} workers: omit the port")
     stop_seconds = to_seconds(stop_seconds, "--stop-seconds")
     settings = WorkerSettings(
-        target, url or local_url(), name, listen, advertise, zone, labels, http, log_level, log_format, stop_seconds
-    )
+        target, url or local_url(), name, listen, advertise, zone, labels, http, log_level, log_format, stop_seconds,
+        dedicated,
+    )  # fmt: skip
     if settings.url is None:
         from quorate.cli.commands.up import run_cluster
 

@@ -55,6 +55,7 @@ class WorkerSettings:
     log_level: str = "info"
     log_format: str = "text"
     stop_seconds: float = 30.0
+    dedicated: bool = False
 
     def numbered(self, number: int) -> WorkerSettings:
         """Return the settings of one of several workers, with a different name and port."""
@@ -95,7 +96,7 @@ async def _work(app: App, settings: WorkerSettings) -> None:
     with contextlib.suppress(asyncio.CancelledError), _cancel_on_signal(), contextlib.ExitStack() as stack:
         running = app.run(
             settings.url, name=settings.name, listen=settings.listen, advertise=settings.advertise, zone=settings.zone,
-            labels=settings.labels, stop_seconds=settings.stop_seconds,
+            labels=settings.labels, dedicated=settings.dedicated, stop_seconds=settings.stop_seconds,
         )  # fmt: skip
         if settings.http is not None:
             _log_address(stack.enter_context(worker_server(settings.http, running)))
@@ -150,7 +151,7 @@ def worker_command(settings: WorkerSettings, *extra: str) -> list[str]:
         "--stop-seconds": settings.stop_seconds,
     }
     words = [f"{name}={value}" for name, value in options.items() if value is not None]
-    words += [f"--label={label}" for label in settings.labels]
+    words += [f"--label={label}" for label in settings.labels] + ["--dedicated"] * settings.dedicated
     return [*python_module("quorate"), "app", "run", *words, *extra, f"--parent={os.getpid()}", "--", settings.target]
 
 
