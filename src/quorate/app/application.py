@@ -497,6 +497,7 @@ class App:
         zone: str | None = None,
         weight: float = 1.0,
         labels: Sequence[str] = (),
+        dedicated: bool = False,
         listen: str | None = None,
         advertise: str | None = None,
         provide: Provided = (),
@@ -510,6 +511,8 @@ class App:
           QUORATE_URL.
         * ``name``: stable name of the worker; by default the node's name with a number.
         * ``node``: name of this machine, by default its host name. ``zone``, ``weight`` and ``labels`` guide placement.
+        * ``dedicated``: host only what names one of the ``labels`` in its ``where=``. Limits, jobs and schedules come
+          here only while no other worker can take them.
         * ``listen``, ``advertise``: the address at which the worker listens, and the address that other workers use if
           it is a different one. By default the worker listens at the address from which this machine reaches the
           cluster.
@@ -524,9 +527,10 @@ class App:
         fails.
         """
         Member(name or "worker", weight, zone)  # raises if the other workers could not plan with these values
-        worker = Worker(
-            name, "", node or socket.gethostname(), zone, weight, check_labels(labels), version=self.version
-        )
+        node, labels = node or socket.gethostname(), check_labels(labels)
+        if dedicated and not labels:
+            raise ConfigError("a dedicated worker without a label would host nothing: add --label, or labels=[...]")
+        worker = Worker(name, "", node, zone, weight, labels, version=self.version, dedicated=bool(dedicated))
         ttl = ttl.total_seconds() if isinstance(ttl, timedelta) else ttl
         stop_seconds = stop_seconds.total_seconds() if isinstance(stop_seconds, timedelta) else stop_seconds
         return Running(self, target, WorkerOptions(worker, listen, advertise, provide, ttl, stop_seconds, store))

@@ -292,6 +292,10 @@ class Running:
             offers["jobs"] = self.scheduler.offer()
         for program in programs:
             offers[program.name] = msgspec.structs.replace(offers[program.name], signals=tuple(program.signals))
+        offers = {
+            name: options.worker.restrict(offer, is_internal=definitions[name].is_internal)
+            for name, offer in offers.items()
+        }
         listens = tuple(subscription.pattern for subscription in self.app.subscriptions)
         worker = msgspec.structs.replace(
             options.worker, address=advertised_address(advertise, address), offers=offers, topics=listens,
@@ -367,7 +371,9 @@ class Running:
     async def _offer_components(self, definitions: list[Definition]) -> None:
         assert self.membership is not None, "the worker has joined"
         declarations = {definition.name: definition.declaration for definition in definitions}
-        await self.membership.offer(declarations, {definition.name: definition.offer() for definition in definitions})
+        restrict = self.membership.worker.restrict
+        offers = {one.name: restrict(one.offer(), is_internal=one.is_internal) for one in definitions}
+        await self.membership.offer(declarations, offers)
 
     def _take_over(self, message: HandOver, answer: SendAnswer) -> None:
         if self.membership is None:  # the worker listens before it joins

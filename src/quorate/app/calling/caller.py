@@ -31,7 +31,7 @@ from quorate.app.model.definition import Definition
 from quorate.app.model.extensions import Extensions
 from quorate.app.model.methods import Method
 from quorate.app.model.topics import matches
-from quorate.app.placement.table import FORMAT, Table
+from quorate.app.placement.table import FORMAT, NOT_DEDICATED, Table
 from quorate.app.placement.watcher import TableWatcher
 from quorate.app.transport.peers import Answer, Peer, Peers
 from quorate.app.transport.waiting import wait_for
@@ -282,10 +282,10 @@ class Caller(BaseCaller):
         if claim is not None:
             owner = self._table.workers.get(claim.worker)
             return owner is None or not self._peers.is_answering(owner.name, owner.address)
-        name = reference.definition.name
         return any(
-            name in worker.offers and set(worker.offers[name].where) <= set(worker.labels)
+            offer.is_standby or set(offer.where) <= set(worker.labels)
             for worker in self._table.workers.values()
+            if (offer := worker.offers.get(reference.definition.name)) is not None
         )
 
     def _explain(self, reference: Reference, refusal: QuorateError | None) -> QuorateError:
@@ -299,8 +299,11 @@ class Caller(BaseCaller):
                 f"{reference}: no worker of the app {app} hosts {name}; see `quorate app status {app}`, and start a "
                 "worker with `quorate app run MODULE:APP`"
             )
+        workers = [one for one in workers if one.offers[name].where != NOT_DEDICATED]
+        if not workers and not reference.definition.is_internal:
+            return Unreachable(f"{reference}: only dedicated workers have {name}; start one without --dedicated")
         missing = [sorted(set(worker.offers[name].where) - set(worker.labels)) for worker in workers]
-        if all(missing):
+        if missing and all(missing):
             labels = min(missing, key=len)
             return Unreachable(
                 f"{reference}: {name} needs a worker with the labels {', '.join(workers[0].offers[name].where)}, and "

@@ -119,7 +119,7 @@ def _adopter(table: Table, daemon: Definition) -> str:
 
 
 def _is_present(table: Table, daemon: Definition, place: str) -> bool:
-    workers = (worker for worker in table.workers.values() if daemon.name in worker.offers)
+    workers = (worker for worker in table.workers.values() if daemon.name in worker.offers and not worker.dedicated)
     return any(_place(worker, daemon) == place for worker in workers)
 
 

@@ -74,6 +74,7 @@ class Definition(BaseDefinition):
         self.where: Final = where
         self.pipeline: Final = pipeline
         self.expire: Final = None if expire is None else to_seconds(expire, "expire")
+        self.is_internal: Final = is_internal
         self.extensions: Extensions = Extensions() if is_internal else app.extensions
         """Middleware and observers do not see the calls of Quorate's own components."""
         if state not in get_args(StateMode):

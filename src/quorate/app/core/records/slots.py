@@ -36,6 +36,8 @@ class Offer(msgspec.Struct, frozen=True, omit_defaults=True):
     """The version of each index that the worker declares."""
     signals: tuple[str, ...] = ()
     """For a workflow: the signals that the worker declares. Workers of Quorate 0.4 and earlier announce none."""
+    is_standby: bool = False
+    """Whether the worker takes slots despite ``where`` while no other worker can."""
 
 
 class Declaration(msgspec.Struct, frozen=True, omit_defaults=True):
