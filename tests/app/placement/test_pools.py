@@ -51,10 +51,13 @@ def test_dedicated_worker_hosts_only_its_pool_and_stands_by_for_limits_and_jobs(
 
 def test_worker_with_a_label_that_is_not_dedicated_shares_the_pool():
     async def main():
-        async with quorate.aio.local() as client, app.run(client, name="g", labels=["gpu"], dedicated=True) as gpu:
-            async with app.run(client, name="w", labels=["gpu"]):
-                others = dict.fromkeys(("Cart", "Billing", "Cache", "Metrics", "jobs", "images"), frozenset("w"))
-                await wait_for_owners(gpu, Model={"g", "w"}, **others)
+        async with (
+            quorate.aio.local() as client,
+            app.run(client, name="g", labels=["gpu"], dedicated=True) as gpu,
+            app.run(client, name="w", labels=["gpu"]),
+        ):
+            others = dict.fromkeys(("Cart", "Billing", "Cache", "Metrics", "jobs", "images"), frozenset("w"))
+            await wait_for_owners(gpu, Model={"g", "w"}, **others)
 
     asyncio.run(main())
 

@@ -288,7 +288,7 @@ def create_policy(missed: Missed, overlap: Overlap, retry: int, jitter: Duration
     try:
         policy = msgspec.convert({"missed": missed, "overlap": overlap, "retry": retry, "jitter": seconds}, JobPolicy)
     except msgspec.ValidationError as error:
-        raise ConfigError(f"invalid option of a job: {error}") from None
+        raise ConfigError(f"invalid option of a job or schedule: {error}") from None
     if policy.retry < 0 or not 0 <= policy.jitter < math.inf:
         raise ConfigError(f"invalid retry={policy.retry!r} or jitter={policy.jitter!r}: expected non-negative numbers")
     return policy

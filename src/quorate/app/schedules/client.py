@@ -1,0 +1,116 @@
+"""What a program uses: ``app.schedules()`` returns :class:`Schedules`. It checks all input before it sends any."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from typing import Any, Final, TypeVar, final, overload
+
+from quorate.app.core.durations import CALL_TIMEOUT
+from quorate.app.model.definition import Definition
+from quorate.app.model.listing import Listing
+from quorate.app.schedules.records import ScheduleStatus, Terms, status_of
+from quorate.app.schedules.when import Cron, Every
+from quorate.app.workflows.journal.records import StartOptions
+from quorate.app.workflows.workflow import Workflow
+from quorate.errors import InvalidArgument, LimitExceeded
+
+__all__ = ["Schedules"]
+
+In = TypeVar("In")
+
+NAME_BYTES_MAX: Final = 200
+"""Leaves room for the time in the id of a run."""
+ARGUMENTS_BYTES_MAX: Final = 32 << 10
+"""Each step of a schedule stores its arguments again, and once more for each run that it starts."""
+
+
+@final
+class Schedules:
+    """The schedules of an app, made by :meth:`App.schedules`. All methods also raise the errors of a call."""
+
+    def __init__(self, definition: Definition) -> None:
+        self._definition = definition
+        self._by_name = definition.cls.by_name  # type: ignore[attr-defined]
+
+    @overload
+    async def set(self, name: str, when: Cron | Every, target: type[Workflow[In, Any]], input: In, /) -> None: ...
+    async def set(self, name: str, when: Cron | Every, target: Any, /, *args: Any, **kwargs: Any) -> None:
+        """Create or replace a schedule: ``await schedules.set("digest/acme", q.Cron("0 7 * * *"), digest, "acme")``.
+
+        * ``name``: printable text of 1 to 200 bytes. The id of each run is the name, ``@`` and the due time.
+        * ``when``: a :class:`Cron` or an :class:`Every`.
+        * ``target``: a task or a workflow of this app.
+        * ``args``, ``kwargs``: the arguments of the task, or the input of the workflow.
+
+        A pause stays, and so do active runs. Repeating the call changes nothing.
+
+        Raises InvalidArgument, and LimitExceeded for arguments of over 32 KiB. Nothing is stored then.
+        """
+        reference = self._at(name)
+        if not isinstance(when, (Cron, Every)):
+            raise InvalidArgument(f"invalid due times {when!r}: expected q.Cron(EXPRESSION) or q.Every(SECONDS)")
+        workflow = vars(target).get("__quorate__") if isinstance(target, type) else None
+        if workflow is None or not workflow.is_workflow or workflow.app.name != self._definition.app.name:
+            raise InvalidArgument(
+                f"invalid target {target!r}: expected a task or a workflow of the app {self._definition.app.name}"
+            )
+        arguments = workflow.methods["start"].encode_message(args, kwargs)
+        if len(arguments) > ARGUMENTS_BYTES_MAX:
+            raise LimitExceeded(
+                f"the arguments of the schedule {name!r} have {len(arguments):,} bytes, and at most "
+                f"{ARGUMENTS_BYTES_MAX:,} fit: store the data elsewhere, and pass a reference to it"
+            )
+        options = StartOptions(when.group or "", int(when.priority))
+        await reference.set(Terms(when._timing, when._policy, options, workflow.name, arguments))
+
+    async def get(self, name: str) -> ScheduleStatus | None:
+        """Return the schedule called ``name``, or None. Raises InvalidArgument for an invalid name."""
+        stored = await self._at(name).look()
+        return None if stored is None else status_of(stored)
+
+    def list(self, *, prefix: str = "") -> Listing[ScheduleStatus]:
+        """Yield the schedules whose names start with ``prefix``, sorted by name. Raises InvalidArgument."""
+        if not isinstance(prefix, str):
+            raise InvalidArgument(f"invalid prefix={prefix!r}: expected the beginning of a name")
+        # No name has the highest character, because it is not printable.
+        matches = self._by_name.find(since=prefix, before=prefix + "\U0010ffff")
+
+        async def statuses() -> AsyncIterator[ScheduleStatus]:
+            async for _, stored in matches:
+                yield status_of(stored)
+
+        return Listing(statuses())
+
+    async def pause(self, name: str) -> None:
+        """Skip the due times of the schedule ``name`` until :meth:`resume`. Raises InvalidArgument if it is unknown."""
+        await self._at(name).set_paused(True)
+
+    async def resume(self, name: str) -> None:
+        """Let the schedule ``name`` continue with its next due time. Raises InvalidArgument if it is unknown."""
+        await self._at(name).set_paused(False)
+
+    async def trigger(self, name: str) -> str | None:
+        """Add a run of the schedule ``name`` now, even if it is paused. The run is started shortly after this returns.
+
+        Returns the id of the run, or None if ``overlap`` skips it. Raises InvalidArgument if the schedule is unknown.
+        """
+        id: str | None = await self._at(name).trigger()
+        return id
+
+    async def delete(self, name: str) -> bool:
+        """Delete the schedule ``name``, and return whether it existed. Active runs go on, and waiting ones never start.
+
+        Raises InvalidArgument for an invalid name.
+        """
+        existed: bool = await self._at(name).delete()
+        return existed
+
+    def _at(self, name: str) -> Any:
+        if not (isinstance(name, str) and name.isprintable() and 0 < len(name.encode()) <= NAME_BYTES_MAX):
+            raise InvalidArgument(
+                f"invalid name of a schedule {name!r:.60}: expected printable text of 1 to {NAME_BYTES_MAX} bytes"
+            )
+        return self._definition.reference(str.__str__(name), CALL_TIMEOUT)
+
+    def __repr__(self) -> str:
+        return f"<Schedules of {self._definition.app.name}>"

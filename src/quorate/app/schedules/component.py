@@ -1,0 +1,219 @@
+"""The hidden component ``schedules``. Its keys are the names of the schedules.
+
+Each step stores the record, the messages that start its runs, and the next reminder in one commit, so a due time starts
+exactly one run. The schedule follows a run as a parent does, and is sent its outcome.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import itertools
+import math
+from collections.abc import Iterator, Mapping
+from datetime import datetime, timedelta
+from typing import ClassVar, Final
+
+import msgspec
+
+from quorate.app.core._core import new_message_id
+from quorate.app.core.durations import FOREVER_SECONDS
+from quorate.app.core.records.messages import StoredMessage
+from quorate.app.core.records.runs import JournalEntry
+from quorate.app.core.records.slots import Declaration
+from quorate.app.jobs.record import WAITING_MAX, JobPolicy, Record, advance, settle, trigger
+from quorate.app.model.component import Component
+from quorate.app.model.context import current
+from quorate.app.model.definition import Declarer, Definition
+from quorate.app.model.index import Index
+from quorate.app.model.methods import call, read, tolerates_duplicates
+from quorate.app.model.retry import Retry
+from quorate.app.placement.table import Table
+from quorate.app.runtime.activation import Activation
+from quorate.app.runtime.invocation import Refused
+from quorate.app.schedules.records import SCHEDULES, StoredSchedule, Terms
+from quorate.app.schedules.when import rule_of
+from quorate.app.workflows.journal.records import Parent
+from quorate.app.workflows.operations.control import workflows_of
+from quorate.app.workflows.operations.deadlock import record_method
+from quorate.errors import InvalidArgument, NoSuchRun, QuorateError
+
+__all__ = ["ScheduleKey", "define_schedules"]
+
+SLOTS: Final = 64
+IDLE_SECONDS: Final = 10.0
+HISTORY_MAX: Final = 10
+ERROR_MAX: Final = 200
+STARTS_MAX: Final = 8
+"""How many runs one step starts, and how many it asks."""
+ASK_SECONDS: Final = 0.5
+"""Short, because the reminders of other schedules may be waiting."""
+ASK_AGAIN_SECONDS: Final = 600.0
+"""While due times wait for a run, the schedule checks this often that the run exists."""
+REMINDER: Final = b"due"
+NO_RUN: Final = "its start was set aside or dropped"
+
+
+@contextlib.contextmanager
+def _refusing() -> Iterator[None]:
+    """Pass Quorate's errors to the caller unchanged, instead of as CallFailed."""
+    try:
+        yield
+    except QuorateError as error:
+        raise Refused(error) from None
+
+
+class ScheduleKey(Component[str]):
+    """The remote interface of one schedule. An instance has no state of its own."""
+
+    by_name = Index(StoredSchedule, lambda schedule: schedule.name)
+
+    table: Table
+    definitions: ClassVar[Mapping[str, Definition]] = {}
+    _activation: Activation = None  # type: ignore[assignment]
+
+    @read
+    async def look(self) -> StoredSchedule | None:
+        """Return the schedule, if it exists."""
+        with _refusing():
+            return await self.state.get(StoredSchedule, default=None)  # type: ignore[arg-type]
+
+    @call(idempotent=True)
+    async def set(self, terms: Terms) -> None:
+        """Create the schedule, or replace its terms."""
+        with _refusing():
+            await self._activation.state.key.slot.storage.formats.require_finalized("a schedule")
+            schedule = await self.look()
+            if schedule is None:
+                await self._step(StoredSchedule(self.key, terms, Record(self._now())))
+            elif schedule.terms != terms:
+                await self._step(msgspec.structs.replace(schedule, terms=terms))
+
+    @call(idempotent=True)
+    async def set_paused(self, paused: bool) -> None:
+        """Pause or resume the schedule."""
+        with _refusing():
+            record = (schedule := await self._require()).record
+            if paused != record.paused:
+                record.paused, record.after = paused, max(record.after, self._now())
+                await self._step(schedule)
+
+    @call(idempotent=True)
+    async def trigger(self) -> str | None:
+        """Add a run now. Returns its id, or None if it is skipped."""
+        with _refusing():
+            schedule = await self._require()
+            await self._ask_runs(schedule)
+            # The clock of a test stands still, and each run needs its own id.
+            schedule.triggered_us = max(round(self._now() * 1e6), schedule.triggered_us + 1)
+            moment = datetime(1970, 1, 1) + timedelta(microseconds=schedule.triggered_us)
+            id, record = f"{self.key}@{moment:%Y-%m-%dT%H:%M:%S.%f}Z by hand", schedule.record
+            trigger(record, id, _policy(schedule), self._now())
+            await self._step(schedule)
+            return id if any(run.id == id for run in record.active + record.waiting) else None
+
+    @call(idempotent=True)
+    async def delete(self) -> bool:
+        """Erase the schedule, and return whether it existed. The starts that it has sent are still delivered."""
+        with _refusing():
+            if exists := await self.look() is not None:
+                await self.state.erase()
+            return exists
+
+    @call(idempotent=True, retry=Retry(attempts=None))
+    @tolerates_duplicates
+    async def child_ended(self, incarnation: str, step: str, outcome: JournalEntry) -> None:
+        """Note the end of a run, and start the one that waits for it."""
+        schedule, id = await self.look(), step.removesuffix("#0")
+        if schedule is not None and id in schedule.started:
+            self._end(schedule, id, "" if outcome.error is None else outcome.error.message or outcome.error.kind)
+            with _refusing():
+                await self._step(schedule)
+
+    async def on_reminder(self, name: str) -> None:
+        """Start the runs that are due. Unlike an idempotent call, a reminder has to open its own transaction."""
+        if (schedule := await self.look()) is None:
+            return
+        await self._ask_runs(schedule)
+        state = self._activation.state
+        state.begin(current.get())
+        try:
+            await self._step(schedule)
+            state.commit()
+        except BaseException:
+            state.abort()
+            raise
+        await state.wait_until_durable()
+
+    def _now(self) -> float:
+        return self._activation.environment.runtime.clock.now()
+
+    async def _require(self) -> StoredSchedule:
+        if (schedule := await self.look()) is None:
+            raise InvalidArgument(f"there is no schedule {self.key!r}: create it with set(), or see list()")
+        return schedule
+
+    def _end(self, schedule: StoredSchedule, id: str, error: str) -> None:
+        del schedule.started[id]
+        settle(schedule.record, schedule.terms.policy, self._now(), {id: error[:ERROR_MAX]}, schedule.started.keys())
+
+    async def _ask_runs(self, schedule: StoredSchedule) -> None:
+        """Ask the runs that would hold up a start. An outcome may be on its way, or a run may never have started."""
+        is_delivered = not self._activation.state.key.latest.unsent
+
+        async def ask(id: str, workflow: Definition) -> None:
+            reference = workflow.reference(id, ASK_SECONDS)
+            try:
+                run = await reference.caller.call(reference, record_method(workflow.name), (), {})
+            except QuorateError as error:  # any other error leaves the run active
+                if isinstance(error, NoSuchRun):
+                    self._end(schedule, id, NO_RUN)
+            else:
+                if run.ended is not None:
+                    self._end(schedule, id, "" if run.status == "completed" else run.reason or run.status)
+
+        if schedule.terms.policy.overlap == "allow" and len(schedule.record.active) < WAITING_MAX:
+            return
+        runs = dict(itertools.islice(schedule.started.items(), STARTS_MAX))
+        for id, name in runs.items():
+            is_declared = name in self.definitions or name in workflows_of(self.table)
+            # The next start then waits in the outbox, where health shows it. One is enough.
+            if not is_declared and (is_delivered or name != schedule.terms.workflow):
+                self._end(schedule, id, f"no worker declares {name}")
+        if is_delivered:
+            known = [(id, self.definitions[name]) for id, name in runs.items() if name in self.definitions]
+            await asyncio.gather(*itertools.starmap(ask, known))
+
+    async def _step(self, schedule: StoredSchedule) -> None:
+        """Bring a schedule up to date, and store it. Must run in a transaction."""
+        state, terms, record, now = self._activation.state, schedule.terms, schedule.record, self._now()
+        rule, since = rule_of(terms.timing), self._activation.owned.state.since
+        begin, again = advance(record, self.key, rule, _policy(schedule), now, {}, schedule.started.keys(), since)
+        for run in begin[STARTS_MAX:]:
+            run.begun, again = False, now
+        for run in begin[:STARTS_MAX]:
+            schedule.started[run.id] = terms.workflow
+            parent = Parent(SCHEDULES, self.key.encode(), SCHEDULES, f"{run.id}#0", terms.options)
+            arguments = msgspec.msgpack.encode((parent, terms.arguments))
+            # The message names its workflow, so it waits in the outbox if this version of the program lacks that.
+            message = StoredMessage(new_message_id(), terms.workflow, run.id.encode(), "", "follow", arguments, now)
+            await state.send(message)
+        if schedule.started and not record.paused and (record.waiting or again == math.inf):
+            again = min(again, now + ASK_AGAIN_SECONDS)
+        del record.history[:-HISTORY_MAX]
+        await state.put(schedule)
+        await state.set_reminder(REMINDER, None if again == math.inf else min(again, now + FOREVER_SECONDS))
+
+
+def _policy(schedule: StoredSchedule) -> JobPolicy:
+    """Return the policy that applies now. Even ``overlap="allow"`` has a bound, because runs may never end."""
+    policy = schedule.terms.policy
+    if policy.overlap == "allow" and len(schedule.record.active) > WAITING_MAX:
+        return msgspec.structs.replace(policy, overlap="skip")
+    return policy
+
+
+def define_schedules(app: Declarer, definitions: Mapping[str, Definition]) -> Definition:
+    """Return the hidden component. ``definitions`` are all those of the app, and may still grow."""
+    cls = type(SCHEDULES, (ScheduleKey,), {"definitions": definitions})
+    return Definition(app, cls, Declaration("sharded", SLOTS), passivate=IDLE_SECONDS, is_internal=True)

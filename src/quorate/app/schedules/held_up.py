@@ -1,0 +1,35 @@
+"""Finds the schedules that stuck runs hold up, for the health of an app. Without a stuck run, it reads nothing."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, Final
+
+from quorate.app.health.status import WorkCount
+from quorate.app.schedules.records import SCHEDULES
+
+__all__ = ["find_held_up"]
+
+RUNS_MAX: Final = 1000
+"""How many stuck runs of a workflow are read, oldest first."""
+LOOKS_MAX: Final = 20
+"""How many schedules are read for each workflow."""
+NAMED_MAX: Final = 3
+
+
+async def find_held_up(definitions: Mapping[str, Any], stuck: Mapping[str, WorkCount | str]) -> dict[str, str]:
+    """Return a sentence for each workflow whose stuck runs keep schedules from starting further ones."""
+    sentences = {}
+    for workflow, pile in stuck.items():
+        if workflow not in definitions or isinstance(pile, str) or not pile.count:
+            continue
+        runs = definitions[workflow].cls.by_status.find("stuck", limit=RUNS_MAX)
+        ids, held_up = [id async for id, run in runs if run.parents and "@" in id], []
+        for id in ids[:LOOKS_MAX]:
+            async for name, schedule in definitions[SCHEDULES].cls.by_name.find(id.rpartition("@")[0]):
+                if id in schedule.started and schedule.terms.policy.overlap != "allow" and not schedule.record.paused:
+                    held_up.append(f"the schedule {name!r} waits for the stuck run {id!r} of {workflow}")
+        if held_up:
+            more = ", and so do others" if len(held_up) > NAMED_MAX else ""
+            sentences[workflow] = f"{', '.join(held_up[:NAMED_MAX])}{more}; resume or end that run"
+    return sentences

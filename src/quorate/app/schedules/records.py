@@ -1,0 +1,76 @@
+"""The stored form of a schedule, and its status as programs see it. Pure."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from datetime import datetime
+from typing import Any, Final
+
+import msgspec
+
+from quorate.app.core.records.slots import Timing
+from quorate.app.jobs.record import Ended, JobPolicy, Record
+from quorate.app.schedules.when import Cron, Every
+from quorate.app.workflows.journal.records import StartOptions, to_datetime
+
+__all__ = ["SCHEDULES", "ScheduleStatus", "StoredSchedule", "Terms", "status_of"]
+
+SCHEDULES: Final = "schedules"
+"""The name of the hidden component."""
+
+
+class Terms(msgspec.Struct, frozen=True):
+    """What ``set`` was given. ``arguments`` are those of the workflow's ``start``, encoded."""
+
+    timing: Timing
+    policy: JobPolicy
+    options: StartOptions
+    workflow: str
+    arguments: bytes
+
+
+class StoredSchedule(msgspec.Struct, omit_defaults=True):
+    """The value of a schedule's key."""
+
+    name: str
+    terms: Terms
+    record: Record
+    started: dict[str, str] = {}
+    """The workflow of each run that was started and has not ended. ``set`` may have replaced it in the terms."""
+    triggered_us: int = 0
+    """The time in the id of the last triggered run."""
+
+
+@dataclass(frozen=True)
+class ScheduleStatus:
+    """A schedule, as ``get`` and ``list`` return it.
+
+    * ``name``, ``when``: as they were passed to ``set``.
+    * ``target``, ``input``: the name of the workflow or task, and its input as plain data.
+    * ``paused``, ``next_due``: whether it is paused, and otherwise its next due time.
+    * ``active``, ``waiting``: the ids of the runs that have started and not ended, and of those that will start.
+    * ``history``: the last ten runs that have ended or were skipped, oldest first.
+    """
+
+    name: str
+    when: Cron | Every
+    target: str
+    input: Any
+    paused: bool
+    next_due: datetime | None
+    active: tuple[str, ...]
+    waiting: tuple[str, ...]
+    history: tuple[Ended, ...]
+
+
+def status_of(stored: StoredSchedule) -> ScheduleStatus:
+    """Return the status that a stored schedule shows."""
+    terms, record, timing, policy = stored.terms, stored.record, stored.terms.timing, stored.terms.policy
+    options: dict[str, Any] = {"missed": policy.missed, "overlap": policy.overlap, "jitter": policy.jitter}
+    options |= {"group": terms.options.group or None, "priority": terms.options.priority or 0}
+    when = Cron(timing.cron, tz=timing.tz, **options) if timing.cron else Every(timing.seconds, **options)
+    return ScheduleStatus(
+        stored.name, when, terms.workflow, msgspec.msgpack.decode(terms.arguments)[0], record.paused,
+        None if record.paused or record.next_due is None else to_datetime(record.next_due), tuple(stored.started),
+        tuple(run.id for run in record.active + record.waiting if not run.begun), tuple(record.history),
+    )  # fmt: skip

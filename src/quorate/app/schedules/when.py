@@ -1,0 +1,77 @@
+"""``q.Cron`` and ``q.Every``: when a schedule starts its runs, and with which options. Pure."""
+
+from __future__ import annotations
+
+import functools
+from dataclasses import dataclass, field
+from typing import Final, final
+
+from quorate.app.core.durations import Duration
+from quorate.app.core.records.slots import Timing
+from quorate.app.jobs import schedule as rules
+from quorate.app.jobs.record import JobPolicy, Missed, Overlap, create_policy
+from quorate.app.limits.records import check_group, check_priority
+from quorate.errors import ConfigError, InvalidArgument
+
+__all__ = ["Cron", "Every", "rule_of"]
+
+rule_of: Final = functools.lru_cache(maxsize=1024)(rules.schedule_of)
+"""Returns the due times of a stored timing. Many schedules share an expression."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class _When:
+    missed: Missed = "once"
+    overlap: Overlap = "skip"
+    jitter: Duration = 0.0
+    group: str | None = None
+    priority: int = 0
+    _timing: Timing = field(init=False, repr=False, compare=False)
+    _policy: JobPolicy = field(init=False, repr=False, compare=False)
+
+    def __post_init__(self) -> None:
+        check_group(self.group)
+        check_priority(self.priority)
+        try:
+            timing, policy = self._rule().timing, create_policy(self.missed, self.overlap, 0, self.jitter)
+        except ConfigError as error:  # unlike those of a job, these values may come from the program's own users
+            raise InvalidArgument(str(error)) from None
+        vars(self).update(_timing=timing, _policy=policy, jitter=policy.jitter)
+
+    def _rule(self) -> rules.Schedule:
+        raise NotImplementedError
+
+    def __str__(self) -> str:
+        return rule_of(self._timing).describe()
+
+
+@final
+@dataclass(frozen=True)
+class Cron(_When):
+    """Due times by a cron expression: ``q.Cron("0 7 * * *", tz="Europe/Berlin")``. ``str()`` says them in words.
+
+    ``expression``, ``tz``, ``missed``, ``overlap`` and ``jitter`` are as in :meth:`App.cron`. Each run is started with
+    ``group`` and ``priority``. Raises InvalidArgument.
+    """
+
+    expression: str
+    tz: str = field(default="UTC", kw_only=True)
+
+    def _rule(self) -> rules.Schedule:
+        return rules.Cron(self.expression, self.tz)
+
+
+@final
+@dataclass(frozen=True)
+class Every(_When):
+    """Due times at an interval of ``seconds``, counted from 1970: ``q.Every(timedelta(hours=1))`` is due on the hour.
+
+    ``missed``, ``overlap``, ``jitter``, ``group`` and ``priority`` are as in :class:`Cron`. Raises InvalidArgument.
+    """
+
+    seconds: Duration
+
+    def _rule(self) -> rules.Schedule:
+        rule = rules.Every(self.seconds)
+        vars(self)["seconds"] = rule.seconds
+        return rule
