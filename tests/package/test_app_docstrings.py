@@ -14,7 +14,7 @@ from quorate.app.model.state import State, StateMap
 from quorate.app.sync import SyncRunning
 from quorate.testing import apps
 
-RETURNED = [BoundIndex, State, StateMap, SyncRunning, apps.AppRig, apps.ManualClock]
+RETURNED = [BoundIndex, q.Schedules, State, StateMap, SyncRunning, apps.AppRig, apps.ManualClock]
 """Classes whose instances users get from the public ones."""
 NOT_CONSTRUCTED = [q.Component, q.Limit, q.Listing, q.Running, q.WorkflowHandle, q.StateStore, q.IndexStore, *RETURNED]
 """Classes that only Quorate instantiates, or that are only base classes."""

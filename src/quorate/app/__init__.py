@@ -40,6 +40,9 @@ from quorate.app.model.methods import call, cast, read, stream
 from quorate.app.model.retry import GiveUp, Retry, RetryAfter
 from quorate.app.model.search import IndexNotReady
 from quorate.app.running import Running
+from quorate.app.schedules.client import Schedules
+from quorate.app.schedules.records import ScheduleStatus
+from quorate.app.schedules.when import Cron, Every
 from quorate.app.state.store import IndexStore, StateStore
 from quorate.app.workflows.handle import Signal, WorkflowHandle
 from quorate.app.workflows.journal.records import WorkflowStatus
@@ -55,6 +58,8 @@ __all__ = [
     "CallInfo",
     "Canceled",
     "Component",
+    "Cron",
+    "Every",
     "Feed",
     "GiveUp",
     "HttpCall",
@@ -74,6 +79,8 @@ __all__ = [
     "Run",
     "RunEnded",
     "Running",
+    "ScheduleStatus",
+    "Schedules",
     "Signal",
     "StateStore",
     "StepFailed",

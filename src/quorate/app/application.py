@@ -35,6 +35,8 @@ from quorate.app.model.topics import Subscription
 from quorate.app.placement.certificates import replace_certificate
 from quorate.app.placement.table import Worker
 from quorate.app.running import Running, Target, WorkerOptions, check_labels
+from quorate.app.schedules.client import Schedules
+from quorate.app.schedules.component import define_schedules
 from quorate.app.state.store import StateStore
 from quorate.app.sync import SyncRunning
 from quorate.app.workflows.definition import define_workflow
@@ -100,6 +102,7 @@ class App:
         self.subscriptions: list[Subscription] = []
         self.jobs: dict[str, Job] = {}
         self.limits: dict[str, Limit] = {}
+        self._schedules: Schedules | None = None
         self.lifespans: list[Lifespan] = []
         self.extensions = Extensions()
         self._statistics = CallStatistics()
@@ -418,6 +421,19 @@ class App:
             return function
 
         return decorate
+
+    def schedules(self) -> Schedules:
+        """Declare that the app has schedules, which start tasks and workflows and are made at run time.
+
+        Call this before the workers start, as at the top level of the module. Later calls return the same object.
+        Raises ConfigError if the app is running already, or has a component called ``schedules``.
+        """
+        if self._schedules is None:
+            if self._running:
+                raise ConfigError(f"the app {self.name} is running without schedules: call app.schedules() before")
+            self._define(definition := define_schedules(self._declarer, self.definitions))
+            self._schedules = Schedules(definition)
+        return self._schedules
 
     async def trigger(self, job: str) -> str:
         """Run a job now, in addition to its schedule, and return the id of the run.

@@ -54,7 +54,7 @@ from quorate.app.placement.finalizer import Finalizer
 from quorate.app.placement.formats import FormatGuard
 from quorate.app.placement.membership import Membership
 from quorate.app.placement.signals import DeclaredSignals
-from quorate.app.placement.table import NEWEST_FORMAT, RUNS_FORMAT, SECRET, Worker, for_catalog
+from quorate.app.placement.table import NEWEST_FORMAT, RUNS_FORMAT, SECRET, Table, Worker, for_catalog
 from quorate.app.placement.watcher import TableWatcher
 from quorate.app.runtime.endpoint import Endpoint, Recipients, RemoteEndpoint
 from quorate.app.runtime.environment import Environment
@@ -62,6 +62,8 @@ from quorate.app.runtime.host import Host
 from quorate.app.runtime.tasks import Tasks
 from quorate.app.runtime.topics import Topics
 from quorate.app.runtime.watchdog import Watchdog
+from quorate.app.schedules.client import Schedules
+from quorate.app.schedules.held_up import find_held_up
 from quorate.app.state.key import Storage
 from quorate.app.state.store import StateStore
 from quorate.app.stats.problems import PROBLEMS, Problems
@@ -96,6 +98,7 @@ class Blueprint(Protocol):
     limits: dict[str, Limit]
     lifespans: list[Lifespan]
     _declarer: Declarer
+    _schedules: Schedules | None
     _running: list[Running]
 
 
@@ -247,7 +250,7 @@ class Running:
             self.resources.add({JobScheduler: self.scheduler})
         self.limit_clients = clients = LimitClients(host, self.caller, self.watcher, lambda: self.name)
         stack.enter_context(open_clients(clients, self.app.limits))
-        self.resources.add({LimitClients: clients})
+        self.resources.add({LimitClients: clients, Table: table})
         if programs := programs_of(definitions):
             self.engine = Engine(
                 host,
@@ -267,6 +270,8 @@ class Running:
         runtime = host.environment.runtime
         self.monitor = monitor = HealthMonitor(host, self.watcher, lambda: count_stuck_runs(table, runtime))
         monitor.limits = clients.loads
+        if self.app._schedules:
+            monitor.find_held_up = functools.partial(find_held_up, definitions)
         if self.engine is not None:
             monitor.recent_failures = self.engine.recent_failures
             monitor.find_deadlocks = functools.partial(find_deadlocks, self.engine)
@@ -357,7 +362,7 @@ class Running:
         if self.deployment is not None:
             self.deployment.start(self.name)
             stack.push_async_callback(self.deployment.stop)
-        if self.app.limits or any(program.outputs for program in programs):
+        if self.app.limits or self.app._schedules or any(program.outputs for program in programs):
             await guard.finalize(RUNS_FORMAT)
         stack.callback(tasks.repeat(finalizer.update, after=await finalizer.update(), wake=finalizer.changed).cancel)
         await stack.enter_context(closing(self.expiry)).start()

@@ -110,8 +110,9 @@ class HealthMonitor:
         """Returns the runs that this worker's code would leave stuck. A worker that checks its runs replaces it."""
         self.recent_failures: Callable[[], tuple[dict[str, RecentCalls], ...]] = lambda: ({}, {})
         self.find_deadlocks: Callable[[], Awaitable[dict[str, str]]] | None = None
+        self.find_held_up: Callable[[Mapping[str, WorkCount | str]], Awaitable[dict[str, str]]] | None = None
         self.limits: Callable[[], dict[str, LimitLoad]] = dict
-        """A worker with workflows or limits replaces these three; see :class:`Report`."""
+        """A worker with workflows, limits or schedules replaces these four; see :class:`Report`."""
         self.growth: StoreGrowth | None = None
         """Set if the app keeps its state in the cluster."""
         self._count_stuck_runs = count_stuck_runs
@@ -231,7 +232,9 @@ class HealthMonitor:
             backlog = await self._counter.count()
             stuck = await self._count_stuck_runs()
             deadlocks = {} if self.find_deadlocks is None else await self.find_deadlocks()
+            held_up = {} if self.find_held_up is None else await self.find_held_up(stuck)
             for component, piles in backlog.items():
+                piles.held_up = held_up.get(component, "")
                 piles.stuck, piles.deadlock = stuck.get(component), deadlocks.get(component, "")
             self._backlog, self._backlog_error = backlog, ""
         except Exception as error:

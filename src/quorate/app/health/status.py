@@ -33,7 +33,7 @@ _STATUS_OF: Final = {
     **dict.fromkeys(("no_worker", "cut_off", "unreachable", "calls_failing", "keys_unhealthy"), "needs attention"),
     **dict.fromkeys(("messages_waiting", "messages_set_aside", "reminders_overdue"), "needs attention"),
     **dict.fromkeys(("runs_stuck", "runs_would_be_stuck", "store_filling"), "needs attention"),
-    **dict.fromkeys(("steps_failing", "runs_failing", "limit_deadlock"), "needs attention"),
+    **dict.fromkeys(("steps_failing", "runs_failing", "limit_deadlock", "schedule_held_up"), "needs attention"),
     "unknown": "unknown",
 }
 
@@ -57,6 +57,8 @@ class Backlog(msgspec.Struct):
     """For a workflow: its stuck runs, or why they are not known."""
     deadlock: str = ""
     """For a limit: why some of its queued runs can never begin."""
+    held_up: str = ""
+    """For a workflow: the schedules that its stuck runs hold up."""
 
     def piles(self) -> dict[str, WorkCount]:
         """Return the piles that are known, by kind."""
@@ -268,6 +270,8 @@ def _judge_backlog(backlog: Mapping[str, Backlog]) -> Iterator[Reason]:
             yield Reason("reminders_overdue", component, _describe(component, piles.overdue, "overdue reminder"))
         if piles.deadlock:
             yield Reason("limit_deadlock", component, piles.deadlock)
+        if piles.held_up:
+            yield Reason("schedule_held_up", component, piles.held_up)
         if isinstance(piles.stuck, str):
             yield Reason("unknown", component, f"the stuck runs of {component} are unknown: {piles.stuck}")
         elif piles.stuck is not None and piles.stuck.count:

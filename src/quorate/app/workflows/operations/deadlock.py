@@ -22,7 +22,7 @@ from quorate.app.values.codec import Codec
 from quorate.app.workflows.attempts.engine import Engine
 from quorate.errors import QuorateError
 
-__all__ = ["find_deadlock", "find_deadlocks"]
+__all__ = ["find_deadlock", "find_deadlocks", "record_method"]
 
 SEARCH_SECONDS: Final = 2.0
 ASK_SECONDS: Final = 2.0
@@ -31,7 +31,7 @@ ASKS_MAX: Final = 1000
 
 
 @functools.cache
-def _record_method(workflow: str) -> Method:
+def record_method(workflow: str) -> Method:
     """Return the stream ``record`` as a read. Unlike a read, it does not wait for a status that is asking."""
 
     async def record() -> RunRecord:
@@ -70,7 +70,7 @@ class DeadlockFinder:
             raise LookupError("the search is too long")
         definition = self._definitions[component]
         reference = self._caller.reference(definition, key, definition.slot_of(key), ASK_SECONDS)
-        chosen = _record_method(component) if method == "record" else definition.methods[method]
+        chosen = record_method(component) if method == "record" else definition.methods[method]
         return await self._caller.call(reference, chosen, arguments, {})
 
     async def _are_blocked(self, holders: list[str]) -> bool:

@@ -9,7 +9,7 @@ import importlib
 
 import click
 
-from quorate.cli.commands.app import call, finalize, find, jobs, limits, run, runs
+from quorate.cli.commands.app import call, finalize, find, jobs, limits, run, runs, schedules
 from quorate.cli.commands.app.erase import ERASE_COMMANDS
 from quorate.cli.commands.app.placement import PLACEMENT_COMMANDS
 from quorate.cli.commands.app.state import STATE_COMMANDS
@@ -24,6 +24,7 @@ __all__ = ["app"]
         run.run,
         call.call,
         jobs.jobs,
+        schedules.schedules,
         runs.runs,
         limits.limits,
         *PLACEMENT_COMMANDS,
