@@ -1,0 +1,128 @@
+"""Schedules in a story: their part of the program, their requests, and how a seed draws them.
+
+Every schedule starts the workflow ``Tick``, which only takes time. ``laws/due_times.py`` judges its runs.
+"""
+
+import dataclasses
+import math
+import random
+
+import quorate.app as q
+from simulator.library import Declined
+from simulator.story import Event, Story
+
+SEEDS = range(400, 500, 5)
+"""The seeds of the default tests that have schedules. From the first of them on, every fifth seed has some."""
+COMPONENTS = ("schedules", "Tick")
+ACTIONS = {"set": 3, "delete": 2, "pause": 1, "resume": 2, "trigger": 2, "get": 0.5, "list": 0.5}
+
+# The program
+
+
+@dataclasses.dataclass
+class Work:
+    seconds: float
+    fails: bool
+
+
+def declare(app, retention=0.5):
+    """Return the names that the program gains. The retention is short, so that a second start makes a second run."""
+
+    @app.workflow(slots=2, retention=retention)
+    class Tick(q.Workflow[Work, None]):
+        async def run(self, work: Work) -> None:
+            await self.sleep(work.seconds)
+            if work.fails:
+                raise Declined("today")
+
+    return {"schedules": app.schedules(), "Tick": Tick}
+
+
+async def request(
+    names, how="set", name="s", every=2, is_cron=False, missed="once", overlap="skip", jitter=0, seconds=0, fails=False
+):
+    """Call the method ``how`` of the schedules. A run takes ``seconds``."""
+    schedules = names["schedules"]
+    if how == "list":
+        return [one.name async for one in schedules.list(prefix=name)]
+    if how == "get":
+        return (status := await schedules.get(name)) and status.active
+    if how != "set":
+        methods = (schedules.delete, schedules.pause, schedules.resume, schedules.trigger)
+        return await next(method for method in methods if method.__name__ == how)(name)
+    options = {"missed": missed, "overlap": overlap, "jitter": jitter, "group": name, "priority": 1}
+    when = q.Cron(f"*/{every} * * * * *", tz="Asia/Tokyo", **options) if is_cron else q.Every(every, **options)
+    return await schedules.set(name, when, names["Tick"], Work(seconds, fails))
+
+
+# The rows
+
+
+@dataclasses.dataclass
+class Tick:
+    """One run, with the times at which its start and its end were stored."""
+
+    id: str
+    started: float
+    since: float
+    until: float = math.inf
+
+    @property
+    def name(self):
+        return self.id.rpartition("@")[0]
+
+
+class Rows:
+    """Follows the stored schedules and their runs."""
+
+    def __init__(self, world):
+        self.runs = {}
+        self.names = set()
+        """Of the schedules that exist."""
+        self.due_until = math.inf
+        """The beginning of the calm. The due times before it are awaited, and then all schedules are deleted."""
+        self._world = world
+
+    def follow(self, component, key, value, process):
+        if component == "schedules":
+            (self.names.add if value else self.names.discard)(key)
+        elif value:
+            if (run := self.runs.get((key, value["started"]))) is None:
+                run = self.runs[key, value["started"]] = Tick(key, value["started"], self._world.now)
+                self._world.note(f"starts {key}", process)
+            if value.get("ended") and run.until == math.inf:
+                run.until = self._world.now
+                self._world.note(f"ends {key}", process)
+
+
+# The seeds
+
+
+def add_to(story):
+    """Return a story with schedules beside all that it has. Their dice are their own."""
+    dice, events = random.Random(f"schedules {story.seed}"), list(story.events)
+    sleeps = any(event.action == "pass_hours" for event in events)  # catching up would take thousands of runs
+
+    def draw(at, how, name):
+        options = {"via": dice.randrange(3)} if dice.random() < 0.2 else {}
+        if how == "set":
+            options |= {
+                "every": dice.choice([1, 2, 3]), "is_cron": dice.random() < 0.3, "jitter": dice.choice([0, 0, 0.7]),
+                "missed": dice.choice(["once", "skip", *["all"] * 2 * (not sleeps)]),
+                "overlap": dice.choice(["skip", "queue", "allow"]), "seconds": dice.choice([0, 0, 0.4, 2.5]),
+                "fails": dice.random() < 0.2,
+            }  # fmt: skip
+        return Event(round(at, 2), "schedule", how=how, name=name, **options)
+
+    for name in ("s", "t")[: dice.choice([1, 2])]:
+        events.append(draw(dice.uniform(0, 1), "set", name))
+        for how in dice.choices(list(ACTIONS), list(ACTIONS.values()), k=dice.choice([0, 1, 3, 6])):
+            events.append(draw(dice.uniform(1, story.seconds), how, name))
+        for _ in range(dice.choice([0, 1, 3])):
+            at, key = round(dice.uniform(0, story.seconds), 2), dice.choice([f"schedules/{name}", f"Tick/{name}"])
+            fate = dice.choice(["refused", "failed", "lost", "unanswered", "overtaken"])
+            spoil, kill = Event(at, "spoil", cue="commit", of=key, fate=fate), Event(at, "kill", cue="landed", of=key)
+            events.append(dice.choice([spoil, spoil, kill]))
+    settings = {"schedules": {"retention": dice.choice([0.01, 0.5, 3000])}}
+    settings["knobs"] = story.knobs | {"schedules.component.SLOTS": 2, "schedules.component.IDLE_SECONDS": 0.5}
+    return Story(story.workflows, sorted(events, key=lambda event: event.at), **story.settings | settings)
