@@ -15,6 +15,7 @@ from quorate.app.admin.requests import Erase, Settle
 from quorate.app.admin.runs import control_runs
 from quorate.app.admin.state import address_of
 from quorate.errors import QuorateError
+from simulator import schedules
 from simulator.library import Declined
 from simulator.program import SHARED_ID, SHARED_INPUT
 
@@ -138,6 +139,9 @@ class Caller:
     async def list_runs(self, workflow, status=None, group=None):
         runs = self._names["app"].runs(self._names[workflow], status=status, group=group)
         return sorted([(run.id, run.status) async for run in runs])
+
+    async def schedule(self, **options):
+        return await schedules.request(self._names, **options) if "schedules" in self._names else None
 
     # Operators
 

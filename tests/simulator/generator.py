@@ -7,6 +7,7 @@
          └────────▶ plot.py ────────▶ the events ────┘
 """
 
+from simulator import schedules
 from simulator.features import FAULTS, LONG_SECONDS, Features
 from simulator.idioms import IDIOMS, Draft
 from simulator.plot import Plot
@@ -47,7 +48,8 @@ def generate(seed):
     for event in events:
         if event.action == "resume" and features.has("deadline", 0.3):
             event.options["deadline"] = features.duration()
-    return Story(workflows, sorted(events, key=lambda event: event.at), **settings)
+    story = Story(workflows, sorted(events, key=lambda event: event.at), **settings)
+    return schedules.add_to(story) if seed >= schedules.SEEDS.start and not seed % schedules.SEEDS.step else story
 
 
 def _draw_world(features):

@@ -16,6 +16,8 @@ import types
 
 import msgspec
 
+from simulator import schedules
+
 TOKEN = re.compile(r"\[[a-z]\w*\.\d+\]")
 _TOKEN_BYTES = re.compile(TOKEN.pattern.encode())
 _decode = msgspec.msgpack.decode
@@ -127,6 +129,7 @@ class Ledger:
         self.failed_messages = []
         """The time, the receiver and the method of each stored failure of a message."""
         self.values = {}
+        self.schedules = schedules.Rows(world)
         self._world = world
         self._workflows = workflows
         self._open = {}
@@ -161,6 +164,8 @@ class Ledger:
         for (component, key), rows in keys.items():
             if component in self._workflows and key:
                 self._follow_run(component, key.decode(), rows, process, sent_at)
+            elif component in schedules.COMPONENTS:
+                self.schedules.follow(component, key.decode(), _read_head(rows).value, process)
             elif not component.startswith("limit:") and component not in self._workflows:
                 self._follow_value(f"{component}/{key.decode()}", rows, process)
             world.on_cue("landed", f"{component}/{key.decode()}", process)

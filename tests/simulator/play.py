@@ -11,12 +11,13 @@ While the world calms down, nobody sends a request: stored work has to move by i
 import collections
 import dataclasses
 import hashlib
+import math
 import sys
 import warnings
 
 from simulator import callers, laws, seam, shortcuts, spelling
 from simulator.faults import Faults
-from simulator.laws import audit, leftovers, progress
+from simulator.laws import audit, due_times, leftovers, progress
 from simulator.laws.judge import Judge, Violation
 from simulator.stage import Stage
 from simulator.world import BOOT
@@ -58,6 +59,7 @@ def play(story):
     transcript = [(round(time - director.began, 6), name, text) for time, name, text in stage.world.transcript]
     counts = collections.Counter(write.status for life in stage.ledger.lives for write in life.writes[-1:])
     counts |= {"attempts": len(stage.witness.attempts), "effects": len(stage.ledger.effects)}
+    counts |= {"scheduled runs": len(stage.ledger.schedules.runs)}
     counts |= {"troubles": len(stage.troubles), "passes": stage.world.passes}
     return Verdict(violations, transcript, director.missed, dict(counts))
 
@@ -148,7 +150,24 @@ class Director:
             120.0,
         )
         world.note("it is calm")
-        return self._await_progress()
+        return self._end_schedules() or self._await_progress()
+
+    def _end_schedules(self):
+        """Wait for the runs of the due times so far, and delete the schedules, which would never come to rest."""
+        if self.story.schedules is None:
+            return []
+        rows, requests = self.stage.ledger.schedules, self.stage.requests
+        rows.due_until = self.world.now
+        violations = self._until_gone(lambda: due_times.find_missing_runs(self.judge), 4 * PROGRESS_SECONDS)
+
+        def delete_all():
+            for name in sorted(rows.names):
+                callers.submit(self.stage, "schedule", how="delete", name=name)
+            asked = (one for one in requests if one.action == "schedule" and not one.process.is_dead)
+            is_open = any(one.ended == math.inf for one in asked)
+            return [Violation("progress", "a schedule can be deleted", "one is left")] * is_open
+
+        return violations or self._until_gone(delete_all, PROGRESS_SECONDS)
 
     def _await_progress(self):
         violations = self._until_gone(lambda: progress.find_due_work(self.judge), PROGRESS_SECONDS)

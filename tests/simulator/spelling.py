@@ -2,6 +2,7 @@
 
 import inspect
 
+from simulator import schedules
 from simulator.accounts import declare_accounts
 from simulator.callers import Caller
 from simulator.faults import FATES, Faults
@@ -63,6 +64,9 @@ def _check_event(story, event):
     actions = {name: one for cls in (Caller, Faults) for name, one in vars(cls).items() if not name.startswith("_")}
     _expect("action", [event.action], actions)
     options, names = event.options, inspect.getfullargspec(actions[event.action]).args[1:]
+    if event.action == "schedule":
+        names = inspect.getfullargspec(schedules.request).args[1:]
+        _expect("method of schedules", [options.get("how", "set")], schedules.ACTIONS)
     _expect(f"option of {event.action}", options, [*names, *TIMING, *["via"] * hasattr(Caller, event.action)])
     if "cue" in options:
         _expect("cue", [options["cue"]], CUES)

@@ -11,7 +11,7 @@ import math
 import quorate.app as q
 from quorate.app.admin.connection import open_admin
 from quorate.errors import QuorateError
-from simulator import library, seam, shortcuts
+from simulator import library, schedules, seam, shortcuts
 from simulator.accounts import declare_accounts
 from simulator.cluster import Cluster
 from simulator.database import Database, Store
@@ -119,6 +119,8 @@ class Stage:
                 "declare_accounts": functools.partial(declare_accounts, witness, names),
             }  # fmt: skip
             names |= self.program.execute(version, library.NAMES | given)
+            if self.story.schedules is not None:
+                names |= schedules.declare(app, **self.story.schedules)
         return self._names[version]
 
     # Processes

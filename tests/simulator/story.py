@@ -18,6 +18,7 @@ SETTINGS = {
     "pool": None,  # the bounds of the limit for steps, and the versions "since", "until" and "rate_since"
     "gate": None,  # the same for runs
     "accounts": None,  # the options of the components; None leaves them out
+    "schedules": None,  # the options of schedules.declare(); None leaves them out
     "uses_pydantic": False,  # whether the input is a pydantic model with a generated field
     "value_max": 1 << 20,  # of the database
     "is_observed": False,  # whether the app has middleware and metrics

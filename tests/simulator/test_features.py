@@ -7,11 +7,11 @@ from pathlib import Path
 import quorate.app as q
 from quorate.app.model.index import BoundIndex
 from quorate.app.model.state import State, StateMap
-from simulator import callers, faults, search
+from simulator import callers, faults, schedules, search
 from simulator.generator import generate
 from simulator.program import Program
 
-WRITTEN_ONCE = ("accounts.py", "callers.py", "stage.py", "witness.py")
+WRITTEN_ONCE = ("accounts.py", "callers.py", "schedules.py", "stage.py", "witness.py")
 """The parts of every program that are not generated text."""
 NOT_GENERATED = {
     "needs a thread": "wait App.connect_sync",
@@ -24,7 +24,7 @@ NOT_GENERATED = {
     ),
     "only decides or says where a slot is": (
         "App.run(node) App.run(zone) App.run(weight) App.run(labels) App.sharded(where) App.workflow(where) "
-        "Component.at(node)"
+        "App.run(dedicated) Component.at(node)"
     ),
     "only supplies or converts values": "App.codec App.settings App.lifespan App.run(provide) Component.upgrade",
     "exports to another library what statistics() and middleware, which are generated, also get": (
@@ -34,7 +34,7 @@ NOT_GENERATED = {
     "stores nothing": "App.sharded(state) Running.health",
     "is fixed, because the laws' bounds follow from it": "App.run(ttl)",
 }
-SAME_NAME_AS_ANOTHER = ("App.every", "App.pause", "App.resume", "App.record", "Running.health", "wait")
+SAME_NAME_AS_ANOTHER = ("App.every", "App.pause", "App.resume", "App.record", "App.trigger", "Running.health", "wait")
 """Stories use these names, but for a method of another class."""
 INTERNAL = {"WorkflowStatus": ("of", "for_any_caller"), "Retry": ("pause_after",), "Running": ("provide",)}
 """Quorate calls these itself."""
@@ -96,7 +96,7 @@ def test_each_feature_is_generated_or_has_a_reason():
 
 def test_each_request_and_each_fault_is_generated():
     actions = {name for cls in (callers.Caller, faults.Faults) for name in vars(cls) if not name.startswith("_")}
-    stories = [generate(seed) for seed in search.GATE_SEEDS]
+    stories = [generate(seed) for seed in (*search.GATE_SEEDS, *schedules.SEEDS)]
     assert actions - {event.action for story in stories for event in story.events} == {"search", "finish_deployment"}
     kinds = {name.removeprefix("_write_") for name in vars(Program) if name.startswith("_write_")}
     unused = kinds - {node.kind for story in stories for node in story.nodes()}

@@ -6,16 +6,17 @@
                    judge the whole history, when the story is over
     progress.py    finds the work that is due while it is calm, and the runs that are stuck without a reason
     audit.py       sets status, listings, health and limits against the rows, for *truth* and *permits*
+    due_times.py   judges the runs of schedules
     leftovers.py   looks for what stays after the last erasure
     placement.py   follows the claims and plans on which all of this rests
 """
 
-from simulator.laws import cancel, durable_first, once, permits, progress, readers, same_story, time, truth
+from simulator.laws import cancel, due_times, durable_first, once, permits, progress, readers, same_story, time, truth
 from simulator.laws.judge import Violation
 
 
 def check_history(judge):
-    laws = (same_story, progress, once, durable_first, cancel, time, permits, readers, truth)
+    laws = (same_story, progress, once, durable_first, cancel, time, permits, readers, truth, due_times)
     violations = [violation for law in laws for violation in law.check(judge)]
     judge.stage.placement.check_sessions()
     violations += judge.stage.placement.violations
