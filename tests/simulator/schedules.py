@@ -116,8 +116,8 @@ def add_to(story):
 
     for name in ("s", "t")[: dice.choice([1, 2])]:
         events.append(draw(dice.uniform(0, 1), "set", name))
-        for how in dice.choices(list(ACTIONS), list(ACTIONS.values()), k=dice.choice([0, 1, 3, 6])):
-            events.append(draw(dice.uniform(1, story.seconds), how, name))
+        hows = dice.choices(list(ACTIONS), list(ACTIONS.values()), k=dice.choice([0, 1, 3, 6]))
+        events += [draw(dice.uniform(1, story.seconds), how, name) for how in hows]
         for _ in range(dice.choice([0, 1, 3])):
             at, key = round(dice.uniform(0, story.seconds), 2), dice.choice([f"schedules/{name}", f"Tick/{name}"])
             fate = dice.choice(["refused", "failed", "lost", "unanswered", "overtaken"])
