@@ -250,7 +250,9 @@ class Running:
             self.resources.add({JobScheduler: self.scheduler})
         self.limit_clients = clients = LimitClients(host, self.caller, self.watcher, lambda: self.name)
         stack.enter_context(open_clients(clients, self.app.limits))
-        self.resources.add({LimitClients: clients, Table: table})
+        self.resources.add({LimitClients: clients})
+        if self.app._schedules:
+            self.resources.add({Table: table})
         if programs := programs_of(definitions):
             self.engine = Engine(
                 host,

@@ -76,7 +76,7 @@ class ScheduleKey(Component[str]):
     async def look(self) -> StoredSchedule | None:
         """Return the schedule, if it exists."""
         with _refusing():
-            return await self.state.get(StoredSchedule, default=None)  # type: ignore[arg-type]
+            return await self.state.get(StoredSchedule, default=None)
 
     @call(idempotent=True)
     async def set(self, terms: Terms) -> None:
@@ -135,8 +135,9 @@ class ScheduleKey(Component[str]):
         if (schedule := await self.look()) is None:
             return
         await self._ask_runs(schedule)
-        state = self._activation.state
-        state.begin(current.get())
+        state, context = self._activation.state, current.get()
+        assert context is not None, "a reminder is an invocation"
+        state.begin(context)
         try:
             await self._step(schedule)
             state.commit()
