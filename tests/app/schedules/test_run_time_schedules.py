@@ -81,6 +81,47 @@ async def test_each_due_time_starts_a_run_with_the_name_and_the_time_as_its_id(w
     assert [(run.id, run.outcome) for run in status.history] == [(run_id(1), "done"), (run_id(2), "done")]
 
 
+@in_world
+async def test_task_gets_its_arguments_even_with_the_names_of_those_of_set(world, schedules):
+    await schedules.set("a", MINUTE, world.greet, name="anna", when="now", target=2)
+    await world.advance(60)
+    assert world.begun == [("anna now 2", "00:01:00")]
+    assert (await world.greet.at(run_id(1)).status()).status == "completed"
+    assert ((status := await schedules.get("a")).target, status.input) == ("greet", ["anna", "now", 2])
+
+
+def test_workflows_components_and_plain_tasks_can_make_schedules():
+    world = World()
+    app, schedules = world.app, world.schedules
+
+    @app.workflow(slots=1)
+    class SignUp(q.Workflow[str, str]):
+        async def run(self, name: str) -> str:
+            await schedules.set(name, q.Cron("* * * * *"), world.greet, name)
+            return (await schedules.get(name)).target
+
+    @app.sharded(slots=1)
+    class Tenant(q.Component[str]):
+        @q.call(idempotent=True)
+        async def sign_up(self) -> None:
+            await schedules.set(self.key, MINUTE, world.greet, self.key)
+
+    @app.task(slots=1)
+    def sign_up(name: str) -> list[str]:
+        q.wait(schedules.set(name, MINUTE, world.greet, name))
+        return [one.name for one in schedules.list()]
+
+    async def main():
+        async with world.run(replay=True):
+            assert await SignUp.at("a").execute("a", timeout=PATIENCE) == "greet"
+            await Tenant.at("b").sign_up()
+            assert await sign_up.execute("c") == ["a", "b", "c"]
+            await world.advance(60)
+            assert world.times == ["00:01:00"] * 3
+
+    asyncio.run(main())
+
+
 @in_world(start=datetime(2030, 3, 29, 12, tzinfo=timezone.utc))
 async def test_time_that_summer_time_skips_is_due_at_the_change(world, schedules):
     await schedules.set("a", q.Cron("30 2 * * *", tz="Europe/Berlin"), world.Digest, "x")
@@ -281,6 +322,8 @@ async def test_bad_input_is_refused_and_stores_nothing(world, schedules):
         (("a", "* * * * *", world.Digest, "x"), "expected q.Cron"),
         *[(("a", MINUTE, target, "x"), "invalid target") for target in ("Digest", print, int, stranger)],
         (("a", MINUTE, world.Digest, 7), "Expected `str`"),
+        (("a", MINUTE, world.greet, 7), "Expected `str`"),
+        (("a", MINUTE, world.greet), "is missing"),
         (("a", MINUTE, world.Digest), "is missing"),
         (("a", MINUTE, world.Digest, "x", "y"), "takes 1 arguments"),
     ]:

@@ -1,4 +1,4 @@
-"""mypy and pyright know the inputs, results, steps and signals of a workflow."""
+"""mypy and pyright know the inputs, results, steps and signals of a workflow, and the arguments of a schedule."""
 
 import json
 import re
@@ -13,27 +13,35 @@ import pytest
 from app.support.paths import TYPED
 from app.test_typing import PYRIGHT, SOURCES
 
-PROGRAM = TYPED / "workflow.py"
-WRONG = {number for number, line in enumerate(PROGRAM.read_text("utf-8").splitlines(), 1) if "# wrong:" in line}
+PROGRAMS = ("workflow.py", "schedules.py")
+WRONG = {
+    (name, number)
+    for name in PROGRAMS
+    for number, line in enumerate((TYPED / name).read_text("utf-8").splitlines(), 1)
+    if "# wrong:" in line
+}
 
 pytestmark = pytest.mark.slow
 
 
 def test_mypy_reports_exactly_the_wrong_lines(tmp_path):
     pytest.importorskip("mypy")
-    shutil.copy(PROGRAM, tmp_path)
+    for name in PROGRAMS:
+        shutil.copy(TYPED / name, tmp_path)
     result = subprocess.run(
-        [sys.executable, "-m", "mypy", "--strict", "--follow-imports=silent", PROGRAM.name],
+        [sys.executable, "-m", "mypy", "--strict", "--follow-imports=silent", *PROGRAMS],
         cwd=tmp_path, env={"MYPYPATH": str(SOURCES), "PATH": ""}, capture_output=True, text=True, check=False,
     )  # fmt: skip
-    assert set(map(int, re.findall(r"^workflow\.py:(\d+): error", result.stdout, re.MULTILINE))) == WRONG, result.stdout
+    reported = re.findall(r"^(\w+\.py):(\d+): error", result.stdout, re.MULTILINE)
+    assert {(name, int(line)) for name, line in reported} == WRONG, result.stdout
 
 
 @pytest.mark.skipif(PYRIGHT is None, reason="neither pyright nor basedpyright is installed")
 def test_pyright_reports_exactly_the_wrong_lines(tmp_path):
-    shutil.copy(PROGRAM, tmp_path)
+    for name in PROGRAMS:
+        shutil.copy(TYPED / name, tmp_path)
     settings = {"extraPaths": [str(SOURCES), str(Path(msgspec.__file__).parents[1])], "typeCheckingMode": "standard"}
     (tmp_path / "pyrightconfig.json").write_text(json.dumps(settings), encoding="utf-8")
     result = subprocess.run([PYRIGHT, "--outputjson", "-p", tmp_path], capture_output=True, text=True, check=False)
     errors = [one for one in json.loads(result.stdout)["generalDiagnostics"] if one["severity"] == "error"]
-    assert {error["range"]["start"]["line"] + 1 for error in errors} == WRONG, result.stdout
+    assert {(Path(one["file"]).name, one["range"]["start"]["line"] + 1) for one in errors} == WRONG, result.stdout

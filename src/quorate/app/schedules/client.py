@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
-from typing import Any, Final, TypeVar, final, overload
+from typing import Any, Final, ParamSpec, TypeVar, final, overload
 
 from quorate.app.core.durations import CALL_TIMEOUT
 from quorate.app.model.definition import Definition
@@ -11,11 +11,13 @@ from quorate.app.model.listing import Listing
 from quorate.app.schedules.records import ScheduleStatus, Terms, status_of
 from quorate.app.schedules.when import Cron, Every
 from quorate.app.workflows.journal.records import StartOptions
+from quorate.app.workflows.task import Task, workflow_of
 from quorate.app.workflows.workflow import Workflow
 from quorate.errors import InvalidArgument, LimitExceeded
 
 __all__ = ["Schedules"]
 
+P = ParamSpec("P")
 In = TypeVar("In")
 
 NAME_BYTES_MAX: Final = 200
@@ -33,6 +35,10 @@ class Schedules:
         self._by_name = definition.cls.by_name  # type: ignore[attr-defined]
 
     @overload
+    async def set(
+        self, name: str, when: Cron | Every, target: Task[P, Any], /, *args: P.args, **kwargs: P.kwargs
+    ) -> None: ...
+    @overload
     async def set(self, name: str, when: Cron | Every, target: type[Workflow[In, Any]], input: In, /) -> None: ...
     async def set(self, name: str, when: Cron | Every, target: Any, /, *args: Any, **kwargs: Any) -> None:
         """Create or replace a schedule: ``await schedules.set("digest/acme", q.Cron("0 7 * * *"), digest, "acme")``.
@@ -49,11 +55,13 @@ class Schedules:
         reference = self._at(name)
         if not isinstance(when, (Cron, Every)):
             raise InvalidArgument(f"invalid due times {when!r}: expected q.Cron(EXPRESSION) or q.Every(SECONDS)")
-        workflow = vars(target).get("__quorate__") if isinstance(target, type) else None
+        workflow = vars(cls).get("__quorate__") if isinstance(cls := workflow_of(target), type) else None
         if workflow is None or not workflow.is_workflow or workflow.app.name != self._definition.app.name:
             raise InvalidArgument(
                 f"invalid target {target!r}: expected a task or a workflow of the app {self._definition.app.name}"
             )
+        if isinstance(target, Task):
+            args, kwargs = (target.input(*args, **kwargs),), {}
         arguments = workflow.methods["start"].encode_message(args, kwargs)
         if len(arguments) > ARGUMENTS_BYTES_MAX:
             raise LimitExceeded(

@@ -47,6 +47,11 @@ class World:
             async def note(self, what: str) -> None:
                 begun.append((what, f"{q.now():%H:%M:%S}"))
 
+        @app.task(slots=4)
+        async def greet(name: str, *, when: str = "today", target: int = 1) -> None:
+            begun.append((f"{name} {when} {target}", f"{q.now():%H:%M:%S}"))
+
+        self.greet = greet
         self.Digest = app.workflow(slots=4)(Digest) if has_digest else None
         if has_numbers:
             self.Digest = app.workflow(slots=4, name="Digest")(Numbers)
