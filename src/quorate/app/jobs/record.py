@@ -242,7 +242,7 @@ def _room(record: Record, policy: JobPolicy) -> int:
 def _plan_due_times(record: Record, job: str, schedule: Schedule, policy: JobPolicy, now: float, since: float) -> None:
     past = itertools.takewhile(lambda due: due <= now, schedule.after(record.after))
     dues = list(itertools.islice(past, _room(record, policy)))
-    if dues and policy.missed != "all":
+    if dues and policy.missed != "all" and next(past, None) is not None:  # latest() is a long search
         dues = [schedule.latest(now) or dues[0]]
     known = record.ids()  # due times come again after a clock was set back
     for due in dues:
@@ -282,13 +282,13 @@ def _fraction(id: str) -> float:
     return hash64(id) / 2.0**64
 
 
-def create_policy(missed: Missed, overlap: Overlap, retry: int, jitter: Duration) -> JobPolicy:
+def create_policy(missed: Missed, overlap: Overlap, retry: int, jitter: Duration, owner: str = "job") -> JobPolicy:
     """Return the policy. Raises ConfigError if an option has an invalid value."""
     seconds = jitter.total_seconds() if isinstance(jitter, timedelta) else jitter
     try:
         policy = msgspec.convert({"missed": missed, "overlap": overlap, "retry": retry, "jitter": seconds}, JobPolicy)
     except msgspec.ValidationError as error:
-        raise ConfigError(f"invalid option of a job or schedule: {error}") from None
+        raise ConfigError(f"invalid option of a {owner}: {error}") from None
     if policy.retry < 0 or not 0 <= policy.jitter < math.inf:
         raise ConfigError(f"invalid retry={policy.retry!r} or jitter={policy.jitter!r}: expected non-negative numbers")
     return policy

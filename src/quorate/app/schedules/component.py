@@ -127,8 +127,9 @@ class ScheduleKey(Component[str]):
         schedule, id = await self.look(), step.removesuffix("#0")
         if schedule is not None and id in schedule.started:
             self._end(schedule, id, "" if outcome.error is None else outcome.error.message or outcome.error.kind)
+            is_idle = not (schedule.record.active or schedule.record.waiting)  # then its reminder is still right
             with _refusing():
-                await self._step(schedule)
+                await (self._store(schedule) if is_idle else self._step(schedule))
 
     async def on_reminder(self, name: str) -> None:
         """Start the runs that are due. Unlike an idempotent call, a reminder has to open its own transaction."""
@@ -201,9 +202,12 @@ class ScheduleKey(Component[str]):
             await state.send(message)
         if schedule.started and not record.paused and (record.waiting or again == math.inf):
             again = min(again, now + ASK_AGAIN_SECONDS)
-        del record.history[:-HISTORY_MAX]
-        await state.put(schedule)
+        await self._store(schedule)
         await state.set_reminder(REMINDER, None if again == math.inf else min(again, now + FOREVER_SECONDS))
+
+    async def _store(self, schedule: StoredSchedule) -> None:
+        del schedule.record.history[:-HISTORY_MAX]
+        await self.state.put(schedule)
 
 
 def _policy(schedule: StoredSchedule) -> JobPolicy:

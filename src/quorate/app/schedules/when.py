@@ -33,7 +33,8 @@ class _When:
         check_group(self.group)
         check_priority(self.priority)
         try:
-            timing, policy = self._rule().timing, create_policy(self.missed, self.overlap, 0, self.jitter)
+            timing = self._rule().timing
+            policy = create_policy(self.missed, self.overlap, 0, self.jitter, "schedule")
         except ConfigError as error:  # unlike those of a job, these values may come from the program's own users
             raise InvalidArgument(str(error)) from None
         vars(self).update(_timing=timing, _policy=policy, jitter=policy.jitter)
