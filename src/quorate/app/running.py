@@ -26,6 +26,8 @@ from quorate.app.cleanup.expiry import ExpiryScan
 from quorate.app.cleanup.sweeps import Sweeps
 from quorate.app.core._core import THREADS, Deadlines
 from quorate.app.core.records.wire import End, HandOver, SendAnswer
+from quorate.app.database.database import Database
+from quorate.app.database.relay import Databases
 from quorate.app.delivery.dispatcher import Dispatcher
 from quorate.app.delivery.inbox import Inbox
 from quorate.app.delivery.orphans import OrphanFinder
@@ -96,6 +98,7 @@ class Blueprint(Protocol):
     subscriptions: list[Subscription]
     jobs: dict[str, Job]
     limits: dict[str, Limit]
+    databases: dict[str, Database]
     lifespans: list[Lifespan]
     _declarer: Declarer
     _schedules: Schedules | None
@@ -140,6 +143,8 @@ class Running:
         self.membership: Membership | None = None
         self.limit_clients: LimitClients | None = None
         """Asks for the permits of limits; None if this process is not a worker."""
+        self.databases: Databases | None = None
+        """The pools and relays of this worker; None if the app has no database."""
         self.engine: Engine | None = None
         """Serves the runs of this worker; None if the app has no workflow."""
         self.deployment: DeploymentCheck | None = None
@@ -204,7 +209,10 @@ class Running:
             return await stack.enter_async_context(client_of(self._target))
         if self._target is None or isinstance(self._target, str):
             return await stack.enter_async_context(aio.connect(self._target))
-        raise ConfigError(f"invalid target {self._target!r}: expected a URL, a quorate.Node or a quorate.aio.Client")
+        raise ConfigError(  # the value may be an object that contains a password
+            f"invalid target of type {type(self._target).__name__}: expected a URL as text, a quorate.Node or a "
+            "quorate.aio.Client"
+        )
 
     async def _secret(self) -> bytes:
         """Return the app's secret from the cluster. Workers prove to each other that they can read it."""
@@ -248,6 +256,11 @@ class Running:
             self.scheduler = JobScheduler(host, table, definitions["jobs"], jobs)
             stack.callback(self.scheduler.close)
             self.resources.add({JobScheduler: self.scheduler})
+        if self.app.databases:
+            pools = {name: database._find_pool(self.resources) for name, database in self.app.databases.items()}
+            self.databases = Databases(self.app.name, pools, definitions, host, table, outbox)
+            stack.push_async_callback(self.databases.close)
+            self.resources.add({Databases: self.databases})
         self.limit_clients = clients = LimitClients(host, self.caller, self.watcher, lambda: self.name)
         stack.enter_context(open_clients(clients, self.app.limits))
         self.resources.add({LimitClients: clients})
@@ -272,6 +285,7 @@ class Running:
         runtime = host.environment.runtime
         self.monitor = monitor = HealthMonitor(host, self.watcher, lambda: count_stuck_runs(table, runtime))
         monitor.limits = clients.loads
+        monitor.add_rows = None if self.databases is None else self.databases.add_rows
         if self.app._schedules:
             monitor.find_held_up = functools.partial(find_held_up, definitions)
         if self.engine is not None:
@@ -364,7 +378,7 @@ class Running:
         if self.deployment is not None:
             self.deployment.start(self.name)
             stack.push_async_callback(self.deployment.stop)
-        if self.app.limits or self.app._schedules or any(program.outputs for program in programs):
+        if self.app.limits or self.app.databases or self.app._schedules or any(program.outputs for program in programs):
             await guard.finalize(RUNS_FORMAT)
         stack.callback(tasks.repeat(finalizer.update, after=await finalizer.update(), wake=finalizer.changed).cancel)
         await stack.enter_context(closing(self.expiry)).start()

@@ -113,6 +113,8 @@ class HealthMonitor:
         self.find_held_up: Callable[[Mapping[str, WorkCount | str]], Awaitable[dict[str, str]]] | None = None
         self.limits: Callable[[], dict[str, LimitLoad]] = dict
         """A worker with workflows, limits or schedules replaces these four; see :class:`Report`."""
+        self.add_rows: Callable[[dict[str, Backlog]], Awaitable[None]] | None = None
+        """Set if the app has a database. It adds the rows of the outbox to a backlog."""
         self.growth: StoreGrowth | None = None
         """Set if the app keeps its state in the cluster."""
         self._count_stuck_runs = count_stuck_runs
@@ -230,6 +232,8 @@ class HealthMonitor:
         start = time.monotonic()
         try:
             backlog = await self._counter.count()
+            if self.add_rows is not None:
+                await self.add_rows(backlog)
             stuck = await self._count_stuck_runs()
             deadlocks = {} if self.find_deadlocks is None else await self.find_deadlocks()
             held_up = {} if self.find_held_up is None else await self.find_held_up(stuck)

@@ -118,6 +118,10 @@ class Resources:
         """Return keyword arguments for the parameters after the first ``skip``. Raises ConfigError."""
         return self._select(f"{where}: the parameter ", (need for need, _ in _parameters(function, skip)))
 
+    def named(self, kind: str, name: str) -> object:
+        """Return the resource for something that has the same name, such as a database. Raises ConfigError."""
+        return self._select(f"the {kind} ", [_Need(name, None, True)])[name]
+
     def _select(self, prefix: str, needs: Iterable[_Need]) -> dict[str, object]:
         selected: dict[str, object] = {}
         first_names: dict[type, str] = {}
