@@ -57,7 +57,7 @@ SUBJECTS = {
         "workflows": ("workflows:main", "workflows, next to Restate, DBOS and Temporal"),
         "postgres-alone": ("peers.postgres_alone:main", "PostgreSQL alone, next to asyncpg, etcd, nodes and DBOS"),
         "limits": ("limits:main", "contended limits, long queues and outputs, next to a queue of DBOS"),
-        "tasks": ("tasks:main", "100,000 schedules, and how long tasks wait beside an idle worker"),
+        "tasks": ("components.tasks:main", "100,000 schedules, and how long tasks wait beside an idle worker"),
         "ring-peers": ("peers.ring:main", "the ring next to uhashring, tooz, pymemcache and pylibmc"),
     },
     "Tools": {

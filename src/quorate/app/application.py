@@ -24,7 +24,7 @@ from quorate.app.jobs.component import define_jobs
 from quorate.app.jobs.control import JobControl
 from quorate.app.jobs.job import Job, create_job
 from quorate.app.jobs.record import JobPolicy, Missed, Overlap, Record, create_policy
-from quorate.app.jobs.schedule import Cron, Every, Schedule
+from quorate.app.jobs.schedule import CronRule, IntervalRule, Schedule
 from quorate.app.limits.limit import Limit, Rate
 from quorate.app.model.component import Component
 from quorate.app.model.definition import Declarer, Definition, StateMode
@@ -463,7 +463,7 @@ class App:
 
         Raises ConfigError for an invalid interval or option, or if the name is taken.
         """
-        return self._job(name, Every(seconds), create_policy(missed, overlap, retry, jitter))
+        return self._job(name, IntervalRule(seconds), create_policy(missed, overlap, retry, jitter))
 
     def cron(
         self,
@@ -490,7 +490,7 @@ class App:
 
         Raises ConfigError for an invalid expression, time zone or option, or if the name is taken.
         """
-        return self._job(name, Cron(expression, tz), create_policy(missed, overlap, retry, jitter))
+        return self._job(name, CronRule(expression, tz), create_policy(missed, overlap, retry, jitter))
 
     def _job(self, name: str, schedule: Schedule, policy: JobPolicy) -> Callable[[F], F]:
         def decorate(function: F) -> F:

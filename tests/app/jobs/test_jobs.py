@@ -19,10 +19,10 @@ from app.support.apps import job_worker
 from quorate import ConfigError, InvalidArgument
 from quorate.app.jobs.job import create_job
 from quorate.app.jobs.record import Active, JobPolicy, Record, advance, trigger
-from quorate.app.jobs.schedule import Cron, Every, Schedule
+from quorate.app.jobs.schedule import CronRule, IntervalRule, Schedule
 from quorate.app.placement import membership
 
-MINUTE = Every(60)
+MINUTE = IntervalRule(60)
 Tick = q.Run
 
 
@@ -117,12 +117,12 @@ def test_cron_is_right_on_the_days_when_clocks_change() -> None:
     """In Berlin, 02:30 does not exist on 2026-03-29 and comes twice on 2026-10-25: it runs once on both days."""
     for day, utc in ((datetime(2026, 3, 28), [1.5, 25.0]), (datetime(2026, 10, 24), [0.5, 24.5, 49.5])):
         start = day.replace(tzinfo=timezone.utc).timestamp()
-        hours = [(due - start) / 3600 for due in islice(Cron("30 2 * * *", "Europe/Berlin").after(start), len(utc))]
+        hours = [(due - start) / 3600 for due in islice(CronRule("30 2 * * *", "Europe/Berlin").after(start), len(utc))]
         assert hours == utc
 
 
 def test_latest_due_time_is_the_one_before() -> None:
-    for schedule in (Cron("*/7 * * * *", "Asia/Kolkata"), Every(420)):
+    for schedule in (CronRule("*/7 * * * *", "Asia/Kolkata"), IntervalRule(420)):
         dues = list(islice(schedule.after(1e9), 20))
         for before, after in pairwise(dues):
             assert schedule.latest(after - 0.5) == before

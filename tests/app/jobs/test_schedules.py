@@ -14,7 +14,7 @@ from quorate import ConfigError
 from quorate.app.core._core import slot_of
 from quorate.app.core.records.slots import Offer, Timing
 from quorate.app.jobs.record import JobPolicy, Record, advance
-from quorate.app.jobs.schedule import Cron, Every
+from quorate.app.jobs.schedule import CronRule, IntervalRule
 from quorate.app.placement.plan import next_plan
 from quorate.app.placement.table import Worker
 
@@ -42,14 +42,14 @@ def run_all(record, schedule, now, **policy):
     ],
 )  # fmt: skip
 def test_common_spellings_of_cron_are_accepted(written, meant):
-    assert list(islice(Cron(written, "UTC").after(1e9), 20)) == list(islice(Cron(meant, "UTC").after(1e9), 20))
-    assert Cron(written, "UTC").describe()
+    assert list(islice(CronRule(written, "UTC").after(1e9), 20)) == list(islice(CronRule(meant, "UTC").after(1e9), 20))
+    assert CronRule(written, "UTC").describe()
 
 
 @pytest.mark.parametrize("expression", ["@reboot", "", None, "0 25-2 * * *", "0 22-2/0 * * *", "0 0 3 * * ? 2030"])
 def test_other_expressions_are_refused(expression):
     with pytest.raises(ConfigError, match="invalid cron expression"):
-        Cron(expression, "UTC")
+        CronRule(expression, "UTC")
 
 
 @pytest.mark.parametrize(
@@ -74,7 +74,7 @@ def test_every_minute_around_a_change_of_summer_time_is_on_time(zone, change):
         expected[f"{wall.minute} {wall.hour} * * *"] = expected[f"0 {wall.minute} {wall.hour} * * *"] = [due]
         wall += timedelta(minutes=1)
     for expression, dues in expected.items():
-        schedule, now, starts = Cron(expression, zone), minutes[0] - 1, []
+        schedule, now, starts = CronRule(expression, zone), minutes[0] - 1, []
         record = Record(now)
         while now <= minutes[-1]:
             begun, again = run_all(record, schedule, now)
@@ -85,18 +85,21 @@ def test_every_minute_around_a_change_of_summer_time_is_on_time(zone, change):
 
 def test_times_in_the_skipped_hour_are_one_due_time():
     start = datetime(2026, 3, 29, tzinfo=timezone.utc).timestamp()
-    schedule = Cron("0,30 2,3 * * *", "Europe/Berlin")
+    schedule = CronRule("0,30 2,3 * * *", "Europe/Berlin")
     assert run_all(Record(start), schedule, start + HOUR, missed="all")[0] == [start + HOUR]
 
 
 @pytest.mark.parametrize("seconds", [0.01, 0.07, 0.1, 1.1])
 def test_interval_is_due_at_exactly_its_due_times(seconds):
-    for before, due in pairwise(islice(Every(seconds).after(1.8e9), 500)):
-        assert (Every(seconds).latest(math.nextafter(due, 0)), Every(seconds).latest(due)) == (before, due)
+    for before, due in pairwise(islice(IntervalRule(seconds).after(1.8e9), 500)):
+        assert (IntervalRule(seconds).latest(math.nextafter(due, 0)), IntervalRule(seconds).latest(due)) == (
+            before,
+            due,
+        )
 
 
 def test_thousands_of_missed_times_all_run():
-    assert run_all(Record(0), Every(1), 2500, missed="all")[0] == list(range(1, 2501))
+    assert run_all(Record(0), IntervalRule(1), 2500, missed="all")[0] == list(range(1, 2501))
 
 
 @pytest.mark.parametrize(("takes", "skips"), [(7, False), (15, True)])
@@ -104,7 +107,7 @@ def test_catching_up_skips_new_times_only_if_the_job_is_slower_than_its_schedule
     record, ends, starts = Record(0), {}, {}
     for now in range(55, 600):
         ended, alive = {id: "" for id in ends if ends[id] == now}, {id for id in ends if ends[id] > now}
-        for run in advance(record, "job", Every(10), JobPolicy("all"), now, ended, alive, since=55)[0]:
+        for run in advance(record, "job", IntervalRule(10), JobPolicy("all"), now, ended, alive, since=55)[0]:
             assert not alive
             ends[run.id], starts[run.due] = now + takes, now
     assert list(starts)[:5] == [10, 20, 30, 40, 50]
@@ -114,24 +117,24 @@ def test_catching_up_skips_new_times_only_if_the_job_is_slower_than_its_schedule
 
 def test_moved_job_is_recognized_in_a_record_without_its_schedule():
     record = Record(0)
-    run_all(record, Cron("0 3 * * *", "UTC"), 3 * HOUR)
+    run_all(record, CronRule("0 3 * * *", "UTC"), 3 * HOUR)
     older = Record(record.after, history=record.history)
-    assert run_all(older, Cron("0 5 * * *", "UTC"), 6 * HOUR) == ([], 29 * HOUR)
+    assert run_all(older, CronRule("0 5 * * *", "UTC"), 6 * HOUR) == ([], 29 * HOUR)
 
 
 def test_clock_that_was_a_day_behind_repeats_no_past_runs():
     record = Record(2 * DAY)
-    dues = [run_all(record, Every(60), now, missed="all")[0] for now in (DAY + 1, 2 * DAY + 3, 2 * DAY + 60)]
+    dues = [run_all(record, IntervalRule(60), now, missed="all")[0] for now in (DAY + 1, 2 * DAY + 3, 2 * DAY + 60)]
     assert dues == [[], [], [2 * DAY + 60]]
 
 
 def test_runs_that_a_wrong_clock_has_planned_are_dropped():
     record = Record(0)
-    advance(record, "job", Every(60), JobPolicy("all", jitter=5), DAY, {}, set())
+    advance(record, "job", IntervalRule(60), JobPolicy("all", jitter=5), DAY, {}, set())
     (run,) = record.active
-    advance(record, "job", Every(60), JobPolicy("all"), DAY, {run.id: "Oops"}, set())
-    assert run_all(record, Every(60), 2, missed="all")[0] == [60], "its repetition does not wait for a day"
-    assert run_all(record, Every(60), 120, missed="all")[0] == [120]
+    advance(record, "job", IntervalRule(60), JobPolicy("all"), DAY, {run.id: "Oops"}, set())
+    assert run_all(record, IntervalRule(60), 2, missed="all")[0] == [60], "its repetition does not wait for a day"
+    assert run_all(record, IntervalRule(60), 120, missed="all")[0] == [120]
 
 
 @pytest.mark.parametrize("seed", range(20))

@@ -14,7 +14,7 @@ import quorate.app as q
 from quorate import CallFailed
 from quorate.app.delivery import scheduler
 from quorate.app.jobs.record import JobPolicy, Record, advance
-from quorate.app.jobs.schedule import Every
+from quorate.app.jobs.schedule import IntervalRule
 from quorate.app.runtime import host
 from quorate.app.stats import problems
 from quorate.app.stats.problems import KEPT_MAX, Problem, read_problems
@@ -192,7 +192,7 @@ def test_failed_job_is_shown_with_its_error_and_next_attempt() -> None:
 
 
 def test_finally_failed_job_is_shown_until_a_later_run_succeeds() -> None:
-    record, schedule, policy = Record(after=0), Every(60), JobPolicy(retry=0)
+    record, schedule, policy = Record(after=0), IntervalRule(60), JobPolicy(retry=0)
     ((run,), _) = advance(record, "job", schedule, policy, 60, {}, set())
     advance(record, "job", schedule, policy, 61, {run.id: "Oops"}, set())
     ((later,), _) = advance(record, "job", schedule, policy, 120, {}, set())

@@ -17,7 +17,7 @@ from quorate.app.core.durations import Duration
 from quorate.app.core.records.slots import Timing
 from quorate.errors import ConfigError
 
-__all__ = ["Cron", "Every", "Schedule", "schedule_of"]
+__all__ = ["CronRule", "IntervalRule", "Schedule", "schedule_of"]
 
 NICKNAMES: Final = {
     "@hourly": "0 * * * *",
@@ -53,12 +53,12 @@ class Schedule(Protocol):
 
 
 @final
-class Every:
+class IntervalRule:
     """A fixed interval, counted from 1970, so that all workers agree on the due times.
 
-    >>> list(zip(range(2), Every(10).after(25)))
+    >>> list(zip(range(2), IntervalRule(10).after(25)))
     [(0, 30.0), (1, 40.0)]
-    >>> Every(timedelta(hours=1.5)).describe()
+    >>> IntervalRule(timedelta(hours=1.5)).describe()
     'Every 90 minutes'
     """
 
@@ -91,10 +91,10 @@ class Every:
 
 
 @final
-class Cron:
+class CronRule:
     """A cron expression in a time zone. When the clocks change, it follows Debian's cron.
 
-    >>> next(Cron("0 3 * * *", "Europe/Berlin").after(0)) / 3600  # 3 o'clock there was 2 o'clock UTC
+    >>> next(CronRule("0 3 * * *", "Europe/Berlin").after(0)) / 3600  # 3 o'clock there was 2 o'clock UTC
     2.0
     """
 
@@ -149,7 +149,7 @@ class Cron:
 
 def schedule_of(timing: Timing) -> Schedule:
     """Return the schedule that a worker has announced."""
-    return Cron(timing.cron, timing.tz) if timing.cron else Every(timing.seconds)
+    return CronRule(timing.cron, timing.tz) if timing.cron else IntervalRule(timing.seconds)
 
 
 def _split(expression: str) -> list[str]:

@@ -8,14 +8,14 @@ from typing import Final, final
 
 from quorate.app.core.durations import Duration
 from quorate.app.core.records.slots import Timing
-from quorate.app.jobs import schedule as rules
 from quorate.app.jobs.record import JobPolicy, Missed, Overlap, create_policy
+from quorate.app.jobs.schedule import CronRule, IntervalRule, Schedule, schedule_of
 from quorate.app.limits.records import check_group, check_priority
 from quorate.errors import ConfigError, InvalidArgument
 
 __all__ = ["Cron", "Every", "rule_of"]
 
-rule_of: Final = functools.lru_cache(maxsize=1024)(rules.schedule_of)
+rule_of: Final = functools.lru_cache(maxsize=1024)(schedule_of)
 """Returns the due times of a stored timing. Many schedules share an expression."""
 
 
@@ -39,7 +39,7 @@ class _When:
             raise InvalidArgument(str(error)) from None
         vars(self).update(_timing=timing, _policy=policy, jitter=policy.jitter)
 
-    def _rule(self) -> rules.Schedule:
+    def _rule(self) -> Schedule:
         raise NotImplementedError
 
     def __str__(self) -> str:
@@ -58,8 +58,8 @@ class Cron(_When):
     expression: str
     tz: str = field(default="UTC", kw_only=True)
 
-    def _rule(self) -> rules.Schedule:
-        return rules.Cron(self.expression, self.tz)
+    def _rule(self) -> Schedule:
+        return CronRule(self.expression, self.tz)
 
 
 @final
@@ -72,7 +72,7 @@ class Every(_When):
 
     seconds: Duration
 
-    def _rule(self) -> rules.Schedule:
-        rule = rules.Every(self.seconds)
+    def _rule(self) -> Schedule:
+        rule = IntervalRule(self.seconds)
         vars(self)["seconds"] = rule.seconds
         return rule
