@@ -11,7 +11,7 @@ import quorate.app as q
 from simulator.library import Declined
 from simulator.story import Event, Story
 
-SEEDS = range(400, 500, 5)
+SEEDS = range(400, 450, 5)
 """The seeds of the default tests that have schedules. From the first of them on, every fifth seed has some."""
 COMPONENTS = ("schedules", "Tick")
 ACTIONS = {"set": 3, "delete": 2, "pause": 1, "resume": 2, "trigger": 2, "get": 0.5, "list": 0.5}

@@ -34,7 +34,16 @@ NOT_GENERATED = {
     "stores nothing": "App.sharded(state) Running.health",
     "is fixed, because the laws' bounds follow from it": "App.run(ttl)",
 }
-SAME_NAME_AS_ANOTHER = ("App.every", "App.pause", "App.resume", "App.record", "App.trigger", "Running.health", "wait")
+SAME_NAME_AS_ANOTHER = (
+    "App.every",
+    "App.pause",
+    "App.resume",
+    "App.record",
+    "App.settings",
+    "App.trigger",
+    "Running.health",
+    "wait",
+)
 """Stories use these names, but for a method of another class."""
 INTERNAL = {"WorkflowStatus": ("of", "for_any_caller"), "Retry": ("pause_after",), "Running": ("provide",)}
 """Quorate calls these itself."""
