@@ -42,6 +42,9 @@ from quorate.app.model.resources import resource
 from quorate.app.model.retry import GiveUp, Retry, RetryAfter
 from quorate.app.model.search import IndexNotReady
 from quorate.app.running import Running
+from quorate.app.schedules.client import Schedules
+from quorate.app.schedules.records import ScheduleStatus
+from quorate.app.schedules.when import Cron, Every
 from quorate.app.state.store import IndexStore, StateStore
 from quorate.app.workflows.handle import Signal, WorkflowHandle
 from quorate.app.workflows.journal.records import WorkflowStatus
@@ -58,7 +61,9 @@ __all__ = [
     "CallInfo",
     "Canceled",
     "Component",
+    "Cron",
     "Database",
+    "Every",
     "Feed",
     "GiveUp",
     "HttpCall",
@@ -78,6 +83,8 @@ __all__ = [
     "Run",
     "RunEnded",
     "Running",
+    "ScheduleStatus",
+    "Schedules",
     "Signal",
     "StateStore",
     "StepFailed",

@@ -24,7 +24,7 @@ from quorate.app.jobs.component import define_jobs
 from quorate.app.jobs.control import JobControl
 from quorate.app.jobs.job import Job, create_job
 from quorate.app.jobs.record import JobPolicy, Missed, Overlap, Record, create_policy
-from quorate.app.jobs.schedule import Cron, Every, Schedule
+from quorate.app.jobs.schedule import CronRule, IntervalRule, Schedule
 from quorate.app.limits.limit import Limit, Rate
 from quorate.app.model.component import Component
 from quorate.app.model.definition import Declarer, Definition, StateMode
@@ -37,6 +37,8 @@ from quorate.app.model.topics import Subscription
 from quorate.app.placement.certificates import replace_certificate
 from quorate.app.placement.table import Worker
 from quorate.app.running import Running, Target, WorkerOptions, check_labels
+from quorate.app.schedules.client import Schedules
+from quorate.app.schedules.component import define_schedules
 from quorate.app.state.store import StateStore
 from quorate.app.sync import SyncRunning
 from quorate.app.workflows.definition import define_workflow
@@ -116,6 +118,7 @@ class App:
         self.jobs: dict[str, Job] = {}
         self.limits: dict[str, Limit] = {}
         self.databases: dict[str, Database] = {}
+        self._schedules: Schedules | None = None
         self.lifespans: list[Lifespan] = []
         self.extensions = Extensions()
         self._statistics = CallStatistics()
@@ -460,7 +463,7 @@ class App:
 
         Raises ConfigError for an invalid interval or option, or if the name is taken.
         """
-        return self._job(name, Every(seconds), create_policy(missed, overlap, retry, jitter))
+        return self._job(name, IntervalRule(seconds), create_policy(missed, overlap, retry, jitter))
 
     def cron(
         self,
@@ -487,7 +490,7 @@ class App:
 
         Raises ConfigError for an invalid expression, time zone or option, or if the name is taken.
         """
-        return self._job(name, Cron(expression, tz), create_policy(missed, overlap, retry, jitter))
+        return self._job(name, CronRule(expression, tz), create_policy(missed, overlap, retry, jitter))
 
     def _job(self, name: str, schedule: Schedule, policy: JobPolicy) -> Callable[[F], F]:
         def decorate(function: F) -> F:
@@ -500,6 +503,19 @@ class App:
             return function
 
         return decorate
+
+    def schedules(self) -> Schedules:
+        """Declare that the app has schedules, which start tasks and workflows and are made at run time.
+
+        Call this before the workers start, as at the top level of the module. Later calls return the same object.
+        Raises ConfigError if the app is running already, or has a component called ``schedules``.
+        """
+        if self._schedules is None:
+            if self._running:
+                raise ConfigError(f"the app {self.name} is running without schedules: call app.schedules() before")
+            self._define(definition := define_schedules(self._declarer, self.definitions))
+            self._schedules = Schedules(definition)
+        return self._schedules
 
     async def trigger(self, job: str) -> str:
         """Run a job now, in addition to its schedule, and return the id of the run.
@@ -579,6 +595,7 @@ class App:
         zone: str | None = None,
         weight: float = 1.0,
         labels: Sequence[str] = (),
+        dedicated: bool = False,
         listen: str | None = None,
         advertise: str | None = None,
         provide: Provided = (),
@@ -592,6 +609,8 @@ class App:
           QUORATE_URL.
         * ``name``: stable name of the worker; by default the node's name with a number.
         * ``node``: name of this machine, by default its host name. ``zone``, ``weight`` and ``labels`` guide placement.
+        * ``dedicated``: host only what names one of the ``labels`` in its ``where=``. Limits, jobs and schedules come
+          here only while no other worker can take them.
         * ``listen``, ``advertise``: the address at which the worker listens, and the address that other workers use if
           it is a different one. By default the worker listens at the address from which this machine reaches the
           cluster.
@@ -606,9 +625,10 @@ class App:
         fails.
         """
         Member(name or "worker", weight, zone)  # raises if the other workers could not plan with these values
-        worker = Worker(
-            name, "", node or socket.gethostname(), zone, weight, check_labels(labels), version=self.version
-        )
+        node, labels = node or socket.gethostname(), check_labels(labels)
+        if dedicated and not labels:
+            raise ConfigError("a dedicated worker without a label would host nothing: add --label, or labels=[...]")
+        worker = Worker(name, "", node, zone, weight, labels, version=self.version, dedicated=bool(dedicated))
         ttl = ttl.total_seconds() if isinstance(ttl, timedelta) else ttl
         stop_seconds = stop_seconds.total_seconds() if isinstance(stop_seconds, timedelta) else stop_seconds
         return Running(self, target, WorkerOptions(worker, listen, advertise, provide, ttl, stop_seconds, store))

@@ -56,7 +56,7 @@ from quorate.app.placement.finalizer import Finalizer
 from quorate.app.placement.formats import FormatGuard
 from quorate.app.placement.membership import Membership
 from quorate.app.placement.signals import DeclaredSignals
-from quorate.app.placement.table import NEWEST_FORMAT, RUNS_FORMAT, SECRET, Worker, for_catalog
+from quorate.app.placement.table import NEWEST_FORMAT, RUNS_FORMAT, SECRET, Table, Worker, for_catalog
 from quorate.app.placement.watcher import TableWatcher
 from quorate.app.runtime.endpoint import Endpoint, Recipients, RemoteEndpoint
 from quorate.app.runtime.environment import Environment
@@ -64,6 +64,8 @@ from quorate.app.runtime.host import Host
 from quorate.app.runtime.tasks import Tasks
 from quorate.app.runtime.topics import Topics
 from quorate.app.runtime.watchdog import Watchdog
+from quorate.app.schedules.client import Schedules
+from quorate.app.schedules.held_up import find_held_up
 from quorate.app.state.key import Storage
 from quorate.app.state.store import StateStore
 from quorate.app.stats.problems import PROBLEMS, Problems
@@ -99,6 +101,7 @@ class Blueprint(Protocol):
     databases: dict[str, Database]
     lifespans: list[Lifespan]
     _declarer: Declarer
+    _schedules: Schedules | None
     _running: list[Running]
 
 
@@ -261,6 +264,8 @@ class Running:
         self.limit_clients = clients = LimitClients(host, self.caller, self.watcher, lambda: self.name)
         stack.enter_context(open_clients(clients, self.app.limits))
         self.resources.add({LimitClients: clients})
+        if self.app._schedules:
+            self.resources.add({Table: table})
         if programs := programs_of(definitions):
             self.engine = Engine(
                 host,
@@ -282,6 +287,8 @@ class Running:
         self.monitor = monitor = HealthMonitor(host, self.watcher, lambda: count_stuck_runs(table, runtime))
         monitor.limits = clients.loads
         monitor.add_rows = None if self.databases is None else self.databases.add_rows
+        if self.app._schedules:
+            monitor.find_held_up = functools.partial(find_held_up, definitions)
         if self.engine is not None:
             monitor.recent_failures = self.engine.recent_failures
             monitor.find_deadlocks = functools.partial(find_deadlocks, self.engine)
@@ -307,6 +314,10 @@ class Running:
             offers["jobs"] = self.scheduler.offer()
         for program in programs:
             offers[program.name] = msgspec.structs.replace(offers[program.name], signals=tuple(program.signals))
+        offers = {
+            name: options.worker.restrict(offer, is_internal=definitions[name].is_internal)
+            for name, offer in offers.items()
+        }
         listens = tuple(subscription.pattern for subscription in self.app.subscriptions)
         worker = msgspec.structs.replace(
             options.worker, address=advertised_address(advertise, address), offers=offers, topics=listens,
@@ -370,7 +381,7 @@ class Running:
             stack.push_async_callback(self.deployment.stop)
         if self.app.databases:  # a worker of Quorate 0.4 would repeat a step whose transaction has committed
             await guard.finalize()
-        elif self.app.limits or any(program.outputs for program in programs):
+        elif self.app.limits or self.app._schedules or any(program.outputs for program in programs):
             await guard.finalize(RUNS_FORMAT)
         stack.callback(tasks.repeat(finalizer.update, after=await finalizer.update(), wake=finalizer.changed).cancel)
         await stack.enter_context(closing(self.expiry)).start()
@@ -384,7 +395,9 @@ class Running:
     async def _offer_components(self, definitions: list[Definition]) -> None:
         assert self.membership is not None, "the worker has joined"
         declarations = {definition.name: definition.declaration for definition in definitions}
-        await self.membership.offer(declarations, {definition.name: definition.offer() for definition in definitions})
+        restrict = self.membership.worker.restrict
+        offers = {one.name: restrict(one.offer(), is_internal=one.is_internal) for one in definitions}
+        await self.membership.offer(declarations, offers)
 
     def _take_over(self, message: HandOver, answer: SendAnswer) -> None:
         if self.membership is None:  # the worker listens before it joins
