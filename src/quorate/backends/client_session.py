@@ -18,6 +18,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Final, final
 
+from quorate._system import lease_clock
 from quorate.backends.command import Command, Operation, decode, encode_result
 from quorate.backends.executor import Executor
 from quorate.backends.layout import Layout
@@ -37,6 +38,8 @@ __all__ = ["ServiceSession"]
 PUTS_AT_ONCE: Final = 50
 PUT_BYTES_AT_ONCE: Final = 256 << 10
 """The maximum number and total size of the puts that are batched into one transaction."""
+CHECK_SECONDS: Final = 1.0
+"""The longest time between two checks of the deadline. Timers stand still while the machine sleeps."""
 
 _ids = itertools.count(1)
 _log = logging.getLogger("quorate.backends")
@@ -97,7 +100,8 @@ class ServiceSession:
         self._activated: Reply[None] = Reply()
         self._process = os.getpid()
         self._session: Session | None = None
-        self._latest_deadline = math.inf  # an upper bound that renewals cannot extend
+        self._latest_deadline = math.inf  # an upper bound that renewals cannot extend, by `lease_clock`
+        self._is_expired = False  # stays true, even if a late renewal succeeds
         self._requests: deque[Request] = deque()
         self._current: dict[Request, Command] = {}  # commands that are being run
         self._idle = Slot(True)  # taken while commands are run
@@ -129,14 +133,27 @@ class ServiceSession:
 
     @property
     def deadline(self) -> float:
-        return 0.0 if self._session is None else min(self._session.deadline, self._latest_deadline)
+        if self._session is None:
+            return 0.0
+        return time.monotonic() + min(self._session.deadline, self._latest_deadline) - lease_clock()
 
     def limit(self, seconds: float | None) -> None:
-        self._latest_deadline = math.inf if seconds is None else time.monotonic() + seconds_of(seconds)
-        self._watch_deadline()
+        latest = math.inf if seconds is None else lease_clock() + seconds_of(seconds)
+        self._check_deadline()  # the former limit may have passed
+        self._latest_deadline = latest
+        self._check_deadline()
+        if self.state == "open":
+            self._link.at(self.deadline, weakly(self._check_deadline))
 
     def held(self) -> bool:
-        return self.state == "open" and time.monotonic() < self.deadline and self._process == os.getpid()
+        return self.state == "open" and not self._has_expired() and self._process == os.getpid()
+
+    def _has_expired(self) -> bool:
+        assert self._session is not None, "the session is open"
+        now = lease_clock()
+        if now >= self._session.deadline or now >= self._latest_deadline:
+            self._is_expired = True
+        return self._is_expired
 
     def submit(self, command: bytes, timeout: float) -> Request:
         request = Request(self._link, command, timeout)
@@ -248,10 +265,10 @@ class ServiceSession:
     def _watch_deadline(self) -> None:
         self._check_deadline()
         if self.state == "open":
-            self._link.at(self.deadline, weakly(self._watch_deadline))
+            self._link.at(min(self.deadline, time.monotonic() + CHECK_SECONDS), weakly(self._watch_deadline))
 
     def _check_deadline(self) -> None:
-        if self.state == "open" and time.monotonic() >= self.deadline:
+        if self.state == "open" and self._has_expired():
             self.lose("the session was not renewed in time, or reached its limit")
 
     def lose(self, why: str) -> None:

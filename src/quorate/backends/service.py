@@ -171,7 +171,7 @@ class Session(Protocol):
 
     @property
     def deadline(self) -> float:
-        """The time of ``time.monotonic()`` until which the service certainly keeps the session.
+        """The time of :func:`~quorate._system.lease_clock` until which the service certainly keeps the session.
 
         Count from the time at which the last acknowledged renewal was *sent*, and subtract the time by which the
         service may be early. Two owners of a lock are worse than a session that ends early.

@@ -14,6 +14,7 @@ import time
 from collections.abc import Callable
 from typing import Any, Final, final
 
+from quorate._system import lease_clock
 from quorate.backends.consul.names import id_of
 from quorate.backends.consul.reader import not_consul
 from quorate.backends.consul.wire import Agents, Answer
@@ -102,7 +103,7 @@ class Lease:
         return self._confirmed + self.ttl * (1 - MARGIN_SHARE)
 
     def renew(self, now: float) -> float:
-        """Create or renew the session if it is due. Return when to call again."""
+        """Create or renew the session if it is due. Return when to call again. Times are those of ``lease_clock``."""
         if now >= self._next and self._asking.take():
             self._next = now + self.ttl * RENEW_SHARE
             if self.name:
@@ -226,7 +227,7 @@ class SessionRenewer:
     def _keep(self) -> None:
         """Keep the sessions alive."""
         while not self.is_closed:
-            now = time.monotonic()
+            now = lease_clock()
             due = [lease.renew(now) for lease in list(self._leases)]
             due += [now + PAUSE_SECONDS * 5 for lease in list(self._ending) if self._try_to_destroy(lease)]
             try:

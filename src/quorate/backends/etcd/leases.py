@@ -14,6 +14,7 @@ import time
 from collections.abc import Callable
 from typing import Any, Final, final
 
+from quorate._system import lease_clock
 from quorate.backends.etcd.channel import MemberChannel
 from quorate.backends.etcd.members import Members
 from quorate.backends.etcd.watch import WatchSet, WatchStream
@@ -69,7 +70,7 @@ class Lease:
         return self._confirmed + self.ttl * (1 - MARGIN_SHARE)
 
     def renew(self, connection: MemberConnection, now: float) -> float:
-        """Open or renew the lease if it is due. Return when to call again."""
+        """Open or renew the lease if it is due. Return when to call again. Times are those of ``lease_clock``."""
         if now < self._next:
             return self._next
         if (sent := self._sent) is not None:
@@ -254,8 +255,8 @@ class LeaseRenewer:
                 elif not self._connect():
                     time.sleep(PAUSE_SECONDS)
                 continue
-            now = time.monotonic()
-            stream.check(now, self.members.probe)
+            stream.check(time.monotonic(), self.members.probe)
+            now = lease_clock()
             due = [lease.renew(connection, now) for lease in list(self._leases)]
             self._wait(min(due, default=now + 60.0) - now)
         if self._channel.connection is not None:

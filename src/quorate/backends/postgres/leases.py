@@ -4,6 +4,8 @@ No server process ends a session, and no wall clock does. A session's row counts
 all rows, and ends a session whose count has stood still for a whole lease, on that client's monotonic clock and in one
 run of the server. The last renewal was sent before the client first saw its count, so the holder has given up by then.
 
+A client's own leases count the time for which its machine sleeps (``lease_clock``). Its waits for others do not.
+
 A program that only tries a lock would exit before that. So it stays if a holder is *overdue*: by the server's time of
 day, its last renewal is more than a lease ago. If that clock is wrong, the program only waits for the next renewal.
 
@@ -21,6 +23,7 @@ import time
 from collections.abc import Callable, Collection, Iterable
 from typing import Final, NamedTuple, final
 
+from quorate._system import lease_clock
 from quorate.backends.postgres.channel import StatementChannel
 from quorate.backends.postgres.thread import LoopThread, wait_until_set
 from quorate.backends.service import KeyRow
@@ -125,7 +128,7 @@ class LeaseSupervisor:
         while True:
             try:
                 await self._channel.attached()
-                lease = Lease(secrets.randbits(62) | 1 if has_row else 0, ttl, time.monotonic(), report)
+                lease = Lease(secrets.randbits(62) | 1 if has_row else 0, ttl, lease_clock(), report)
                 if not has_row or await self._insert(lease, label):
                     break
             except Unreachable:  # a row without keys may be left, and expires
@@ -146,7 +149,7 @@ class LeaseSupervisor:
                 f"the database {self._channel.url.shown} allows leases of at most {max_lease_ms / 1000:g} s, but "
                 f"{lease.ttl:g} s was requested; choose a shorter lease, or raise max_lease_ms in quorate_kv_head"
             )
-        return time.monotonic() < lease.deadline  # otherwise the statement has waited too long
+        return lease_clock() < lease.deadline  # otherwise the statement has waited too long
 
     async def close(self, lease: Lease) -> None:
         """End a lease. If the database is away until its deadline, return, and end it later."""
@@ -154,7 +157,7 @@ class LeaseSupervisor:
         while lease.id in self._abandoned:
             with contextlib.suppress(QuorateError):
                 return await self._end(lease.id, None)
-            if time.monotonic() >= lease.deadline:
+            if lease_clock() >= lease.deadline:
                 return None
             await asyncio.sleep(PAUSE_SECONDS)
         return None
@@ -205,7 +208,7 @@ class LeaseSupervisor:
 
         def arguments() -> tuple[list[int]]:
             nonlocal sent
-            sent = time.monotonic()
+            sent = lease_clock()
             for lease in [lease for lease in self._leases if lease.id and lease.deadline <= sent]:
                 self._lose(lease)  # a renewal would tell others that it is alive
             is_due = any(lease.due - lease.ttl * RENEW_SHARE / 4 <= sent for lease in self._leases)
@@ -214,12 +217,12 @@ class LeaseSupervisor:
 
         shortest = min((lease.ttl for lease in self._leases), default=math.inf)
         [(_, rows)] = await self._channel.fetch(_RENEW, arguments, urgent_seconds=max(shortest * SILENCE_SHARE, 1.0))
-        now = time.monotonic()
+        now, answered = time.monotonic(), lease_clock()
         sessions = {session: (renewals, ttl_ms) for session, renewals, ttl_ms, _ in rows}
         self._overdue = {session for session, _, _, is_overdue in rows if is_overdue}
         for lease in renewed:
             # After its deadline, a session may have been ended by a server that this one does not know of.
-            if lease.id in sessions and now < lease.deadline:
+            if lease.id in sessions and answered < lease.deadline:
                 lease.confirmed = sent
             elif not lease.is_over:
                 self._lose(lease)
@@ -232,8 +235,9 @@ class LeaseSupervisor:
         is_untidy = self._abandoned or not self._is_counted_down or min(expiries, default=math.inf) <= now
         if is_untidy and self._may_tidy and (self._tidying is None or self._tidying.done()):
             self._tidying = self._thread.start(self._tidy())
-        look = now + min(max(len(sessions) / LOOKS_PER_SECOND, LOOK_SECONDS[0]), LOOK_SECONDS[1])
-        return min([look, *(lease.due for lease in self._leases), *(at for at in expiries if at > now)]) - now
+        look = min(max(len(sessions) / LOOKS_PER_SECOND, LOOK_SECONDS[0]), LOOK_SECONDS[1])
+        renewals = (lease.due - answered for lease in self._leases)
+        return min([look, *renewals, *(at - now for at in expiries if at > now)])
 
     def _report(self, *, is_connected: bool) -> None:
         if is_connected != self.is_connected:
@@ -255,7 +259,7 @@ class LeaseSupervisor:
             return False
         if row.create_revision >= channel.head.era:
             return True
-        is_own = any(lease.id == row.session and time.monotonic() < lease.deadline for lease in self._leases.copy())
+        is_own = any(lease.id == row.session and lease_clock() < lease.deadline for lease in self._leases.copy())
         return not is_own and not (sighting is not None and sighting.was_renewed)
 
     async def outlast(self, sessions: Iterable[int]) -> None:

@@ -29,6 +29,7 @@ from kazoo.exceptions import (
 from kazoo.protocol.serialization import Connect
 from kazoo.protocol.states import KazooState, WatchedEvent
 
+from quorate._system import lease_clock
 from quorate.backends.reply import Reply, carry, failed, no_pause
 from quorate.backends.zookeeper.probes import Address, Probes
 from quorate.backends.zookeeper.wire import Handler
@@ -110,7 +111,7 @@ class SessionConnection:
         self._wanted = ttl
         self._shown = shown
         self._report = report
-        self._confirmed = 0.0  # when the last request with an answer of the leader was sent
+        self._confirmed = 0.0  # when the last request with an answer of the leader was sent, by `lease_clock`
         self._renewing_since: float | None = None  # when the unanswered renewal was sent
         self._closed: Reply[None] | None = None
         self.client: Final = client
@@ -150,7 +151,7 @@ class SessionConnection:
 
     def _introduce(self, timeout: float, request: Any, xid: int | None = None) -> Any:
         """Send a request that starts a connection, and store the negotiated timeout, which kazoo does not provide."""
-        began = time.monotonic()
+        began = lease_clock()
         if self.id:
             timeout /= 2  # leave time for another server before the session expires
         try:
@@ -297,7 +298,7 @@ class SessionConnection:
             return str(command.recv(4096), errors="replace")
 
     def _sent(self, result: Any, proves: bool) -> Reply[Any]:
-        sent = time.monotonic()
+        sent = lease_clock()
         reply: Reply[Any] = Reply()
 
         def settle(answered: Any) -> None:

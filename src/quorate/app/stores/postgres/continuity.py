@@ -15,10 +15,10 @@ import contextvars
 import copy
 import functools
 import itertools
-import time
 from collections.abc import Awaitable, Callable
 from typing import Any, Final, Literal, TypeAlias, final
 
+from quorate._system import lease_clock
 from quorate.app.core.entropy import random_id
 from quorate.app.stores.failover import DatabaseServer, Fence
 from quorate.app.stores.postgres.schema import WRITER_DAYS
@@ -105,7 +105,7 @@ class Continuity:
             raise copy.copy(error)
 
     async def _find_server(self) -> QuorateError | None:
-        since = time.monotonic() - TRUSTED_SECONDS
+        since = lease_clock() - TRUSTED_SECONDS
         expected = {writer: number for writer, (number, at) in self._acknowledged.items() if at > since}
         try:
             [(run, place, name, numbers, is_whole)] = await self._database.fetch(_SERVER, *self._owner, list(expected))
@@ -190,7 +190,7 @@ class Continuity:
                 self._doubts += 1
                 raise
             if run == self._run:
-                self._acknowledged[writer] = (number, time.monotonic())
+                self._acknowledged[writer] = (number, lease_clock())
                 self._settled_doubts = max(self._settled_doubts, doubts)
                 return result
             if is_commit:  # the next server was checked without this write
