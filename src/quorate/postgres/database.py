@@ -84,6 +84,7 @@ class Database:
         is_commit: bool = False,
         timeout: float | None = None,
         may_cancel: bool = True,
+        is_urgent: bool = False,
     ) -> list[Any]:
         """Return the rows of a statement. ``timeout`` can shorten that of the URL.
 
@@ -92,13 +93,15 @@ class Database:
 
         A cancellation makes such a write visible to others. So without ``may_cancel``, a statement that takes too long
         is left to the server, and only its connection is closed.
+
+        Other statements leave a connection to those that have ``is_urgent``, if there is more than one.
         """
         try:
-            connection = await self._pool.acquire()
+            connection = await self._pool.acquire(is_urgent=is_urgent)
         except Exception as error:
             raise self._translate_connecting(error) from None
         deadline = time.monotonic() + min(self.url.timeout, timeout or self.url.timeout)
-        is_sent = is_reusable = False
+        is_sent = is_reusable = is_suspect = is_read_only = False
         try:
             try:
                 statement = connection.statements.get(query) or await self._prepare(connection, query, deadline)
@@ -109,13 +112,14 @@ class Database:
                     rows = await _fetch_or_hang_up(connection, statement, arguments, deadline)
             except (asyncio.TimeoutError, asyncio.CancelledError):
                 # A backend that waits for a standby or a lock does not notice a closed socket, and would linger.
-                await connection.is_answering()
+                is_reusable = await connection.is_answering() and is_sent
                 raise
         except Exception as error:
             failure = self._translate(error, is_commit and is_sent)
-            is_reusable = is_sent and isinstance(failure, (LimitExceeded, Rejected, ServerChanged))
-            if not is_reusable:
-                self._pool.close_idle()  # they lead to the same server; new ones may find its successor
+            is_suspect = not is_sent or not isinstance(failure, (LimitExceeded, Rejected, ServerChanged))
+            if isinstance(error, asyncpg.PostgresError):
+                is_read_only = (error.sqlstate or "").startswith("25")
+                is_reusable = not is_suspect or (is_sent and error.severity_en == "ERROR")
             if not connection.is_unconfirmed:
                 raise failure from None
         else:
@@ -125,6 +129,10 @@ class Database:
         finally:
             connection.is_unconfirmed = False
             self._pool.release(connection, is_reusable=is_reusable)
+            if is_read_only:
+                self._pool.close_idle()  # they could not renew a session either
+            elif is_suspect:
+                self._pool.suspect_idle()
         raise self._outage("its synchronous standby does not confirm commits", is_commit)
 
     async def _prepare(self, connection: PooledConnection, query: str, deadline: float) -> Any:

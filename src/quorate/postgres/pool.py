@@ -2,6 +2,9 @@
 
 The pool of asyncpg is not used: it forgets the types of a statement on release, which doubles the round trips, and
 after a timeout it waits for a silent server without limit.
+
+A server that is full lends no new connection, and other programs take each one that is given up. So after a failure,
+connections are only *suspect*: each is closed once a new one has replaced it, and used again if none can.
 """
 
 from __future__ import annotations
@@ -66,6 +69,7 @@ class PooledConnection:
         self.driver: Final = driver
         self.statements: Final[dict[str, Any]] = {}
         self.used_at = time.monotonic()
+        self.has_permit = False
         self.is_unconfirmed = False
         """Whether the server has committed a statement, and then stopped waiting for its synchronous standby."""
         driver.add_log_listener(self._notice)
@@ -85,16 +89,23 @@ class PooledConnection:
 
 @final
 class Pool:
-    """Lends out at most ``url.connections`` connections, in the order of the requests."""
+    """Lends out at most ``url.connections`` connections, in the order of the requests.
+
+    The connection of the last *urgent* statement is kept for the next one, unless the pool has no other.
+    """
 
     def __init__(self, url: DatabaseUrl) -> None:
         self._url = url
         self._permits = asyncio.Semaphore(url.connections)
+        self._permitted = 0
+        """The callers that have a permit. Some may still wait for their connection."""
         self._lent = 0
         self._withheld = 0
         """Permits that are out of use because the server has no room for their connections."""
         self._has_warned = False
         self._idle: list[PooledConnection] = []
+        self._suspects: list[PooledConnection] = []
+        self._reserved: PooledConnection | None = None
         self._last_dsn = ""
         """The host that accepted the last connection. It is tried first."""
         self._is_closed = False
@@ -106,8 +117,16 @@ class Pool:
 
     def close_idle(self, seconds: float = 0.0) -> None:
         """Close the connections that have not been in use for this long."""
-        while self._idle and time.monotonic() - self._idle[0].used_at >= seconds:
-            self._idle.pop(0).driver.terminate()
+        for connections in (self._suspects, self._idle):
+            while connections and time.monotonic() - connections[0].used_at >= seconds:
+                connections.pop(0).driver.terminate()
+
+    def suspect_idle(self) -> None:
+        """Prefer new connections to the idle ones, because new ones may find the successor of the server."""
+        for connection in self._idle:
+            connection.used_at -= IDLE_SECONDS  # so that it is tested
+        self._suspects += self._idle
+        self._idle.clear()
 
     def release(self, connection: PooledConnection, *, is_reusable: bool) -> None:
         """Return a connection to the pool."""
@@ -117,18 +136,31 @@ class Pool:
             self._idle.append(connection)
         else:
             connection.driver.terminate()
-        self._permits.release()
+        if connection.has_permit:
+            self._permitted -= 1
+            self._permits.release()
 
-    async def acquire(self) -> PooledConnection:
+    async def acquire(self, *, is_urgent: bool = False) -> PooledConnection:
         """Return a connection, which the caller has to release."""
+        # While the server is full, the permit for the reserved connection may be withheld.
+        connection = await self._take_idle(is_urgent) if is_urgent and self._withheld else None
+        has_permit = connection is None
+        connection = connection or await self._acquire_with_permit(is_urgent)
+        connection.has_permit = has_permit
+        self._lent += 1
+        if is_urgent:
+            self._reserved = connection
+        return connection
+
+    async def _acquire_with_permit(self, is_urgent: bool) -> PooledConnection:
         pauses = iter(FULL_PAUSES)
         while True:
             await (self._wait_for_permit() if self._permits.locked() else self._permits.acquire())
+            self._permitted += 1
             try:
-                connection = await self._take_idle() or await self._connect()
-                self._lent += 1
-                return connection
+                return await self._take_idle(is_urgent) or await self._replace_suspect(is_urgent)
             except BaseException as error:
+                self._permitted -= 1
                 if _is_full(error) and self._withheld < self._url.connections - 1:
                     self._withhold_permit(error)
                     continue
@@ -165,20 +197,40 @@ class Pool:
                 self._url.shown, self._url.connections, error.args[0],
             )  # fmt: skip
 
-    async def _take_idle(self) -> PooledConnection | None:
+    async def _take_idle(self, is_urgent: bool) -> PooledConnection | None:
         if self._is_closed:
             raise ConnectionError("this process has closed it")
-        if not self._idle:
+        others = [connection for connection in self._idle if connection is not self._reserved]
+        if self._reserved in self._idle and (is_urgent or (not others and self._permitted == 1)):
+            connection = self._reserved
+        elif others:
+            connection = others[-1]
+        else:
             return None
-        connection, is_usable = self._idle.pop(), False
+        self._idle.remove(connection)
+        is_usable = False
         try:
             is_fresh = time.monotonic() - connection.used_at < IDLE_SECONDS
             is_usable = not connection.driver.is_closed() and (is_fresh or await connection.is_answering())
         finally:
             if not is_usable:
                 connection.driver.terminate()
-                self.close_idle()  # do not wait for each in turn
+                self.suspect_idle()  # do not wait for each in turn
         return connection if is_usable else None
+
+    async def _replace_suspect(self, is_urgent: bool) -> PooledConnection:
+        """Return a new connection, or a suspect if the server refuses that."""
+        try:
+            connection = await self._connect()
+        except Exception as error:
+            self._idle[:0], self._suspects = self._suspects, []
+            # Only at a full server does the caller go on to wait for another statement's connection.
+            if (suspect := await self._take_idle(is_urgent or not _is_full(error))) is None:
+                raise
+            return suspect
+        if self._suspects:
+            self._suspects.pop(0).driver.terminate()
+        return connection
 
     async def _connect(self) -> PooledConnection:
         """Connect to the first host that accepts. Each has ``connect_timeout``, and a silent one delays no other."""
@@ -199,8 +251,8 @@ class Pool:
                     if (error := attempt.exception()) is None:
                         self._last_dsn = dsn
                         return attempt.result()
-                    if _is_full(error) and dsn == self._last_dsn and self._lent:  # so it still is the primary
-                        raise error
+                    if _is_full(error) and dsn == self._last_dsn and (self._lent or self._suspects or self._idle):
+                        raise error  # it still is the primary
                     errors[dsn] = error
         finally:
             for attempt in attempts:

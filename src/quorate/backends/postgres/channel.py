@@ -29,8 +29,9 @@ __all__ = ["Head", "StatementChannel"]
 
 CONNECTIONS: Final = 3
 """The most connections for statements. Requests leave one of them to the renewal of sessions."""
-STATEMENT_SECONDS: Final = 5.0
-"""The least time for a statement. The ``timeout`` of a URL also limits calls, and may be much shorter."""
+STATEMENT_SECONDS: Final = 6.0
+"""The least time for a statement. The ``timeout`` of a URL also limits calls, and may be much shorter. This is above
+the routines' ``lock_timeout``, so a commit that waits for a lock does not cost its connection."""
 PAUSE_SECONDS: Final = (0.05, 0.5)
 """The first and the longest pause between attempts to attach."""
 CHANGES_MAX: Final = 3
@@ -112,8 +113,9 @@ class StatementChannel:
                 values = (head.run, self.revision, *arguments())
                 try:
                     rows = await self.database.fetch(
-                        query, *values, is_commit=is_commit, timeout=urgent_seconds, may_cancel=not is_commit
-                    )
+                        query, *values, is_commit=is_commit, timeout=urgent_seconds, may_cancel=not is_commit,
+                        is_urgent=urgent_seconds is not None,
+                    )  # fmt: skip
                 except (Unreachable, Indeterminate, ConfigError) as error:
                     if head is self.head:
                         self._is_attached = False
@@ -145,7 +147,7 @@ class StatementChannel:
 
     async def _read_head(self) -> Head:
         try:
-            rows = await self.database.fetch(_ATTACH, self.url.schema, self.revision)
+            rows = await self.database.fetch(_ATTACH, self.url.schema, self.revision, is_urgent=True)
         except ConfigError as error:
             if self.head is not None:  # new tables would get in the way of a restore
                 raise Unreachable(f"{error}; restore its tables, or restart this process to create new ones") from None
