@@ -2,13 +2,16 @@
 
 Functions keep their plans, also behind PgBouncer. A plan may be made while a table is empty and still be in use when it
 has millions of rows, so the settings and the form of each query leave the planner only the index.
+
+Even a table with one row is read through its index. While a long transaction holds back vacuum, old versions of rows
+fill new pages. Vacuum then empties those pages but leaves them in the table, and a sequential scan reads them all.
 """
 
 from __future__ import annotations
 
 from typing import Final
 
-__all__ = ["CREATE_SCHEMA", "OTHER_OWNER", "OTHER_SERVER", "OTHER_VERSION", "exclusively", "has_table"]
+__all__ = ["BY_INDEX", "CREATE_SCHEMA", "OTHER_OWNER", "OTHER_SERVER", "OTHER_VERSION", "exclusively", "has_table"]
 
 OTHER_VERSION: Final = "QR001"
 OTHER_OWNER: Final = "QR002"
@@ -23,6 +26,10 @@ END IF;
 
 _SETTINGS: Final = """LANGUAGE plpgsql SET plan_cache_mode = force_generic_plan SET jit = off SET enable_seqscan = off
     SET enable_bitmapscan = off SET enable_sort = off"""
+
+# A procedure that commits cannot have settings, so it makes them for its transaction.
+BY_INDEX: Final = """PERFORM set_config('enable_seqscan', 'off', true), set_config('enable_bitmapscan', 'off', true),
+        set_config('jit', 'off', true);"""
 
 # After waiting for a lock, a procedure has to see what the holder committed, whatever the default of the database is.
 _READ_COMMITTED: Final = """IF current_setting('transaction_isolation') <> 'read committed' THEN
@@ -40,13 +47,15 @@ _DURABLY: Final = """PERFORM set_config('lock_timeout', '5s', true), set_config(
 def exclusively(body: str) -> str:
     """Return one statement that runs ``body`` while no other process changes the schema. Clients start together.
 
-    Routines in ``body`` replace existing ones, and may use ``{settings}``, ``{read_committed}`` and ``{durably}``.
+    Routines in ``body`` replace existing ones, and may use ``{settings}``, ``{by_index}``, ``{read_committed}`` and
+    ``{durably}``.
     """
     statement = (
         f"DO $do$ BEGIN PERFORM pg_advisory_xact_lock(hashtext('quorate'), hashtext('{{schema}}')); {body} END $do$"
     )
     for placeholder, text in (
         ("{settings}", _SETTINGS),
+        ("{by_index}", BY_INDEX),
         ("{read_committed}", _READ_COMMITTED),
         ("{durably}", _DURABLY),
         ("CREATE FUNCTION", "CREATE OR REPLACE FUNCTION"),

@@ -11,6 +11,7 @@ trusted only once a later write is confirmed, because a standby receives writes 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import contextvars
 import copy
 import functools
@@ -24,6 +25,7 @@ from quorate.app.stores.failover import DatabaseServer, Fence
 from quorate.app.stores.postgres.schema import WRITER_DAYS
 from quorate.errors import Indeterminate, QuorateError, Unreachable
 from quorate.postgres.database import Database, ServerChanged
+from quorate.postgres.sql import BY_INDEX
 
 __all__ = ["Continuity"]
 
@@ -56,6 +58,15 @@ SELECT current_setting('synchronous_standby_names') <> '' AND current_setting('t
 """
 # The weakest lock is a write that needs the standby, and that blocks no other transaction.
 _CONFIRM: Final = "SELECT FROM {schema}.quorate_apps a, {schema}.quorate_begin() WHERE app = $1 FOR KEY SHARE OF a"
+_SWEEP: Final = f"""
+DO $$ BEGIN
+    {BY_INDEX}
+    DELETE FROM {{schema}}.quorate_writers WHERE ctid = ANY (ARRAY(
+        SELECT ctid FROM {{schema}}.quorate_writers WHERE written_at < now() - interval '{WRITER_DAYS} days'
+        ORDER BY writer FOR UPDATE SKIP LOCKED
+    ));
+END $$
+"""
 
 
 @final
@@ -73,7 +84,9 @@ class Continuity:
         """The run of ``server``, or empty while it has to be checked again."""
         self._attaching: asyncio.Task[QuorateError | None] | None = None
         self._id = random_id(8)
-        self._numbers = itertools.count(1)
+        self._numbers = itertools.count(2)
+        """For a write with the number 1, ``quorate_count`` sweeps old writers, but reads every page of their table."""
+        self._has_swept = False
         self._acknowledged: dict[str, tuple[int, float]] = {}
         """The number and time of the last write, by writer."""
         self._doubts, self._settled_doubts = 1, 0
@@ -192,6 +205,10 @@ class Continuity:
             if run == self._run:
                 self._acknowledged[writer] = (number, lease_clock())
                 self._settled_doubts = max(self._settled_doubts, doubts)
+                if not self._has_swept:
+                    self._has_swept = True
+                    with contextlib.suppress(QuorateError):  # the next worker tries again
+                        await self._database.fetch(_SWEEP, timeout=CONFIRM_SECONDS)
                 return result
             if is_commit:  # the next server was checked without this write
                 raise Indeterminate(
