@@ -7,6 +7,9 @@ locked, not changed, so a long transaction that holds back vacuum leaves no old 
 **Writes are procedures that commit by themselves.** A plain statement commits only when the client's Sync message
 arrives, so a client that is paused before the end of its request would keep the head locked.
 
+**With a synchronous standby, a notification follows its commit.** A commit with NOTIFY would hold a lock of the whole
+server until the standby has confirmed it. A transaction that only notifies waits for neither the disk nor the standby.
+
 **An era** is a stretch of revisions in which no commit can have been lost. It is named by its first revision, and ends
 when the *place* of the tables changes, or a client knows a later revision than they have.
 
@@ -20,10 +23,13 @@ from typing import Final
 
 from quorate.postgres.sql import CREATE_SCHEMA, exclusively, has_table
 
-__all__ = ["HISTORY_BYTES", "create_statement"]
+__all__ = ["HISTORY_BYTES", "ROUTINES", "create_statement"]
 
 HISTORY_BYTES: Final = 16 << 20
 """The size of the history, if a change counts as its key, its old and its new value, and 200 bytes."""
+
+ROUTINES: Final = 2
+"""The version of the routines. Each keeps the signatures and results of the earlier ones, which report no version."""
 
 # Free space keeps the new version of a row in its page, so that no index is written. Truncation would lock a table.
 _TABLES: Final = """
@@ -88,16 +94,26 @@ _RUN: Final = f"""concat_ws(
     )"""
 
 # Fills _head, _revision and _total. The second query must begin after the lock is granted.
-_CHECK: Final = """SELECT * INTO _head FROM {schema}.quorate_kv_head h WHERE _run = {run} {lock};
+_CHECK: Final = """SELECT * INTO _head FROM {schema}.quorate_kv_head h WHERE h.version = 1 AND _run = {run} {lock};
     SELECT l.revision, l.total_bytes INTO _revision, _total FROM {schema}.quorate_kv_history l
     ORDER BY l.revision DESC, l.total_bytes DESC LIMIT 1;
     IF _head.version IS NULL OR _revision IS NULL OR _revision < _seen THEN
         RAISE 'it was restarted or replaced' USING ERRCODE = 'QR003';
     END IF;"""
 
+# Sends the notification that `quorate_kv_apply` has left. A lock timeout after the commit would look like a rollback.
+_COMMIT_AND_NOTIFY: Final = """_news := current_setting('quorate.news', true);
+    COMMIT;
+    IF _news <> '' THEN
+        PERFORM set_config('lock_timeout', '0', true), set_config('synchronous_commit', 'off', true),
+            pg_notify(split_part(_news, '/', 1), split_part(_news, '/', 2));
+        COMMIT;
+    END IF;"""
+
 _ERAS: Final = """
 -- Changes with a promotion, a point-in-time recovery and a restored dump, but not with a restart. All roles must get
 -- the same answer, whatever their rights are. If the server hides its timeline, each restart counts as a new one.
+-- Neon keeps the timeline, and restores into a new branch, whose id is a setting.
 CREATE FUNCTION {schema}.quorate_kv_place() RETURNS text
 LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
 DECLARE
@@ -105,7 +121,7 @@ DECLARE
 BEGIN
     RETURN concat_ws(
         '/', _tables, (SELECT system_identifier FROM pg_control_system()),
-        left(pg_walfile_name(pg_current_wal_lsn()), 8)
+        left(pg_walfile_name(pg_current_wal_lsn()), 8), current_setting('neon.timeline_id', true)
     );
 EXCEPTION WHEN insufficient_privilege OR feature_not_supported OR object_not_in_prerequisite_state THEN
     RETURN concat_ws('/', _tables, extract(epoch FROM pg_postmaster_start_time()));
@@ -120,7 +136,8 @@ DECLARE
     _now numeric := extract(epoch FROM clock_timestamp()) * 1000000;
 BEGIN
     {durably}
-    PERFORM FROM {schema}.quorate_kv_head FOR UPDATE;
+    {by_index}
+    PERFORM FROM {schema}.quorate_kv_head WHERE version = 1 FOR UPDATE;
     SELECT max(revision) INTO _end FROM {schema}.quorate_kv_history;
     UPDATE {schema}.quorate_kv_head SET
         era = greatest(
@@ -128,9 +145,9 @@ BEGIN
         ),
         era_began = clock_timestamp(), former_era = era, former_end = _end, withheld_ms = max_lease_ms,
         place = {schema}.quorate_kv_place()
-    RETURNING era INTO _era;
-    UPDATE {schema}.quorate_kv_head SET oldest = _era;
-    DELETE FROM {schema}.quorate_kv_history;
+    WHERE version = 1 RETURNING era INTO _era;
+    UPDATE {schema}.quorate_kv_head SET oldest = _era WHERE version = 1;
+    DELETE FROM {schema}.quorate_kv_history WHERE revision <= _end;
     INSERT INTO {schema}.quorate_kv_history VALUES (_era, 0);
 END $$;
 
@@ -140,6 +157,7 @@ DECLARE
     _is_locked boolean := false;
 BEGIN
     {read_committed}
+    {by_index}
     IF '"' || _schema || '"' <> '{schema}' THEN
         RAISE 'its schema was renamed' USING ERRCODE = 'QR002';
     ELSIF pg_is_in_recovery() THEN
@@ -155,7 +173,7 @@ BEGIN
         RAISE 'its tables are incomplete, as during pg_restore; let the restore finish'
         USING ERRCODE = 'object_not_in_prerequisite_state';
     END IF;
-    WHILE (SELECT place FROM {schema}.quorate_kv_head) <> {schema}.quorate_kv_place()
+    WHILE (SELECT place FROM {schema}.quorate_kv_head WHERE version = 1) <> {schema}.quorate_kv_place()
         OR (SELECT max(revision) FROM {schema}.quorate_kv_history) < _seen
     LOOP
         IF _is_locked THEN
@@ -166,11 +184,12 @@ BEGIN
             USING ERRCODE = 'object_not_in_prerequisite_state';
         END IF;
         {durably}
-        PERFORM FROM {schema}.quorate_kv_head FOR UPDATE;  -- and look again, because another client may be faster
-        _is_locked := true;
+        PERFORM FROM {schema}.quorate_kv_head WHERE version = 1 FOR UPDATE;
+        _is_locked := true;  -- and look again, because another client may be faster
     END LOOP;
-    SELECT to_jsonb(h) || jsonb_build_object('run', {run}, 'server_version', current_setting('server_version'))
-    INTO _result FROM {schema}.quorate_kv_head h;
+    SELECT to_jsonb(h) || jsonb_build_object(
+        'routines', {routines_version}, 'run', {run}, 'server_version', current_setting('server_version')
+    ) INTO _result FROM {schema}.quorate_kv_head h WHERE version = 1;
     COMMIT;
 END $$;
 """
@@ -300,12 +319,16 @@ BEGIN
         WHERE revision > _head.oldest AND total_bytes > _total - _head.history_bytes ORDER BY revision LIMIT 1;
         IF _oldest > _head.oldest THEN
             DELETE FROM {schema}.quorate_kv_history WHERE revision BETWEEN _head.oldest AND _oldest;
-            UPDATE {schema}.quorate_kv_head SET oldest = _oldest;
+            UPDATE {schema}.quorate_kv_head SET oldest = _oldest WHERE version = 1;
         END IF;
     END IF;
     -- A listener that stops reading lets the queue grow, and a full queue would refuse commits. Watches also poll.
     IF _hint IS NOT NULL AND pg_notification_queue_usage() < 0.1 THEN
-        PERFORM pg_notify(_head.channel, _revision || ' ' || _hint);
+        IF current_setting('synchronous_standby_names') = '' THEN
+            PERFORM pg_notify(_head.channel, _revision || ' ' || _hint);
+        ELSE
+            PERFORM set_config('quorate.news', _head.channel || '/' || _revision || ' ' || _hint, true);
+        END IF;
     END IF;
     RETURN _numbers;
 END $$;
@@ -354,6 +377,7 @@ CREATE PROCEDURE {schema}.quorate_kv_commit(
 ) LANGUAGE plpgsql AS $$
 DECLARE
     _result record;
+    _news text;
 BEGIN
     {read_committed}
     {durably}
@@ -365,7 +389,7 @@ BEGIN
     _seen_keys := _result._seen_keys;
     _seen_values := _result._seen_values;
     _seen_numbers := _result._seen_numbers;
-    COMMIT;
+    {commit_and_notify}
 END $$;
 """
 
@@ -388,7 +412,7 @@ BEGIN
     {read_committed}
     {durably}
     _revision := {schema}.quorate_kv_revision(_run, _seen);
-    SELECT max_lease_ms INTO _max_lease_ms FROM {schema}.quorate_kv_head;
+    SELECT max_lease_ms INTO _max_lease_ms FROM {schema}.quorate_kv_head WHERE version = 1;
     IF _ttl_ms <= _max_lease_ms THEN
         INSERT INTO {schema}.quorate_kv_sessions VALUES (_session, _ttl_ms, 0, _label);
     END IF;
@@ -402,6 +426,7 @@ CREATE PROCEDURE {schema}.quorate_kv_renew(
 ) LANGUAGE plpgsql AS $$
 BEGIN
     {read_committed}
+    {by_index}
     _revision := {schema}.quorate_kv_revision(_run, _seen);
     IF _own <> '{}' THEN
         {durably}
@@ -410,7 +435,7 @@ BEGIN
     END IF;
     _sessions := ARRAY(
         SELECT ARRAY[session, renewals, ttl_ms, (abs(extract(epoch FROM now() - renewed_at)) * 1000 > ttl_ms)::integer]
-        FROM {schema}.quorate_kv_sessions
+        FROM {schema}.quorate_kv_sessions ORDER BY session
     );
     COMMIT;
 END $$;
@@ -436,11 +461,13 @@ END $$;
 CREATE PROCEDURE {schema}.quorate_kv_end(
     _run text, _seen bigint, _session bigint, _renewals bigint, INOUT _revision bigint
 ) LANGUAGE plpgsql AS $$
+DECLARE
+    _news text;
 BEGIN
     {read_committed}
     {durably}
     _revision := {schema}.quorate_kv_remove(_run, _seen, _session, _renewals);
-    COMMIT;
+    {commit_and_notify}
 END $$;
 
 -- Records for later clients how long grants are still withheld, by the caller's clock.
@@ -449,11 +476,17 @@ LANGUAGE plpgsql AS $$
 BEGIN
     {read_committed}
     {durably}
-    PERFORM FROM {schema}.quorate_kv_head FOR UPDATE;
+    PERFORM FROM {schema}.quorate_kv_head WHERE version = 1 FOR UPDATE;
     _revision := {schema}.quorate_kv_revision(_run, _seen);
-    UPDATE {schema}.quorate_kv_head SET withheld_ms = _left_ms WHERE withheld_ms > _left_ms;
+    UPDATE {schema}.quorate_kv_head SET withheld_ms = _left_ms WHERE version = 1 AND withheld_ms > _left_ms;
     COMMIT;
 END $$;
+"""
+
+# The first routines left Neon's branch out of the place. Adding it must not begin an era.
+_KEEP_PLACE: Final = """
+UPDATE {schema}.quorate_kv_head SET place = {schema}.quorate_kv_place()
+WHERE version = 1 AND {schema}.quorate_kv_place() = place || '/' || current_setting('neon.timeline_id', true);
 """
 
 _READ_HEADER: Final = """
@@ -466,19 +499,21 @@ DECLARE
 
 
 def create_statement(max_lease: float) -> str:
-    """Return one statement that creates what is missing. It also gives routines the name of a renamed schema."""
+    """Return one statement that creates what is missing, and replaces the routines, as after a rename or upgrade."""
     routines = f"{_ERAS}{_READS}{_WRITES}{_SESSIONS}"
     body = f"""
         IF NOT {has_table("quorate_kv_head")} THEN
             {CREATE_SCHEMA}{_TABLES}{routines}{_FIRST_ROWS}
         ELSIF EXISTS (SELECT FROM {{schema}}.quorate_kv_head WHERE version = 1) THEN
-            {routines}
+            {routines}{_KEEP_PLACE}
         END IF;
     """
     for placeholder, text in (
         ("{reads}", _READ_HEADER),
         ("{check}", _CHECK.replace("{lock}", "")),
         ("{check_locked}", _CHECK.replace("{lock}", "FOR UPDATE OF h")),
+        ("{commit_and_notify}", _COMMIT_AND_NOTIFY),
+        ("{routines_version}", str(ROUTINES)),
         ("{run}", _RUN),
         ("{database}", _DATABASE),
         ("{max_lease_ms}", str(round(max_lease * 1000))),
