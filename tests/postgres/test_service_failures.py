@@ -14,6 +14,7 @@ from polling import until
 from postgres.ledger import PATIENCE
 from postgres.proxy import Firewall, Proxy
 from postgres.setups import connect, dump, restore, role_of, vanish
+from quorate.backends.postgres.schema import ROUTINES, create_statement
 from quorate.errors import Compacted, Indeterminate, LimitExceeded, NoQuorum, NotHappened, QuorateError, Rejected
 from quorate.testing import PgBouncer, PostgresServer
 from quorate.testing.torture import host
@@ -376,6 +377,38 @@ def test_restored_file_system_is_noticed_by_a_running_client_or_by_the_command(w
         with connect(server.url) as new:
             assert new.put("k", b"") > lost + JUMP
             assert not new.lock("x").acquire(0)
+
+
+def test_restore_on_neon_is_noticed_by_the_id_of_its_branch(postgres, alone):
+    def put_on(branch):  # the setting is all that a client can see of Neon's restore
+        postgres.sql(f"ALTER ROLE {role_of(alone)} SET neon.timeline_id = '{branch}'")
+        with connect(alone) as client:
+            return client.put("k", b"")
+
+    assert put_on("a1") < put_on("a1") < JUMP < put_on("b2")
+
+
+def test_replacing_the_routines_on_neon_begins_no_pause(postgres, alone):
+    schema, setting = role_of(alone), "current_setting('neon.timeline_id', true)"
+    earlier = create_statement(60).replace(f"'routines', {ROUTINES},", "").replace(setting, "NULL")
+    postgres.sql(f"ALTER ROLE {schema} SET neon.timeline_id = 'a1'")
+    postgres.sql(f"SET ROLE {schema}", earlier.replace("{schema}", f'"{schema}"'))
+    for _ in range(2):
+        with connect(alone) as client:
+            assert client.put("k", b"") < JUMP
+    assert postgres.sql(f"SELECT place FROM {schema}.quorate_kv_head").endswith("/a1")
+
+
+def test_server_that_hides_its_timeline_counts_each_restart_as_a_failover(postgres, alone):
+    postgres.sql("REVOKE EXECUTE ON FUNCTION pg_current_wal_lsn FROM PUBLIC")  # Aurora refuses it too
+    try:
+        with connect(alone) as client, client.lock("x", lease=60) as lock:
+            assert client.put("k", b"") < JUMP
+            postgres.restart()
+            assert client.put("k", b"", if_fence=("x", lock.token)) > JUMP
+            assert client.status()["withheld_seconds"] > 0
+    finally:
+        postgres.sql("GRANT EXECUTE ON FUNCTION pg_current_wal_lsn TO PUBLIC")
 
 
 @pytest.mark.slow

@@ -2,17 +2,24 @@
 
 import asyncio
 import contextlib
+import time
 
 import asyncpg
 import pytest
 
 import quorate.aio
+from backends.setups import installed
 from polling import until
 from postgres.ledger import PATIENCE
-from postgres.setups import role_of
+from postgres.setups import connect, role_of, vanish
+from postgres.test_conformance import bare_store
+from quorate.app.state.store import Address, Commit, Entry, IndexRange
+from quorate.backends.postgres.schema import ROUTINES, create_statement
 from quorate.errors import Indeterminate, NoQuorum, Unreachable
 from quorate.postgres.database import Database
 from quorate.postgres.url import parse_url
+from quorate.testing import PostgresServer
+from recipes.waiting import ThreadCall
 
 BACKEND = "SELECT pg_backend_pid()"
 
@@ -106,3 +113,173 @@ def test_blocked_requests_leave_a_connection_to_renewals_when_the_server_is_full
             assert await reads == [None] * 4
 
     asyncio.run(main())
+
+
+# After a long transaction
+
+PAGES = 1000
+BUSY_TABLES = [
+    "kv_head",
+    "kv_rows",
+    "kv_history",
+    "kv_sessions",
+    "slots",
+    "heads",
+    "entries",
+    "indexed",
+    "seals",
+    "writers",
+]
+
+
+def bloat(server, schema):
+    """Leave what vacuum makes of many old versions of rows: empty pages, which it cannot cut off, and the rows last."""
+    statements = ["SET track_counts = off"]
+    for name in BUSY_TABLES:
+        table = f"{schema}.quorate_{name}"
+        statements += [
+            f"BEGIN; ALTER TABLE {table} DROP CONSTRAINT quorate_{name}_pkey, SET (fillfactor = 10)",
+            f"""DO $$ BEGIN
+                ASSERT EXISTS (SELECT FROM {table}), '{table} is empty';
+                WHILE pg_relation_size('{table}') < {PAGES} * 8192 LOOP
+                    INSERT INTO {table} SELECT t.* FROM (SELECT * FROM {table} LIMIT 1) t, generate_series(1, 2000);
+                END LOOP;
+            END $$; ROLLBACK""",
+            f"WITH old AS (DELETE FROM {table} RETURNING *) INSERT INTO {table} SELECT * FROM old",
+            f"VACUUM ANALYZE {table}",
+        ]
+    server.sql(*statements)
+
+
+async def use_store(url, key):
+    address, everything = Address("Cart", 1, key), IndexRange("Cart", "all", b"", b"\xff")
+    entries = (Entry("item", b"i", b"x"), Entry("reminder", b"r", b"", 1.0), Entry("index", b"n", b""))
+    async with bare_store(url) as store:
+        await store.take(("Cart", 1), 1)
+        version = await store.commit(Commit(address, 1, 0, b"head", entries))
+        version = await store.commit(Commit(address, 1, version, b"next", (Entry("item", b"i", None),)))
+        await store.commit(Commit(Address("Cart", 1, key + b" gone"), 1, 0, b""))
+        await store.seal("Cart", "all", key)
+        assert await store.load(address) == (version, b"next")
+        assert await store.get(address, "reminder", b"r")
+        assert await store.scan(address, "reminder", b"", b"\xff", 5)
+        assert await store.scan_back(address, "reminder", b"", b"\xff", 5)
+        assert await store.keys("Cart", b"", 5)
+        assert await store.entries("Cart", "reminder", None, None, 5)
+        assert [due async for due in store.due(("Cart", 1), 2.0)]
+        assert await store.search(everything, 5, False)
+        assert await store.count(everything)
+        assert [page async for page in store.dump()]
+        await store.purge(time.time() + 7200)
+        await store.continuity.refresh()
+
+
+def use_service(url):
+    with connect(url) as client, client.watch("k") as watch, client.lock("x", timeout=PATIENCE):
+        for _ in range(3):  # each one cuts the history
+            assert client.put("k", bytes(3000)) == watch.next(PATIENCE).revision
+        assert client.get("k")
+        assert client.range("k", "l")
+
+
+def test_no_statement_reads_the_empty_pages_that_a_long_transaction_has_left(postgres, alone):
+    schema = role_of(alone)
+    with connect(alone) as dead:
+        dead.put("owned", b"", session=dead.session(ttl=60))
+        vanish(dead)
+    asyncio.run(use_store(alone, b"before"))
+    postgres.sql(f"UPDATE {schema}.quorate_kv_head SET history_bytes = 64000")
+    bloat(postgres, schema)
+
+    asyncio.run(use_store(alone, b"after"))
+    use_service(alone)
+    postgres.sql(f"CALL {schema}.quorate_kv_restored()")
+    with connect(alone) as client:
+        assert not client.lock("x").acquire(0)
+    # A backend reports its counts when it ends.
+    until(lambda: not postgres.sql(f"SELECT 1 FROM pg_stat_activity WHERE usename = '{schema}'"))
+    counts = postgres.sql(
+        "SELECT relname, heap_blks_read + heap_blks_hit FROM pg_statio_user_tables "
+        f"WHERE schemaname = '{schema}' AND pg_relation_size(relid) >= {PAGES} * 8192"
+    )
+    pages = {name: int(count) for name, count in (line.split("|") for line in counts.split())}
+    assert len(pages) == len(BUSY_TABLES)
+    assert not {name: count for name, count in pages.items() if count >= PAGES}
+
+
+@pytest.mark.parametrize("may_replace", [True, False])
+def test_client_replaces_earlier_routines_if_it_may_and_works_either_way(postgres, alone, may_replace):
+    schema = role_of(alone)
+    marker = f"'routines', {ROUTINES},"
+    earlier = create_statement(60).replace(marker, "").replace("{schema}", f'"{schema}"')
+    postgres.sql(f"SET ROLE {schema}", earlier)
+    if not may_replace:
+        postgres.sql(f"REVOKE CREATE ON SCHEMA {schema} FROM {schema}")
+    use_service(alone)
+    source = postgres.sql(f"SELECT prosrc FROM pg_proc WHERE oid = '{schema}.quorate_kv_attach'::regproc")
+    assert (marker in source) == may_replace
+
+
+# NOTIFY
+
+
+def test_commit_that_waits_for_the_standby_blocks_no_notify_in_other_databases(synchronous, monkeypatch):
+    monkeypatch.setattr("quorate.backends.postgres.watch.Watcher.catch_up", lambda self: None)  # no polling
+    primary = synchronous.primary
+    url = f"{primary.limited_url()}&max_lease=600"
+    with connect(url) as client, connect(url) as writer, client.watch("k") as watch:
+        session, watcher = writer.session(ttl=600), client._core.backend.service._watcher
+        until(lambda: writer.put("k", b"", session=session) and watch.next(PATIENCE) and watcher._is_notified)
+        synchronous.standby.stop()
+        try:
+            write = ThreadCall(lambda: writer.put("k", b"late", session=session))
+            until(
+                lambda: primary.sql("SELECT 1 FROM pg_stat_activity WHERE wait_event = 'SyncRep' AND query ~ '_commit'")
+            )
+            primary.sql(r"\connect template1", "SET lock_timeout = '2s'", "NOTIFY theirs")
+        finally:
+            synchronous.standby.restart()
+        assert write.result() == watch.next(PATIENCE).revision
+
+
+def test_commit_is_not_refused_while_its_notification_waits_for_that_of_another_program(synchronous):
+    primary = synchronous.primary
+    url = primary.limited_url()
+    primary.sql(
+        *(f"ALTER ROLE {role_of(url)} SET {line}" for line in ("synchronous_commit = local", "lock_timeout = 1"))
+    )
+    with connect(url) as writer, connect(url) as reader:
+        writer.put("ready", b"")
+        synchronous.standby.stop()
+        try:
+            theirs = ThreadCall(lambda: primary.sql(f"COMMENT ON SCHEMA {role_of(url)} IS 'x'; NOTIFY theirs"))
+            until(lambda: primary.sql("SELECT 1 FROM pg_stat_activity WHERE wait_event = 'SyncRep'"))
+            write = ThreadCall(lambda: writer.increment("k"))
+            until(lambda: reader.get("k") and primary.sql("SELECT 1 FROM pg_locks WHERE NOT granted"))
+        finally:
+            synchronous.standby.restart()
+        theirs.result()
+        assert (write.result(), reader.get("k").version) == (1, 1)
+
+
+@pytest.mark.slow
+def test_commit_is_not_reported_as_refused_if_its_notification_finds_the_disk_full():
+    key = "k" * 1000
+
+    async def main(server):
+        async with quorate.aio.connect(server.url, timeout=PATIENCE) as client:
+            await client.put("ready", b"")
+            stalled = await asyncpg.connect(server.url)
+            await stalled.execute("LISTEN theirs")
+            await stalled.execute("BEGIN")  # the queue grows until the server has to write it
+            for name in ("0" * 4, "0" * 15):  # the second is that of version 17
+                segment = server.directory / "data" / "pg_notify" / name
+                segment.unlink(missing_ok=True)
+                segment.symlink_to("/dev/full")
+            assert [await client.increment(key) for _ in range(50)] == list(range(1, 51))
+            await stalled.close()
+
+    settings = {"fsync": "off", "synchronous_standby_names": "absent", "synchronous_commit": "local"}
+    with installed(PostgresServer, settings) as server:
+        asyncio.run(main(server))
+        assert "No space left on device" in (server.directory / "log").read_text()

@@ -162,6 +162,8 @@ class Database:
         if isinstance(error, asyncpg.PostgresError):
             code, reason = error.sqlstate or "", error.args[0]  # the details may quote stored data
             kind = _REFUSALS.get(code) or _REFUSALS.get(code[:2])
+            if may_be_stored and error.server_source_filename in ("async.c", "slru.c"):
+                kind = None  # the queue of notifications may be written after the commit
             if code == "08P01" and "authentication failed" in reason:  # PgBouncer has one code for all its errors
                 kind = AccessDenied
             if code == "42501" and "quorate_" in reason:

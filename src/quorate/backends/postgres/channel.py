@@ -20,7 +20,7 @@ import time
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple, final
 
-from quorate.backends.postgres.schema import create_statement
+from quorate.backends.postgres.schema import ROUTINES, create_statement
 from quorate.errors import AccessDenied, ConfigError, Indeterminate, QuorateError, Rejected, Unreachable
 from quorate.postgres.database import Database, ServerChanged
 from quorate.postgres.url import DatabaseUrl
@@ -154,6 +154,11 @@ class StatementChannel:
             await self._create()
             rows = await self.database.fetch(_ATTACH, self.url.schema, self.revision)
         fields = json.loads(rows[0][0])
+        if self.head is None and fields.get("routines", 1) < ROUTINES:
+            try:
+                await self.database.fetch(create_statement(self.url.max_lease))
+            except QuorateError as error:  # the earlier ones work too
+                _log.info("the routines of an earlier release stay until their owner's client connects: %s", error)
         return Head._make(fields[name] for name in Head._fields)
 
     async def _create(self) -> None:

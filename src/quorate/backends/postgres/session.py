@@ -23,7 +23,7 @@ _GET: Final = "SELECT * FROM {schema}.quorate_kv_get($1, $2, $3)"
 _RANGE: Final = "SELECT * FROM {schema}.quorate_kv_range($1, $2, $3, $4, $5, $6)"
 _IS_PAUSE_OVERDUE: Final = (  # it takes the run and the revision, and returns a revision, as the routines do
     "SELECT $2::bigint, era_began + max_lease_ms * interval '1 ms' < clock_timestamp(), $1::text"
-    " FROM {schema}.quorate_kv_head"
+    " FROM {schema}.quorate_kv_head WHERE version = 1"
 )
 _COMMIT: Final = (
     "CALL {schema}.quorate_kv_commit($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, NULL, NULL, NULL, NULL, NULL)"
