@@ -20,7 +20,7 @@ import time
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple, final
 
-from quorate.backends.postgres.schema import TABLES, create_statement
+from quorate.backends.postgres.schema import ROUTINES, TABLES, create_statement
 from quorate.errors import AccessDenied, ConfigError, Indeterminate, QuorateError, Rejected, Unreachable
 from quorate.postgres.copies import refuse_empty_copy
 from quorate.postgres.database import Database, NotReady, ServerChanged
@@ -30,8 +30,9 @@ __all__ = ["Head", "StatementChannel"]
 
 CONNECTIONS: Final = 3
 """The most connections for statements. Requests leave one of them to the renewal of sessions."""
-STATEMENT_SECONDS: Final = 5.0
-"""The least time for a statement. The ``timeout`` of a URL also limits calls, and may be much shorter."""
+STATEMENT_SECONDS: Final = 6.0
+"""The least time for a statement. The ``timeout`` of a URL also limits calls, and may be much shorter. This is above
+the routines' ``lock_timeout``, so a commit that waits for a lock does not cost its connection."""
 PAUSE_SECONDS: Final = (0.05, 0.5)
 """The first and the longest pause between attempts to attach."""
 CHANGES_MAX: Final = 3
@@ -113,8 +114,9 @@ class StatementChannel:
                 values = (head.run, self.revision, *arguments())
                 try:
                     rows = await self.database.fetch(
-                        query, *values, is_commit=is_commit, timeout=urgent_seconds, may_cancel=not is_commit
-                    )
+                        query, *values, is_commit=is_commit, timeout=urgent_seconds, may_cancel=not is_commit,
+                        is_urgent=urgent_seconds is not None,
+                    )  # fmt: skip
                 except (Unreachable, Indeterminate, ConfigError) as error:
                     if head is self.head:
                         self._is_attached = False
@@ -146,7 +148,7 @@ class StatementChannel:
 
     async def _read_head(self) -> Head:
         try:
-            rows = await self.database.fetch(_ATTACH, self.url.schema, self.revision)
+            rows = await self.database.fetch(_ATTACH, self.url.schema, self.revision, is_urgent=True)
         except NotReady as error:
             if self.head is None:  # a running client waits for the rows that it has known
                 await refuse_empty_copy(self.database, TABLES)
@@ -157,6 +159,11 @@ class StatementChannel:
             await self._create()
             rows = await self.database.fetch(_ATTACH, self.url.schema, self.revision)
         fields = json.loads(rows[0][0])
+        if self.head is None and fields.get("routines", 1) < ROUTINES:
+            try:
+                await self.database.fetch(create_statement(self.url.max_lease))
+            except QuorateError as error:  # the earlier ones work too
+                _log.info("the routines of an earlier release stay until their owner's client connects: %s", error)
         return Head._make(fields[name] for name in Head._fields)
 
     async def _create(self) -> None:
