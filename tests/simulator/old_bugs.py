@@ -49,7 +49,7 @@ CANCELS = (
         "pending-task-cancel-hits-compensations",
         "A run whose main task ends with a pending Task.cancel() is stuck instead of running its compensations.",
         "f5225562",
-        (Edit(REPLAY, "if self._main._must_cancel:", "if False:"),),
+        (Edit(REPLAY, "if is_cancel_pending(self._main):  # a TaskGroup", "if False:  #"),),
         WORKFLOW_TESTS + "test_cancel.py::test_pending_cancel_of_the_main_task_does_not_reach_the_compensations",
     ),
     Mutation(

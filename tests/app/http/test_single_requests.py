@@ -48,6 +48,11 @@ class Indexed(q.Workflow[str, bool]):
         return await self.approved.wait()
 
 
+@app.task
+def typeset(text: str, /, columns: int = 1) -> str:
+    return f"{text} in {columns}"
+
+
 @app.singleton
 class Editor(q.Component[None]):
     @q.read
@@ -93,6 +98,17 @@ def test_request_of_something_else_is_refused():
     for other in Editor, Editor.status, Review.approved, http_app.Checkout, "Review", None:
         with pytest.raises(ConfigError, match="expected a workflow of the app press"):
             create_api(q.request(other, "status"))
+
+
+@in_event_loop
+async def test_task_is_started_with_its_arguments_by_name():
+    assert routes(typeset) == {route.replace("Review", "typeset") for route in routes(Review)}
+    async with press(typeset, q.request(typeset, "list")) as (_, web):
+        assert (await web.put("/typeset/t1", json={"text": "Hello"}, headers={"group": "acme"})).status_code == 202
+        assert (await web.get("/typeset/t1/result?wait=30")).json() == "Hello in 1"
+        for body in {"columns": 2}, {"text": "Hello", "columns": "two"}, ["Hello"]:
+            assert (await web.put("/typeset/t2", json=body)).status_code == 422
+        assert [run["id"] for run in (await web.get("/typeset", headers={"group": "acme"})).json()["runs"]] == ["t1"]
 
 
 @in_event_loop

@@ -181,9 +181,10 @@ class RouteHandler:
     # Workflows
 
     async def _start(self, parsed: ParsedRequest, allow: Allow) -> Response:
-        run = self._target(parsed)
+        run, task, arguments = self._target(parsed), self._operation.task, parsed.call.arguments
+        input = arguments["input"] if task is None else task._input_of(arguments)
         try:
-            starting = run.start(parsed.call.arguments["input"], group=allow.group, priority=allow.priority)
+            starting = run.start(input, group=allow.group, priority=allow.priority)
         except InvalidArgument as error:
             raise RuntimeError("authorize has returned an invalid group or priority") from error
         try:

@@ -20,6 +20,7 @@ from quorate.app.values.codec import Codec
 from quorate.app.workflows.handle import Signal
 from quorate.app.workflows.outputs import Output
 from quorate.app.workflows.replay.program import Program
+from quorate.app.workflows.task import Task, workflow_of
 from quorate.errors import ConfigError
 
 __all__ = ["Operation", "RunPage", "RunStatus", "find_operations"]
@@ -92,6 +93,11 @@ class Operation:
         return _program_of(self.definition)
 
     @property
+    def task(self) -> Task[Any, Any] | None:
+        """The task whose runs it is about, if any."""
+        return None if self.program is None else self.program.task
+
+    @property
     def key_name(self) -> str:
         """The name of the key in the path; empty for a singleton and for a list."""
         if self.action == "list":
@@ -115,7 +121,7 @@ class Operation:
     @property
     def takes_value(self) -> bool:
         """Whether the body is the only argument itself, and not an object of arguments."""
-        return self.action in ("start", "signal")
+        return self.action == "signal" or (self.action == "start" and self.task is None)
 
 
 def find_operations(app: App, expose: Iterable[object]) -> list[Operation]:
@@ -143,7 +149,7 @@ def find_operations(app: App, expose: Iterable[object]) -> list[Operation]:
         if not owners:
             raise ConfigError(
                 f"cannot expose {shown}: expected a public method with @q.call, @q.read, @q.cast or @q.stream, a "
-                f"workflow, a signal or an output of the app {app.name}"
+                f"workflow, a task, a signal or an output of the app {app.name}"
             )
         if len(owners) > 1:
             raise ConfigError(
@@ -172,9 +178,10 @@ def _operations_of(definition: Definition, member: object) -> Iterator[Operation
                     definition, action, name, inspect.getdoc(method.function) or "", method.parameters, result,
                     takes_idempotency_key=method.is_exactly_once,
                 )  # fmt: skip
-    elif member is program.cls:
+    elif workflow_of(member) is program.cls:
         description = f"Start the run. Repeating this does nothing.\n\n{inspect.cleandoc(program.cls.__doc__ or '')}"
-        yield Operation(definition, "start", "start", description, [Field("input", 0, program.input_type)])
+        parameters = program.task.method.parameters if program.task else [Field("input", 0, program.input_type)]
+        yield Operation(definition, "start", "start", description, parameters)
         yield Operation(definition, "status", "status", "Return the state of the run.", result=RunStatus)
         description = "Return the result of the run, or its state while it goes on."
         yield Operation(definition, "result", "result", description, result=program.result_type)

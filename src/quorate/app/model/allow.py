@@ -29,7 +29,7 @@ class RunRequest:
 def request(workflow: object, name: RequestName) -> RunRequest:
     """Name one request of a workflow for the ``expose`` of a router: ``expose=[q.request(Review, "status")]``.
 
-    * ``workflow``: the class of the workflow.
+    * ``workflow``: the class of the workflow, or a task.
     * ``name``: "start", "status", "result" or "cancel", which the class alone exposes together, or "resume" or "list".
 
     Raises ConfigError for another name.
@@ -45,7 +45,7 @@ class HttpCall(NamedTuple):
 
     For a workflow, ``key`` is the id of the run, and ``method`` is "start" (with the argument "input"), "status",
     "result", "cancel", "resume", "signals/NAME" (with the argument "value") or "outputs/NAME". For "list", ``key`` is
-    None.
+    None. The "start" of a task has the arguments of its function.
     """
 
     component: str

@@ -136,6 +136,10 @@ class Task(Generic[P, R]):
             )
         return self._input_type(**self.method.check_arguments(arguments, named))
 
+    def _input_of(self, arguments: dict[str, Any]) -> Any:
+        """Return the input for all arguments by name, which have been checked."""
+        return self._input_type(**arguments)
+
     def at(
         self, id: str | None = None, /, *, group: str | None = None, priority: int | None = None,
         after: Duration | None = None, deadline: Duration | None = None, timeout: Duration = CALL_TIMEOUT,
