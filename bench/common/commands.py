@@ -26,6 +26,7 @@ SUBJECTS = {
         "indexes": ("components.indexes:main", "indexes: their cost in a call, searches and builds"),
         "overload": ("components.overload:main", "successful calls and p99 at up to ten times the capacity"),
         "delivery": ("components.delivery:main", "messages and reminders beside slow, absent and failing receivers"),
+        "outbox": ("components.outbox:main", "from a commit to its task, also beside a million waiting rows"),
         "app-extensions": ("components.app_extensions:main", "the cost of metrics and middleware"),
         "console": ("components.console:main", "pages of the console with a million keys"),
     },
