@@ -15,6 +15,7 @@ from quorate.app.admin.requests import Erase, Settle
 from quorate.app.admin.runs import control_runs
 from quorate.app.admin.state import address_of
 from quorate.errors import QuorateError
+from simulator import outbox
 from simulator.library import Declined
 from simulator.program import SHARED_ID, SHARED_INPUT
 
@@ -212,6 +213,14 @@ class Caller:
             self._request.token = mark = self._stage.witness.token("k")
             return await self._account(account).send_to_run(mark, how, *run.split("/", 1), self._request.value, options)
         return None
+
+    async def transact(
+        self, accounts="", plan=(), starts=None, signals=False, after=None, deadline=None, pause=0.0, commits=True
+    ):
+        """Send rows in a transaction of the team's database."""
+        if self._stage.team_database is not None:
+            options = accounts, plan, starts, signals, after, deadline, pause, commits
+            await outbox.transact(self._stage, self._names, self._request, *options)
 
     async def look(self, account="a"):
         return await self._account(account).newest() if "Account" in self._names else None

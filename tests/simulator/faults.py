@@ -6,6 +6,7 @@ import collections
 from quorate.app.admin import operations
 from quorate.app.admin.removal import open_removal
 from quorate.errors import InvalidArgument, QuorateError
+from simulator.team_database import LATE_SECONDS
 
 Fate = collections.namedtuple("Fate", "kind seconds")
 FATES = {
@@ -219,3 +220,13 @@ class Faults:
             self._stage.database.down_until = max(self._stage.database.down_until, until)
         for process in self._stage.workers if self._stage.database is None else ():
             process.cut_off_until = max(process.cut_off_until, until)
+
+    # The team's database
+
+    def spoil_sql(self, seconds=2.0, is_down=False):
+        """Let all requests fail, or some. A commit may then take effect although it has failed, also later."""
+        if (database := self._stage.team_database) is not None:
+            self._world.note(f"the team's database {'is down' if is_down else 'drops connections'} for {seconds} s")
+            name, until = "down_until" if is_down else "flaky_until", self._world.now + seconds
+            setattr(database, name, max(getattr(database, name), until))
+            self.over_at = max(self.over_at, until + LATE_SECONDS)

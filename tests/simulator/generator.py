@@ -7,6 +7,7 @@
          └────────▶ plot.py ────────▶ the events ────┘
 """
 
+from simulator import outbox
 from simulator.features import FAULTS, LONG_SECONDS, Features
 from simulator.idioms import IDIOMS, Draft
 from simulator.plot import Plot
@@ -29,6 +30,12 @@ IDIOM_SHARE = 0.75
 
 
 def generate(seed):
+    story = _draw_story(seed)
+    has_outbox = seed >= outbox.SEEDS.start and (seed - outbox.SEEDS.start) % outbox.SEEDS.step == 0
+    return outbox.add_to(story) if has_outbox else story
+
+
+def _draw_story(seed):
     features = Features(seed, {theme: len(idioms) for theme, idioms in sorted(IDIOMS.items())})
     plot = Plot(features, features.one_of(8.0, 10.0, 15.0))
     settings = {"seed": seed, "seconds": plot.seconds} | _draw_world(features)

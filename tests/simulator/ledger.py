@@ -161,7 +161,7 @@ class Ledger:
         for (component, key), rows in keys.items():
             if component in self._workflows and key:
                 self._follow_run(component, key.decode(), rows, process, sent_at)
-            elif not component.startswith("limit:") and component not in self._workflows:
+            elif not component.startswith(("limit:", "outbox:")) and component not in self._workflows:
                 self._follow_value(f"{component}/{key.decode()}", rows, process)
             world.on_cue("landed", f"{component}/{key.decode()}", process)
 

@@ -11,7 +11,7 @@ import math
 import quorate.app as q
 from quorate.app.admin.connection import open_admin
 from quorate.errors import QuorateError
-from simulator import library, seam, shortcuts
+from simulator import library, outbox, seam, shortcuts
 from simulator.accounts import declare_accounts
 from simulator.cluster import Cluster
 from simulator.database import Database, Store
@@ -19,6 +19,7 @@ from simulator.laws.placement import Placement
 from simulator.ledger import Ledger
 from simulator.network import Network
 from simulator.program import Program
+from simulator.team_database import Pool, TeamDatabase
 from simulator.witness import Witness
 from simulator.world import Process, World
 
@@ -83,6 +84,8 @@ class Stage:
         timing = story.latency, story.commit_latency, self._note_rows, self._fate_of
         self.network, self.cluster = Network(world, story.latency), Cluster(world, *timing)
         self.database = Database(world, *timing, story.value_max) if story.store == "database" else None
+        self.team_database = None if story.outbox is None else TeamDatabase(world, story.latency, **story.outbox)
+        self.sent_rows = []
         self.version = story.version
         """Of the workers that start from now on."""
         self.workers, self.troubles, self.moves, self.requests = [], [], [], []
@@ -113,6 +116,8 @@ class Stage:
                 app.middleware(lambda call, proceed: proceed())
                 app.statistics()
             names = self._names[version] = {}
+            if self.team_database is not None:
+                names |= outbox.declare(app)
             given = {
                 "app": app, "log": q.logger("story"), "watch": witness.watch,
                 "work": functools.partial(witness.work, names),
@@ -143,6 +148,7 @@ class Stage:
             async with app.run(
                 client, name=worker.name, listen=f"{worker.name}:7000",
                 stop_seconds=self.story.stop_seconds, store=store or "cluster",
+                provide={outbox.NAME: Pool(self.team_database, worker)},
             ) as worker.running:  # fmt: skip
                 worker.ready_at = self.world.now
                 if self.caller is not None:

@@ -20,6 +20,7 @@ SETTINGS = {
     "accounts": None,  # the options of the components; None leaves them out
     "uses_pydantic": False,  # whether the input is a pydantic model with a generated field
     "value_max": 1 << 20,  # of the database
+    "outbox": None,  # the options of the team's database; None leaves it out
     "is_observed": False,  # whether the app has middleware and metrics
     "knobs": {},  # constants of Quorate that get other values, so that a small story reaches rare paths
 }

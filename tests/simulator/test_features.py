@@ -7,11 +7,11 @@ from pathlib import Path
 import quorate.app as q
 from quorate.app.model.index import BoundIndex
 from quorate.app.model.state import State, StateMap
-from simulator import callers, faults, search
+from simulator import callers, faults, outbox, search
 from simulator.generator import generate
 from simulator.program import Program
 
-WRITTEN_ONCE = ("accounts.py", "callers.py", "stage.py", "witness.py")
+WRITTEN_ONCE = ("accounts.py", "callers.py", "outbox.py", "stage.py", "witness.py")
 """The parts of every program that are not generated text."""
 NOT_GENERATED = {
     "needs a thread": "wait App.connect_sync",
@@ -26,11 +26,14 @@ NOT_GENERATED = {
         "App.run(node) App.run(zone) App.run(weight) App.run(labels) App.sharded(where) App.workflow(where) "
         "Component.at(node)"
     ),
-    "only supplies or converts values": "App.codec App.settings App.lifespan App.run(provide) Component.upgrade",
+    "only supplies or converts values": "App.codec App.settings App.lifespan Component.upgrade",
     "exports to another library what statistics() and middleware, which are generated, also get": (
         "App.enable_metrics App.enable_tracing"
     ),
     "only goes to find(), which tests/app/indexes tests": "App.runs(reverse) App.runs(limit) App.runs(cursor)",
+    "is about the tables, or a sync driver": (
+        "Database.schema Database.create_tables Database.create_tables_sync Database.tables Database.send_sync"
+    ),
     "stores nothing": "App.sharded(state) Running.health",
     "is fixed, because the laws' bounds follow from it": "App.run(ttl)",
 }
@@ -96,7 +99,7 @@ def test_each_feature_is_generated_or_has_a_reason():
 
 def test_each_request_and_each_fault_is_generated():
     actions = {name for cls in (callers.Caller, faults.Faults) for name in vars(cls) if not name.startswith("_")}
-    stories = [generate(seed) for seed in search.GATE_SEEDS]
+    stories = [generate(seed) for seed in (*search.GATE_SEEDS, *outbox.SEEDS)]
     assert actions - {event.action for story in stories for event in story.events} == {"search", "finish_deployment"}
     kinds = {name.removeprefix("_write_") for name in vars(Program) if name.startswith("_write_")}
     unused = kinds - {node.kind for story in stories for node in story.nodes()}

@@ -7,6 +7,7 @@
     progress.py    finds the work that is due while it is calm, and the runs that are stuck without a reason
     audit.py       sets status, listings, health and limits against the rows, for *truth* and *permits*
     leftovers.py   looks for what stays after the last erasure
+    rows.py        judges the rows of the outbox, for *once* and *progress*
     placement.py   follows the claims and plans on which all of this rests
 """
 

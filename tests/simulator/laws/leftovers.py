@@ -16,8 +16,8 @@ _DECLARATIONS = ("App", "Definition", "Extensions", "Limit", "Method", "Program"
 def in_store(judge):
     violations = []
     for (component, key), rows in judge.ledger.rows.items():
-        # A limit keeps its value, and no story erases a daemon.
-        kinds = {kind for kind, _ in rows} - ({"head"} if component.startswith("limit:") else set())
+        # A limit and a relay keep their values, and no story erases a daemon.
+        kinds = {kind for kind, _ in rows} - ({"head"} if component.startswith(("limit:", "outbox:")) else set())
         if kinds and component != "Branch":
             text = f"{component}/{key.decode()} still has rows: {', '.join(sorted(kinds))}"
             violations.append(Violation(LAW, "no row stays", text))

@@ -5,6 +5,7 @@ import itertools
 import math
 import re
 
+from simulator.laws import rows
 from simulator.laws.judge import Violation
 
 LAW = "once"
@@ -17,6 +18,7 @@ def check(judge):
     yield from _check_effects(judge)
     yield from _check_messages(judge)
     yield from _check_signals(judge)
+    yield from rows.check(judge)
 
 
 def _check_stored_outcomes(judge):

@@ -5,6 +5,7 @@ import math
 
 from simulator.laws import permits
 from simulator.laws.judge import Violation
+from simulator.laws.rows import find_waiting
 from simulator.model import WAITS
 
 LAW = "progress"
@@ -91,7 +92,7 @@ def _count_items(judge, chapter):
 
 def find_due_work(judge):
     """Return all that should still move. It is a violation if it stays the same for long."""
-    due = [*_due_rows(judge), *_due_requests(judge)]
+    due = [*_due_rows(judge), *_due_requests(judge), *find_waiting(judge)]
     now = judge.world.now
     due += [
         Violation(LAW, "an attempt ends", f"the {attempt} is running")

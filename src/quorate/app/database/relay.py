@@ -55,8 +55,8 @@ STOP_SECONDS: Final = 1.0
 RECOUNT_SECONDS: Final = 1.0
 RECOUNT_ENTRIES: Final = 100
 COMMIT_BYTES: Final = 1 << 20
-SPARE_BYTES: Final = 4096
-"""What a commit needs besides the message of its only row."""
+SPARE_BYTES: Final = 512
+"""More than a stored message takes besides the receiver and the message of its row."""
 
 _log = logging.getLogger("quorate.app")
 
@@ -134,7 +134,7 @@ class Databases:
             return "" if self._table.claims.get(component) else f"no worker hosts {component}: start one"
         if row.format != FORMAT:
             return f"row {row.number} has the format {row.format!r}: upgrade Quorate in all workers"
-        if row.size + SPARE_BYTES > self._storage.store.value_max:
+        if row.size + len(row.receiver) + SPARE_BYTES > self._storage.store.value_max:
             return f"row {row.number} has {row.size:,} bytes, which do not fit into the app's store: delete it"
         owner = self.outbox.find_owner(self.address_of(row), row.method)
         return owner.reason if isinstance(owner, Absent) else ""

@@ -1,0 +1,103 @@
+"""Transactions of the team that send rows, and how a generated story gets them. ``laws/rows.py`` judges them."""
+
+import asyncio
+import contextlib
+import dataclasses
+import random
+
+from simulator.story import Event, Story
+from simulator.team_database import Transaction
+
+SEEDS = range(401, 481, 4)
+"""The gate plays these. Each fourth seed from the first on has an outbox, so that lower ones keep their stories."""
+NAME = "shop"
+RELAY = f"outbox:{NAME}"
+KNOBS = {
+    "database.lanes.PAGE_ROWS": 2,
+    "database.lanes.WINDOW": 2,
+    "database.lanes.RECEIVERS_MAX": 2,
+    "database.lanes.SEARCH_PAGES": 1,
+    "database.relay.PAGE_ROWS": 3,
+}
+
+
+@dataclasses.dataclass(eq=False)
+class SentRow:
+    """``mark`` is the effect that it asks for, or the input of its run. ``at`` is when ``send`` was called."""
+
+    transaction: Transaction
+    receiver: str
+    mark: str
+    at: float
+    wall_time: float
+    options: dict
+
+
+def declare(app):
+    """Return the globals that a program with an outbox gets."""
+    return {NAME: app.database(NAME)}
+
+
+async def transact(stage, names, request, accounts, plan, starts, signals, after, deadline, pause, commits):
+    """Send a row to each letter of ``accounts``, and one that ``starts`` a run. Then pause, and commit or not."""
+    transaction, world = Transaction(stage.team_database, request.process), stage.world
+
+    def note(receiver, mark, **options):
+        stage.sent_rows.append(SentRow(transaction, receiver, mark, world.now, request.process.wall_time(), options))
+        return mark
+
+    with contextlib.suppress(ConnectionError):
+        for number, key in enumerate(accounts if "Account" in names else ""):
+            mark = note(f"Account/{key}", f"{request.token} row {number}")
+            await names[NAME].send(transaction, names["Account"].at(key).add, mark, plan=plan if number == 0 else ())
+        if starts is not None:
+            workflow, id = starts.split("/", 1)
+            options = {name: value for name, value in {"after": after, "deadline": deadline}.items() if value}
+            order = names["Order"](token=note(starts, request.token, **options))
+            run = await names[NAME].send(transaction, names[workflow].at(id).start, order, **options)
+            if signals:
+                await names[NAME].send(transaction, run.signal, names[workflow].go, stage.witness.token("m"))
+        await asyncio.sleep(pause)
+        if commits:
+            await transaction.commit()
+            if starts is not None and request.process is stage.caller:
+                with contextlib.suppress(Exception):  # other requests judge results
+                    await run.result(timeout=1.0, missing="wait")
+
+
+def add_to(story):
+    """Return a story with an outbox beside its other features."""
+    dice = random.Random(f"{story.seed}/outbox")
+
+    def maybe(chance, **choices):
+        return {name: dice.choice(values) for name, values in choices.items() if dice.random() < chance}
+
+    def time():
+        return round(story.seconds * 0.8 * dice.random() ** 1.5, 2)
+
+    events, runs = [], [event.options["run"] for event in story.events if event.action in ("start", "execute")]
+    for number in range(dice.choice([3, 6, 12])):
+        options = {"accounts": "".join(dice.choices("aabc", k=dice.choice([0, 1, 2, 5])))}
+        options |= maybe(0.25, pause=[0.1, 1.0, 3.0], commits=[False], via=[0, 1], plan=[("fail",), ("fail",) * 3])
+        if dice.random() < 0.4:
+            options["starts"] = dice.choice(runs) if runs and dice.random() < 0.2 else f"{dice.choice('ABC')}/o{number}"
+            options |= maybe(0.25, signals=[True], after=[0.3, 2], deadline=[0.3, 4])
+        events.append(Event(time(), "transact", **options))
+    for _ in range(dice.choice([0, 1, 2, 4])):
+        seconds, action = dice.choice([0.3, 2.0, 7.0]), dice.choice(["kill", "pause", "stop", "spoil", "spoil_sql"])
+        cue = {"cue": "commit" if action == "spoil" else dice.choice(["commit", "landed"]), "of": f"{RELAY}/"}
+        options = {
+            "pause": {"seconds": seconds},
+            "spoil": {"seconds": seconds, "fate": dice.choice(["refused", "lost", "unanswered", "overtaken"])},
+            "spoil_sql": {"seconds": seconds, **maybe(0.4, is_down=[True])},
+        }.get(action, {})
+        events.append(Event(time() * dice.choice([0, 1]), action, **options, **cue, **maybe(0.5, skip=[1, 2, 4])))
+    if dice.random() < 0.4:
+        events.append(Event(time(), "spoil_sql", seconds=dice.choice([2.0, 5.0])))
+    for node in story.nodes():  # the generator allows this only where all moves are planned
+        node.options.pop("is_behind_flag", None)
+    knobs = story.knobs | {"database.relay.IDLE_SECONDS": 0.5} | maybe(0.35, **{k: [v] for k, v in KNOBS.items()})
+    settings = {"outbox": maybe(0.5, reuses_numbers=[True]), "accounts": story.accounts or {}, "knobs": knobs}
+    events = sorted(story.events + events, key=lambda event: event.at)
+    kept = {name: value for name, value in story.settings.items() if name != "value_max"}  # accounts need more
+    return Story(story.workflows, events, **kept | settings)

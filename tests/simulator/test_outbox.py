@@ -1,0 +1,56 @@
+"""Stories with an outbox, and the bugs that their law sees."""
+
+import pytest
+
+from quorate.app.database import relay, rows
+from simulator import outbox, search
+from simulator.play import judge
+from simulator.story import Event, Node, Story
+
+RELAY = f"{outbox.RELAY}/"
+_oldest, _round = rows.OutboxTable.oldest, relay.Relay._round
+
+
+@pytest.mark.timeout(1800)  # shrinking a failure plays hundreds of stories
+def test_stories_with_an_outbox_keep_the_laws():
+    if failure := search.first_failure(outbox.SEEDS):
+        pytest.fail(search.tell_failure(*failure), pytrace=False)
+
+
+def delete_by_number(table, relayed):
+    yield (f"DELETE FROM quorate_outbox WHERE number IN ({', '.join(str(row[0]) for row in relayed)})",)
+
+
+def newest_first(table, component, limit):
+    return (yield from _oldest(table, component, limit))[::-1]
+
+
+async def trust_the_former_owner(self):
+    if self._deleted is None:
+        await self._key.load()
+        state = self._key.committed.value
+        self._deleted = [tuple(row) for row in relay.msgspec.msgpack.decode(state[0])] if state else []
+    return await _round(self)
+
+
+BUGS = {
+    "a committed row takes effect once": [
+        (
+            (relay.Relay, "_round", trust_the_former_owner),
+            [Event(0, "kill", cue="landed", of=RELAY), Event(0.1, "transact", accounts="a")],
+        ),
+        (
+            (rows.OutboxTable, "delete", delete_by_number),
+            [Event(0, "transact", accounts="a"), Event(2, "kill", down=3.0), Event(3, "transact", accounts="a")],
+        ),
+    ],
+    "rows keep their order": [((rows.OutboxTable, "oldest", newest_first), [Event(0, "transact", accounts="aa")])],
+}
+
+
+@pytest.mark.parametrize(("rule", "patch", "events"), [(rule, *bug) for rule, bugs in BUGS.items() for bug in bugs])
+def test_law_sees_a_bug_of_the_relay(rule, patch, events, monkeypatch):
+    story = Story({"A": Node("workflow", [])}, events, accounts={}, outbox={"reuses_numbers": True})
+    assert not judge(story).violations
+    monkeypatch.setattr(*patch)
+    assert rule in {violation.rule for violation in judge(story).violations}
