@@ -25,18 +25,16 @@ def newest_first(table, component, limit):
     return (yield from _oldest(table, component, limit))[::-1]
 
 
-async def trust_the_former_owner(self):
+async def forget_the_last_batch(self):
     if self._deleted is None:
-        await self._key.load()
-        state = self._key.committed.value
-        self._deleted = [tuple(row) for row in relay.msgspec.msgpack.decode(state[0])] if state else []
+        await self._key.commit(relay.Changes(value=()))
     return await _round(self)
 
 
 BUGS = {
     "a committed row takes effect once": [
         (
-            (relay.Relay, "_round", trust_the_former_owner),
+            (relay.Relay, "_round", forget_the_last_batch),
             [Event(0, "kill", cue="landed", of=RELAY), Event(0.1, "transact", accounts="a")],
         ),
         (

@@ -311,6 +311,7 @@ async def test_rows_wait_for_code_that_knows_their_method_and_later_ones_stay_be
         ("component = 'outbox:db'", "has no outbox:db.start() that"),
         ("method = 'terminate'", "has no Checkout.terminate() that"),
         ("method = 'status'", "has no Checkout.status() that"),
+        ("id = 'x'", "row 1 has the id 'x', which is not a number"),
         ("format = 2", "row 1 has the format 2: upgrade Quorate"),
         ("message = zeroblob(9000000)", "9,000,000 bytes, which do not fit"),
     ],

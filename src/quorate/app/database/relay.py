@@ -109,7 +109,7 @@ class Databases:
         """Count the rows of each outbox among the waiting messages of its relay."""
         for name, pool in self.pools.items():
             try:
-                rows = await self.run(name, OutboxTable(self.app, pool.dialect).count(self._storage.clock.now()))
+                rows = await self.run(name, OutboxTable(self.app, pool.dialect).measure(self._storage.clock.now()))
                 pile = backlog[PREFIX + name].waiting
             except Exception:  # the number is unknown, and the relay's health() says why  # noqa: PERF203
                 backlog.pop(PREFIX + name, None)
@@ -134,6 +134,8 @@ class Databases:
             return "" if self._table.claims.get(component) else f"no worker hosts {component}: start one"
         if row.format != FORMAT:
             return f"row {row.number} has the format {row.format!r}: upgrade Quorate in all workers"
+        if type(row.id) is not int:  # SQLite stores any type, and the relay could not delete this row
+            return f"row {row.number} has the id {row.id!r}, which is not a number: delete it"
         if row.size + len(row.receiver) + SPARE_BYTES > self._storage.store.value_max:
             return f"row {row.number} has {row.size:,} bytes, which do not fit into the app's store: delete it"
         owner = self.outbox.find_owner(self.address_of(row), row.method)
@@ -240,9 +242,10 @@ class Relay(Component[None]):
             await databases.run(self._name, tables.warn_of_open_rights(self._pool.dialect, self._name))
             self._deleted = []
         undeleted = [] if relayed == self._deleted else relayed
-        is_known_to_have_rows = undeleted or self._positions
-        if not (is_known_to_have_rows or await databases.run(self._name, self._table.has_rows(), self._pool.reading())):
-            return None
+        if not (undeleted or self._positions):  # the table was empty
+            has_rows = await databases.run(self._name, self._table.has_rows(), self._pool.reading())
+            if not has_rows:
+                return None
         await self._recount()
         choice = Choice(
             self._table, self._in_flight.copy(), databases.find_obstacle, self._positions,

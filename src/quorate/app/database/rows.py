@@ -125,7 +125,7 @@ class OutboxTable(NamedTuple):
         in_list = _IN_LIST[self.dialect]
         yield f"DELETE FROM quorate_outbox WHERE number {in_list} AND id {in_list}", numbers, ids
 
-    def count(self, now: float) -> Script[WorkCount]:
+    def measure(self, now: float) -> Script[WorkCount]:
         """Return the number of waiting rows, and the age of the oldest."""
         pile = WorkCount()
         yield from self.configure()
