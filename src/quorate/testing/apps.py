@@ -150,8 +150,8 @@ class AppRig:
     async def settle(self, timeout: Duration = SETTLE_SECONDS) -> None:
         """Wait until all calls, casts, messages, broadcasts, steps, due reminders and due jobs have ended.
 
-        That includes the committed rows of an outbox that can be delivered.
-        Streams stay open. Raises RequestTimeout after ``timeout`` in real time.
+        That includes the committed rows of an outbox that can be delivered. Streams stay open. Raises RequestTimeout
+        after ``timeout`` in real time.
         """
         deadline = time.monotonic() + to_seconds(timeout, "timeout")
         while True:

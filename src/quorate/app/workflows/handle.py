@@ -348,8 +348,8 @@ class WorkflowHandle(_Reference, Generic[In, Out]):
         The wait goes on through moves, outages and the death of a worker. After ``timeout`` it raises RequestTimeout,
         or a subclass of NotHappened if no worker serves the run then. Raises NoSuchRun for an unknown id.
 
-        With ``missing="wait"``, it waits for an unknown run to be started instead. That is the default for a handle
-        that :meth:`Database.send` has returned. Inside another run it raises InvalidArgument.
+        If ``missing`` is "wait", it waits for an unknown run to be started instead. That is the default for a handle
+        that :meth:`Database.send` has returned. Inside another run, "wait" raises InvalidArgument.
         """
         if missing not in (None, "raise", "wait"):
             raise InvalidArgument(f"invalid missing={missing!r}: expected 'raise' or 'wait'")
