@@ -262,6 +262,22 @@ async def test_rows_wait_in_the_table_for_a_pool_without_workers(open_till):
 
 
 @in_event_loop
+async def test_obstacle_that_a_crashed_relay_has_reported_ends_with_it(open_till):
+    async with open_till() as till:
+        await till.send((till.Checkout.at("o1").start, 5))
+        await till.team.execute("UPDATE quorate_outbox SET format = 2")
+        async with till.run() as rig:
+            problems = rig.running.host.environment.problems
+            assert not problems.is_empty
+            async with till.team.transaction() as transaction:
+                await transaction.execute("DELETE FROM quorate_outbox")
+                rig.running.databases.relays["db"]._task.cancel()
+            await rig.crash(till.app.definitions["outbox:db"].cls.at())
+            await rig.settle()
+            assert problems.is_empty
+
+
+@in_event_loop
 async def test_slow_receivers_hold_up_only_their_own_rows(open_till, monkeypatch):
     for name, value in {"PAGE_ROWS": 8, "WINDOW": 4, "MESSAGES_MAX": 10, "SEARCH_PAGES": 2}.items():
         monkeypatch.setattr(lanes, name, value)

@@ -89,7 +89,8 @@ class Choice:
         self._find_obstacle = find_obstacle
         self._rows_max = rows_max
         self._bytes_left = bytes_max
-        self._is_complete = False
+        self.is_complete = False
+        """Whether the round has no room for further rows."""
 
     def make(self) -> Script[None]:
         """Read the lanes in turn until the round is complete."""
@@ -99,7 +100,7 @@ class Choice:
         for component in list(self.positions):
             if obstacle := self._find_obstacle(component, None):
                 self.obstacles[component] = obstacle
-            elif not (self._is_complete or self._in_flight.is_full(component)):
+            elif not (self.is_complete or self._in_flight.is_full(component)):
                 count = len(self.rows)
                 position = yield from self._read_lane(component, self.positions[component])
                 if len(self.rows) > count:  # its next turn is the last
@@ -134,7 +135,7 @@ class Choice:
                 continue
             self._bytes_left -= row.size + len(row.receiver) + OVERHEAD_BYTES
             if len(self.rows) == self._rows_max or (self.rows and self._bytes_left < 0):
-                self._is_complete = True
+                self.is_complete = True
                 return row
             self.rows[row.number] = row
             self._in_flight.add(row.component, row.receiver, 1)

@@ -169,6 +169,8 @@ class Relay(Component[None]):
         self._moved_at = -math.inf
         self._waiters: list[asyncio.Future[None]] = []
         self.wake = asyncio.Event()
+        if (former := databases.relays.get(self._name)) is not None:  # it has had no on_deactivate()
+            former._stop()
         databases.relays[self._name] = self
         databases.outbox.relays[PREFIX + self._name] = self._note_delivery
         self._task = activation.environment.tasks.repeat(self._step, wake=self.wake)
@@ -183,6 +185,7 @@ class Relay(Component[None]):
         self._task.cancel()
         self._release_waiters(len(self._waiters))
         if self.databases.relays.get(self._name) is self:
+            self._show_obstacles({})
             del self.databases.relays[self._name], self.databases.outbox.relays[PREFIX + self._name]
 
     async def health(self) -> None:
@@ -227,7 +230,7 @@ class Relay(Component[None]):
         self._error, self._failures, now = "", 0, time.monotonic()
         if choice is not None and choice.rows:
             self._moved_at = now
-            return 0.0
+            return 0.0 if choice.is_complete else BUSY_SECONDS  # the deletion need not compete with the delivery
         if choice is not None and choice.is_searching:  # a search may take a quarter of the time
             return 3 * (now - began)
         self._release_waiters(waiters)
