@@ -166,7 +166,7 @@ class Ledger:
                 self._follow_run(component, key.decode(), rows, process, sent_at)
             elif component in schedules.COMPONENTS:
                 self.schedules.follow(component, key.decode(), _read_head(rows).value, process)
-            elif not component.startswith("limit:") and component not in self._workflows:
+            elif not component.startswith(("limit:", "outbox:")) and component not in self._workflows:
                 self._follow_value(f"{component}/{key.decode()}", rows, process)
             world.on_cue("landed", f"{component}/{key.decode()}", process)
 

@@ -13,7 +13,7 @@ import pytest
 from app.support.paths import TYPED
 from app.test_typing import PYRIGHT, SOURCES
 
-PROGRAMS = ("workflow.py", "schedules.py")
+PROGRAMS = ("workflow.py", "database.py", "schedules.py")
 WRONG = {
     (name, number)
     for name in PROGRAMS

@@ -8,6 +8,7 @@
     audit.py       sets status, listings, health and limits against the rows, for *truth* and *permits*
     due_times.py   judges the runs of schedules
     leftovers.py   looks for what stays after the last erasure
+    rows.py        judges the rows of the outbox, for *once* and *progress*
     placement.py   follows the claims and plans on which all of this rests
 """
 

@@ -60,8 +60,8 @@ STOP_SECONDS: Final = 1.0
 RECOUNT_SECONDS: Final = 1.0
 RECOUNT_ENTRIES: Final = 100
 COMMIT_BYTES: Final = 1 << 20
-SPARE_BYTES: Final = 4096
-"""What a commit needs besides the message of its only row."""
+SPARE_BYTES: Final = 512
+"""More than a stored message takes besides the receiver and the message of its row."""
 
 _log = logging.getLogger("quorate.app")
 
@@ -121,7 +121,7 @@ class Databases:
         """Count the rows of each outbox among the waiting messages of its relay."""
         for name, pool in self.pools.items():
             try:
-                rows = await self.run(name, OutboxTable(self.app, pool.dialect).count(self._storage.clock.now()))
+                rows = await self.run(name, OutboxTable(self.app, pool.dialect).measure(self._storage.clock.now()))
                 pile = backlog[PREFIX + name].waiting
             except Exception:  # the number is unknown, and the relay's health() says why  # noqa: PERF203
                 backlog.pop(PREFIX + name, None)
@@ -154,7 +154,9 @@ class Databases:
             return "" if self._table.claims.get(component) else f"no worker hosts {component}: start one"
         if row.format != FORMAT:
             return f"row {row.number} has the format {row.format!r}: upgrade Quorate in all workers"
-        if row.size + SPARE_BYTES > self._storage.store.value_max:
+        if type(row.id) is not int:  # SQLite stores any type, and the relay could not delete this row
+            return f"row {row.number} has the id {row.id!r}, which is not a number: delete it"
+        if row.size + len(row.receiver) + SPARE_BYTES > self._storage.store.value_max:
             return f"row {row.number} has {row.size:,} bytes, which do not fit into the app's store: delete it"
         owner = self.outbox.find_owner(self.address_of(row), row.method)
         return owner.reason if isinstance(owner, Absent) else ""
@@ -187,6 +189,8 @@ class Relay(Component[None]):
         self._moved_at = -math.inf
         self._waiters: list[asyncio.Future[None]] = []
         self.wake = asyncio.Event()
+        if (former := databases.relays.get(self._name)) is not None:  # it has had no on_deactivate()
+            former._stop()
         databases.relays[self._name] = self
         databases.outbox.relays[PREFIX + self._name] = self._note_delivery
         self._task = activation.environment.tasks.repeat(self._step, wake=self.wake)
@@ -212,6 +216,7 @@ class Relay(Component[None]):
         self._sweeps.cancel()
         self._release_waiters(len(self._waiters))
         if self.databases.relays.get(self._name) is self:
+            self._show_obstacles({})
             del self.databases.relays[self._name], self.databases.outbox.relays[PREFIX + self._name]
 
     async def health(self) -> None:
@@ -256,7 +261,7 @@ class Relay(Component[None]):
         self._error, self._failures, now = "", 0, time.monotonic()
         if choice is not None and choice.rows:
             self._moved_at = now
-            return 0.0
+            return 0.0 if choice.is_complete else BUSY_SECONDS  # the deletion need not compete with the delivery
         if choice is not None and choice.is_searching:  # a search may take a quarter of the time
             return 3 * (now - began)
         self._release_waiters(waiters)
@@ -271,9 +276,10 @@ class Relay(Component[None]):
             await databases.run(self._name, tables.warn_of_open_rights(self._pool.dialect, self._name))
             self._deleted = []
         undeleted = [] if relayed == self._deleted else relayed
-        is_known_to_have_rows = undeleted or self._positions
-        if not (is_known_to_have_rows or await databases.run(self._name, self._table.has_rows(), self._pool.reading())):
-            return None
+        if not (undeleted or self._positions):  # the table was empty
+            has_rows = await databases.run(self._name, self._table.has_rows(), self._pool.reading())
+            if not has_rows:
+                return None
         await self._recount()
         choice = Choice(
             self._table, self._in_flight.copy(), databases.find_obstacle, self._positions,
