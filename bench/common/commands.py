@@ -26,7 +26,6 @@ SUBJECTS = {
         "indexes": ("components.indexes:main", "indexes: their cost in a call, searches and builds"),
         "overload": ("components.overload:main", "successful calls and p99 at up to ten times the capacity"),
         "delivery": ("components.delivery:main", "messages and reminders beside slow, absent and failing receivers"),
-        "outbox": ("components.outbox:main", "from a commit to its task, also beside a million waiting rows"),
         "app-extensions": ("components.app_extensions:main", "the cost of metrics and middleware"),
         "console": ("components.console:main", "pages of the console with a million keys"),
     },
@@ -58,7 +57,7 @@ SUBJECTS = {
         "workflows": ("workflows:main", "workflows, next to Restate, DBOS and Temporal"),
         "postgres-alone": ("peers.postgres_alone:main", "PostgreSQL alone, next to asyncpg, etcd, nodes and DBOS"),
         "limits": ("limits:main", "contended limits, long queues and outputs, next to a queue of DBOS"),
-        "tasks": ("components.tasks:main", "100,000 schedules, and how long tasks wait beside an idle worker"),
+        "tasks": ("components.tasks:main", "tasks next to Celery, Procrastinate and DBOS; the outbox; schedules"),
         "ring-peers": ("peers.ring:main", "the ring next to uhashring, tooz, pymemcache and pylibmc"),
     },
     "Tools": {

@@ -36,6 +36,8 @@ FIGURES = {
     "indexes": ["-m bench indexes cluster", "-m bench indexes postgres"],
     "workflows": ["bench/workflows.py"],
     "limits": ["bench/limits.py"],
+    "tasks": ["-m bench tasks --only peers steps"],
+    "outbox": ["-m bench tasks --only outbox"],
     "http": ["-m bench http"],
     "postgres-alone": ["-m bench postgres-alone"],
     "postgres": [f"bench/app_stores.py {part} --rounds 9" for part in ("calls --seconds 1", "growth --keys 5000000")],
@@ -58,7 +60,9 @@ OPTIONS = {
     "before": {"call-cost"},
     "restate": {"stored-state", "workflows", "http"},
     "temporal": {"workflows"},
-    "dbos": {"workflows", "limits"},
+    "dbos": {"workflows", "limits", "tasks"},
+    "celery": {"tasks"},
+    "procrastinate": {"tasks"},
     "etcd": {"postgres-alone"},
 }
 """The results to whose commands each option is passed on."""
@@ -164,6 +168,8 @@ def main() -> None:
     parser.add_argument("--restate", metavar="PROGRAM", help="also measure this restate-server")
     parser.add_argument("--temporal", metavar="PROGRAM", help="also measure the development server of this temporal")
     parser.add_argument("--dbos", action="store_true", help="also measure DBOS")
+    parser.add_argument("--celery", action="store_true", help="also measure Celery, with the redis-server on PATH")
+    parser.add_argument("--procrastinate", action="store_true", help="also measure Procrastinate")
     parser.add_argument("--etcd", metavar="PROGRAM", help="also measure this etcd beside PostgreSQL alone")
     options = parser.parse_args()
     failed = []

@@ -1,4 +1,4 @@
-"""The outbox of a team's database: `python -m bench outbox`. It needs PostgreSQL and asyncpg.
+"""The part `outbox` of `python -m bench tasks`: from a commit to its task, also beside a million waiting rows.
 
 One PostgreSQL with fsync is the team's database, the coordination service and the store. The worker and the sender
 share this process, so the rates are those of one core.
@@ -6,8 +6,8 @@ share this process, so the rates are those of one core.
 
 from __future__ import annotations
 
-import argparse
 import asyncio
+import contextlib
 import os
 import random
 import statistics
@@ -15,9 +15,11 @@ import time
 from typing import Any
 
 import quorate.app as q
-from common.output import machine, table
+from common.output import table
 from common.processes import resident_bytes
 from quorate.testing import PostgresServer
+
+IDLE_SECONDS = 3.0
 
 app = q.App("outbox")
 shop = app.database("shop")
@@ -81,6 +83,18 @@ async def measure(server: PostgresServer, tasks: int, rows: int) -> list[list[st
         callers.extend(asyncio.create_task(start_some()) for _ in range(100))
         return time.perf_counter()
 
+    async def idle_statements() -> str:
+        statements: list[Any] = []
+        connections = [await pool.acquire() for _ in range(pool.get_size())]
+        with contextlib.ExitStack() as stack:
+            for connection in connections:
+                stack.enter_context(connection.query_logger(statements.append))
+                await pool.release(connection)
+            await asyncio.sleep(1.2)
+            statements.clear()
+            await asyncio.sleep(IDLE_SECONDS)
+        return f"{sum('quorate_outbox' in statement.query for statement in statements) / IDLE_SECONDS:.1f}"
+
     callers: list[asyncio.Task[None]] = []
     async with asyncpg.create_pool(server.url) as pool:
         await shop.create_tables(pool)
@@ -91,6 +105,7 @@ async def measure(server: PostgresServer, tasks: int, rows: int) -> list[list[st
                 ["`start()` → first line, without the outbox", await direct_latency(100)],
                 ["commit → first line, busy", await latency(pool, 100, 0.01)],
                 ["commit → first line, idle", await latency(pool, 12, 1.2)],
+                ["queries a second of an idle relay", await idle_statements()],
                 ["tasks from a backlog of rows", await cost(tasks, in_one_transaction)],
                 ["tasks from 100 callers of start()", await cost(tasks, directly)],
             ]
@@ -110,11 +125,7 @@ async def measure(server: PostgresServer, tasks: int, rows: int) -> list[list[st
     return results
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--tasks", type=int, default=10_000, help="a multiple of 100")
-    parser.add_argument("--rows", type=int, default=1_000_000)
-    options = parser.parse_args()
+async def measure_outbox(tasks: int, rows: int) -> None:
+    """Print the delays of the outbox, its rate with a backlog of ``tasks``, and what waiting ``rows`` cost."""
     with PostgresServer() as server:
-        results = asyncio.run(measure(server, options.tasks, options.rows))
-    print(machine(), table(["what", "result"], results), sep="\n\n")
+        print(table(["outbox", ""], await measure(server, tasks, rows)))

@@ -1,14 +1,44 @@
-"""Tasks, their schedules and their pools: `python -m bench tasks`."""
+"""Tasks next to Celery, Procrastinate and DBOS, the outbox, transactional steps and schedules: `python -m bench tasks`.
+
+    peers       tasks a second, enqueued directly and in a transaction
+    steps       a transactional step over the same SQL in a plain step
+    outbox      from a commit to its task, also beside a million waiting rows
+    schedules   100,000 schedules
+    pools       how long tasks wait beside an idle worker
+
+The first three need PostgreSQL and asyncpg. With a peer, all run in a private network (`unshare`, `ip`):
+
+    --celery          redis-server on PATH, and `pip install 'celery[redis]' hiredis`
+    --procrastinate   `pip install procrastinate 'psycopg[binary]'`
+    --dbos            `pip install dbos`
+"""
 
 from __future__ import annotations
 
 import argparse
-import asyncio
-import contextlib
 import importlib
 
 from common.output import machine
+from components.outbox import measure_outbox
 from components.schedules import measure_pools, measure_schedules
+from peers.private_network import isolate_network
+from peers.queues.common import run
+from peers.queues.rates import print_rates
+
+PEERS = ("celery", "procrastinate", "dbos")
+
+
+async def peers(options: argparse.Namespace) -> None:
+    await print_rates([peer for peer in PEERS if getattr(options, peer)], options.rounds, options.seconds)
+
+
+async def steps(options: argparse.Namespace) -> None:
+    # Only this part needs asyncpg at its import.
+    await importlib.import_module("peers.queues.steps").print_steps(2 * options.rounds - 1, options.seconds / 3)
+
+
+async def outbox(options: argparse.Namespace) -> None:
+    await measure_outbox(options.tasks, options.rows)
 
 
 async def schedules(options: argparse.Namespace) -> None:
@@ -20,16 +50,21 @@ async def pools(options: argparse.Namespace) -> None:
 
 
 def main() -> None:
-    parts = {part.__name__: part for part in (schedules, pools)}
-    parser = argparse.ArgumentParser(description=__doc__)
+    parts = {part.__name__: part for part in (peers, steps, outbox, schedules, pools)}
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    for peer in PEERS:
+        parser.add_argument(f"--{peer}", action="store_true")
     parser.add_argument("--only", nargs="+", choices=parts, default=list(parts))
+    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--seconds", type=float, default=3.0, help="length of each measurement of a rate")
+    parser.add_argument("--tasks", type=int, default=10_000, help="the backlog of the outbox, a multiple of 100")
+    parser.add_argument("--rows", type=int, default=1_000_000, help="how many rows wait for a pool without workers")
     parser.add_argument("--schedules", type=int, default=100_000, help="how many schedules wait")
     parser.add_argument("--schedule-seconds", type=float, default=150.0, help="how long their due times are observed")
     options = parser.parse_args()
-    run = asyncio.run
-    with contextlib.suppress(ImportError):
-        run = importlib.import_module("uvloop").run
+    if any(getattr(options, peer) for peer in PEERS):
+        isolate_network(as_root=False)  # PostgreSQL refuses a user who is mapped to root
     print(machine())
     for name in options.only:
-        print()
+        print(flush=True)
         run(parts[name](options))

@@ -44,7 +44,7 @@ def test_no_benchmark_shadows_a_library():
     libraries = sys.stdlib_module_names | importlib.metadata.packages_distributions().keys()
     # Python looks for imports in the folder of a script first.
     folders = {file.parent for file in MODULES.values() if '"__main__"' in file.read_text(encoding="utf-8")}
-    folders -= {BENCH / "peers/durable", BENCH / "peers/harness"}  # their workers start with -m
+    folders -= {BENCH / "peers" / name for name in ("durable", "harness", "queues")}  # their workers start with -m
     names = {
         file.relative_to(folder).parts[0].removesuffix(".py") for folder in folders for file in folder.rglob("*.py")
     }

@@ -1,0 +1,62 @@
+"""What the task queues share: their interface, the body of their task, and the start of their workers."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import functools
+import importlib
+import os
+from collections.abc import Awaitable, Callable, Coroutine
+from typing import Any, NamedTuple, TypeVar
+
+from quorate._system import die_with_parent
+
+T = TypeVar("T")
+
+SENDERS = 32
+RETENTION_SECONDS = 2.0
+"""For systems that erase ended tasks later. It is short, so that erasing keeps pace during the measurement."""
+COUNTER = "BENCH_COUNTER"
+"""The environment variable with the path of a file that has one byte for each task that has run."""
+DATABASE = "BENCH_DATABASE"
+"""The environment variable with the URL of an empty database that has the table ``orders``."""
+ORDER = "INSERT INTO orders (cents) VALUES (500)"
+
+
+class Queue(NamedTuple):
+    name: str
+    syncs: str
+    cleans: str
+    enqueue: Callable[[], Awaitable[object]]
+    """Returns when one more task is stored."""
+    is_drained: Callable[[], Awaitable[bool]]
+    """Returns whether the system has stored the end of the tasks, after all of them have run."""
+
+
+@functools.cache
+def _counter() -> int:
+    return os.open(os.environ[COUNTER], os.O_WRONLY | os.O_APPEND)
+
+
+def count() -> None:
+    """The body of every task. Counting outside the systems spares them the cost of being asked for results."""
+    os.write(_counter(), b".")
+
+
+def fork(processes: int) -> int:
+    """Become so many processes, which saves their imports. Returns the number of this one."""
+    parent = os.getpid()
+    for number in range(1, processes):
+        if not os.fork():
+            die_with_parent(parent)
+            return number
+    return 0
+
+
+def run(main: Coroutine[Any, Any, T]) -> T:
+    """Run a coroutine on uvloop if that is installed, as Quorate's workers do."""
+    runner = asyncio.run
+    with contextlib.suppress(ImportError):
+        runner = importlib.import_module("uvloop").run
+    return runner(main)
