@@ -409,9 +409,10 @@ def _library_of(value: object) -> str:
     return type(value).__module__.partition(".")[0]
 
 
-def _name_of(raw: object) -> str:
-    """Return the name of the first supported class that an object has, or else that of its own class."""
-    names = [f"{base.__module__.partition('.')[0]}.{base.__name__}" for base in type(raw).__mro__]
+@functools.lru_cache(maxsize=64)  # each send asks
+def _name_of(cls: type) -> str:
+    """Return the name of the first supported class among a class and its bases, or else its own name."""
+    names = [f"{base.__module__.partition('.')[0]}.{base.__name__}" for base in cls.__mro__]
     return next((name for name in names if name in CONNECTIONS or name in POOLS), names[0])
 
 
@@ -419,7 +420,7 @@ def connection_of(raw: Any) -> SqlConnection:
     """Wrap an open connection or session of the caller. Raises InvalidArgument for anything else."""
     if isinstance(raw, SqlConnection):
         return raw
-    name = _name_of(raw)
+    name = _name_of(type(raw))  # type: ignore[arg-type]
     if name in POOLS and not isinstance(raw, str):
         raise InvalidArgument(f"expected a connection, not a {name}: pass the connection that has your transaction")
     if name not in CONNECTIONS:
@@ -433,7 +434,7 @@ def pool_of(raw: Any, database: str) -> SqlPool:
     """Wrap the pool, engine, ``sessionmaker`` or Django alias for the database with this name. Raises ConfigError."""
     if isinstance(raw, SqlPool):
         return raw
-    name = _name_of(raw)
+    name = _name_of(type(raw))  # type: ignore[arg-type]
     try:
         if name in CONNECTIONS:
             raise InvalidArgument(f"expected a pool or an engine, not a {name}")
