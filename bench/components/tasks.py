@@ -56,7 +56,7 @@ def main() -> None:
         parser.add_argument(f"--{peer}", action="store_true")
     parser.add_argument("--only", nargs="+", choices=parts, default=list(parts))
     parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--seconds", type=float, default=3.0, help="length of each measurement of a rate")
+    parser.add_argument("--seconds", type=float, default=2.5, help="length of each measurement of a rate")
     parser.add_argument("--tasks", type=int, default=10_000, help="the backlog of the outbox, a multiple of 100")
     parser.add_argument("--rows", type=int, default=1_000_000, help="how many rows wait for a pool without workers")
     parser.add_argument("--schedules", type=int, default=100_000, help="how many schedules wait")

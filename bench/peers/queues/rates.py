@@ -25,7 +25,7 @@ from peers.durable.common import PATIENCE, until
 from peers.queues.common import COUNTER, DATABASE, RETENTION_SECONDS, SENDERS, Queue
 from quorate.testing import PostgresServer
 
-BACKLOG = 500
+BACKLOG = 300
 WARM_UP_SECONDS = 0.5
 DIRECT, IN_TRANSACTION = "enqueued directly", "enqueued in a transaction"
 
