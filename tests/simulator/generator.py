@@ -7,7 +7,7 @@
          └────────▶ plot.py ────────▶ the events ────┘
 """
 
-from simulator import outbox
+from simulator import outbox, schedules
 from simulator.features import FAULTS, LONG_SECONDS, Features
 from simulator.idioms import IDIOMS, Draft
 from simulator.plot import Plot
@@ -54,7 +54,8 @@ def _draw_story(seed):
     for event in events:
         if event.action == "resume" and features.has("deadline", 0.3):
             event.options["deadline"] = features.duration()
-    return Story(workflows, sorted(events, key=lambda event: event.at), **settings)
+    story = Story(workflows, sorted(events, key=lambda event: event.at), **settings)
+    return schedules.add_to(story) if seed >= schedules.SEEDS.start and not seed % schedules.SEEDS.step else story
 
 
 def _draw_world(features):

@@ -29,7 +29,7 @@ from quorate.app.database.database import Database
 from quorate.app.jobs.job import Run
 from quorate.app.limits.limit import Limit, Rate
 from quorate.app.limits.records import LimitStatus
-from quorate.app.model.allow import Allow, HttpCall
+from quorate.app.model.allow import Allow, HttpCall, request
 from quorate.app.model.component import Component
 from quorate.app.model.context import headers
 from quorate.app.model.extensions import CallInfo, Proceed
@@ -42,6 +42,9 @@ from quorate.app.model.resources import resource
 from quorate.app.model.retry import GiveUp, Retry, RetryAfter
 from quorate.app.model.search import IndexNotReady
 from quorate.app.running import Running
+from quorate.app.schedules.client import Schedules
+from quorate.app.schedules.records import ScheduleStatus
+from quorate.app.schedules.when import Cron, Every
 from quorate.app.state.store import IndexStore, StateStore
 from quorate.app.workflows.handle import Signal, WorkflowHandle
 from quorate.app.workflows.journal.records import WorkflowStatus
@@ -58,7 +61,9 @@ __all__ = [
     "CallInfo",
     "Canceled",
     "Component",
+    "Cron",
     "Database",
+    "Every",
     "Feed",
     "GiveUp",
     "HttpCall",
@@ -78,6 +83,8 @@ __all__ = [
     "Run",
     "RunEnded",
     "Running",
+    "ScheduleStatus",
+    "Schedules",
     "Signal",
     "StateStore",
     "StepFailed",
@@ -96,6 +103,7 @@ __all__ = [
     "map",
     "now",
     "read",
+    "request",
     "resource",
     "step",
     "step_id",
