@@ -19,14 +19,14 @@ from datetime import date, time, timedelta
 from decimal import Decimal
 from enum import Enum
 from types import SimpleNamespace
-from typing import Any, Final, TypeAlias, get_type_hints
+from typing import Any, Final, TypeAlias, get_args, get_origin, get_type_hints
 from uuid import UUID
 
 from quorate.errors import ConfigError
 
 __all__ = [
-    "Omit", "dump", "dump_bare", "has_two_dumps", "is_excluded", "is_generated", "is_model", "is_pydantic",
-    "opaque_parts", "validate",
+    "Omit", "dump", "dump_bare", "exclusions", "has_two_dumps", "is_bare_secret", "is_excluded", "is_generated",
+    "is_model", "is_pydantic", "is_secret", "opaque_parts", "validate",
 ]  # fmt: skip
 
 _SCALARS: Final = frozenset({str, int, float, bool, bytes, type(None)})
@@ -48,6 +48,16 @@ def is_model(cls: Any) -> bool:
     """Return whether a class derives from ``BaseModel``."""
     main = sys.modules.get("pydantic.main")
     return main is not None and is_pydantic(cls) and main.BaseModel in cls.__mro__
+
+
+def is_secret(cls: Any) -> bool:
+    """Return whether a class is ``SecretStr``, ``SecretBytes``, ``Secret`` or the like."""
+    return hasattr(cls, "get_secret_value") and is_pydantic(cls)
+
+
+def is_bare_secret(cls: Any) -> bool:
+    """Return whether a class is ``Secret`` itself. It does not say what it contains, so it has no schema."""
+    return bool(cls.__name__ == "Secret" and cls.__module__ == "pydantic.types")
 
 
 _is_model_class: Final[Callable[[Any], bool]] = functools.lru_cache(maxsize=1024)(is_model)
@@ -134,6 +144,8 @@ def _dump_models(value: Any) -> Any:
 
 
 def _dump_python(value: Any) -> Any:
+    if is_bare_secret(value.__class__):
+        return value
     return _serializer(value.__class__).to_python(value, by_alias=False, round_trip=True)
 
 
@@ -157,6 +169,8 @@ def dump_bare(value: Any, omit: Omit = lambda record, name: False) -> Any:
 @functools.lru_cache(maxsize=1024)
 def has_two_dumps(cls: Any) -> bool:
     """Return whether :func:`dump` may run a serializer of a class that :func:`dump_bare` skips."""
+    if is_bare_secret(cls):
+        return False
     return _serializer(cls) is not _adapter(cls).serializer and _has_serializers(_adapter(cls).core_schema)
 
 
@@ -191,10 +205,20 @@ def _complete(value: Any, dumped: Any, omit: Omit | None) -> Any:
     if isinstance(dumped, (set, frozenset)):
         return frozenset(_complete(item, item, omit) for item in dumped)
     if hasattr(dumped, "get_secret_value"):
-        return _complete(None, dumped.get_secret_value(), omit)
+        secret = dumped.get_secret_value()
+        return _complete(None, secret, omit) if omit is not None else _dump_any(secret)
     if isinstance(dumped, _ENCODABLE):
         return dumped
     return _adapter(dumped.__class__).dump_python(dumped, mode="json")  # a path, a URL, an IP address
+
+
+def _dump_any(value: Any) -> Any:
+    """Dump a value that pydantic has left as it is. Its dataclasses may have secrets and excluded fields."""
+    if dataclasses.is_dataclass(value):
+        return dump(value)
+    if isinstance(value, dict):
+        return {_dump_any(key): _dump_any(item) for key, item in value.items()}
+    return tuple(map(_dump_any, value)) if isinstance(value, (list, tuple)) else _complete(None, value, None)
 
 
 def _complete_fields(model: Any, dumped: dict[str, Any], omit: Omit | None) -> dict[str, Any]:
@@ -234,19 +258,47 @@ def _special_fields(cls: Any) -> list[tuple[str, bool, bool]]:
 @functools.lru_cache(maxsize=1024)
 def _excluded_fields(cls: Any) -> dict[str, Any]:
     """Return the fields of a standard dataclass that pydantic may leave out, each with its ``exclude_if`` or None."""
-    try:
-        hints = get_type_hints(cls, include_extras=True)
-    except (NameError, TypeError):
-        hints = {}
-    excluded: dict[str, Any] = {}
+    hints, marks = _hints(cls), {}
     for field in dataclasses.fields(cls):
-        marks = (field.default, *getattr(hints.get(field.name, field.type), "__metadata__", ()))
-        for mark in (*marks, SimpleNamespace(**{str(name): item for name, item in field.metadata.items()})):
-            if getattr(mark, "exclude", None) is True:
-                excluded[field.name] = None
-            elif condition := getattr(mark, "exclude_if", None):
-                excluded.setdefault(field.name, condition)
+        options = SimpleNamespace(**{str(name): item for name, item in field.metadata.items()})
+        marks[field.name] = (field.default, *getattr(hints.get(field.name, field.type), "__metadata__", ()), options)
+    return _exclusions_in(marks)
+
+
+def _hints(cls: Any) -> dict[str, Any]:
+    try:
+        return get_type_hints(cls, include_extras=True)
+    except (NameError, TypeError):
+        return {}
+
+
+def _exclusions_in(marks: dict[str, tuple[Any, ...]]) -> dict[str, Any]:
+    excluded: dict[str, Any] = {}
+    for name, mark in ((key, one) for key, several in marks.items() for one in several):
+        if getattr(mark, "exclude", None) is True:
+            excluded[name] = None
+        elif condition := getattr(mark, "exclude_if", None):
+            excluded.setdefault(name, condition)
     return excluded
+
+
+@functools.lru_cache(maxsize=4096)
+def exclusions(cls: Any) -> dict[str, Any]:
+    """Return the excluded fields of any class whose fields are stored by name, each with its ``exclude_if`` or None."""
+    if (fields := getattr(cls, "__pydantic_fields__", None)) is not None:
+        return _exclusions_in({name: (field,) for name, field in fields.items()})
+    if dataclasses.is_dataclass(cls):
+        return _excluded_fields(cls)
+    if issubclass(cls, tuple) or getattr(getattr(cls, "__struct_config__", None), "array_like", False):
+        return {}
+    return _exclusions_in({name: _metadata(hint) for name, hint in _hints(cls).items()})
+
+
+def _metadata(hint: Any) -> tuple[Any, ...]:
+    """Return what ``Annotated`` adds to a type, also inside ``NotRequired`` and the like."""
+    if getattr(get_origin(hint), "_name", None) in ("Required", "NotRequired", "ReadOnly"):
+        return _metadata(get_args(hint)[0])
+    return getattr(hint, "__metadata__", ())
 
 
 def is_excluded(record: Any, name: str) -> bool:

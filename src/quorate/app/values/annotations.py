@@ -35,7 +35,10 @@ import msgspec
 
 from quorate.mapping import models
 
-__all__ = ["NO_DEFAULT", "Field", "ambiguities", "class_of", "fields_of", "is_record", "members", "name_of", "parts"]
+__all__ = [
+    "NO_DEFAULT", "Field", "ambiguities", "class_of", "fields_of", "is_record", "members", "name_of", "parts",
+    "sends_other_keys",
+]  # fmt: skip
 
 NO_DEFAULT: Final[Any] = object()
 _WRAPPERS: Final = ("Required", "NotRequired", "ReadOnly", "Final")
@@ -75,6 +78,13 @@ def is_record(cls: Any) -> bool:
         or (issubclass(cls, dict) and hasattr(cls, "__total__"))
         or models.is_model(cls)
     )
+
+
+def sends_other_keys(cls: Any) -> bool:
+    """Return whether a record may send keys other than its field names."""
+    decorators = getattr(cls, "__pydantic_decorators__", None)
+    config = getattr(cls, "model_config", None) or getattr(cls, "__pydantic_config__", {})
+    return config.get("extra") == "allow" or bool(decorators and decorators.model_serializers)
 
 
 def members(annotation: Any) -> list[Any]:

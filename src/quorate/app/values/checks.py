@@ -25,6 +25,8 @@ from quorate.app.values.fidelity import (
     is_equal,
     may_change,
 )
+from quorate.app.values.hidden import UNKNOWN, mark, marker_for
+from quorate.mapping import models
 
 __all__ = ["DECODING_ERRORS", "Checks"]
 
@@ -64,6 +66,7 @@ class _Reader:
         self._decode = (decoder or codec.decoder(annotation)).decode
         self._may_change = may_change(annotation)
         self._is_exact = not self._may_change and not has_untyped_parts(annotation)
+        self.mark: Final = marker_for(annotation)
         self._trusts_equality = not has_defaultdict(annotation)
         self.classes: Final = [class_of(kind) for kind in members(annotation)]
         if self._is_exact and decoder is None:
@@ -78,6 +81,8 @@ class _Reader:
         Raises DecodeError if the type cannot read the bytes, and ValueError if it would change the value.
         """
         decoded = self._decode(data)
+        if self.mark is not None:
+            data = self.mark(data, value)
         if self._is_exact:  # comparing dataclasses takes longer than decoding them
             return data, True
         is_same = is_equal(value, decoded)
@@ -85,6 +90,7 @@ class _Reader:
             return data, is_same
         if not is_same and has_moved_keys(value):
             data = self._codec.encode(copy.deepcopy(value))  # the copy is built in the visible order
+            data = mark(data, self._annotation, value)
             decoded = self._decode(data)
         for change in find_changes(value, decoded, self._annotation):
             raise ValueError(change)
@@ -109,7 +115,8 @@ class Checks:
     def encoder(self, annotation: Any, decoder: msgspec.msgpack.Decoder[Any]) -> Callable[[Any], bytes]:
         """Return the encoder for arguments or results of a type. For most types it has nothing to check."""
         if not may_change(annotation):
-            return self._encode
+            marker = marker_for(annotation)
+            return self._encode if marker is None else lambda value: marker(self._encode(value), value)
         reader = _Reader(self._codec, annotation, decoder)
 
         def encode(value: Any) -> bytes:
@@ -122,6 +129,13 @@ class Checks:
                 return data
 
         return encode
+
+    def mark_encoded(self, data: bytes, annotation: Any) -> bytes:
+        """Mark the hidden parts of a value whose sender has encoded it without its type."""
+        with contextlib.suppress(*DECODING_ERRORS):  # the type is checked elsewhere
+            if (marker := self._reader(annotation).mark) is not None:
+                return marker(data, UNKNOWN)
+        return data
 
     def encode_untyped(self, value: Any) -> bytes:
         """Encode a value as the only argument of a function whose annotation is not known here."""
@@ -157,11 +171,16 @@ class Checks:
             if type(part) not in _BUILT_IN:
                 groups.setdefault(type(part), []).append(part)
         has_moved = OrderedDict in groups and has_moved_keys(value)
+        has_hidden = False
         for cls, group in groups.items():
-            if is_record(cls) or self._codec.is_custom(cls):
+            if models.is_bare_secret(cls):
+                has_hidden = True
+            elif is_record(cls) or self._codec.is_custom(cls):
                 encoded = self._encode(group)
-                has_moved |= self._check_as(cls, list[cls], group, encoded) != encoded  # type: ignore[valid-type]
-        return self._encode(copy.deepcopy(value)) if has_moved else data
+                if self._check_as(cls, list[cls], group, encoded) != encoded:  # type: ignore[valid-type]
+                    has_moved, has_hidden = has_moved_keys(value), True
+        data = self._encode(copy.deepcopy(value)) if has_moved else data
+        return mark(data, Any, value) if has_hidden else data
 
     def _check_as(self, cls: type, annotation: Any, value: Any, data: bytes) -> bytes:
         try:

@@ -20,6 +20,7 @@ import msgspec
 from quorate.app.core.records.failures import ENCODING_ERRORS
 from quorate.app.values.annotations import class_of, members
 from quorate.app.values.fidelity import SCALARS, find_changes, is_equal
+from quorate.app.values.hidden import mark_dump
 from quorate.errors import ConfigError
 from quorate.mapping import models
 
@@ -50,7 +51,7 @@ class Codec:
 
     def __init__(self) -> None:
         self._converters: dict[type, _Converter] = {}
-        self.encode: Final = msgspec.msgpack.Encoder(enc_hook=self._to_plain).encode
+        self.encode: Final = msgspec.msgpack.Encoder(enc_hook=self._to_marked).encode
         self.encode_validated: Final = msgspec.msgpack.Encoder(enc_hook=self._to_valid_plain).encode
         """Also validates models, because one that was changed in place might never be readable again."""
         self._cached_decoder = functools.lru_cache(maxsize=1024)(self.decoder)
@@ -94,6 +95,10 @@ class Codec:
         """Return whether a converter or pydantic encodes a class."""
         return self._converter(cls) is not None or models.is_pydantic(cls)
 
+    def _to_marked(self, value: Any) -> Any:
+        plain = self._to_plain(value)
+        return mark_dump(value, plain, self.encode) if hasattr(value, "__get_pydantic_core_schema__") else plain
+
     def _to_plain(self, value: Any, omit: models.Omit | None = None) -> Any:
         """Return the plain data of a value. With ``omit``, it is for a digest."""
         converter = self._converter(type(value))
@@ -125,6 +130,8 @@ class Codec:
 
     def _to_valid_plain(self, value: Any) -> msgspec.Raw:
         data = self.encode(value)
+        if models.is_bare_secret(type(value)):
+            return msgspec.Raw(data)
         copy = self.from_plain(type(value), msgspec.msgpack.decode(data))
         if self._converter(type(value)) is None:
             for change in find_changes(value, copy, type(value)):

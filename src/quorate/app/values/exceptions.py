@@ -30,6 +30,7 @@ from quorate.app.core.transient import is_transient
 from quorate.app.values.checks import DECODING_ERRORS
 from quorate.app.values.codec import Codec
 from quorate.app.values.fidelity import SCALARS, contents, is_equal
+from quorate.app.values.hidden import conceal, mark
 from quorate.errors import (
     AccessDenied,
     CallFailed,
@@ -41,6 +42,7 @@ from quorate.errors import (
     Unsupported,
 )
 from quorate.limits import VALUE_BYTES_MAX
+from quorate.mapping import models
 
 if sys.version_info >= (3, 14):
     import annotationlib
@@ -56,6 +58,7 @@ TRACEBACKS_PER_SECOND: Final = 10
 _VALUE_CLASSES: Final = (date, datetime, time_of_day, timedelta, Decimal, UUID, tuple, set, frozenset, bytearray)
 _NO_TEXT: Final = "(its __str__ raised too)"
 
+_split: Final = msgspec.msgpack.Decoder(tuple[list[str], list[msgspec.Raw], dict[str, msgspec.Raw]]).decode
 _log = logging.getLogger("quorate.app")
 
 
@@ -132,7 +135,7 @@ class Exceptions:
         """
         if isinstance(error, KeyboardInterrupt) and _can_be_ctrl_c():
             raise error
-        name, text = type(error).__name__, _text_of(error)
+        name, text = type(error).__name__, self.text_of(error)
         failure = CallFailed(f"{where} raised {name}: {text}", type=name, text=text)
         if isinstance(error, CallFailed):  # from a nested call; an outer caller may know its class
             failure.__cause__, failure._declared = error.original, error._declared
@@ -158,10 +161,54 @@ class Exceptions:
         self._tracebacks[name] += 1
         return self._tracebacks[name] <= TRACEBACKS_PER_SECOND
 
-    @staticmethod
-    def text_of(error: BaseException) -> str:
-        """Return the text of an exception, even if its ``__str__`` raises."""
+    def text_of(self, error: BaseException) -> str:
+        """Return the text of an exception, even if its ``__str__`` raises.
+
+        Python's default text has the ``repr()`` of each argument, so the hidden parts of those are left out.
+        """
+        if (failure := self._failure_behind(error)) is not None and failure.original.text:
+            return failure.original.text  # a secret may have arrived as plain data
+        if type(error).__str__ is BaseException.__str__ and not SCALARS.issuperset(map(type, error.args)):
+            error = Exception(*(self._shown_argument(error, argument) for argument in error.args))
         return _text_of(error)
+
+    def _shown_argument(self, error: BaseException, argument: Any) -> Any:
+        with contextlib.suppress(*ENCODING_ERRORS, *DECODING_ERRORS):
+            types = self.types_of(type(error)) if self.is_declared(error) else {}
+            names = [name for name, value in self.attributes_of(error).items() if value is argument]
+            annotation = next((types[name.lstrip("_")] for name in names if name.lstrip("_") in types), Any)
+            data = mark(self._codec.encode(argument), annotation, argument)
+            if (shown := conceal(data)) != data:
+                return self._codec.decode(shown)
+        return argument
+
+    def _failure_behind(self, error: BaseException) -> CallFailed | None:
+        """Return the failure from which an exception was restored, unless the exception has been changed since."""
+        cause = error.__cause__
+        if isinstance(cause, CallFailed) and (copy := self.restore(cause)) is not None:
+            with contextlib.suppress(*ENCODING_ERRORS):
+                ours, theirs = (self._codec.digest((one.args, self.attributes_of(one))) for one in (error, copy))
+                return cause if (ours, type(error).__name__) == (theirs, type(copy).__name__) else None
+        return None
+
+    def shown_attributes(self, error: BaseException) -> Iterator[tuple[str, Any, Any]]:
+        """Yield the name, the value and the type of each attribute of a declared exception that a client may see.
+
+        A value is read as its annotation, so a subclass loses its own fields. Raises one of ENCODING_ERRORS.
+        """
+        failure, types = self._failure_behind(error), self.types_of(self.declared_class(error))
+        received = {} if failure is None else _split(failure._declared)[2]
+        for name, value in self.attributes_of(error).items():
+            if name.startswith("_"):
+                continue
+            annotation = types.get(name, Any)
+            data = received[name] if name in received else mark(self._codec.encode(_escaped(value)), annotation, value)
+            try:
+                shown = self._codec.decode(conceal(data, annotation), annotation)
+            except DECODING_ERRORS:  # the attribute differs from the parameter of that name
+                shown, annotation = self._codec.decode(conceal(data)), Any
+            if not (annotation is Any and _has_fields(shown)):  # it may have been a record with excluded fields
+                yield name, shown, annotation
 
     def is_declared(self, error: BaseException) -> bool:
         """Return whether the class of an exception, or one of its bases, is declared."""
@@ -172,6 +219,8 @@ class Exceptions:
         names = [cls.__name__ for cls in type(error).__mro__ if self._classes.get(cls.__name__) is cls]
         if not names:
             return b""
+        if (failure := self._failure_behind(error)) is not None:
+            return failure._declared  # it still has the marks of what has arrived as plain data
         args = tuple(map(_escaped, error.args))
         attributes = {name: _escaped(value) for name, value in self.attributes_of(error).items()}
         try:
@@ -213,9 +262,7 @@ class Exceptions:
         """Return the declared exception behind a failure, if this process knows its class. No constructor runs."""
         if not failure._declared:
             return None
-        names, args, attributes = self._codec.decode(
-            failure._declared, tuple[list[str], list[msgspec.Raw], dict[str, msgspec.Raw]]
-        )
+        names, args, attributes = _split(failure._declared)
         cls = next((self._classes[name] for name in names if name in self._classes), None)
         if cls is None:
             return None
@@ -226,6 +273,7 @@ class Exceptions:
         except Exception as problem:  # it must not hide the failure of the call
             _warn_of_attributes(cls.__name__, f"cannot be restored: {problem}")
             return None
+        object.__setattr__(error, "__cause__", failure)
         return error
 
     def _build(
@@ -256,6 +304,10 @@ class Exceptions:
         return error
 
 
+def _has_fields(value: Any) -> bool:
+    return any(isinstance(part, dict) for part in contents(value, into_records=False))
+
+
 def _replace_text(error: Exception, text: str) -> None:
     """Move an error to a subclass of the same name whose ``str()`` is a given text."""
     cls = type(error)
@@ -275,14 +327,15 @@ def _is_slot(member: Any, error: BaseException) -> bool:
 
 
 def _type_of(source: str, types: dict[str, Any]) -> Any:
-    """Return the type that a hint names. Nothing is imported, and only enums and built-in values are looked up."""
+    """Return the type that a hint names. Nothing is imported, and only enums, secrets and built-in values are found."""
     module, colon, path = source.partition(":")
     if not colon:
         return types.get(source, Any)
     cls: Any = functools.reduce(
         lambda outer, name: getattr(outer, name, None), path.split("."), sys.modules.get(module)
     )
-    return cls if isinstance(cls, enum.EnumMeta) or any(cls is known for known in _VALUE_CLASSES) else Any
+    is_known = isinstance(cls, enum.EnumMeta) or models.is_secret(cls) or any(cls is known for known in _VALUE_CLASSES)
+    return cls if is_known else Any
 
 
 def _has_same_classes(value: Any, copy: Any) -> bool:

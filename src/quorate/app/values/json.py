@@ -34,12 +34,13 @@ from quorate.app.core.entropy import random_id
 from quorate.app.values.annotations import NO_DEFAULT, Field, class_of, fields_of, is_record, members
 from quorate.app.values.codec import Codec
 from quorate.app.values.fidelity import item_kinds
+from quorate.app.values.hidden import conceal
 from quorate.errors import InvalidArgument
 from quorate.mapping import models
 
 __all__ = [
     "InvalidField", "Number", "from_json", "key_fields", "key_of", "parse_json", "parse_word", "read_arguments",
-    "read_value", "timestamp", "to_json",
+    "read_value", "show", "timestamp", "to_json",
 ]  # fmt: skip
 
 Position: TypeAlias = tuple[str | int, ...]
@@ -111,6 +112,11 @@ def to_json(data: bytes | msgspec.Raw) -> Any:
         return _tagged(msgspec.msgpack.decode(data))
     except (msgspec.DecodeError, TypeError, RecursionError):  # such as a dict whose keys are structs
         return {"$msgpack": _base64(bytes(data))}
+
+
+def show(data: bytes | msgspec.Raw) -> Any:
+    """Return a stored value for an operator: in the types of JSON, and with a mask for each hidden part."""
+    return to_json(conceal(data, shows_names=True))
 
 
 def _tagged(value: Any) -> Any:
@@ -189,8 +195,10 @@ def parse_json(text: bytes, *, is_shell: bool = False) -> Any:
     except UnicodeDecodeError as error:
         raise InvalidArgument(f"invalid JSON: {error}; save it as UTF-8") from None
     except (ValueError, RecursionError) as error:
-        shown, example = text[:60].decode(errors="replace"), "'\"anna\"'" if is_shell else '"anna"'
-        raise InvalidArgument(f"invalid JSON {shown!r}: {error}; text needs double quotes, as in {example}") from None
+        # An object or an array may contain secrets, and the error has the position.
+        shown = "" if text.lstrip().startswith((b"{", b"[")) else f" {text[:60].decode(errors='replace')!r}"
+        example = "'\"anna\"'" if is_shell else '"anna"'
+        raise InvalidArgument(f"invalid JSON{shown}: {error}; text needs double quotes, as in {example}") from None
 
 
 def parse_word(word: bytes) -> Any:

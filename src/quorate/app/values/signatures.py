@@ -19,7 +19,7 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from quorate.app.core.records.failures import ENCODING_ERRORS
-from quorate.app.values.annotations import NO_DEFAULT, Field, class_of, fields_of, is_record, parts
+from quorate.app.values.annotations import NO_DEFAULT, Field, class_of, fields_of, is_record, parts, sends_other_keys
 from quorate.app.values.codec import Codec
 from quorate.app.values.fidelity import SCALARS, is_equal
 from quorate.mapping import models
@@ -68,7 +68,7 @@ def signature_of(parameters: Sequence[Field], codec: Codec, *, has_notes: bool =
             inner = _records_in(field.annotation)
             annotations += [kind for number, kind in enumerate(inner) if kind not in annotations + inner[:number]]
             entries[field.key] = _Entry(_encode_default(field, codec), list(map(annotations.index, inner)))
-        is_open = _is_open(annotation) if records else not has_notes
+        is_open = sends_other_keys(annotation) if records else not has_notes
         records.append(_Record(entries, None if is_open else b"".join(map(_checksum, entries))))
     digest = hashlib.blake2b(msgspec.msgpack.encode(records), digest_size=6).digest()
     # A required field matters only if it leads to a record, or if another member of a union has a default by its name.
@@ -82,13 +82,6 @@ def signature_of(parameters: Sequence[Field], codec: Codec, *, has_notes: bool =
 
 def _checksum(key: str | int) -> bytes:
     return binascii.crc_hqx(str(key).encode(), 0).to_bytes(2, "big")
-
-
-def _is_open(cls: Any) -> bool:
-    """Return whether a record may send keys other than its field names."""
-    decorators = getattr(cls, "__pydantic_decorators__", None)
-    config = getattr(cls, "model_config", None) or getattr(cls, "__pydantic_config__", {})
-    return config.get("extra") == "allow" or bool(decorators and decorators.model_serializers)
 
 
 def _records_in(annotation: Any) -> list[Any]:

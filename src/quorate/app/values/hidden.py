@@ -1,0 +1,313 @@
+"""Decides what a value looks like to the outside: to an HTTP client, in a command's output, and in the console. Pure.
+
+Three things are *hidden*: a secret of pydantic, an excluded field, and a field that the declared class lacks, such as
+one of a subclass. The codec stores and sends all of them. :func:`mark` notes in the encoded value where they are, and
+:func:`conceal` takes them out, also in a process that does not have the app's code.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections import deque
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any, Final, NamedTuple, TypeVar, final, get_args
+
+import msgspec
+
+from quorate.app.values import marks
+from quorate.app.values.annotations import class_of, fields_of, is_record, members, parts, sends_other_keys
+from quorate.app.values.fidelity import SCALARS, contents, item_kinds
+from quorate.mapping import models
+
+__all__ = ["MASK", "UNKNOWN", "conceal", "is_open", "mark", "mark_dump", "marker_for", "needs_concealing"]
+
+MASK: Final = "**********"
+UNKNOWN: Final[Any] = object()
+"""Stands for a value of which only the bytes and the declared type are known."""
+
+_OPEN: Final = (Any, object, dict, list, tuple, set, frozenset)
+_MASK: Final = msgspec.msgpack.encode(MASK)
+_NONE: Final = msgspec.msgpack.encode(None)
+
+
+def is_open(annotation: Any) -> bool:
+    """Return whether a type has a place for any value. A model that is put there arrives as plain data."""
+    return any(_takes_anything(kind) for kinds, _ in parts(annotation) for kind in kinds)
+
+
+def needs_concealing(annotation: Any) -> bool:
+    """Return whether decoding a value as a type may turn a hidden part into plain data, as in the extras of a model."""
+    return is_open(annotation) or any(map(sends_other_keys, _classes_in(annotation)))
+
+
+def _takes_anything(kind: Any) -> bool:
+    cls = class_of(kind)
+    is_bare = cls in _OPEN or getattr(cls, "__module__", "") in ("collections", "collections.abc")
+    return isinstance(cls, TypeVar) or (is_bare and not get_args(kind) and not is_record(cls))
+
+
+class _Field(NamedTuple):
+    """``conditions`` has None if the field is always excluded, and otherwise each ``exclude_if``."""
+
+    name: str
+    place: _Place
+    conditions: list[Callable[[Any], Any] | None]
+
+
+@final
+class _Place:
+    """What the annotations say about one place in a value. Its parts are made on first use."""
+
+    def __init__(self, kinds: list[Any], declared: Any = None) -> None:
+        roots = [kind for kind in kinds if getattr(kind, "__pydantic_root_model__", False)]
+        while roots:
+            inner = members(fields_of(root := roots.pop())[0].annotation)
+            roots += [kind for kind in inner if getattr(kind, "__pydantic_root_model__", False)]
+            kinds = [kind for kind in kinds if kind is not root] + inner
+        self._kinds = kinds
+        self._records = [kind for kind in kinds if is_record(class_of(kind))]
+        self._declared = self._records if declared is None else [declared]
+        self.classes: Final = list(map(class_of, kinds))
+        self.is_secret: Final = any(map(models.is_secret, self.classes))
+        mappings = [kind for kind in kinds if kind not in self._records and _is_mapping(class_of(kind))]
+        self.is_open: Final = not kinds or any(map(_takes_anything, kinds + item_kinds(mappings, 1)))
+        self.takes_text: Final = not kinds or any(cls in (Any, object) or type(cls) is TypeVar for cls in self.classes)
+        self._takes_any_key = self.is_open or bool(mappings) or any(map(sends_other_keys, self._declared))
+        self._width = max([1, *(len(get_args(kind)) for kind in kinds)])
+        self._items: dict[int, _Place] = {}
+        self._narrowed: dict[type, _Place] = {}
+
+    def item(self, position: int) -> _Place:
+        """Return the place of an item. The keys of a dict have the position 0, and its values 1."""
+        position = min(position, self._width - 1)
+        if position not in self._items:
+            self._items[position] = _Place(item_kinds(self._kinds, position))
+        return self._items[position]
+
+    def narrowed(self, cls: type) -> _Place:
+        """Return the place for a record of a known class."""
+        if cls not in self._narrowed:
+            bases = [kind for base in cls.__mro__ for kind in self._records if class_of(kind) is base]
+            declared = next(iter(bases or self._records[: len(self._kinds) == 1]), cls)
+            self._narrowed[cls] = _Place([declared] if class_of(declared) is cls else [declared, cls], declared)
+        return self._narrowed[cls]
+
+    @functools.cached_property
+    def fields(self) -> dict[Any, _Field]:
+        """The fields of the records by their keys. In a union, a field is hidden if any member hides it."""
+        by_key: dict[Any, list[Any]] = {}
+        for kind in self._records:
+            for field in fields_of(kind):
+                by_key.setdefault(field.key, []).append((field, models.exclusions(class_of(kind))))
+        return {
+            key: _Field(
+                pairs[0][0].name,
+                _Place([kind for field, _ in pairs for kind in members(field.annotation)]),
+                [excluded[field.name] for field, excluded in pairs if field.name in excluded],
+            )
+            for key, pairs in by_key.items()
+        }
+
+    @functools.cached_property
+    def _declared_keys(self) -> set[Any]:
+        keys: set[Any] = {field.key for kind in self._declared for field in fields_of(kind)}
+        configs = [config for kind in self._records if (config := getattr(kind, "__struct_config__", None))]
+        return keys | {0 if config.array_like else config.tag_field for config in configs if config.tag is not None}
+
+    def lacks(self, key: Any) -> bool:
+        """Return whether decoding would drop a key or a position, because no declared record has it."""
+        if not self._declared or self._takes_any_key or key in self._declared_keys:
+            return False
+        return any(type(other) is type(key) for other in self._declared_keys) or not self._declared_keys
+
+
+def _is_mapping(cls: Any) -> bool:
+    return isinstance(cls, type) and issubclass(cls, Mapping)
+
+
+@functools.lru_cache(maxsize=1024)
+def _cached_place(annotation: Any) -> _Place:
+    return _Place(members(annotation))
+
+
+def _place_of(annotation: Any) -> _Place:
+    try:
+        return _cached_place(annotation)
+    except TypeError:  # Annotated with unhashable metadata
+        return _Place(members(annotation))
+
+
+# Marking
+
+
+def mark(data: bytes, annotation: Any, value: Any = UNKNOWN) -> bytes:
+    """Return an encoded value with marks on its hidden parts. Each model must have passed :func:`mark_dump`."""
+    return _mark(data, _place_of(annotation), value, False) or data
+
+
+def mark_dump(model: Any, dumped: Any, encode: Callable[[Any], bytes]) -> Any:
+    """Return the dump of one of pydantic's types, or its marked bytes if it has hidden parts."""
+    hides, may_hide = _risks(model.__class__)
+    if not (hides or (may_hide and _has_hidden(model))):
+        return dumped
+    data = encode(dumped)
+    return msgspec.Raw(_mark(data, _place_of(model.__class__), model, True) or data)
+
+
+def marker_for(annotation: Any) -> Callable[[bytes, Any], bytes] | None:
+    """Return a function of a value's bytes and the value that adds its marks, or None if the type needs none."""
+    classes = _classes_in(annotation)
+    if any(map(_hides, classes)):
+        return lambda data, value: mark(data, annotation, value)
+    # Searching the bytes for the fields of subclasses is much faster than visiting each record.
+    names = {key.encode() if isinstance(key, str) else b"" for cls in classes for key in _keys_of_subclasses(cls)}
+    if not names:
+        return None
+    return lambda data, value: mark(data, annotation, value) if any(map(data.__contains__, names)) else data
+
+
+def _classes_in(annotation: Any) -> list[Any]:
+    return [class_of(kind) for kinds, _ in parts(annotation) for kind in kinds]
+
+
+def _hides(cls: Any) -> bool:
+    return models.is_secret(cls) or (is_record(cls) and bool(models.exclusions(cls)))
+
+
+def _keys_of_subclasses(cls: Any) -> Iterator[str | int]:
+    if is_record(cls):
+        own = {field.key for field in fields_of(cls)}
+        for subclass in cls.__subclasses__():
+            yield from (field.key for field in fields_of(subclass) if field.key not in own)
+            yield from _keys_of_subclasses(subclass)
+
+
+@functools.lru_cache(maxsize=1024)
+def _risks(cls: Any) -> tuple[bool, bool]:
+    """Return whether a class declares hidden parts, and whether its instances may have others."""
+    classes = _classes_in(cls)
+    has_subclasses = any(is_record(inner) and inner.__subclasses__() for inner in classes[1:])
+    return any(map(_hides, classes)), has_subclasses or needs_concealing(cls)
+
+
+_class_hides: Final[Callable[[Any], bool]] = functools.lru_cache(maxsize=4096)(
+    lambda cls: any(map(_hides, _classes_in(cls)))
+)
+
+
+def _has_hidden(value: Any) -> bool:
+    return any(
+        _class_hides(type(part)) or _has_hidden(getattr(part, "__pydantic_extra__", None) or None)
+        for part in contents(value, into_records=True)
+    )
+
+
+def _mark(data: bytes, place: _Place, value: Any, is_in_dump: bool) -> bytes | None:
+    """Return None for a secret that has no mark of its own, so that its container gets one."""
+    cls = type(value)
+    if marks.is_secret(data):
+        return data
+    if (place.is_secret and data != _NONE) or (cls not in SCALARS and models.is_secret(cls)):
+        return marks.as_secret(data)
+    if cls not in SCALARS and value is not UNKNOWN and is_record(cls):
+        if models.is_model(cls) and cls in place.classes and not is_in_dump:
+            return data
+        place = place.narrowed(cls)
+        if getattr(cls, "__pydantic_root_model__", False):
+            return _mark(data, place, value.root, is_in_dump)
+    if marks.is_map(data):
+        marked = _mark_pairs(marks.pairs_of(data), place, value, is_in_dump)
+    elif marks.is_array(data):
+        marked = _mark_items(marks.items_of(data), place, value, is_in_dump)
+    else:  # a serializer may have turned a record into text
+        marked = None if cls not in SCALARS and _has_hidden(value) else data
+    return marked or marks.as_secret(data)
+
+
+def _mark_items(items: list[bytes], place: _Place, value: Any, is_in_dump: bool) -> bytes | None:
+    is_in_order = isinstance(value, (list, tuple, deque)) or (isinstance(value, (set, frozenset)) and not is_in_dump)
+    values = list(value) if is_in_order and len(value) == len(items) else [UNKNOWN] * len(items)
+    marked = []
+    for position, (item, part) in enumerate(zip(items, values, strict=True)):
+        inner = place.item(position)
+        if (field := place.fields.get(position)) is not None:
+            inner, part = field.place, getattr(value, field.name, part)
+        marked.append(marks.as_secret(item) if place.lacks(position) else _mark(item, inner, part, is_in_dump))
+    if None in marked or (marked == items and UNKNOWN in values[:1] and not place.fields and _has_hidden(value)):
+        return None
+    return marks.with_items(filter(None, marked))
+
+
+def _mark_pairs(pairs: list[tuple[bytes, bytes]], place: _Place, value: Any, is_in_dump: bool) -> bytes | None:
+    is_dict = isinstance(value, dict)
+    if place.item(0).is_secret or (is_dict and _has_hidden(list(value))):
+        return None
+    in_order = list(value.values()) if is_dict and len(value) == len(pairs) else [UNKNOWN] * len(pairs)
+    named = value if is_dict else getattr(value, "__pydantic_extra__", None) or {}
+    marked = []
+    for (key, item), part in zip(pairs, in_order, strict=True):
+        name = marks.name_of(key)
+        field, part = place.fields.get(name), part if name is None else named.get(name, part)
+        if field is not None and not is_dict:
+            part = getattr(value, field.name, UNKNOWN)
+        new_key: bytes | None = key
+        if place.lacks(name) or (field is not None and any(_applies(test, part) for test in field.conditions)):
+            new_key, new_item = marks.as_excluded(key), item
+        elif field is None and part is UNKNOWN and is_in_dump and _has_hidden(value):  # made by a serializer
+            return None
+        elif (inner := _mark(item, place.item(1) if field is None else field.place, part, is_in_dump)) is not None:
+            new_item = inner
+        else:
+            new_key, new_item = key if marks.is_excluded(key) else marks.as_name_of_secret(key), item
+        if new_key is None:
+            return None
+        marked.append((new_key, new_item))
+    return marks.with_pairs(marked)
+
+
+def _applies(condition: Callable[[Any], Any] | None, value: Any) -> bool:
+    return condition is None or value is UNKNOWN or bool(condition(value))
+
+
+# Concealing
+
+
+def conceal(data: bytes | msgspec.Raw, annotation: Any = Any, *, shows_names: bool = False) -> bytes:
+    """Return an encoded value with a mask for each secret, and without its excluded fields.
+
+    With an ``annotation``, only the places that take any value are changed, so the result can still be decoded as that
+    type. With ``shows_names``, an excluded field stays and gets the mask.
+    """
+    try:
+        return _conceal(bytes(data), _place_of(annotation), shows_names, False)
+    except (msgspec.DecodeError, UnicodeError, RecursionError):  # damaged, or too deep to find its hidden parts
+        return _MASK
+
+
+def _conceal(data: bytes, place: _Place, shows_names: bool, is_in_secret: bool) -> bytes:
+    is_secret = is_in_secret or marks.is_secret(data)
+    if place.is_open and is_secret:
+        if place.takes_text or not (marks.is_map(data) or marks.is_array(data)):
+            return _MASK
+        return marks.with_pairs([(_MASK, _MASK)]) if marks.is_map(data) else marks.with_items([_MASK])
+    if (place.is_secret and not place.is_open) or not (is_secret or marks.may_have_marks(data)):
+        return data
+    if marks.is_array(data):
+        items = enumerate(marks.items_of(data))
+        return marks.with_items(_conceal(item, _inside(place, at, at), shows_names, is_secret) for at, item in items)
+    if not marks.is_map(data):
+        return data
+    pairs = []
+    for key, item in marks.pairs_of(data):
+        inner = _inside(place, marks.name_of(key), 1)
+        if not (marks.is_excluded(key) and (place.is_open or not inner.classes)):
+            pairs.append((key, _conceal(item, inner, shows_names, is_secret or marks.is_name_of_secret(key))))
+        elif shows_names:
+            pairs.append((key, _MASK))
+    return marks.with_pairs(pairs)
+
+
+def _inside(place: _Place, key: Any, position: int) -> _Place:
+    if place.is_open:
+        return _place_of(Any)
+    return place.fields[key].place if key in place.fields else place.item(position)

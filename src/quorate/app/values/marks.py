@@ -1,0 +1,154 @@
+"""Marks the hidden parts of an encoded value, so that they can be left out without knowing its type. Pure.
+
+MessagePack has several forms for most values, and msgspec always writes the shortest. A *mark* is a longer form, so
+every decoder, and every release of Quorate, reads a marked value like any other:
+
+* A secret is text, bytes, an array or a map with a length of 32 bits, or a signed integer of 64 bits.
+* The name of an excluded field has a length of 32 bits.
+* The name of a field has a length of 16 bits if its value is a secret without a longer form, such as a float.
+
+Marks are stored, so their meaning must never change.
+
+>>> data = as_secret(msgspec.msgpack.encode("swordfish"))
+>>> msgspec.msgpack.decode(data), is_secret(data)
+('swordfish', True)
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+from typing import Final
+
+import msgspec
+
+__all__ = [
+    "as_excluded", "as_name_of_secret", "as_secret", "copy_marks", "is_array", "is_excluded", "is_map",
+    "is_name_of_secret", "is_secret", "items_of", "may_have_marks", "name_of", "pairs_of", "with_items", "with_pairs",
+]  # fmt: skip
+
+_TEXT_16: Final = b"\xda"
+_TEXT_32: Final = b"\xdb"
+_BYTES_32: Final = b"\xc6"
+_ARRAY_32: Final = b"\xdd"
+_MAP_32: Final = b"\xdf"
+_INT_64: Final = b"\xd3"
+_INTEGERS: Final = frozenset([*range(0x80), *range(0xCC, 0xD4), *range(0xE0, 0x100)])
+_HEADERS: Final = {
+    **dict.fromkeys(range(0xA0, 0xC0), (_TEXT_32, 0)), 0xD9: (_TEXT_32, 1), 0xDA: (_TEXT_32, 2), 0xDB: (_TEXT_32, 4),
+    0xC4: (_BYTES_32, 1), 0xC5: (_BYTES_32, 2), 0xC6: (_BYTES_32, 4),
+    **dict.fromkeys(range(0x90, 0xA0), (_ARRAY_32, 0)), 0xDC: (_ARRAY_32, 2), 0xDD: (_ARRAY_32, 4),
+    **dict.fromkeys(range(0x80, 0x90), (_MAP_32, 0)), 0xDE: (_MAP_32, 2), 0xDF: (_MAP_32, 4),
+}  # fmt: skip
+"""For the first byte of a value that has a length: that of its longest form, and the bytes of the length after it."""
+_SECRET: Final = re.compile(rb"[\xdb\xc6\xdd\xdf]\0\0|\xd3(?:[\0-\x7f]|\xff{4}[\x80-\xff])")
+_ANY_MARK: Final = re.compile(_SECRET.pattern + rb"|\xda\0")
+
+_split: Final = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
+
+
+def _parse(data: bytes) -> tuple[bytes, int, bytes]:
+    """Return the first byte of a value's longest form, its length and its contents. The byte is empty for a number."""
+    form, size = _HEADERS.get(data[0], (b"", 0))
+    length = int.from_bytes(data[1 : 1 + size], "big") if size else data[0] & (0x1F if form == _TEXT_32 else 0x0F)
+    return form, length, data[1 + size :]
+
+
+def is_array(data: bytes) -> bool:
+    """Return whether an encoded value is an array."""
+    return 0x90 <= data[0] < 0xA0 or data[0] in b"\xdc\xdd"
+
+
+def is_map(data: bytes) -> bool:
+    """Return whether an encoded value is a map."""
+    return 0x80 <= data[0] < 0x90 or data[0] in b"\xde\xdf"
+
+
+def items_of(array: bytes) -> list[bytes]:
+    """Return the encoded items of an array."""
+    return list(map(bytes, _split(array)))
+
+
+def pairs_of(data: bytes) -> list[tuple[bytes, bytes]]:
+    """Return the encoded keys and values of a map."""
+    _, count, contents = _parse(data)
+    flat = items_of(_ARRAY_32 + (2 * count).to_bytes(4, "big") + contents)
+    return list(zip(flat[::2], flat[1::2], strict=True))
+
+
+def name_of(key: bytes) -> str | None:
+    """Return the text of a key, or None if it is of another type."""
+    form, _, contents = _parse(key)
+    return contents.decode() if form == _TEXT_32 else None
+
+
+def with_items(items: Iterable[bytes]) -> bytes:
+    """Return an array of encoded items."""
+    return msgspec.msgpack.encode(list(map(msgspec.Raw, items)))
+
+
+def with_pairs(pairs: list[tuple[bytes, bytes]]) -> bytes:
+    """Return a map of encoded keys and values."""
+    count = len(pairs)
+    if count < 16:
+        header = bytes([0x80 | count])
+    else:
+        header = b"\xde" + count.to_bytes(2, "big") if count < 1 << 16 else _MAP_32 + count.to_bytes(4, "big")
+    return header + b"".join(map(b"".join, pairs))
+
+
+def may_have_marks(data: bytes) -> bool:
+    """Return False if a value is certain to have no marks."""
+    return _ANY_MARK.search(data) is not None
+
+
+def as_secret(data: bytes) -> bytes | None:
+    """Return a value with the mark of a secret, or None if it has no longer form."""
+    if data[0] in _INTEGERS:
+        number: int = msgspec.msgpack.decode(data)
+        return _INT_64 + number.to_bytes(8, "big", signed=True) if -(1 << 31) <= number < 1 << 63 else None
+    form, length, contents = _parse(data)
+    return form + length.to_bytes(4, "big") + contents if form and length < 1 << 16 else None
+
+
+def is_secret(data: bytes) -> bool:
+    """Return whether a value has the mark of a secret."""
+    return _SECRET.match(data) is not None
+
+
+def as_excluded(name: bytes) -> bytes | None:
+    """Return a key with the mark of an excluded field, or None if it is not the name of a field."""
+    return as_secret(name) if _parse(name)[0] == _TEXT_32 else None
+
+
+def is_excluded(name: bytes) -> bool:
+    """Return whether a key has the mark of an excluded field."""
+    return name.startswith(_TEXT_32 + b"\0\0")
+
+
+def as_name_of_secret(name: bytes) -> bytes | None:
+    """Return a key with the mark that makes its value a secret, or None if it is not the name of a field."""
+    form, length, contents = _parse(name)
+    return _TEXT_16 + length.to_bytes(2, "big") + contents if form == _TEXT_32 and length < 1 << 8 else None
+
+
+def is_name_of_secret(name: bytes) -> bool:
+    """Return whether a key has the mark that makes its value a secret."""
+    return name.startswith(_TEXT_16 + b"\0")
+
+
+def copy_marks(data: bytes, source: bytes) -> bytes:
+    """Return a value with the marks that an earlier encoding of it has in the same places."""
+    if is_secret(data) or not may_have_marks(source):
+        return data
+    if is_secret(source):
+        return as_secret(data) or data
+    if is_array(data) and is_array(source) and len(items := items_of(data)) == len(earlier := items_of(source)):
+        return with_items(map(copy_marks, items, earlier))
+    if not (is_map(data) and is_map(source)):
+        return data
+    by_name, pairs = {name_of(key) or key: (key, item) for key, item in pairs_of(source)}, []
+    for key, item in pairs_of(data):
+        old_key, old_item = by_name.get(name_of(key) or key, (key, item))
+        pairs.append((max(key, old_key, key=len), copy_marks(item, old_item)))
+    return with_pairs(pairs)

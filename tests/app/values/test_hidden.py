@@ -1,0 +1,141 @@
+"""Hidden parts of generated values are stored, and are missing from all that the outside sees."""
+
+import dataclasses
+from typing import Annotated, Any
+
+import msgspec
+import pydantic
+import pytest
+from pydantic import BaseModel, Field, Secret, SecretStr
+
+from app.support.hidden_values import VISIBLE, WORD, generate, leaks
+from quorate import InvalidArgument
+from quorate.app.admin.edits import keep_hidden
+from quorate.app.http.results import json_encoder
+from quorate.app.model.extensions import Extensions
+from quorate.app.values import marks
+from quorate.app.values.hidden import MASK, conceal
+from quorate.app.values.json import from_json, show, to_json
+
+extensions = Extensions()
+codec, checks = extensions.codec, extensions.checks
+
+
+@pytest.mark.parametrize("first", range(0, 100, 50))
+def test_generated_values_show_nothing_hidden_and_lose_nothing(first):
+    for seed in range(first, first + 50):
+        annotation, value = generate(seed)
+        plain = to_json(codec.encode(value))
+        for data in (
+            checks.encoder(annotation, codec.decoder(annotation))(value),
+            checks.encode_state(value, annotation)[0],
+        ):
+            assert to_json(data) == plain, seed
+            assert leaks(plain), seed
+            assert MASK not in str(plain), seed
+            response = json_encoder(annotation, codec)(codec.decode(conceal(data, annotation), annotation))
+            for shown in show(data), to_json(conceal(data)), response:
+                assert not leaks(shown), (seed, shown)
+                assert VISIBLE in str(shown), (seed, shown)
+            assert keep_hidden(from_json(show(data)), data) == data, seed
+
+
+@pytest.mark.parametrize(
+    "value",
+    ["", "a" * 31, "é" * 200, "a" * 65_535, b"", b"\xff" * 300, [], [1] * 16, {}, {"a": 1}, 0, -1, -(2**31), 2**63 - 1],
+    ids=lambda value: repr(value)[:12],
+)
+def test_mark_keeps_the_meaning_and_is_never_written_by_chance(value):
+    data = msgspec.msgpack.encode(value)
+    assert not marks.is_secret(data)
+    assert marks.is_secret(marked := marks.as_secret(data))
+    assert msgspec.msgpack.decode(marked) == value
+
+
+@pytest.mark.parametrize("value", [0.5, True, "a" * 65_536, -(2**31) - 1, 2**63], ids=lambda value: repr(value)[:12])
+def test_secret_without_a_longer_form_is_hidden_by_its_container(value):
+    assert not marks.is_secret(msgspec.msgpack.encode(value))
+    model = pydantic.create_model("Model", name=str, one=Secret[type(value)], many=list[Secret[type(value)]])
+    data = codec.encode(sent := model(name=VISIBLE, one=value, many=[value]))
+    assert show(data) == {"name": VISIBLE, "one": MASK, "many": MASK}
+    assert codec.decode(data, model) == sent
+
+
+class User(BaseModel):
+    name: str = VISIBLE
+    password: SecretStr = SecretStr(WORD)
+    note: str = Field(WORD, exclude=True)
+
+
+class Open(BaseModel, extra="allow"):
+    name: str = VISIBLE
+
+
+class Renaming(User):
+    @pydantic.model_serializer
+    def rename(self):
+        return {"user": self.name, "key": self.password.get_secret_value()}
+
+
+class Public(BaseModel):
+    name: str = VISIBLE
+
+
+class Private(Public):
+    password: SecretStr = SecretStr(WORD)
+
+
+class Duck(BaseModel):
+    user: pydantic.SerializeAsAny[Public]
+
+
+class Keyed(BaseModel):
+    by_token: dict[SecretStr, Any]
+
+
+class Conditional(BaseModel):
+    note: str = Field(exclude_if=lambda note: note == WORD)
+
+
+@dataclasses.dataclass
+class Row:
+    name: str = VISIBLE
+    note: Annotated[str, Field(exclude=True)] = WORD
+
+
+@pytest.mark.parametrize(
+    "value",
+    [
+        Open(user=User()), Open(token=SecretStr(WORD)), Renaming(), Duck(user=Private()), Conditional(note=WORD),
+        Keyed(by_token={WORD: SecretStr(WORD)}), {"rows": [Row()]}, Row(), [SecretStr(WORD)],
+    ],
+    ids=lambda value: type(value).__name__,
+)  # fmt: skip
+def test_state_without_a_type_shows_nothing_hidden(value):
+    data = checks.encode_state(value)[0]
+    assert leaks(to_json(data))
+    assert not leaks(show(data))
+
+
+def test_plain_data_for_a_class_is_hidden_like_an_instance():
+    plain = {"name": VISIBLE, "password": WORD, "note": WORD}
+    for data in checks.encode_state(plain, User)[0], checks.mark_encoded(codec.encode(plain), User):
+        assert show(data) == {"name": VISIBLE, "password": MASK, "note": MASK}
+
+
+def test_field_is_shown_if_its_condition_is_false():
+    assert show(codec.encode(Conditional(note=VISIBLE))) == {"note": VISIBLE}
+
+
+def test_edit_keeps_the_parts_that_have_masks_and_hides_their_replacements():
+    stored = codec.encode({"owner": User(), "guests": [User(name="a"), User(name="b")]})
+    edit = show(stored)
+    edit["owner"] |= {"name": "ben", "password": "new"}
+    data = keep_hidden(from_json(edit), stored)
+    assert to_json(data) == to_json(stored) | {"owner": {"name": "ben", "password": "new", "note": WORD}}
+    assert show(data)["owner"] == {"name": "ben", "password": MASK, "note": MASK}
+    for guests in edit["guests"][::-1], edit["guests"][:1]:
+        with pytest.raises(InvalidArgument, match="--reveal"):
+            keep_hidden(from_json(edit | {"guests": guests}), stored)
+    with pytest.raises(InvalidArgument, match="--reveal"):
+        keep_hidden(from_json(edit), None)
