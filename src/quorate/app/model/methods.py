@@ -41,6 +41,7 @@ from quorate.app.values.checks import Checks
 from quorate.app.values.codec import Codec
 from quorate.app.values.fidelity import SCALARS, has_untyped_parts, is_equal
 from quorate.app.values.generated import generated_paths, mark_generated
+from quorate.app.values.hidden import conceal, needs_concealing
 from quorate.app.values.shapes import OldDigestTest, Shapes, is_stored_by_name
 from quorate.app.values.signatures import dropped_arguments, signature_of
 from quorate.app.values.tuples import ignoring_removed_fields, without_removed_fields
@@ -306,6 +307,14 @@ class Method(BaseMethod):
         if self._has_notes:
             self._encode_arguments = lambda arguments: self._add_notes(self._encode_plain(arguments), arguments)
         self._has_warned = False
+
+    def for_outside(self) -> Method:
+        """Return this method for a caller that shows its results: what is hidden does not arrive as plain data."""
+        if not needs_concealing(self._result_type):
+            return self
+        method = Method(self.component, self.name, self.function, self.codec)
+        method._decode_result = lambda data: self._decode_result(conceal(data, self._result_type))
+        return method
 
     def check_types(self) -> None:
         """Warn about each parameter or result that cannot be encoded, or is ambiguous. All codecs must be declared.
