@@ -157,7 +157,6 @@ else:
     _Reference = Reference
 
 
-@final
 class WorkflowHandle(_Reference, Generic[In, Out]):
     """One run of a workflow, which need not exist yet. Inside another run, each method is a step."""
 
@@ -326,7 +325,7 @@ class WorkflowHandle(_Reference, Generic[In, Out]):
             return self.caller.call(reference, method, (output.name, after, seconds), {})
 
         def decode(data: bytes) -> Any:
-            return program.decode(data, program.outputs[output.name], f"an item of the output {output.name}")
+            return self._decode(data, program.outputs[output.name], f"an item of the output {output.name}")
 
         return Listing(read_events(repr(self), ask, after, decode))
 
@@ -343,7 +342,10 @@ class WorkflowHandle(_Reference, Generic[In, Out]):
         return self._wait_for_result(math.inf if seconds is None else seconds)
 
     def _decode_result(self, data: bytes) -> Any:
-        return self._program.decode(data, self._program.result_type, "the result")
+        return self._decode(data, self._program.result_type, "the result")
+
+    def _decode(self, data: bytes, type: Any, role: str) -> Any:
+        return self._program.decode(data, type, role)
 
     async def _check_sender(self, answer: JournalEntry, identity: str | None, input: Any) -> None:
         """Raise NoSuchRun if an answer is from another run than the last one, or from a run with another input."""

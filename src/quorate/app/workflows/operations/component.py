@@ -20,6 +20,7 @@ from quorate.app.model.retry import Retry
 from quorate.app.runtime.activation import Activation
 from quorate.app.runtime.incoming import Incoming
 from quorate.app.runtime.invocation import Invocation, Refused
+from quorate.app.values import marks
 from quorate.app.workflows.attempts.engine import Engine
 from quorate.app.workflows.journal.commit import DEADLINE, NO_ROWS, START
 from quorate.app.workflows.journal.kept import KEPT
@@ -149,6 +150,8 @@ class Runs(Component[str]):
                     )
                 return False
             data = program.encode(input, program.input_type, "the input")
+            if program.has_open_input:
+                data = _with_marks_of_sender(data)
             if options is not None or program.limit is not None:  # a worker of Quorate 0.3 would ignore them
                 feature = f"the limit of {program.name}" if program.limit else _OPTIONS
                 await stored.state.key.slot.storage.formats.require_finalized(feature)
@@ -178,7 +181,9 @@ class Runs(Component[str]):
     @call(idempotent=True)
     async def signal(self, signal: _SignalName, value: msgspec.Raw) -> None:
         """Store a signal."""
-        await self._request(events.SignalRequest(signal.name, bytes(value), _is_message()))
+        program = self.__quorate_program__
+        data = program.extensions.checks.mark_encoded(bytes(value), program.signals.get(signal.name))
+        await self._request(events.SignalRequest(signal.name, data, _is_message()))
 
     @call(idempotent=True)
     async def cancel(self) -> None:
@@ -413,6 +418,15 @@ class Runs(Component[str]):
     async def terminate(self) -> None:
         """End the run without running any of its code or compensations."""
         await self._request(events.Terminate())
+
+
+def _with_marks_of_sender(input: bytes) -> bytes:
+    """Mark what was hidden in the first argument of the running call. Under ``Any`` it has arrived as plain data."""
+    context = current.get()
+    if not isinstance(context, Invocation):
+        return input
+    sent = bytes((context.call_id and context.call_id.arguments) or context.call.arguments)
+    return marks.copy_marks(input, sent if marks.is_secret(sent) else marks.items_of(sent)[0])
 
 
 def _is_message() -> bool:

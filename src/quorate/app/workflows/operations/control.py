@@ -16,6 +16,7 @@ from quorate.app.core.records.slots import Declaration
 from quorate.app.model.definition import Declarer, Definition
 from quorate.app.model.extensions import Extensions
 from quorate.app.placement.table import Table
+from quorate.app.values.hidden import conceal
 from quorate.app.workflows.journal.output_log import OutputPage
 from quorate.app.workflows.journal.records import Journal, Parent, WorkflowStatus, to_datetime
 from quorate.app.workflows.operations.component import JournalPage, Runs
@@ -244,7 +245,8 @@ def _without_parent(arguments: bytes) -> bytes:
 
 
 def _plain(data: bytes) -> Any:
-    """Return stored bytes as data that JSON can encode."""
+    """Return stored bytes as data that JSON can encode, with a mask for each hidden part."""
+    data = conceal(data, shows_names=True)
     try:
         return msgspec.to_builtins(msgspec.msgpack.decode(data), str_keys=True, enc_hook=repr) if data else None
     except (msgspec.DecodeError, TypeError):  # a dict whose keys are records

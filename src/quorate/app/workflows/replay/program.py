@@ -23,6 +23,7 @@ from quorate.app.model.extensions import Extensions
 from quorate.app.model.methods import Method
 from quorate.app.model.retry import Retry
 from quorate.app.values.annotations import Field, name_of
+from quorate.app.values.hidden import needs_concealing
 from quorate.app.values.shapes import Shapes
 from quorate.app.values.tuples import ignoring_removed_fields
 from quorate.errors import InvalidArgument
@@ -180,6 +181,11 @@ class Program:
             return self.extensions.codec.digest(input, models.is_generated, lacks) == record.digest
 
         return self._input_shapes.difference((input,), shape, first, record.shape, has_old_digest)
+
+    @functools.cached_property
+    def has_open_input(self) -> bool:
+        """Whether a secret in the input may arrive as plain data."""
+        return needs_concealing(self.input_type)
 
     @functools.cached_property
     def _input_shapes(self) -> Shapes:
