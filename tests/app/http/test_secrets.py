@@ -1,8 +1,9 @@
 """Secrets and excluded fields stay on the server, or the router says that it cannot see them."""
 
+import dataclasses
 from collections import OrderedDict
 from collections.abc import MutableMapping
-from typing import Any
+from typing import Annotated, Any, TypedDict
 
 import msgspec
 import pydantic
@@ -79,7 +80,28 @@ async def test_results_and_errors_show_no_secret_and_no_excluded_field(annotatio
 )
 def test_router_warns_about_a_result_whose_type_is_open(annotation, caplog):
     expose(annotation)
-    assert "cannot mask secrets in the responses of Account.show" in caplog.text
+    assert "cannot mask all secrets in the responses of Account.show" in caplog.text
+
+
+@dataclasses.dataclass
+class Plain:
+    name: str
+    note: Annotated[str, Field(exclude=True)]
+
+
+class Typed(TypedDict):
+    name: str
+    note: Annotated[str, Field(exclude=True)]
+
+
+@pytest.mark.parametrize("cls", [Plain, Typed])
+@in_event_loop
+async def test_excluded_field_outside_a_model_is_in_no_response_and_in_no_schema(cls):
+    app, api = expose(list[cls], [cls(name="anna", note="hidden")])
+    async with run_app(app), serve(api, "") as web:
+        assert (await web.get("/Account/a/show")).json() == [{"name": "anna"}]
+    schema = api.openapi()["components"]["schemas"][f"Accounts_{cls.__name__}"]
+    assert (list(schema["properties"]), schema["required"]) == (["name"], ["name"])
 
 
 def test_pydantic_dataclass_that_pydantic_cannot_reach_is_not_exposed():

@@ -75,8 +75,8 @@ def router(
             routes.add_api_route(operation.path, endpoint.serve, methods=[verb], response_class=Response, **description)
         if is_open(operation.result):
             _log.warning(
-                "the router cannot mask secrets in the responses of %s.%s, because their type has a place for any "
-                "value: annotate every part of it",
+                "the router cannot mask all secrets in the responses of %s.%s, because their type has a place for "
+                "any value: annotate every part of it",
                 operation.definition.name, operation.name,
             )  # fmt: skip
     return routes

@@ -17,7 +17,7 @@ from quorate.app.http.events import EventStream, RequestCounter, format_event, u
 from quorate.app.http.operations import Operation, RunStatus
 from quorate.app.http.parsing import ParsedRequest, RequestParser
 from quorate.app.http.problems import HttpProblem, problem_of
-from quorate.app.http.results import json_encoder
+from quorate.app.http.results import json_encoder, references_for
 from quorate.app.model.allow import Allow, HttpCall
 from quorate.app.model.context import headers
 from quorate.app.workflows.outputs import Retried
@@ -54,7 +54,7 @@ class RouteHandler:
         self._timeout = timeout
         self._streams = streams
         self._extensions = operation.definition.extensions
-        self._at: Callable[..., Any] = (operation.program or operation.definition).cls.at
+        self._at = references_for(operation, (operation.program or operation.definition).cls.at)
         self._encode = json_encoder(operation.result, self._extensions.codec)
         self._answer: Callable[[ParsedRequest, Allow], Awaitable[Response]] = getattr(self, f"_{operation.action}")
 

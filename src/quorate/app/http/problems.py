@@ -93,12 +93,11 @@ def problem_of(error: Exception, extensions: Extensions) -> HttpProblem:
     exceptions = extensions.exceptions
     if (declared := exceptions.declared_class(error)) is not None:
         name, status = declared.__name__, exceptions.statuses[declared]
-        attributes, types = exceptions.attributes_of(error), exceptions.types_of(declared)
         problem = HttpProblem(name, exceptions.text_of(error), title=name, status=status)
         try:
-            problem.members["attributes"] = shown_attributes(attributes, types, extensions.codec)
+            problem.members["attributes"] = shown_attributes(error, extensions)
             problem.encode(extensions)
-        except (TypeError, ValueError, RecursionError, PydanticUserError) as failure:
+        except (TypeError, ValueError, OverflowError, RecursionError, PydanticUserError) as failure:
             _log.warning("the attributes of %s cannot be sent as JSON: %s", name, failure)
             problem.members["attributes"] = {}
         return problem

@@ -1,27 +1,55 @@
 """Results, events and the attributes of errors as JSON. Pure.
 
-The codec keeps all data of a pydantic model, because it stores it. A response shows a model as pydantic does, so that
-secrets and excluded fields stay on the server.
+The codec keeps all data of a value, because it stores it. A response shows a model as pydantic does, and leaves the
+rest to ``values/hidden.py``, so that secrets and excluded fields stay on the server.
 """
 
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable, Mapping
-from typing import Any, Final, TypeVar, get_args
+from collections.abc import Callable
+from types import SimpleNamespace
+from typing import Any, final
 
 import msgspec
 import pydantic
 from pydantic.dataclasses import is_pydantic_dataclass
 
-from quorate.app.values.annotations import class_of, is_record, parts
+from quorate.app.http.operations import Operation
+from quorate.app.model.extensions import Extensions
+from quorate.app.values.annotations import class_of, fields_of, is_record, parts
 from quorate.app.values.codec import Codec
+from quorate.app.values.hidden import MASK, conceal, is_open, mark, needs_concealing
+from quorate.app.workflows.handle import WorkflowHandle
 from quorate.mapping import models
 
-__all__ = ["adapter_for", "is_open", "json_encoder", "shown_attributes"]
+__all__ = ["adapter_for", "is_open", "json_encoder", "references_for", "remove_excluded", "shown_attributes"]
 
-_OPEN: Final = (Any, object, dict, list, tuple, set, frozenset)
 _cached_adapter: Callable[[Any], pydantic.TypeAdapter[Any]] = functools.lru_cache(maxsize=1024)(pydantic.TypeAdapter)
+
+
+@final
+class _OutsideHandle(WorkflowHandle[Any, Any]):
+    __slots__ = ()
+
+    def _decode(self, data: bytes, type: Any, role: str) -> Any:
+        return super()._decode(conceal(data, type), type, role)
+
+
+def references_for(operation: Operation, at: Callable[..., Any]) -> Callable[..., Any]:
+    """Return a function like ``at``, in whose results and events nothing hidden arrives as plain data."""
+    if not needs_concealing(operation.result):
+        return at
+    method = None if operation.program else operation.definition.methods[operation.name].for_outside()
+
+    def outside_at(key: Any, **options: Any) -> Any:
+        to = at(key, **options)
+        if method is None:
+            return _OutsideHandle(to.definition, to.caller, to.key, to.slot, to.timeout, to.idempotency_key)
+        send = to.caller.stream if method.is_stream else to.caller.call
+        return SimpleNamespace(**{operation.name: lambda *arguments: send(to, method, arguments, {})})
+
+    return outside_at
 
 
 def adapter_for(annotation: Any, codec: Codec, *, is_response: bool) -> pydantic.TypeAdapter[Any] | None:
@@ -37,30 +65,28 @@ def _has_pydantic_dataclass(annotation: Any) -> bool:
     return any(isinstance(cls, type) and is_pydantic_dataclass(cls) for cls in classes)
 
 
-def is_open(annotation: Any) -> bool:
-    """Return whether a type has a place for any value. A model there reaches the router as a dict of all its data."""
-    bare = (class_of(kind) for kinds, _ in parts(annotation) for kind in kinds if not get_args(kind))
-    return any(
-        cls in _OPEN or isinstance(cls, TypeVar) or getattr(cls, "__module__", "") in ("collections", "collections.abc")
-        for cls in bare
-    )
+def _with_exclusions(annotation: Any) -> list[Any]:
+    """Return the records of a type that have excluded fields, except for models."""
+    kinds = [kind for place, _ in parts(annotation) for kind in place if is_record(class_of(kind))]
+    return [kind for kind in kinds if not models.is_model(kind) and models.exclusions(class_of(kind))]
 
 
-def shown_attributes(attributes: Mapping[str, Any], types: Mapping[str, Any], codec: Codec) -> dict[str, Any]:
-    """Return the attributes of an error that a client may see. A dict without a type may have been a model."""
-    shown = {}
-    for name, value in attributes.items():
-        annotation = types.get(name, Any)
-        if not name.startswith("_") and not (annotation is Any and _has_fields(value)):
-            needs_type = _has_pydantic_dataclass(annotation)
-            shown[name] = msgspec.Raw(json_encoder(annotation, codec)(value)) if needs_type else value
-    return shown
+def remove_excluded(annotation: Any, definitions: dict[str, dict[str, Any]]) -> None:
+    """Remove from msgspec's schemas of a type's records the fields that responses lack."""
+    for kind in _with_exclusions(annotation):
+        keys, excluded = {field.key: field.name for field in fields_of(kind)}, models.exclusions(class_of(kind))
+        for schema in definitions.values():
+            is_named = schema.get("title", "").partition("[")[0] == class_of(kind).__name__
+            if is_named and keys.keys() <= schema.get("properties", {}).keys():
+                schema["required"] = [key for key in schema.get("required", ()) if keys.get(key) not in excluded]
+                for key in (key for key, name in keys.items() if name in excluded and excluded[name] is None):
+                    del schema["properties"][key]
 
 
-def _has_fields(value: Any) -> bool:
-    if isinstance(value, (list, tuple, set, frozenset)):
-        return any(map(_has_fields, value))
-    return isinstance(value, dict) or is_record(type(value))
+def shown_attributes(error: Exception, extensions: Extensions) -> dict[str, msgspec.Raw]:
+    """Return the attributes of a declared error that a client may see."""
+    attributes = extensions.exceptions.shown_attributes(error)
+    return {name: msgspec.Raw(json_encoder(type, extensions.codec)(value)) for name, value, type in attributes}
 
 
 def json_encoder(annotation: Any, codec: Codec) -> Callable[[Any], bytes]:
@@ -69,8 +95,14 @@ def json_encoder(annotation: Any, codec: Codec) -> Callable[[Any], bytes]:
         return functools.partial(adapter.dump_json, by_alias=False)
 
     def to_plain(value: Any) -> Any:
+        if models.is_bare_secret(type(value)):
+            return MASK
         if models.is_pydantic(type(value)):
             return _cached_adapter(type(value)).dump_python(value, mode="json", by_alias=False)
         return codec.decode(codec.encode(value))
 
-    return msgspec.json.Encoder(enc_hook=to_plain).encode
+    def encode_without_excluded(value: Any) -> bytes:
+        data = msgspec.msgpack.encode(msgspec.to_builtins(value, str_keys=True, enc_hook=to_plain))
+        return msgspec.json.encode(msgspec.msgpack.decode(conceal(mark(data, annotation, value))))
+
+    return encode_without_excluded if _with_exclusions(annotation) else msgspec.json.Encoder(enc_hook=to_plain).encode

@@ -19,7 +19,7 @@ import pydantic
 from pydantic_core import core_schema
 
 from quorate.app.application import App
-from quorate.app.http.results import adapter_for
+from quorate.app.http.results import adapter_for, remove_excluded
 from quorate.app.values.annotations import class_of, is_record, members, name_of, parts
 from quorate.errors import ConfigError
 from quorate.mapping import models
@@ -57,6 +57,8 @@ class Schemas:
                     _check_keys(annotation)
                 schema = msgspec.json.schema(annotation, schema_hook=lambda cls: self._of_custom(cls, mode))
                 local = schema.pop("$defs", {})
+                if mode == "serialization":
+                    remove_excluded(annotation, local)
         except (TypeError, pydantic.PydanticUserError) as error:
             raise ConfigError(f"{name_of(annotation)} has no JSON schema, so it cannot be exposed: {error}") from error
         names = {_LOCAL + name: _SHARED + self._choose_name(name, _content_of(name, local)) for name in local}
@@ -66,7 +68,7 @@ class Schemas:
         return renamed
 
     def _of_custom(self, cls: Any, mode: Mode) -> Schema:
-        if models.is_pydantic(class_of(cls)):
+        if models.is_pydantic(class_of(cls)) and not models.is_bare_secret(cls):
             return self.of(cls, mode)
         is_dict = isinstance(class_of(cls), type) and issubclass(class_of(cls), dict)
         return {"type": "object"} if is_dict else {"title": name_of(cls)}  # a converter may return anything
