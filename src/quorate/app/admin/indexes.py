@@ -15,7 +15,7 @@ from quorate.app.indexes.client import able_workers
 from quorate.app.indexes.queries import describe_progress
 from quorate.app.indexes.requests import ParseQuery
 from quorate.app.model.search import Count, Find, Hit, IndexNotReady, Page, Query
-from quorate.app.values.json import key_fields, to_json
+from quorate.app.values.json import key_fields, show
 from quorate.errors import InvalidArgument
 
 __all__ = ["Search", "count_matches", "find_matches", "list_indexes"]
@@ -79,7 +79,7 @@ async def find_matches(admin: Admin, search: Search, after: str | None, limit: i
             break
         unread = query.after(page.last)
     return {
-        "matches": [key_fields(hit.key) | {"value": to_json(hit.value), "schema": hit.schema} for hit in hits[:limit]],
+        "matches": [key_fields(hit.key) | {"value": show(hit.value), "schema": hit.schema} for hit in hits[:limit]],
         "next": query.after(hits[limit - 1].term + hits[limit - 1].key).to_cursor() if len(hits) > limit else None,
     }
 

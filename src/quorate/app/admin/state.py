@@ -23,7 +23,7 @@ from quorate.app.core.records.head import EMPTY, Head, decode_head
 from quorate.app.core.records.messages import PAIR_BYTES, Receipt, StoredMessage
 from quorate.app.limits.records import limit_of_message
 from quorate.app.state.store import Address, Listed, Row
-from quorate.app.values.json import key_fields, timestamp, to_json
+from quorate.app.values.json import key_fields, show, timestamp, to_json
 from quorate.client.keys import prefix_end
 from quorate.errors import InvalidArgument, Rejected, Unreachable, Unsupported
 
@@ -70,9 +70,10 @@ async def find_address(admin: Admin, component: str, text: bytes | None) -> Addr
 
 @final
 class Inspector:
-    """Reads the state of an app."""
+    """Reads the state of an app. Hidden parts of values are masked, unless it ``reveals`` them."""
 
-    def __init__(self, admin: Admin, reader: Reader) -> None:
+    def __init__(self, admin: Admin, reader: Reader, *, reveals: bool = False) -> None:
+        self._show = to_json if reveals else show
         self.admin: Final = admin
         self._reader = reader
 
@@ -121,7 +122,7 @@ class Inspector:
             start = prefix_end(quoted + b"/")
         return self._describe(address) | {
             "has_value": bool(head.value),
-            "value": to_json(head.value[0]) if head.value else None,
+            "value": self._show(head.value[0]) if head.value else None,
             "schema": head.schema if head.value else None,
             "maps": maps,
         }
@@ -131,7 +132,7 @@ class Inspector:
         folder = _folder(await self.head(address), map)
         start = folder + (prefix if after is None else _decode_cursor(after, str) + "\0").encode()
         entries = await self._reader.scan(address, "item", start, prefix_end(folder + prefix.encode()), limit + 1)
-        items = {entry.name[len(folder) :].decode(): to_json(entry.value or b"") for entry in entries[:limit]}
+        items = {entry.name[len(folder) :].decode(): self._show(entry.value or b"") for entry in entries[:limit]}
         return {"items": items, "next": _encode_cursor(list(items)[-1]) if len(entries) > limit else None}
 
     async def find(self, address: Address, map: str | None, item: str | None) -> Stored:
@@ -173,7 +174,7 @@ class Inspector:
             "state": "set aside" if row.kind == "failed" else "waiting",
             "to": {"component": message.component, **key_fields(message.place.encode() or message.key)},
             "method": message.method,
-            "arguments": to_json(message.arguments),
+            "arguments": self._show(message.arguments),
             "sent_at": timestamp(message.sent_at),
             "failures": message.failures,
             "error": message.error or None,

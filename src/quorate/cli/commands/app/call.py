@@ -34,10 +34,12 @@ def call(
 
     Each argument is JSON or NAME=JSON. Plain text needs no quotes, unless it looks like JSON: write '"10115"'. For
     a parameter that does not take text, @FILE reads JSON from a file, and - from standard input. A singleton has no
-    KEY, and the KEY of a daemon is the name of its node or worker. A stream prints one line for each value.
+    KEY, and the KEY of a daemon is the name of its node or worker. A stream prints one line for each value. Secrets
+    are masked, and excluded fields are left out.
     """
     from quorate.app.admin.arguments import parse_arguments
     from quorate.app.admin.connection import listed
+    from quorate.app.values.hidden import conceal
     from quorate.app.values.json import to_json
     from quorate.cli.commands.app.loading import load
 
@@ -53,13 +55,14 @@ def call(
     destination, arguments = _parse_destination(definition, key), parse_arguments(method, rest[1:], read_json)
 
     def show(result: Any) -> None:
-        value = to_json(method.encode(result))
+        value = to_json(conceal(method.encode_result(result)))
         print_value({"result": value} if as_json else value, indent=None if method.is_stream else 2)
 
     async def run() -> None:
         async with aio.connect(url, timeout=timeout) as client, program.connect(client):
             reference = definition.reference(**destination, timeout=timeout, idempotency_key=idempotency_key)
-            outcome = getattr(reference, method.name)(*arguments)
+            send = reference.caller.stream if method.is_stream else reference.caller.call
+            outcome = send(reference, method.for_outside(), arguments, {})
             if method.is_stream:
                 async for value in outcome:
                     show(value)

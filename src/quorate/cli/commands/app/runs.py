@@ -163,7 +163,7 @@ def _value(value: Any) -> str:
 async def journal(workflow: str, id: str, as_json: bool, **target: Any) -> None:
     """Print all that a run has stored, as JSON.
 
-    quorate.testing.replay() checks whether new code can continue it.
+    The output includes secrets and excluded fields. quorate.testing.replay() checks whether new code can continue it.
     """
     from quorate.app.admin.runs import control_runs
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import sys
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING, Any, Final
 
@@ -46,12 +46,14 @@ if_value_option = click.option(
 
 
 @asynccontextmanager
-async def _inspect(name: str, store: str, url: str | None, timeout: float) -> AsyncIterator[Inspector]:
+async def _inspect(
+    name: str, store: str, url: str | None, timeout: float, reveal: bool = False
+) -> AsyncIterator[Inspector]:
     from quorate.app.admin.readers import open_reader
     from quorate.app.admin.state import Inspector
 
     async with connect_admin(name, url, timeout) as admin, open_reader(admin, store) as reader:
-        yield Inspector(admin, reader)
+        yield Inspector(admin, reader, reveals=reveal)
 
 
 async def _scope(inspector: Inspector, component: str | None, key: bytes | None) -> Address | str | None:
@@ -128,6 +130,7 @@ def _check_item(map_name: str | None, item: str | None) -> None:
 @key_argument
 @map_option
 @item_option
+@click.option("--reveal", is_flag=True, help="Print secrets and excluded fields instead of their masks.")
 @limit_option
 @after_option
 @store_option
@@ -184,7 +187,7 @@ def set_state(
 
     If JSON is -, the value is read from standard input. State declares no type, so put a Decimal in double quotes. The
     owner of KEY lets running calls finish, stores the value, and starts a new instance. To keep what calls write
-    meanwhile, pass the output of `state get` to --if-value.
+    meanwhile, pass the output of `state get` to --if-value. A mask in JSON keeps the stored part.
 
     Exit codes: 0 the value is stored; 1 the condition does not hold, or the command has failed.
     """
@@ -219,6 +222,7 @@ async def _write(
     key: bytes | None, value: bytes | None, schema: int | None, map_name: str | None, item: str | None, component: str,
     if_value: bytes | None, if_missing: bool, as_json: bool, **target: Any,
 ) -> None:  # fmt: skip
+    from quorate.app.admin.edits import has_masks, keep_hidden
     from quorate.app.admin.requests import Write, WriteIf, digest_of
     from quorate.app.admin.state import find_address
 
@@ -232,17 +236,21 @@ async def _write(
     subject = f"the {part} of {component} {readable(key or b'')}".rstrip()
     async with connect_admin(**target) as admin:
         address = await find_address(admin, component, key)
-        is_conditional = if_missing or expected is not None
+        has_condition = if_missing or expected is not None
+        is_conditional = has_condition or (value is not None and has_masks(value))
         try:
             before = await _find(admin, address, map_name, item)
         except QuorateError:
             if is_conditional:
                 raise
             before = None  # it is needed only for the report, and the owner may still be able to write
+        if before is not None and has_condition:
+            _check_expected(subject, before.value, expected)
+        if before is not None and value is not None:
+            value = keep_hidden(value, before.value)
         if before is None or not is_conditional:
             await admin.change(Write(address, value, schema, map_name, item))
         else:
-            _check_expected(subject, before.value, expected)
             try:
                 await admin.change(WriteIf(address, value, schema, map_name, item, digest=digest_of(before.value)))
             except Unsupported as error:
@@ -269,10 +277,12 @@ def _read_expected(text: bytes) -> bytes:
 
 def _check_expected(subject: str, stored: bytes | None, expected: bytes | None) -> None:
     """Compare two values as `state get` shows them, regardless of the order of their fields."""
-    from quorate.app.values.json import to_json
+    from quorate.app.values.json import show, to_json
 
-    ours, theirs = (data and json.dumps(to_json(data), sort_keys=True) for data in (stored, expected))
-    if ours != theirs:
+    def text_of(data: bytes | None, convert: Callable[[bytes], Any]) -> str | None:
+        return None if data is None else json.dumps(convert(data), sort_keys=True)
+
+    if text_of(expected, to_json) not in (text_of(stored, show), text_of(stored, to_json)):
         problem = "does not exist" if stored is None else "exists" if expected is None else "differs from --if-value"
         raise Rejected(f"{subject} {problem}, so nothing was written: read it again with `quorate app state get`")
 

@@ -56,7 +56,8 @@ replace_option = click.option("--replace", is_flag=True, help="Discard the state
 def export(name: str, file: Path, store: str, replace: bool, url: str | None, timeout: float, as_json: bool) -> None:
     """Write the state of a stopped APP to FILE.
 
-    FILE appears when it is complete and verified. It is compressed if its name ends with .gz.
+    FILE appears when it is complete and verified. It is compressed if its name ends with .gz. It includes secrets and
+    excluded fields.
     """
     rows = _run(lambda transfer, source: transfer.export(source, file), name, url, store, timeout, {}, replace)
     _report(as_json, rows, f"exported {name} to {file}")

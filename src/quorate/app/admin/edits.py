@@ -1,0 +1,72 @@
+"""Puts the hidden parts of a stored value back into an operator's edit of it, which has masks for them. Pure."""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+
+from quorate.app.values import marks
+from quorate.app.values.hidden import MASK, conceal
+from quorate.errors import InvalidArgument
+
+__all__ = ["has_masks", "keep_hidden"]
+
+_MASK: Final = msgspec.msgpack.encode(MASK)
+
+
+def has_masks(data: bytes) -> bool:
+    """Return whether an encoded value contains the mask."""
+    return _MASK in data
+
+
+def keep_hidden(new: bytes, stored: bytes | None) -> bytes:
+    """Return a new value with the stored parts in place of their masks. A part that was hidden stays hidden.
+
+    Raises InvalidArgument if it is not certain which part a mask stands for.
+    """
+    if stored is None:
+        return _without_masks(new)
+    if _is_unchanged(new, stored):
+        return stored
+    if marks.is_secret(stored):
+        return marks.as_secret(_without_masks(new)) or new
+    if marks.is_map(new) and marks.is_map(stored):
+        before = {_unmarked(key): (key, item) for key, item in marks.pairs_of(stored)}
+        return marks.with_pairs([_keep_field(item, *before.get(key, (key, None))) for key, item in marks.pairs_of(new)])
+    if marks.is_array(new) and marks.is_array(stored):
+        items, old_items = marks.items_of(new), marks.items_of(stored)
+        if len(items) == len(old_items):
+            # An item that differs may have moved here, and must not get the secrets of its predecessor.
+            return marks.with_items(
+                old if _is_unchanged(item, old) else keep_hidden(_without_masks(item), old)
+                for item, old in zip(items, old_items, strict=True)
+            )
+    return _without_masks(new)
+
+
+def _keep_field(new: bytes, key: bytes, stored: bytes | None) -> tuple[bytes, bytes]:
+    if stored is not None and (marks.is_excluded(key) or marks.is_name_of_secret(key)):
+        return key, stored if new == _MASK else _without_masks(new)
+    return key, keep_hidden(new, stored)
+
+
+def _is_unchanged(new: bytes, stored: bytes) -> bool:
+    return new == _unmarked(conceal(stored, shows_names=True))
+
+
+def _unmarked(data: bytes) -> bytes:
+    if marks.is_map(data):
+        return marks.with_pairs([(_unmarked(key), _unmarked(item)) for key, item in marks.pairs_of(data)])
+    if marks.is_array(data):
+        return marks.with_items(map(_unmarked, marks.items_of(data)))
+    return msgspec.msgpack.encode(msgspec.msgpack.decode(data))
+
+
+def _without_masks(data: bytes) -> bytes:
+    if has_masks(data):
+        raise InvalidArgument(
+            f'nothing was written, because it is not clear which hidden value "{MASK}" stands for: edit the output of '
+            "`quorate app state get --reveal` instead"
+        )
+    return data

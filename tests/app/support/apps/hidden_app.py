@@ -1,0 +1,94 @@
+"""An app that passes generated values with hidden parts through every place where an app can put a value."""
+
+from collections.abc import AsyncIterator
+from typing import Any
+
+from pydantic import BaseModel, Field, SecretStr
+
+import quorate.app as q
+from app.support.hidden_values import VISIBLE, WORD, generate
+
+SEEDS = range(4)
+
+
+class User(BaseModel):
+    name: str = VISIBLE
+    password: SecretStr = SecretStr(WORD)
+    note: str = Field(WORD, exclude=True)
+
+
+USER = User()
+app = q.App("vault")
+cases = [(User, USER), (Any, USER), *map(generate, SEEDS)]
+components, workflows, errors = [], [], []
+
+
+def declare(number, annotation, value):
+    class Locked(Exception):
+        def __init__(self, typed: annotation):
+            self.typed = typed
+
+    Locked.__name__ = f"Locked{number}"
+    errors.append(app.error(Locked))
+
+    @app.sharded(slots=1, name=f"Safe{number}")
+    class Safe(q.Component[str]):
+        everything = q.Index(annotation, lambda _: 1)
+
+        @q.call(idempotent=True)
+        async def keep(self, given: annotation) -> annotation:
+            await self.state.get(annotation, default=None)
+            await self.state.put(value)
+            await self.state.map("items", annotation).put("a", value)
+            return value
+
+        @q.call
+        async def forward(self) -> None:
+            await self.send(Safe.at("other").refuse, value)
+
+        @q.call(idempotent=True)
+        async def refuse(self, given: annotation) -> None:
+            raise Locked(value)
+
+        @q.read
+        async def show(self, is_locked: bool = False) -> annotation:
+            if is_locked:
+                raise Locked(value)
+            return value
+
+        @q.read
+        async def untyped(self) -> dict[str, Any]:
+            return {"user": USER, "token": USER.password}
+
+        @q.stream
+        async def watch(self) -> AsyncIterator[annotation]:
+            yield value
+
+    @app.workflow(slots=1, name=f"Trip{number}")
+    class Trip(q.Workflow[annotation, annotation]):
+        arrived = q.Signal(annotation)
+        progress = q.Output(annotation)
+
+        async def run(self, input: annotation) -> annotation:
+            await self.progress.emit(value)
+            await self.echo(value)
+            await Safe.at("a").keep(value)
+            await self.arrived.wait()
+            if self.id == "failed":
+                await self.fail()
+            return value
+
+        @q.step
+        async def echo(self, given: annotation) -> annotation:
+            return value
+
+        @q.step
+        async def fail(self) -> None:
+            raise Locked(value)
+
+    components.append(Safe)
+    workflows.append(Trip)
+
+
+for number, case in enumerate(cases):
+    declare(number, *case)
