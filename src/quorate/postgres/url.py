@@ -114,6 +114,8 @@ def parse_url(text: str, invalid: str = "invalid store: expected 'cluster' or") 
     hosts = _pop_hosts(options, match["hosts"])
     if len(hosts) > 1 and options.get("target_session_attrs", os.environ.get("PGTARGETSESSIONATTRS")) != "read-write":
         options["target_session_attrs"] = "primary"  # Quorate refuses a standby
+    for name in options.keys() & {"sslrootcert", "sslcert", "sslkey", "sslcrl", "passfile"}:
+        options[name] = os.path.expanduser(options[name])  # no shell does that inside a URL
     options.setdefault("application_name", "quorate")
     dsns = tuple(f"postgresql://{match['user'] or ''}{host}{path}?{urlencode(options)}" for host in hosts)
     files = {name: options[name] for name in ("sslrootcert", "sslcert", "sslkey", "sslcrl") if options.get(name)}
