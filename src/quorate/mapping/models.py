@@ -18,6 +18,7 @@ from collections.abc import Callable, Iterator
 from datetime import date, time, timedelta
 from decimal import Decimal
 from enum import Enum
+from pathlib import PurePath
 from types import SimpleNamespace
 from typing import Any, Final, TypeAlias, get_args, get_origin, get_type_hints
 from uuid import UUID
@@ -209,7 +210,9 @@ def _complete(value: Any, dumped: Any, omit: Omit | None) -> Any:
         return _complete(None, secret, omit) if omit is not None else _dump_any(secret)
     if isinstance(dumped, _ENCODABLE):
         return dumped
-    return _adapter(dumped.__class__).dump_python(dumped, mode="json")  # a path, a URL, an IP address
+    if isinstance(dumped, PurePath) and not is_pydantic(dumped.__class__):  # pydantic has no schema for a subclass
+        return str(dumped)
+    return _adapter(dumped.__class__).dump_python(dumped, mode="json")  # a URL, an IP address
 
 
 def _dump_any(value: Any) -> Any:
@@ -223,16 +226,18 @@ def _dump_any(value: Any) -> Any:
 
 def _complete_fields(model: Any, dumped: dict[str, Any], omit: Omit | None) -> dict[str, Any]:
     values = _field_values(model)
-    for name in getattr(model, "__pydantic_extra__", None) or ():
+    for name in (extras := getattr(model, "__pydantic_extra__", None) or ()):
         if name in values:  # possible if the field has an alias
             raise ValueError(
                 f"the extra {name!r} of {type(model).__name__} would replace the field of that name: remove it, or "
                 "declare the model with extra='ignore' or 'forbid'"
             )
+    if omit is None and len(dumped) < len(values) + len(extras):
+        _check_missing(model, values)
     for name, may_be_unset, is_hidden in _special_fields(model.__class__):
         if may_be_unset and values.get(name) is None and name not in getattr(model, "model_fields_set", values):
             dumped.pop(name, None)  # it stays unset, for updates with `exclude_unset`
-        elif is_hidden and name in values:
+        elif is_hidden and name in values and not _is_missing(values[name]):
             dumped.setdefault(name, values[name])
     if omit is None and _SCALARS.issuperset(map(type, dumped.values())):
         return dumped
@@ -241,6 +246,21 @@ def _complete_fields(model: Any, dumped: dict[str, Any], omit: Omit | None) -> d
         for name, item in dumped.items()
         if omit is None or not omit(model, name)
     }
+
+
+def _is_missing(value: Any) -> bool:
+    return value is getattr(sys.modules["pydantic_core"], "MISSING", _is_missing)  # since pydantic 2.12
+
+
+def _check_missing(record: Any, values: dict[str, Any]) -> None:
+    """Raise ValueError for a field that is ``MISSING`` and has another default. A dump leaves it out."""
+    for name in (name for name, value in values.items() if _is_missing(value)):
+        default = (getattr(record.__class__, "__pydantic_fields__", None) or record.__dataclass_fields__)[name].default
+        if not _is_missing(getattr(default, "default", default)):
+            raise ValueError(
+                f"the field {name} of {type(record).__name__} is MISSING, which is not stored, so it would be read "
+                "back as its default or not at all: make MISSING its default, or give it a value"
+            )
 
 
 @functools.lru_cache(maxsize=1024)

@@ -19,7 +19,7 @@ from quorate.app.model.context import Runtime, current
 from quorate.app.model.extensions import Extensions
 from quorate.app.model.index import indexes_of
 from quorate.app.model.methods import Method, get_mark
-from quorate.app.values.codec import custom_classes
+from quorate.app.values.codec import custom_classes, with_base_classes
 from quorate.errors import ConfigError, InvalidArgument, Unsupported
 
 __all__ = ["Declarer", "Definition", "StateMode", "describe"]
@@ -155,7 +155,7 @@ class Definition(BaseDefinition):
             try:
                 if isinstance(key, bool) and self.key_type is int:
                     raise msgspec.ValidationError("Expected `int`, got `bool`")
-                data = key if isinstance(key, bytes) else msgspec.json.encode(msgspec.convert(key, self.key_type))
+                data = key if isinstance(key, bytes) else self._key_as_json(key)
             except (msgspec.ValidationError, TypeError) as error:
                 raise InvalidArgument(f"{self.name}.at({key!r}): the key has the wrong type: {error}") from None
             if isinstance(key, bytes) is not (self.key_type is bytes):
@@ -165,13 +165,22 @@ class Definition(BaseDefinition):
             raise InvalidArgument(f"{self.name}.at(): a key of {len(data)} bytes is too long: at most {KEY_BYTES_MAX}")
         return data
 
+    def _key_as_json(self, key: Any) -> bytes:
+        try:
+            return msgspec.json.encode(msgspec.convert(key, self.key_type))
+        except (msgspec.ValidationError, TypeError):  # it may be a date of freezegun
+            plain = msgspec.convert(with_base_classes(key), self.key_type, dec_hook=self.extensions.codec.from_plain)
+            return msgspec.json.encode(plain)
+
     def decode_key(self, data: bytes) -> Any:
         """Return the key for its bytes."""
         if self.key_type is str:
             return data.decode()
         if self.key_type is type(None):
             return None
-        return data if self.key_type is bytes else msgspec.json.decode(data, type=self.key_type)
+        if self.key_type is bytes:
+            return data
+        return msgspec.json.decode(data, type=self.key_type, dec_hook=self.extensions.codec.from_plain)
 
     def decode_state(self, schema: int, data: msgspec.Raw, type: Any) -> Any:
         """Return a stored value as a type. Raises ``msgspec.DecodeError``, and whatever ``upgrade()`` raises."""

@@ -300,6 +300,7 @@ class Method(BaseMethod):
         self.signature = signature_of(self.parameters, codec, has_notes=self._has_notes)
         """Sent with the arguments, so that another version of this method can detect the values that it would drop."""
         self._shapes: Final = Shapes(codec, self.parameters)
+        self.match_varying: Final = self._shapes.match_varying
         self._may_have_records: Final = self._has_records or any(map(has_untyped_parts, types))
         self.needs_shape_if_stored: Final = not (self._has_records and all(map(is_stored_by_name, types)))
         """False if arguments that are stored themselves can be compared as well without a shape."""
@@ -434,7 +435,7 @@ class Method(BaseMethod):
 
     def shape(self, arguments: tuple[Any, ...], named: dict[str, Any], is_nested: bool = False) -> bytes:
         """Return what it takes to compare arguments after their types have changed; empty if they have no records."""
-        if not self._may_have_records:
+        if not (self._may_have_records or self.codec.varying):
             return b""
         # The caller of a nested call goes on with its own generated values, so the receiver must have had the same.
         return self._shapes.of(self._bind(arguments, named), keeps_generated=is_nested)

@@ -24,11 +24,23 @@ from quorate.app.values.hidden import mark_dump
 from quorate.errors import ConfigError
 from quorate.mapping import models
 
-__all__ = ["Codec", "custom_classes"]
+__all__ = ["Codec", "custom_classes", "with_base_classes"]
 
 _DICTS: Final = (Counter, OrderedDict, defaultdict)
 _ENCODED_WITH_SUBCLASSES: Final = (list, tuple, dict, set, frozenset, uuid.UUID)
 """msgspec never asks how to encode a subclass of these, but it does ask how to decode one."""
+_TO_BASE: Final[dict[str, Callable[[Any, Any], Any]]] = {
+    "datetime.datetime": lambda base, value: base.combine(base.date(value), base.timetz(value)),
+    "datetime.date": lambda base, value: base.fromordinal(base.toordinal(value)),
+    "datetime.time": lambda base, value: base(
+        value.hour, value.minute, value.second, value.microsecond, value.tzinfo, fold=value.fold
+    ),
+    "datetime.timedelta": lambda base, value: base.__pos__(value),
+    "decimal.Decimal": lambda base, value: base(value),
+}
+"""msgspec does not encode subclasses of these. They go by name, because freezegun replaces the classes in modules."""
+SAMPLES: Final = 8
+"""How many values of a class with a converter are encoded twice, to find out whether their bytes vary."""
 
 
 class _Converter(NamedTuple):
@@ -51,6 +63,11 @@ class Codec:
 
     def __init__(self) -> None:
         self._converters: dict[type, _Converter] = {}
+        self._samples: Counter[type] = Counter()
+        self.varying: Final[set[type]] = set()
+        """The classes whose converter has returned different data for one value, as one that encrypts does."""
+        self.named_classes: Final[dict[str, type]] = {}
+        """The classes as which varying values are decoded for a comparison."""
         self.encode: Final = msgspec.msgpack.Encoder(enc_hook=self._to_marked).encode
         self.encode_validated: Final = msgspec.msgpack.Encoder(enc_hook=self._to_valid_plain).encode
         """Also validates models, because one that was changed in place might never be readable again."""
@@ -69,6 +86,7 @@ class Codec:
                 f"annotate such values as {base}, or wrap them in another class"
             )
         self._converters[cls] = _Converter(encode, decode)
+        self.name_class(cls)
 
     def check(self, annotation: Any) -> None:
         """Raise TypeError if values of a type cannot be sent."""
@@ -95,6 +113,18 @@ class Codec:
         """Return whether a converter or pydantic encodes a class."""
         return self._converter(cls) is not None or models.is_pydantic(cls)
 
+    def _sample(self, value: Any, converter: _Converter) -> None:
+        self._samples[type(value)] += 1
+        if self.digest(converter.encode(value)) != self.digest(converter.encode(value)):
+            self.varying.add(type(value))
+            self._samples[type(value)] = SAMPLES
+
+    def name_class(self, cls: type) -> str:
+        """Return the name under which ``named_classes`` has a class, or the base class that has its converter."""
+        cls = next((base for base in cls.__mro__ if base in self._converters), cls)
+        self.named_classes[cls.__qualname__] = cls
+        return cls.__qualname__
+
     def _to_marked(self, value: Any) -> Any:
         plain = self._to_plain(value)
         return mark_dump(value, plain, self.encode) if hasattr(value, "__get_pydantic_core_schema__") else plain
@@ -103,9 +133,11 @@ class Codec:
         """Return the plain data of a value. With ``omit``, it is for a digest."""
         converter = self._converter(type(value))
         if converter is None and not models.is_pydantic(type(value)):
-            raise TypeError(f"objects of type {type(value).__name__} have no encoding; see app.codec()")
+            return _as_base_class(value)
         with _as_value_error():
             if converter is not None:
+                if self._samples[type(value)] < SAMPLES:
+                    self._sample(value, converter)
                 return converter.encode(value)
             if omit is not None:
                 with contextlib.suppress(Exception):  # only its serializer can encode some field
@@ -161,7 +193,9 @@ class Codec:
                 return data if isinstance(data, cls) else converter.decode(data)
             if cls in _DICTS:
                 return self._build_dict(cls, get_args(annotation), data)
-            return models.validate(annotation, data) if models.is_pydantic(cls) else data
+            if models.is_pydantic(cls):
+                return models.validate(annotation, data)
+            return data if (base := _replaced_class(cls)) is None else msgspec.convert(data, base)
 
     def _build_dict(self, cls: Any, arguments: tuple[Any, ...], data: Any) -> Any:
         key, item = (*arguments, Any, Any)[:2]
@@ -239,12 +273,43 @@ def custom_classes(annotation: Any) -> Iterator[type]:
         node = nodes.pop()
         if isinstance(node, msgspec.inspect.CustomType):
             cls = get_origin(node.cls) or node.cls
-            if isinstance(cls, type) and not _accepts_plain_data(cls):
+            if isinstance(cls, type) and not _accepts_plain_data(cls) and _replaced_class(cls) is None:
                 yield cls
         elif isinstance(node, (tuple, msgspec.inspect.Type, msgspec.inspect.Field)):
             parts = node if isinstance(node, tuple) else msgspec.structs.astuple(node)
             nodes += [part for part in parts if id(part) not in seen]
             seen.update(map(id, parts))
+
+
+def _base_class(cls: Any) -> Any:
+    return next((base for base in getattr(cls, "__mro__", ()) if _full_name(base) in _TO_BASE), None)
+
+
+def _full_name(cls: type) -> str:
+    return f"{cls.__module__}.{cls.__name__}"
+
+
+def _as_base_class(value: Any) -> Any:
+    """Return a subclass of ``datetime`` or the like as that class. Raises TypeError for any other value."""
+    name, base = type(value).__name__, _base_class(type(value))
+    if base is None:
+        raise TypeError(f"objects of type {name} have no encoding; see app.codec()")
+    if (plain := _TO_BASE[_full_name(base)](base, value)) != value and value == value:  # it may have nanoseconds
+        raise TypeError(f"this {name} would change as a {base.__name__}: convert it, or declare app.codec({name}, ...)")
+    return plain
+
+
+def with_base_classes(key: Any) -> Any:
+    """Return a key, which may be a tuple, with ``datetime`` and the like in place of their subclasses."""
+    if type(key) is tuple:
+        return tuple(map(with_base_classes, key))
+    return key if _base_class(type(key)) is None else _as_base_class(key)
+
+
+def _replaced_class(cls: Any) -> Any:
+    """Return ``datetime`` or the like for a class that stands in for it, as freezegun's do, or else None."""
+    base = _base_class(cls)
+    return base if base is not None and issubclass(base, cls) else None
 
 
 def _factory_of(annotation: Any) -> Callable[[], Any] | None:

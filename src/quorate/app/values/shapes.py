@@ -5,6 +5,9 @@ a field such as ``order.items.price``, with all its values and their places. Two
 are equal, and if each column that only the newer one has contains nothing but defaults. A column that only the older
 one has belongs to a field that has been removed. The size of a shape depends on the types, not on the number of items.
 
+A value whose bytes *vary*, because its converter encrypts it, has no digest that could be compared. Its column has only
+its place, and the shape keeps its bytes, which are decoded for a comparison.
+
 Shapes are stored, so the names and the digests of columns must never change.
 """
 
@@ -13,6 +16,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import itertools
+import pickle
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from hashlib import blake2b
@@ -28,11 +32,13 @@ from quorate.app.values.generated import is_generated, may_be_generated
 from quorate.app.values.signatures import constant_default
 from quorate.mapping import models
 
-__all__ = ["OldDigestTest", "Shapes", "is_stored_by_name"]
+__all__ = ["OldDigestTest", "Shapes", "has_varying", "is_stored_by_name"]
 
 COLUMNS_MAX: Final = 200
 """With more columns, a shape has only one digest: it still ignores an added field, but not a removed one."""
 GENERATED_MAX: Final = 16
+VARYING_BYTES_MAX: Final = 4096
+"""The most that a shape keeps of values whose bytes vary. Further ones are not compared."""
 GUESSES_MAX: Final = 256
 """How many earlier versions of the types are tried against a digest that was stored without a shape."""
 GUESSES_MIN: Final = 16
@@ -54,6 +60,16 @@ _encode: Final = msgspec.msgpack.encode
 _is_record: Final[Callable[[Any], bool]] = functools.lru_cache(maxsize=4096)(is_record)
 
 
+class _Varying(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """A value whose bytes vary. With a ``field``, ``data`` is the model whose serializer encodes that field."""
+
+    column: bytes
+    location: bytes
+    cls: str
+    field: str
+    data: bytes
+
+
 class _Shape(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """``given`` and ``defaults`` are the keys and digests of columns. Those in ``defaults`` have no other values."""
 
@@ -65,7 +81,13 @@ class _Shape(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """Identifies the fields of models that had generated values."""
 
 
-_decode: Final = msgspec.msgpack.Decoder(_Shape).decode
+class _FullShape(_Shape, frozen=True, gc=False):
+    """Only a shape with varying values is stored in this form. Earlier releases ignore the last field."""
+
+    varying: tuple[_Varying, ...] | None = None
+
+
+_decode: Final = msgspec.msgpack.Decoder(_FullShape).decode
 
 
 def is_stored_by_name(annotation: Any) -> bool:
@@ -107,6 +129,30 @@ def _different_columns(old: _Shape, new: _Shape) -> set[bytes] | None:
     stored = _split(old.given + old.defaults)
     keys = {key for key, digest in _split(new.given).items() if stored.get(key) != digest}
     return keys | {key for key, digest in _split(new.defaults).items() if stored.get(key, digest) != digest} or None
+
+
+def has_varying(shape: bytes) -> bool:
+    """Return whether the arguments of a shape, which may be empty, have another digest each time."""
+    return bool(shape) and _decode(shape).varying is not None
+
+
+def _varying_of(shape: _Shape) -> tuple[_Varying, ...] | None:
+    return shape.varying if isinstance(shape, _FullShape) else None
+
+
+def _by_place(values: Sequence[_Varying]) -> dict[tuple[bytes, bytes], list[_Varying]]:
+    """Group values by column and location. The items of a set share both."""
+    groups: dict[tuple[bytes, bytes], list[_Varying]] = {}
+    for value in values:
+        groups.setdefault((value.column, value.location), []).append(value)
+    return groups
+
+
+def _is_same(one: Any, other: Any) -> bool:
+    """Compare two decoded values, also if their class has no ``__eq__``."""
+    with contextlib.suppress(Exception):  # not everything can be pickled
+        return is_equal(one, other) or (type(one).__eq__ is object.__eq__ and pickle.dumps(one) == pickle.dumps(other))
+    return True
 
 
 def _plain_number(value: Any) -> Any:
@@ -218,6 +264,7 @@ class _Columns:
         self._generated: set[bytes] = set()
         self.labels: dict[str, str] = {}
         self.has_records = False
+        self._varying: list[_Varying] = []
 
     def _put(self, value: Any, column: _Column, at: _Location, is_default: bool) -> None:
         name = column.name
@@ -247,7 +294,16 @@ class _Columns:
         elif isinstance(value, _SETS) and not SCALARS.issuperset(map(type, value)):
             self._add_set([(item,) for item in value], place, column, at, is_default)
         else:
-            self._put(("digest", self._digest(value)), column, at, is_default)
+            digest = self._digest(value)  # the codec finds out meanwhile whether it varies
+            if cls in self._codec.varying:
+                self._put_varying(value, "", column, at, is_default)
+            else:
+                self._put(("digest", digest), column, at, is_default)
+
+    def _put_varying(self, value: Any, field: str, column: _Column, at: _Location, is_default: bool) -> None:
+        cls, data = self._codec.name_class(type(value)), self._codec.encode(value)
+        self._varying.append(_Varying(_key(column.name), _hash(_encode(at)), cls, field, data))
+        self._put(("varies",), column, at, is_default)
 
     def _digest(self, value: Any) -> bytes:
         try:
@@ -256,7 +312,8 @@ class _Columns:
             return self._codec.digest(models.dump(value))
 
     def _add_dict(self, value: dict[Any, Any], place: _Place, column: _Column, at: _Location, is_default: bool) -> None:
-        if any(_is_record(type(part)) for part in contents(list(value), into_records=False)):
+        keys = contents(list(value), into_records=False)
+        if any(_is_record(type(part)) or type(part) in self._codec.varying for part in keys):
             self._add_set(list(value.items()), place, column, at, is_default)
             return
         self._put(("dict", len(value)), column, at, is_default)
@@ -297,13 +354,23 @@ class _Columns:
                 if not models.is_model(type(record)):
                     raise
                 del self._cells[first:]  # only the model's serializers can encode this field
-                dumped = models.dump(record)
-                dumped = dumped.get(field.name, dumped) if isinstance(dumped, dict) else dumped
-                self._put(("digest", self._digest(dumped)), field_column, at, is_unchanged)
+                if (digest := self._digest_in_model(record, field.name)) == self._digest_in_model(record, field.name):
+                    self._put(("digest", digest), field_column, at, is_unchanged)
+                else:
+                    self._put_varying(record, field.name, field_column, at, is_unchanged)
         if (extras := getattr(record, "__pydantic_extra__", None)) is not None:
             self.add(
                 extras, _Place([]), _Column(f"{column.name}{variant}+", column.label), at, is_default or not extras
             )
+
+    def _digest_in_model(self, model: Any, name: str) -> bytes:
+        dumped = models.dump(model)
+        return self._digest(dumped.get(name, dumped) if isinstance(dumped, dict) else dumped)
+
+    @property
+    def is_needed(self) -> bool:
+        """Whether a digest of all arguments may differ although they match."""
+        return self.has_records or bool(self._varying)
 
     def _value_of(self, record: Any, field: Field, default: Any) -> Any:
         if isinstance(record, dict):
@@ -331,9 +398,15 @@ class _Columns:
             (given if name in self._given else defaults).append(_key(name) + _hash(b"".join(sorted(cells))))
         joined = b"".join(sorted(given))
         digest, generated = _hash(joined, 8), tuple(sorted(self._generated)[:GENERATED_MAX])
-        if is_bounded and len(columns) > COLUMNS_MAX:
-            return _Shape(digest, generated=generated)
-        return _Shape(digest, joined, b"".join(sorted(defaults)), generated)
+        listed = (b"", b"") if is_bounded and len(columns) > COLUMNS_MAX else (joined, b"".join(sorted(defaults)))
+        if not self._varying:
+            return _Shape(digest, *listed, generated)
+        kept, size = list[_Varying](), 0
+        for group in _by_place(self._varying).values():
+            if (needed := len(_encode(group))) + size <= VARYING_BYTES_MAX or not is_bounded:
+                kept += group
+                size += needed
+        return _FullShape(digest, *listed, generated, tuple(kept))
 
 
 @final
@@ -357,20 +430,47 @@ class Shapes:
         return columns
 
     def of(self, values: Sequence[Any], *, keeps_generated: bool = False) -> bytes:
-        """Return the shape of arguments that can be encoded, or empty bytes if they have no records.
+        """Return the shape of arguments that can be encoded, or empty bytes if their digest is enough.
 
         With ``keeps_generated``, a value that a model has generated must be equal if both versions have that field.
         """
         if not SCALARS.issuperset(map(type, values)):
             with contextlib.suppress(*ENCODING_ERRORS):  # too deep for a shape, so the digests have to be equal
-                if (columns := self._columns(values, is_generated, keeps_generated)).has_records:
+                if (columns := self._columns(values, is_generated, keeps_generated)).is_needed:
                     return _encode(columns.shape())
         return b""
 
     @staticmethod
     def match(old: bytes, new: bytes) -> bool:
-        """Return whether there are two shapes, and they match."""
-        return bool(old and new) and _different_columns(_decode(old), _decode(new)) is None
+        """Return whether there are two shapes, and they match without decoding any value."""
+        if not (old and new) or (stored := _decode(old)).varying:
+            return False
+        return _different_columns(stored, _decode(new)) is None
+
+    def match_varying(self, old: bytes, new: bytes) -> bool:
+        """Return whether two shapes have values whose bytes vary, and match."""
+        with contextlib.suppress(*ENCODING_ERRORS, msgspec.DecodeError):
+            return has_varying(old) and has_varying(new) and self._differences(_decode(old), _decode(new)) is None
+        return False
+
+    def _differences(self, old: _Shape, new: _Shape) -> set[bytes] | None:
+        """Like :func:`_different_columns`, and also compare the decoded values of those whose bytes vary."""
+        if (different := _different_columns(old, new)) is not None or not _varying_of(old):
+            return different
+        classes = self._codec.named_classes
+
+        def decode(value: _Varying) -> Any:
+            decoded = self._codec.decode(value.data, classes[value.cls])
+            return getattr(decoded, value.field) if value.field else decoded
+
+        stored, keys = _by_place(_varying_of(old) or ()), set[bytes]()
+        for place, group in _by_place(_varying_of(new) or ()).items():
+            both = stored.get(place, []) + group
+            if place in stored and all(value.cls in classes for value in both):  # a model may be in undecoded bytes
+                earlier = list(map(decode, stored[place]))
+                if not all(any(_is_same(value, one) for one in earlier) for value in map(decode, group)):
+                    keys.add(place[0])
+        return keys or None
 
     def difference(
         self, values: Sequence[Any], shape: bytes, old_values: Sequence[Any] | None, old_shape: bytes,
@@ -386,23 +486,25 @@ class Shapes:
             new, keys = columns.shape(), set[bytes]()
             new = _decode(shape) if shape else new
             if old_shape:
-                if (different := _different_columns(_decode(old_shape), new)) is None:
+                if (different := self._differences(_decode(old_shape), new)) is None:
                     return None
                 keys = different
             if old_values is not None:
                 omit = _generated_in(new) if not old_shape else lambda record, name: False
-                both = (self._columns(one, omit).shape(is_bounded=False) for one in (old_values, values))
-                if (different := _different_columns(*both)) is None:
+                before, now = (self._columns(one, omit).shape(is_bounded=False) for one in (old_values, values))
+                if (different := self._differences(before, now)) is None:
                     return None
                 keys = different
-            if not old_shape and self.had_digest(values, shape, has_old_digest):
+            if not old_shape and _varying_of(new) is None and self.had_digest(values, shape, has_old_digest):
                 return None
-        except ENCODING_ERRORS:
+        except (*ENCODING_ERRORS, msgspec.DecodeError):
             return ""
         return next((f"{label} differs" for name, label in columns.labels.items() if _key(name) in keys), "")
 
     def had_digest(self, values: Sequence[Any], shape: bytes, has_digest: OldDigestTest) -> bool:
         """Return whether arguments had a digest before their classes gained some last fields, if any, with defaults."""
+        if has_varying(shape):
+            return True  # their digest cannot be made again, so their shape has to do
         generated = _generated_in(_decode(shape)) if shape else is_generated
         guesses = min(max(GUESSED_BYTES // len(self._codec.encode(values)), GUESSES_MIN), GUESSES_MAX)
         versions = _earlier_versions(_last_defaults(values, generated))
