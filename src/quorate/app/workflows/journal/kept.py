@@ -6,15 +6,16 @@ the steps of that name, and a repair may have forgotten some before it.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any, Final
 
 import msgspec
 
 from quorate.app.core._core import Step
 from quorate.app.core.records.runs import JournalEntry
+from quorate.app.values.shapes import has_varying
 
-__all__ = ["KEPT", "SAVED", "find_kept", "find_unused", "reuse", "save_outcome"]
+__all__ = ["KEPT", "SAVED", "find_kept", "find_saved", "find_unused", "has_arguments", "reuse", "save_outcome"]
 
 KEPT: Final = "kept/"
 """The prefix for a forgotten call that has asked a child for its outcome. If the entry has no value, the call is made
@@ -22,11 +23,25 @@ again, and outcomes for subscriptions below its ``generation`` are dropped."""
 SAVED: Final = "saved/"
 
 
-def save_outcome(outcome: JournalEntry, target: str, digest: bytes, generation: int) -> tuple[str, JournalEntry]:
+def has_arguments(step: Step, other: Step | JournalEntry) -> bool:
+    """Return whether a step has the arguments of another. Encrypted ones have another digest each time."""
+    return step.digest == other.digest or bool(step.shape and step.method.match_varying(other.shape, step.shape))
+
+
+def find_saved(step: Step, saved: Mapping[Any, list[Any]], source_of: Callable[[Any], Step | JournalEntry]) -> Any:
+    """Return the target and the digest under which the outcomes for a step are saved, if there are any."""
+    if has_varying(step.shape):
+        for name in reversed(list(saved)):  # the oldest comes last
+            if saved[name] and name[0] == step.target and has_arguments(step, source_of(saved[name][-1])):
+                return name
+    return step.target, step.digest
+
+
+def save_outcome(outcome: JournalEntry, step: Step, generation: int) -> tuple[str, JournalEntry]:
     """Return the name and the entry that save an outcome. A replay ignores the kind "child" without a position."""
     saved = JournalEntry(
-        "child", target, outcome.started, digest=digest, value=outcome.value, error=outcome.error,
-        attempts=outcome.attempts, failures=outcome.failures,
+        "child", step.target, outcome.started, digest=step.digest, value=outcome.value, error=outcome.error,
+        attempts=outcome.attempts, failures=outcome.failures, shape=step.shape if has_varying(step.shape) else b"",
     )  # fmt: skip
     return f"{SAVED}{generation:05}/{outcome.position:05}", saved
 
@@ -53,12 +68,12 @@ def reuse(kept: dict[Any, list[JournalEntry]], step: Step, entry: JournalEntry) 
     if entry.attempts or entry.prevented or entry.error or entry.value:
         return
     is_for_child = step.kind == "call" and step.key in kept and step.reference.definition.is_workflow
-    name = step.key if is_for_child else (step.target, entry.digest)
+    name = step.key if is_for_child else find_saved(step, kept, lambda outcome: outcome)
     if name not in kept:
         return
     outcome = kept[name].pop()
     if not kept[name]:
         del kept[name]
-    if outcome.digest == entry.digest:
+    if has_arguments(step, outcome):
         entry.value, entry.error, entry.saved_as = outcome.value, outcome.error, outcome.saved_as
         entry.attempts, entry.failures = outcome.attempts, outcome.failures

@@ -14,6 +14,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 import msgspec
 
 from quorate.app.core.records.runs import END, INPUT, JournalEntry, RunRecord
+from quorate.app.values.shapes import has_varying
 from quorate.app.workflows.journal.kept import KEPT, SAVED, find_unused, save_outcome
 from quorate.app.workflows.journal.records import (
     ATTEMPTED,
@@ -224,9 +225,10 @@ def _change(key: str, entry: JournalEntry, retries: Retries, record: RunRecord) 
     elif is_subscription(entry) and entry.value and (step is None or is_workflow(step.reference)):
         # The child may have been erased since. Its outcome is in the journal under this key, or will arrive there.
         kept = JournalEntry("child", entry.name, entry.started, digest=entry.digest, value=entry.value)
+        kept.shape = entry.shape if has_varying(entry.shape) else b""
         batch.entries[KEPT + key] = kept
     elif step is not None:
-        batch.entries.update([save_outcome(entry, step.target, step.digest, record.generation)])
+        batch.entries.update([save_outcome(entry, step, record.generation)])
     elif entry.kind == "cancel":
         batch.fields["cancel"] = "requested"
     elif entry.kind == "signal" and entry.error is None:

@@ -142,7 +142,7 @@ class Program:
             self._starts[method.component] = method
         digest = method.step_digest(arguments, named)
         # The receiver of a call keeps no arguments with its result, but the journal keeps short ones.
-        is_only_in_journal = not (method.needs_shape_if_stored or method.is_exactly_once)
+        is_only_in_journal = not (method.needs_shape_if_stored or method.is_exactly_once or method.codec.varying)
         if is_only_in_journal and len(method.encode_arguments(arguments, named)) <= STORED_BYTES_MAX:
             return digest, b""
         return digest, method.shape(arguments, named)

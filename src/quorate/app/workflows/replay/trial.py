@@ -20,7 +20,7 @@ import msgspec
 
 from quorate.app.core.records.runs import INPUT, Error, JournalEntry
 from quorate.app.values.exceptions import members_of
-from quorate.app.workflows.journal.kept import find_unused
+from quorate.app.workflows.journal.kept import find_saved, find_unused, has_arguments
 from quorate.app.workflows.journal.records import ATTEMPTED, CHILD, is_child_failure
 from quorate.app.workflows.replay.loop import RunLoop
 from quorate.app.workflows.replay.replay import Replay
@@ -269,7 +269,7 @@ class _Search:
             return False
         if key not in self._steps or key not in trial.begun:  # a timer
             return True
-        return step.digest == self._steps[key].digest and bool(trial.begun[key][1]) == (key in self._handles)
+        return has_arguments(step, self._steps[key]) and bool(trial.begun[key][1]) == (key in self._handles)
 
     def _replay_rest(self, trial: TrialReplay, delivered: list[str]) -> list[str]:
         """Deliver the outcomes that still fit without the unhandled failures, and return the others."""
@@ -300,7 +300,8 @@ class _Search:
                 return (
                     CHILD + step.source if CHILD + step.source in self._stored and step.source not in resumed else None
                 )
-            return keys.pop() if (keys := saved.get((step.target, step.digest))) else None
+            name = find_saved(step, saved, lambda key: self._steps.get(key) or self._stored[key])
+            return keys.pop() if (keys := saved.get(name)) else None
 
         position = max((self._stored[key].position for key in self._outcomes), default=0)
         rounds = placeholders = 0
