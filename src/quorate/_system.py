@@ -27,6 +27,7 @@ __all__ = [
     "ChildGuard",
     "die_with_parent",
     "exchange_names",
+    "expand_home",
     "forget_cached",
     "keep_port",
     "lease_clock",
@@ -61,6 +62,11 @@ def lease_clock() -> float:
 
 
 # Files and sockets
+
+
+def expand_home(path: str | os.PathLike[str]) -> str:
+    """Replace ``~`` at the start of a path, as a shell does, unless something exists under that very name."""
+    return os.fspath(path) if os.path.lexists(path) else os.path.expanduser(path)
 
 
 def exchange_names(one: os.PathLike[str], other: os.PathLike[str]) -> bool:

@@ -2,14 +2,24 @@
 
 from __future__ import annotations
 
+import re
+from collections.abc import Iterator
 from pathlib import Path
 
+import click
 import pytest
 
 import quorate
 from cli.running import invoke
+from quorate.backends.environment import with_environment
+from quorate.backends.tls import context_of
+from quorate.backends.urls import parse_service_url
+from quorate.cli import main
+from quorate.cli.commands.app.admin import read_json
 from quorate.cli.commands.ring.members import parse_members
+from quorate.cli.inputs.options import PathParam
 from quorate.cli.inputs.settings import MembersParam
+from quorate.postgres.url import parse_url
 
 
 @pytest.mark.parametrize(
@@ -61,3 +71,45 @@ def test_embedded_node_refuses_an_empty_data_directory() -> None:
 def test_invisible_character_in_a_file_of_settings_is_shown(tmp_path: Path) -> None:
     (tmp_path / "quorate.toml").write_text('# pasted\nname =\xa0"a"', encoding="utf-8")
     assert r"=\xa0" in invoke("serve", "--config", "quorate.toml", cwd=tmp_path).output
+
+
+def test_every_path_option_expands_the_home_directory() -> None:
+    def parameters(command: click.Command) -> Iterator[click.Parameter]:
+        yield from command.params
+        if isinstance(command, click.Group):
+            context = click.Context(command)
+            for name in command.list_commands(context):
+                yield from parameters(command.get_command(context, name))
+
+    paths = [one for one in parameters(main) if isinstance(one.type, click.Path)]
+    assert len(paths) > 15
+    assert [one.name for one in paths if not isinstance(one.type, PathParam)] == []
+
+
+def test_file_of_json_and_data_directory_may_be_in_the_home_directory(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (home := tmp_path / "home").mkdir()
+    monkeypatch.setenv("HOME", str(home))
+    monkeypatch.chdir(tmp_path)
+    (home / "file.json").write_text("[1]")
+    assert read_json(b"@~/file.json") == b"[1]"
+    with quorate.Node("a", data_dir="~/data") as node, node.client() as client:
+        client.put("key", b"value")
+    assert invoke("snapshot", "save", "~/data", "~/backup", cwd=tmp_path, HOME=str(home)).exit_code == 0
+    assert sorted(path.name for path in home.iterdir()) == ["backup", "data", "file.json"]
+    (tmp_path / "~" / "data").mkdir(parents=True)  # an earlier release has taken the name literally
+    with quorate.Node("a", data_dir="~/data"):
+        assert (tmp_path / "~" / "data" / "IDENTITY").exists()
+
+
+def test_files_in_urls_and_variables_may_be_in_the_home_directory(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("HOME", str(tmp_path))
+    (tmp_path / "token").write_text("abc")
+    url = with_environment(parse_service_url("consul://127.0.0.1:1?ca=~/ca.pem"), {"CONSUL_HTTP_TOKEN_FILE": "~/token"})
+    assert url.password == "abc"
+    with pytest.raises(quorate.ConfigError, match=re.escape(f"{tmp_path}/ca.pem")):
+        context_of(url)
+    assert parse_url("postgresql://127.0.0.1/db?sslrootcert=~/ca.pem").files == {"sslrootcert": f"{tmp_path}/ca.pem"}

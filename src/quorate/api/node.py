@@ -11,6 +11,7 @@ from collections.abc import Mapping, Sequence
 from types import TracebackType
 from typing import Any, Final, Literal, final
 
+from quorate._system import expand_home
 from quorate.api.client import Client
 from quorate.api.core import Core
 from quorate.api.sharing import Sharing, socket_path
@@ -75,6 +76,8 @@ class Node:
         config: RaftConfig | None = None,
         shared: bool = False,
     ) -> None:
+        if data_dir is not None and os.fspath(data_dir).startswith("~"):
+            data_dir = expand_home(data_dir)
         kept: dict[str, Any] = {
             "data_dir": data_dir, "durability": durability, "insecure": insecure, "secret": secret,
         }  # fmt: skip

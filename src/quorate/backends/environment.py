@@ -7,6 +7,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
+from quorate._system import expand_home
 from quorate.backends.urls import TLS_OPTIONS, ServiceUrl
 from quorate.client.urls import WORDS
 from quorate.errors import ConfigError
@@ -65,7 +66,7 @@ def _tls_switch(url: ServiceUrl, environ: Mapping[str, str]) -> str | None:
 def _consul_token(environ: Mapping[str, str]) -> str | None:
     path = environ.get("CONSUL_HTTP_TOKEN_FILE", "").strip()
     try:
-        token = Path(path).read_text("utf-8-sig", "replace").strip() if path else ""
+        token = Path(expand_home(path)).read_text("utf-8-sig", "replace").strip() if path else ""
     except OSError as error:
         raise ConfigError(
             f"cannot read CONSUL_HTTP_TOKEN_FILE {path!r}: {error.strerror}; correct or unset the variable"

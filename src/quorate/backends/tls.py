@@ -5,6 +5,7 @@ from __future__ import annotations
 import ssl
 from pathlib import Path
 
+from quorate._system import expand_home
 from quorate.backends.urls import ServiceUrl
 from quorate.errors import ConfigError
 
@@ -15,8 +16,8 @@ def context_of(url: ServiceUrl) -> ssl.SSLContext | None:
     """Return the context for the options ``tls``, ``ca``, ``cert`` and ``key``, or None without TLS."""
     if not url.uses_tls:
         return None
-    files = [url.options[name] for name in ("ca", "cert", "key") if name in url.options]
-    authority = url.options.get("ca")
+    paths = {name: expand_home(url.options[name]) for name in ("ca", "cert", "key") if name in url.options}
+    files, authority = paths.values(), paths.get("ca")
     try:
         if authority and Path(authority).is_dir():
             # OpenSSL would read only files that are named by their hashes.
@@ -25,8 +26,8 @@ def context_of(url: ServiceUrl) -> ssl.SSLContext | None:
                 context.load_verify_locations(path)
         else:
             context = ssl.create_default_context(cafile=authority)
-        if "cert" in url.options:
-            context.load_cert_chain(url.options["cert"], url.options.get("key"))
+        if "cert" in paths:
+            context.load_cert_chain(paths["cert"], paths.get("key"))
     except (OSError, ssl.SSLError) as error:
         raise ConfigError(f"{url.shown}: the files {', '.join(map(repr, files))} cannot be used: {error}") from error
     return context

@@ -14,6 +14,8 @@ from collections.abc import Hashable, Iterator
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
+from quorate._system import expand_home
+
 __all__ = ["NEVER", "History", "Operation", "hashable"]
 
 NEVER: Final = sys.maxsize
@@ -104,7 +106,7 @@ class History:
 
     def save(self, path: str | Path) -> None:
         """Write the history as JSON lines. Keys, arguments and results must fit into JSON."""
-        with Path(path).open("w", encoding="utf-8") as file:
+        with Path(expand_home(path)).open("w", encoding="utf-8") as file:
             for operation in self.operations():
                 fields = operation._asdict()
                 if operation.reply == NEVER:
@@ -114,7 +116,7 @@ class History:
     @staticmethod
     def load(path: str | Path) -> list[Operation]:
         """Read a saved history. JSON lists become tuples."""
-        with Path(path).open(encoding="utf-8") as file:
+        with Path(expand_home(path)).open(encoding="utf-8") as file:
             return [_operation(json.loads(line)) for line in file if line.strip()]
 
 

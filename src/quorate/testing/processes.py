@@ -14,7 +14,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Final, Literal, final
 
-from quorate._system import keep_port
+from quorate._system import expand_home, keep_port
 from quorate.config import RaftConfig
 from quorate.errors import ConfigError, InvalidArgument, NodeFailed, NoQuorum, RequestTimeout
 from quorate.testing.child_process import Child
@@ -93,7 +93,7 @@ class ProcessCluster:
         if self._nodes:
             return self
         if self._durability == "fsync":
-            self._directory = Path(self._given_directory or tempfile.mkdtemp(prefix="quorate-"))
+            self._directory = Path(expand_home(self._given_directory or tempfile.mkdtemp(prefix="quorate-")))
         try:
             self._nodes = {name: _Node(name, id) for id, name in enumerate(self._names, 1)}
             for node in self._nodes.values():

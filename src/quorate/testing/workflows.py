@@ -8,6 +8,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+from quorate._system import expand_home
 from quorate.app import Workflow
 from quorate.app.core.records.runs import INPUT, VERSION
 from quorate.app.workflows.journal.records import Journal
@@ -54,7 +55,8 @@ def _text_of(journal: bytes | str | os.PathLike[str]) -> str:
     if isinstance(journal, str) and (text := journal.lstrip("\ufeff")).lstrip().startswith(("{", "[")):
         return text
     try:
-        data = Path(journal).read_bytes() if isinstance(journal, (str, os.PathLike)) else bytes(memoryview(journal))
+        is_path = isinstance(journal, (str, os.PathLike))
+        data = Path(expand_home(journal)).read_bytes() if is_path else bytes(memoryview(journal))  # type: ignore[arg-type]
         return data.decode(json.detect_encoding(data))
     except (OSError, TypeError, ValueError) as error:
         reason = getattr(error, "strerror", None) or error

@@ -26,6 +26,7 @@ from quorate.api import op
 from quorate.api.client import Client
 from quorate.api.connect import connect
 from quorate.cli.inputs.connection import client_options
+from quorate.cli.inputs.options import PathParam
 from quorate.cli.output.formats import print_json
 from quorate.cli.output.tables import console, table
 from quorate.client.native import NativeBackend
@@ -64,7 +65,7 @@ Step = Callable[[int], object]
 )
 @click.option("--window", type=click.IntRange(2, 4096), multiple=True, default=(64, 1024), show_default=True,
               help="Number of puts in flight. Can be repeated.")  # fmt: skip
-@click.option("--dir", "directory", type=click.Path(exists=True, file_okay=False, path_type=Path), default=".",
+@click.option("--dir", "directory", type=PathParam(exists=True, file_okay=False), default=".",
               help="Directory where fdatasync is measured.  [default: the current one]")  # fmt: skip
 @client_options
 def bench(

@@ -10,7 +10,7 @@ from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn
 from rich.text import Text
 
 from quorate.cli import visible
-from quorate.cli.inputs.options import json_option
+from quorate.cli.inputs.options import PathParam, json_option
 from quorate.cli.output.formats import print_json
 from quorate.cli.output.tables import console, table
 from quorate.storage.offline import Check, check_directory
@@ -21,7 +21,7 @@ PROGRESS_BAR_FILES_MIN = 4
 
 
 @click.command()
-@click.argument("directory", type=click.Path(exists=True, file_okay=False, path_type=Path))
+@click.argument("directory", type=PathParam(exists=True, file_okay=False))
 @json_option
 def check(directory: Path, as_json: bool) -> None:
     """Verify the data directory of a stopped node, and summarize its contents.

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import click
 
+from quorate.cli.inputs.options import PathParam
 from quorate.cli.output.formats import print_json
 from quorate.cli.output.tables import console
 from quorate.storage.directory import Identity
@@ -16,7 +17,7 @@ __all__ = ["recover"]
 
 
 @click.command()
-@click.argument("directory", type=click.Path(exists=True, file_okay=False, path_type=Path))
+@click.argument("directory", type=PathParam(exists=True, file_okay=False))
 @click.option("--force-new-cluster", "force", is_flag=True, help="Required, because it abandons the old cluster.")
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 @click.option("--json", "as_json", is_flag=True, help="Print JSON for programs; implies --yes.")

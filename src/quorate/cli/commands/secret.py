@@ -16,8 +16,8 @@ import click
 
 from quorate._system import sync_file
 from quorate.cli import visible
-from quorate.cli.inputs.options import json_option
-from quorate.cli.inputs.settings import PathParam, setting
+from quorate.cli.inputs.options import PathParam, json_option
+from quorate.cli.inputs.settings import setting
 from quorate.cli.output.formats import print_json
 from quorate.engine._engine import Secret
 from quorate.errors import ConfigError, InvalidArgument

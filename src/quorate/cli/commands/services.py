@@ -17,7 +17,7 @@ from quorate.api.client import Client
 from quorate.api.connect import connect
 from quorate.cli import USAGE_ERRORS, visible
 from quorate.cli.inputs.connection import client_options
-from quorate.cli.inputs.options import Seconds, combine
+from quorate.cli.inputs.options import PathParam, Seconds, combine
 from quorate.cli.inputs.trailing_command import TrailingCommand
 from quorate.cli.output.formats import print_event, print_json, readable
 from quorate.cli.output.tables import aligned
@@ -76,7 +76,7 @@ def list_(name: str | None, url: str | None, timeout: float, as_json: bool) -> N
 @services.command()
 @click.argument("name", required=False)
 @click.option(
-    "--prometheus", type=click.Path(dir_okay=False, path_type=Path), metavar="FILE",
+    "--prometheus", type=PathParam(dir_okay=False), metavar="FILE",
     help="Keep FILE up to date as a list of targets for Prometheus (file_sd_configs).",
 )  # fmt: skip
 @client_options

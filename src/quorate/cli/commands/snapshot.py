@@ -10,10 +10,10 @@ from typing import Final
 import click
 from rich.progress import BarColumn, DownloadColumn, Progress, TransferSpeedColumn
 
+from quorate._system import expand_home
 from quorate.cli.data.backup import save_running
 from quorate.cli.inputs.connection import url_option
-from quorate.cli.inputs.options import Seconds, json_option
-from quorate.cli.inputs.settings import PathParam
+from quorate.cli.inputs.options import PathParam, Seconds, json_option
 from quorate.cli.inputs.text import words
 from quorate.cli.output.formats import print_json
 from quorate.cli.output.tables import console
@@ -60,6 +60,7 @@ def save(ctx: click.Context, paths: tuple[str, ...], url: str | None, timeout: f
     from quorate.cli.data.offline import fold
 
     has_url = ctx.get_parameter_source("url") is click.core.ParameterSource.COMMANDLINE
+    paths = tuple(map(expand_home, paths))
     if len(paths) not in ((1,) if has_url else (1, 2)) or Path(paths[-1]).is_dir():
         raise click.UsageError("expected --url URL FILE for a running cluster, or DIRECTORY FILE for a stopped node")
     file = Path(paths[-1])
@@ -95,7 +96,7 @@ def _save_running(url: str | None, file: Path, timeout: float) -> SnapshotMeta:
 
 
 @snapshot.command()
-@click.argument("file", type=click.Path(exists=True, dir_okay=False, path_type=Path))
+@click.argument("file", type=PathParam(exists=True, dir_okay=False))
 @click.argument("directory", type=PathParam(file_okay=False))
 @click.option("--name", default="", help="Name of the node that the directory is for.")
 @click.option("--node", type=click.IntRange(1), help="Id of the node, instead of its name.")

@@ -14,7 +14,7 @@ import click
 from rich.text import Text
 
 from quorate.cli import visible
-from quorate.cli.inputs.options import json_option
+from quorate.cli.inputs.options import PathParam, json_option
 from quorate.cli.output.formats import print_json
 from quorate.cli.output.tables import console, table
 from quorate.cli.processes.signals import exit_on_signal
@@ -53,10 +53,10 @@ DETAIL_LENGTH_MAX = 1500
     help="Where components keep their state: cluster, postgres for a temporary server, postgres-standby for one with "
          "a synchronous standby, or postgres-alone to run without nodes, with other faults.",
 )  # fmt: skip
-@click.option("--history", type=click.Path(dir_okay=False, path_type=Path), help="Write all operations to this file.")
-@click.option("--picture", type=click.Path(dir_okay=False, path_type=Path), help="Draw a timeline of the run as SVG.")
+@click.option("--history", type=PathParam(dir_okay=False), help="Write all operations to this file.")
+@click.option("--picture", type=PathParam(dir_okay=False), help="Draw a timeline of the run as SVG.")
 @click.option(
-    "--check", "saved_history", type=click.Path(exists=True, dir_okay=False, path_type=Path), metavar="FILE",
+    "--check", "saved_history", type=PathParam(exists=True, dir_okay=False), metavar="FILE",
     help="Check a saved history instead of running a cluster.",
 )  # fmt: skip
 @click.option("--stale-reads", is_flag=True, help="Break the clients on purpose, to show that the checks notice.")

@@ -5,11 +5,12 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Callable
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import click
 
-__all__ = ["KEY", "Seconds", "combine", "console_option", "json_option"]
+__all__ = ["KEY", "PathParam", "Seconds", "combine", "console_option", "json_option"]
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -24,6 +25,27 @@ class KeyType(click.ParamType[bytes] if TYPE_CHECKING else click.ParamType):  # 
 
 
 KEY: Final = KeyType()
+
+
+class PathParam(click.Path):
+    """A path in which ``~`` and ``$HOME`` are expanded, because no shell does that for files and variables."""
+
+    def __init__(self, **settings: Any) -> None:
+        super().__init__(path_type=Path, **settings)
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        if isinstance(value, str) and re.match("~|.*[$]", value) and not os.path.lexists(value):
+            expanded = os.path.expanduser(os.path.expandvars(value))
+            if re.match(r"~|.*[$][{\w]", expanded):
+                self.fail(f"cannot expand {value!r}: unknown user or variable; write the whole path", param, ctx)
+            value = expanded
+        if isinstance(value, str) and not value.strip():
+            self.fail(
+                f"the path is empty; {'write . for the current directory' if self.dir_okay else 'name a file'}",
+                param,
+                ctx,
+            )
+        return super().convert(value, param, ctx)
 
 
 class Seconds(click.FloatRange):

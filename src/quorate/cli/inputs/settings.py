@@ -23,7 +23,7 @@ from quorate.config import RaftConfig
 from quorate.errors import ConfigError
 from quorate.mapping.text import decoded
 
-__all__ = ["MembersParam", "PathParam", "RaftParam", "misspelled_variables", "read_file", "setting"]
+__all__ = ["MembersParam", "RaftParam", "misspelled_variables", "read_file", "setting"]
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -53,27 +53,6 @@ class Setting(click.Option):
 def setting(flag: str, **attributes: Any) -> Callable[[F], F]:
     """Return an option that also reads an environment variable: QUORATE_DATA_DIR for ``--data-dir``."""
     return click.option(flag, cls=Setting, envvar=f"QUORATE_{flag.strip('-').upper().replace('-', '_')}", **attributes)
-
-
-class PathParam(click.Path):
-    """A path in which ``~`` and ``$HOME`` are expanded, because no shell does that for files and variables."""
-
-    def __init__(self, **settings: Any) -> None:
-        super().__init__(path_type=Path, **settings)
-
-    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
-        if isinstance(value, str) and re.match("~|.*[$]", value) and not os.path.lexists(value):
-            expanded = os.path.expanduser(os.path.expandvars(value))
-            if re.match(r"~|.*[$][{\w]", expanded):
-                self.fail(f"cannot expand {value!r}: unknown user or variable; write the whole path", param, ctx)
-            value = expanded
-        if isinstance(value, str) and not value.strip():
-            self.fail(
-                f"the path is empty; {'write . for the current directory' if self.dir_okay else 'name a file'}",
-                param,
-                ctx,
-            )
-        return super().convert(value, param, ctx)
 
 
 class MembersParam(MembersType):

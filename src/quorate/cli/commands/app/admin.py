@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, ParamSpec
 import click
 
 from quorate import aio
+from quorate._system import expand_home
 from quorate.errors import InvalidArgument
 
 if TYPE_CHECKING:  # the framework has optional dependencies
@@ -58,7 +59,7 @@ def read_json(word: bytes) -> bytes:
         return word
     source = "standard input" if word == b"-" else os.fsdecode(word[1:])
     try:
-        text = sys.stdin.buffer.read() if word == b"-" else Path(source).read_bytes()
+        text = sys.stdin.buffer.read() if word == b"-" else Path(expand_home(source)).read_bytes()
         parse_json(text)  # unlike a word, it is never plain text
     except (InvalidArgument, OSError) as error:
         raise InvalidArgument(f"cannot read {source}: {getattr(error, 'strerror', None) or error}") from None

@@ -15,6 +15,7 @@ import click
 from quorate import aio
 from quorate.cli.commands.app.admin import app_argument, store_option
 from quorate.cli.inputs.connection import client_options
+from quorate.cli.inputs.options import PathParam
 from quorate.cli.output.formats import report_done
 from quorate.cli.output.tables import console
 from quorate.errors import InvalidArgument
@@ -49,7 +50,7 @@ replace_option = click.option("--replace", is_flag=True, help="Discard the state
 
 @click.command()
 @app_argument
-@click.argument("file", type=click.Path(dir_okay=False, path_type=Path))
+@click.argument("file", type=PathParam(dir_okay=False))
 @store_option
 @click.option("--replace", is_flag=True, help="Replace FILE if it exists.")
 @client_options
@@ -65,7 +66,7 @@ def export(name: str, file: Path, store: str, replace: bool, url: str | None, ti
 
 @click.command("import")
 @app_argument
-@click.argument("file", type=click.Path(exists=True, dir_okay=False, path_type=Path))
+@click.argument("file", type=PathParam(exists=True, dir_okay=False))
 @store_option
 @slots_option
 @replace_option

@@ -16,7 +16,7 @@ import click
 from quorate.cli import visible
 from quorate.cli.commands.ring.members import NOTATION, parse_members
 from quorate.cli.commands.ring.picture import CIRCLE, color_of, letter_of, svg, terminal_lines
-from quorate.cli.inputs.options import combine, json_option
+from quorate.cli.inputs.options import PathParam, combine, json_option
 from quorate.cli.inputs.text import read_lines
 from quorate.cli.output.formats import percent, print_json
 from quorate.cli.output.tables import bar, console, is_terminal, table
@@ -332,9 +332,7 @@ def diff(before: tuple[str, ...], after: tuple[str, ...], ranges: bool, vnodes: 
 @click.option(
     "-k", "--key", "keys", multiple=True, help="Mark the position of this key. Can be repeated up to 9 times."
 )
-@click.option(
-    "--svg", "file", type=click.Path(dir_okay=False, path_type=Path), help="Write an SVG to FILE (- for stdout)."
-)
+@click.option("--svg", "file", type=PathParam(dir_okay=False), help="Write an SVG to FILE (- for stdout).")
 @click.option("--rows", type=click.IntRange(6, 80), default=16, show_default=True, help="Height in the terminal.")
 @ring_options
 def draw(
@@ -424,7 +422,7 @@ def draw(
 @click.option(
     "--keys",
     "file",
-    type=click.Path(exists=True, dir_okay=False, path_type=Path),
+    type=PathParam(exists=True, dir_okay=False),
     help="File with one key on each line.",
 )
 @click.option("--nodes", "count", type=click.IntRange(2, 1000), default=5, show_default=True, help="Number of nodes.")

@@ -18,7 +18,8 @@ import click
 from quorate._system import die_with_parent, raise_descriptor_limit
 from quorate.cli.commands.serve.monitor import NodeMonitor
 from quorate.cli.commands.serve.systemd import SystemdNotifier
-from quorate.cli.inputs.settings import MembersParam, PathParam, RaftParam, misspelled_variables, read_file, setting
+from quorate.cli.inputs.options import PathParam
+from quorate.cli.inputs.settings import MembersParam, RaftParam, misspelled_variables, read_file, setting
 from quorate.cli.inputs.text import words
 from quorate.cli.output.logs import configure_logging
 from quorate.cli.processes.parent import ParentWatch

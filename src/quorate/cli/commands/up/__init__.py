@@ -18,8 +18,8 @@ from quorate.cli.commands.up.nodes import Nodes
 from quorate.cli.commands.up.views import JsonView, TableView, TextView, View
 from quorate.cli.data.cluster_directory import DEFAULT_DIRECTORY, NODE_NAMES, ClusterDirectory
 from quorate.cli.inputs.local_cluster import temporary_prefix
-from quorate.cli.inputs.options import console_option
-from quorate.cli.inputs.settings import PathParam, RaftParam
+from quorate.cli.inputs.options import PathParam, console_option
+from quorate.cli.inputs.settings import RaftParam
 from quorate.cli.inputs.trailing_command import TrailingCommand
 from quorate.cli.output.tables import console, is_terminal
 from quorate.cli.processes.children import shell_exit_code, start_errno
