@@ -307,7 +307,7 @@ def exclusions(cls: Any) -> dict[str, Any]:
     """Return the excluded fields of any class whose fields are stored by name, each with its ``exclude_if`` or None."""
     if (fields := getattr(cls, "__pydantic_fields__", None)) is not None:
         return _exclusions_in({name: (field,) for name, field in fields.items()})
-    if dataclasses.is_dataclass(cls):
+    if hasattr(cls, "__dataclass_fields__"):
         return _excluded_fields(cls)
     if issubclass(cls, tuple) or getattr(getattr(cls, "__struct_config__", None), "array_like", False):
         return {}

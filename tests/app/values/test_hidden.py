@@ -123,6 +123,26 @@ def test_plain_data_for_a_class_is_hidden_like_an_instance():
         assert show(data) == {"name": VISIBLE, "password": MASK, "note": MASK}
 
 
+def test_concealing_leaves_what_a_validator_needs_and_masks_extras():
+    class Packed(BaseModel):
+        token: SecretStr
+        count: int
+        anything: Any = None
+
+        @pydantic.model_serializer
+        def pack(self):
+            return {"packed": [self.token, self.count]}
+
+        @pydantic.model_validator(mode="before")
+        @classmethod
+        def unpack(cls, data):
+            return dict(zip(("token", "count"), data["packed"], strict=True)) if "packed" in data else data
+
+    value = Packed(token=WORD, count=3)
+    assert codec.decode(conceal(codec.encode(value), Packed), Packed) == value
+    assert codec.decode(conceal(codec.encode(User()), Open), Open) == Open(password=MASK)
+
+
 def test_field_is_shown_if_its_condition_is_false():
     assert show(codec.encode(Conditional(note=VISIBLE))) == {"note": VISIBLE}
 

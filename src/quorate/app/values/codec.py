@@ -107,7 +107,10 @@ class Codec:
     # Encoding
 
     def _converter(self, cls: type) -> _Converter | None:
-        return next((self._converters[base] for base in getattr(cls, "__mro__", ()) if base in self._converters), None)
+        for base in getattr(cls, "__mro__", ()) if self._converters else ():
+            if base in self._converters:
+                return self._converters[base]
+        return None
 
     def is_custom(self, cls: type) -> bool:
         """Return whether a converter or pydantic encodes a class."""

@@ -16,7 +16,7 @@ import msgspec
 
 from quorate.app.values import marks
 from quorate.app.values.annotations import class_of, fields_of, is_record, members, parts, sends_other_keys
-from quorate.app.values.fidelity import SCALARS, contents, item_kinds
+from quorate.app.values.fidelity import SCALARS, item_kinds
 from quorate.mapping import models
 
 __all__ = ["MASK", "UNKNOWN", "conceal", "is_open", "mark", "mark_dump", "marker_for", "needs_concealing"]
@@ -26,8 +26,12 @@ UNKNOWN: Final[Any] = object()
 """Stands for a value of which only the bytes and the declared type are known."""
 
 _OPEN: Final = (Any, object, dict, list, tuple, set, frozenset)
+_CONTAINERS: Final = (dict, list, tuple, deque, set, frozenset)
 _MASK: Final = msgspec.msgpack.encode(MASK)
 _NONE: Final = msgspec.msgpack.encode(None)
+
+_is_record: Final[Callable[[Any], bool]] = functools.lru_cache(maxsize=4096)(is_record)
+_is_secret: Final[Callable[[Any], bool]] = functools.lru_cache(maxsize=4096)(models.is_secret)
 
 
 def is_open(annotation: Any) -> bool:
@@ -37,7 +41,11 @@ def is_open(annotation: Any) -> bool:
 
 def needs_concealing(annotation: Any) -> bool:
     """Return whether decoding a value as a type may turn a hidden part into plain data, as in the extras of a model."""
-    return is_open(annotation) or any(map(sends_other_keys, _classes_in(annotation)))
+    return is_open(annotation) or any(map(_keeps_extras, _classes_in(annotation)))
+
+
+def _keeps_extras(cls: Any) -> bool:
+    return (getattr(cls, "model_config", None) or getattr(cls, "__pydantic_config__", {})).get("extra") == "allow"
 
 
 def _takes_anything(kind: Any) -> bool:
@@ -73,6 +81,7 @@ class _Place:
         self.is_open: Final = not kinds or any(map(_takes_anything, kinds + item_kinds(mappings, 1)))
         self.takes_text: Final = not kinds or any(cls in (Any, object) or type(cls) is TypeVar for cls in self.classes)
         self._takes_any_key = self.is_open or bool(mappings) or any(map(sends_other_keys, self._declared))
+        self.keeps_extras: Final = any(map(_keeps_extras, self.classes))
         self._width = max([1, *(len(get_args(kind)) for kind in kinds)])
         self._items: dict[int, _Place] = {}
         self._narrowed: dict[type, _Place] = {}
@@ -83,6 +92,11 @@ class _Place:
         if position not in self._items:
             self._items[position] = _Place(item_kinds(self._kinds, position))
         return self._items[position]
+
+    @functools.cached_property
+    def is_plain_array(self) -> bool:
+        """Whether the type hides no scalar item of an array."""
+        return not self._records and not any(self.item(position).is_secret for position in range(self._width))
 
     def narrowed(self, cls: type) -> _Place:
         """Return the place for a record of a known class."""
@@ -178,7 +192,9 @@ def _keys_of_subclasses(cls: Any) -> Iterator[str | int]:
     if is_record(cls):
         own = {field.key for field in fields_of(cls)}
         for subclass in cls.__subclasses__():
-            yield from (field.key for field in fields_of(subclass) if field.key not in own)
+            # fields_of() would build the schema of each model, which a library may have deferred.
+            keys = getattr(subclass, "__pydantic_fields__", None) or [field.key for field in fields_of(subclass)]
+            yield from (key for key in keys if key not in own)
             yield from _keys_of_subclasses(subclass)
 
 
@@ -190,37 +206,53 @@ def _risks(cls: Any) -> tuple[bool, bool]:
     return any(map(_hides, classes)), has_subclasses or needs_concealing(cls)
 
 
-_class_hides: Final[Callable[[Any], bool]] = functools.lru_cache(maxsize=4096)(
-    lambda cls: any(map(_hides, _classes_in(cls)))
-)
+@functools.lru_cache(maxsize=4096)
+def _layout(cls: Any) -> tuple[bool, tuple[str, ...]]:
+    """Return whether a class declares hidden parts, and the attributes in which an instance may have others."""
+    extras = ("__pydantic_extra__",) if _keeps_extras(cls) else ()
+    return any(map(_hides, _classes_in(cls))), (*(field.name for field in fields_of(cls)), *extras)
 
 
 def _has_hidden(value: Any) -> bool:
-    return any(
-        _class_hides(type(part)) or _has_hidden(getattr(part, "__pydantic_extra__", None) or None)
-        for part in contents(value, into_records=True)
-    )
+    """Return whether a value contains an instance of a class that declares hidden parts."""
+    pending, seen = [value], set()
+    for part in pending:
+        if (cls := type(part)) in SCALARS:
+            continue
+        if cls is list or cls is dict or isinstance(part, _CONTAINERS):
+            for items in (part, part.values()) if isinstance(part, dict) else (part,):
+                if not SCALARS.issuperset(map(type, items)):
+                    pending += items
+        elif id(part) not in seen:  # a serializer may cut a cycle
+            seen.add(id(part))
+            hides, names = _layout(cls)
+            if hides:
+                return True
+            pending += [getattr(part, name, None) for name in names]
+    return False
 
 
 def _mark(data: bytes, place: _Place, value: Any, is_in_dump: bool) -> bytes | None:
     """Return None for a secret that has no mark of its own, so that its container gets one."""
     cls = type(value)
-    if marks.is_secret(data):
+    if (cls in SCALARS and not place.is_secret) or marks.is_secret(data):
         return data
-    if (place.is_secret and data != _NONE) or (cls not in SCALARS and models.is_secret(cls)):
+    if (place.is_secret and data != _NONE) or _is_secret(cls):
         return marks.as_secret(data)
-    if cls not in SCALARS and value is not UNKNOWN and is_record(cls):
+    if value is not UNKNOWN and cls not in _CONTAINERS and _is_record(cls):
         if models.is_model(cls) and cls in place.classes and not is_in_dump:
             return data
         place = place.narrowed(cls)
         if getattr(cls, "__pydantic_root_model__", False):
             return _mark(data, place, value.root, is_in_dump)
+    if cls in (list, tuple, set) and place.is_plain_array and SCALARS.issuperset(map(type, value)):
+        return data
     if marks.is_map(data):
         marked = _mark_pairs(marks.pairs_of(data), place, value, is_in_dump)
     elif marks.is_array(data):
         marked = _mark_items(marks.items_of(data), place, value, is_in_dump)
     else:  # a serializer may have turned a record into text
-        marked = None if cls not in SCALARS and _has_hidden(value) else data
+        marked = None if _has_hidden(value) else data
     return marked or marks.as_secret(data)
 
 
@@ -284,7 +316,9 @@ def conceal(data: bytes | msgspec.Raw, annotation: Any = Any, *, shows_names: bo
         return _MASK
 
 
-def _conceal(data: bytes, place: _Place, shows_names: bool, is_in_secret: bool) -> bytes:
+def _conceal(data: bytes, place: _Place | None, shows_names: bool, is_in_secret: bool) -> bytes:
+    if place is None:
+        return data
     is_secret = is_in_secret or marks.is_secret(data)
     if place.is_open and is_secret:
         if place.takes_text or not (marks.is_map(data) or marks.is_array(data)):
@@ -299,15 +333,17 @@ def _conceal(data: bytes, place: _Place, shows_names: bool, is_in_secret: bool) 
         return data
     pairs = []
     for key, item in marks.pairs_of(data):
-        inner = _inside(place, marks.name_of(key), 1)
-        if not (marks.is_excluded(key) and (place.is_open or not inner.classes)):
+        inner = _inside(place, name := marks.name_of(key), 1)
+        if not (marks.is_excluded(key) and (place.is_open or (place.keeps_extras and name not in place.fields))):
             pairs.append((key, _conceal(item, inner, shows_names, is_secret or marks.is_name_of_secret(key))))
         elif shows_names:
             pairs.append((key, _MASK))
     return marks.with_pairs(pairs)
 
 
-def _inside(place: _Place, key: Any, position: int) -> _Place:
-    if place.is_open:
+def _inside(place: _Place, key: Any, position: int) -> _Place | None:
+    """Return None for a part that no annotation describes. A serializer has made it, and a validator needs it."""
+    if place.is_open or (place.keeps_extras and key not in place.fields):
         return _place_of(Any)
-    return place.fields[key].place if key in place.fields else place.item(position)
+    inner = place.fields[key].place if key in place.fields else place.item(position)
+    return inner if inner.classes else None

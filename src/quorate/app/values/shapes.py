@@ -151,7 +151,8 @@ def _by_place(values: Sequence[_Varying]) -> dict[tuple[bytes, bytes], list[_Var
 def _is_same(one: Any, other: Any) -> bool:
     """Compare two decoded values, also if their class has no ``__eq__``."""
     with contextlib.suppress(Exception):  # not everything can be pickled
-        return is_equal(one, other) or (type(one).__eq__ is object.__eq__ and pickle.dumps(one) == pickle.dumps(other))
+        has_own_equality = any("__eq__" in vars(cls) for cls in type(one).__mro__[:-1])
+        return is_equal(one, other) or (not has_own_equality and pickle.dumps(one) == pickle.dumps(other))
     return True
 
 
