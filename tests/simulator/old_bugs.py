@@ -633,7 +633,7 @@ MESSAGES = (
         "signal-message-to-ended-run-fails",
         "A signal that is sent as a message to a run that has ended is retried, and then set aside as failed.",
         "9c7db4d6",
-        (Edit(COMPONENT, "bytes(value), _is_message())", "bytes(value), False)"),),
+        (Edit(COMPONENT, "data, _is_message())", "data, False)"),),
         WORKFLOW_TESTS
         + "test_step_decisions.py::test_signal_for_a_run_that_is_gone_raises_and_as_a_message_is_dropped",
     ),
