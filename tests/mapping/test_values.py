@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, make_dataclass
 from datetime import date, datetime, time, timedelta, timezone
 from decimal import Decimal
 from enum import Enum
@@ -265,3 +265,19 @@ def test_deleted_required_key_keeps_its_last_value_and_delays_no_others() -> Non
     table.apply({b"rate": KeyChange(b"5", 4)})
     assert table.value == Required(5, True)
     assert not table.errors
+
+
+@pytest.mark.parametrize("key", ["pin", "note", "tokens", "accounts", "accounts/a/pin"])
+def test_error_of_a_hidden_setting_does_not_show_its_value(key: str) -> None:
+    pydantic = pytest.importorskip("pydantic")
+    account = make_dataclass("Account", [("pin", pydantic.Secret[int])])
+    fields = [
+        ("pin", pydantic.Secret[int]), ("note", Annotated[int, pydantic.Field(exclude=True)]),
+        ("tokens", list[pydantic.SecretStr]), ("accounts", dict[str, account]), ("port", int),
+    ]  # fmt: skip
+    shape = shape_of(make_dataclass("Settings", fields))
+    with pytest.raises(ConfigError, match=f"config/{key}") as raised:
+        shape.decode("config/", key, b"swordfish")
+    assert "swordfish" not in str(raised.value)
+    with pytest.raises(ConfigError, match="swordfish"):
+        shape.decode("config/", "port", b"swordfish")

@@ -101,12 +101,33 @@ class _Typed:
         try:
             return self._convert_field(text, field_type) if self._is_in_model(key) else self._convert(text, field_type)
         except (ValueError, OverflowError, RecursionError) as error:
+            if self._is_hidden(key):  # the cause may quote the text too
+                raise ConfigError(
+                    f"the setting {prefix}{key} does not fit its type: correct its value, which is hidden here"
+                ) from None
             raise _invalid_setting(prefix + key, text, _advice(text, field_type, str(error))) from None
 
-    def _is_in_model(self, key: str) -> bool:
+    def _parents(self, key: str) -> list[Any]:
         path = self._field_of(key)[0]
-        parents = [self._type, *(self._field_of("/".join(path[:depth]))[1] for depth in range(1, len(path)))]
-        return any(models.is_model(_bare(parent)) for parent in parents)
+        inner = (self._field_of("/".join(path[:depth]))[1] for depth in range(1, len(path)))
+        return list(map(_bare, (self._type, *inner)))
+
+    def _is_in_model(self, key: str) -> bool:
+        return any(map(models.is_model, self._parents(key)))
+
+    def _is_hidden(self, key: str) -> bool:
+        """Return whether a setting is or contains a secret or an excluded field."""
+        path, field_type = self._field_of(key)
+        for parent, name in zip(self._parents(key), path, strict=True):
+            if isinstance(parent, type) and name in models.exclusions(parent):
+                return True
+        seen = [field_type]
+        for kind in seen:
+            fields = (isinstance(kind, type) and _fields(kind)) or {}
+            if models.is_secret(typing.get_origin(kind) or kind) or (fields and models.exclusions(kind)):
+                return True
+            seen += [inner for inner in (*typing.get_args(kind), *fields.values()) if inner not in seen]
+        return False
 
     def _convert_field(self, text: str, field_type: Any) -> Any:
         """Convert the field of a model as far as possible. Its validators may accept more than its annotation."""

@@ -217,7 +217,8 @@ def _has_hidden(value: Any) -> bool:
     """Return whether a value contains an instance of a class that declares hidden parts."""
     pending, seen = [value], set()
     for part in pending:
-        if (cls := type(part)) in SCALARS:
+        cls: Any = type(part)
+        if cls in SCALARS:
             continue
         if cls is list or cls is dict or isinstance(part, _CONTAINERS):
             for items in (part, part.values()) if isinstance(part, dict) else (part,):
