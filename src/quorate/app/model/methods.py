@@ -323,10 +323,10 @@ class Method(BaseMethod):
 
     def for_outside(self) -> Method:
         """Return this method for a caller that shows its results: what is hidden does not arrive as plain data."""
-        if not needs_concealing(self._result_type):
+        if not needs_concealing(self.result_type):
             return self
         method = Method(self.component, self.name, self.function, self.codec)
-        method._decode_result = lambda data: self._decode_result(conceal(data, self._result_type))
+        method._decode_result = lambda data: self._decode_result(conceal(data, self.result_type))
         return method
 
     def check_types(self) -> None:
