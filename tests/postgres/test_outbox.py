@@ -50,7 +50,7 @@ async def test_rows_take_effect_if_and_only_if_they_commit(name, request):
             await rig.settle()
             assert await anna.entries() == ["first", "second", "third"]
             assert await team.execute(COUNT) == [(0,)]
-            table = rows.OutboxTable("shop", team.dialect)
+            table = rows.OutboxTable("shop/db", team.dialect)
             assert (await rig.running.databases.run("db", table.measure(0.0))).count == 0
             assert await rig.running.databases.run("db", table.by_receiver("Account", b"a\0", 1)) == []
 
@@ -147,7 +147,7 @@ async def test_rows_of_an_absent_component_are_not_read_whatever_the_statistics_
     shop = create_shop()
     read = """SELECT sum(pg_stat_get_xact_tuples_returned(oid))::int FROM pg_class
         WHERE relname LIKE 'quorate_outbox%' AND relnamespace = current_schema()::regnamespace"""
-    table = rows.OutboxTable("shop", "postgresql")
+    table = rows.OutboxTable("shop/db", "postgresql")
 
     def script():
         yield from table.configure()
@@ -165,7 +165,7 @@ async def test_rows_of_an_absent_component_are_not_read_whatever_the_statistics_
             await team._sql.run(script(), team._sql.transaction())
         await team.execute(
             "INSERT INTO quorate_outbox (id, app, component, receiver, method, sent_at, format, message) "
-            "SELECT n, 'shop', 'Render', n::text::bytea, 'add', 0, 1, '' FROM generate_series(1, 5000) n"
+            "SELECT n, 'shop/db', 'Render', n::text::bytea, 'add', 0, 1, '' FROM generate_series(1, 5000) n"
         )
         async with team.transaction() as transaction:
             await transaction.send(shop.database, shop.Account.at("anna").add, "x")

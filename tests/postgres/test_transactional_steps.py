@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import inspect
+import sqlite3
 import threading
 
 import pytest

@@ -5,12 +5,14 @@ import contextlib
 import itertools
 
 import pytest
+import sqlalchemy.orm
 from click.testing import CliRunner
 
 import quorate.aio
 import quorate.app as q
 from app.support.apps.outbox_app import create_shop
 from app.support.event_loop import in_event_loop
+from app.support.fault_rig import until
 from postgres.teams import open_team
 from quorate import ConfigError, InvalidArgument, RequestTimeout
 from quorate.app.admin.connection import open_admin
@@ -106,6 +108,33 @@ async def test_worker_needs_the_resource():
         with pytest.raises(ConfigError, match=text):
             async with run_app(create_shop().app, provide=provide):
                 pass
+
+
+@in_event_loop
+async def test_two_names_for_one_database_relay_each_row_once(open_till, monkeypatch):
+    """An app needs two names if it has both plain and async transactional steps."""
+    commit, may_commit = relay.Relay._commit, asyncio.Event()
+
+    async def commit_late(self, *arguments):
+        if self._name == "db":
+            reading.append(True)
+            await may_commit.wait()
+        await commit(self, *arguments)
+
+    reading = []
+    monkeypatch.setattr(relay.Relay, "_commit", commit_late)
+    async with open_till() as till:
+        other, anna = till.app.database("other"), till.Account.at("anna")
+        async with run_app(till.app, provide={"db": till.team.pool, "other": till.team.pool}) as rig:
+            await rig.settle()
+            await till.send((anna.add, "first"))
+            await until(lambda: bool(reading))
+            async with till.team.transaction() as transaction:
+                await transaction.send(other, anna.add, "second")
+            await rig.running.databases.relays["other"].catch_up()
+            may_commit.set()
+            await rig.settle()
+            assert sorted(await anna.entries()) == ["first", "second"]
 
 
 def test_schema_command_prints_the_sql():

@@ -49,6 +49,7 @@ class Database:
         self.name: Final = name
         self.definition: Final = define_relay(app, name)
         self._app = app
+        self._owner = rows.owner_of(app.name, name)
         self._definitions = definitions
         # Messages are checked and encoded for the state of their sender, which here is the relay without a store.
         slot = SimpleNamespace(storage=SimpleNamespace(store=None, window=None, clock=Clock()))
@@ -77,7 +78,7 @@ class Database:
         """
         sql, message = self._prepare(connection, True, method, arguments, named)
         with tables.explaining_missing_tables(self.name):
-            await sql.run(rows.insert(self._app.name, message))
+            await sql.run(rows.insert(self._owner, message))
         return self._handle_of(message, method)
 
     @overload
@@ -95,7 +96,7 @@ class Database:
         """
         sql, message = self._prepare(connection, False, method, arguments, named)
         with tables.explaining_missing_tables(self.name):
-            sql.run_sync(rows.insert(self._app.name, message))
+            sql.run_sync(rows.insert(self._owner, message))
         return self._handle_of(message, method)
 
     def _prepare(

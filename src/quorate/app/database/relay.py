@@ -27,7 +27,7 @@ from quorate.app.database import tables
 from quorate.app.database.drivers import Script, SqlPool
 from quorate.app.database.lanes import PAGE_ROWS, Choice, InFlight
 from quorate.app.database.marks import DatabaseMarks
-from quorate.app.database.rows import FORMAT, OutboxRow, OutboxTable, RowId, decode_message
+from quorate.app.database.rows import FORMAT, OutboxRow, OutboxTable, RowId, decode_message, owner_of
 from quorate.app.delivery.outbox import Outbox
 from quorate.app.delivery.work import Absent
 from quorate.app.health.status import Backlog
@@ -120,10 +120,11 @@ class Databases:
     async def add_rows(self, backlog: dict[str, Backlog]) -> None:
         """Count the rows of each outbox among the waiting messages of its relay."""
         for name, pool in self.pools.items():
+            table = OutboxTable(owner_of(self.app, name), pool.dialect)
             try:
-                rows = await self.run(name, OutboxTable(self.app, pool.dialect).measure(self._storage.clock.now()))
+                rows = await self.run(name, table.measure(self._storage.clock.now()))
                 pile = backlog[PREFIX + name].waiting
-            except Exception:  # the number is unknown, and the relay's health() says why  # noqa: PERF203
+            except Exception:  # the number is unknown, and the relay's health() says why
                 backlog.pop(PREFIX + name, None)
             else:
                 pile.count, pile.age = pile.count + rows.count, max(pile.age, rows.age)
@@ -179,7 +180,7 @@ class Relay(Component[None]):
         activation, databases = self._activation, self.databases
         self._name = activation.owned.definition.name.removeprefix(PREFIX)
         self._key, self._pool = activation.state.key, databases.pools[self._name]
-        self._table = OutboxTable(databases.app, self._pool.dialect)
+        self._table = OutboxTable(owner_of(databases.app, self._name), self._pool.dialect)
         self._in_flight, self._counted_at = InFlight(), -math.inf
         self._deleted: list[RowId] | None = None
         """The rows that are known to be deleted. None before the first round."""

@@ -18,7 +18,7 @@ from quorate.app.database.drivers import Dialect, Script
 from quorate.app.database.tables import INDEXED
 from quorate.app.health.status import WorkCount
 
-__all__ = ["FORMAT", "OutboxRow", "OutboxTable", "RowId", "decode_message", "insert"]
+__all__ = ["FORMAT", "OutboxRow", "OutboxTable", "RowId", "decode_message", "insert", "owner_of"]
 
 FORMAT: Final = 1
 COUNTED_MAX: Final = 100_000
@@ -77,15 +77,20 @@ class OutboxRow(NamedTuple):
     size: int
 
 
+def owner_of(app: str, database: str) -> str:
+    """Return the column ``app``. Two names may lead to one table, and each row must have only one relay."""
+    return f"{app}/{database}"
+
+
 def insert(app: str, message: StoredMessage) -> Script[None]:
-    """Add the row for a message."""
+    """Add the row for a message. ``app`` is from :func:`owner_of`."""
     receiver = message.place.encode() or message.key
     data = msgspec.msgpack.encode((message.arguments, message.headers, message.signature))
     yield _INSERT, random_bits(63), app, message.component, receiver, message.method, message.sent_at, FORMAT, data
 
 
 class OutboxTable(NamedTuple):
-    """The rows of one app, as its workers use them. Each method is a script."""
+    """The rows of one relay. ``app`` is from :func:`owner_of`. Each method is a script."""
 
     app: str
     dialect: Dialect
