@@ -331,6 +331,24 @@ async def test_conflicts_use_up_no_attempt(name, request):
         assert await ledger_of(team) == [12]
 
 
+@in_event_loop
+async def test_retry_after_a_conflict_starts_no_task_twice(request):
+    app, ids = q.App("shop"), []
+
+    @app.task
+    async def confirm() -> None: ...
+
+    @app.task(transaction=app.database("shop"))
+    def book(connection) -> None:
+        ids.append(q.wait(confirm.start()).id)
+        if len(ids) == 1:
+            raise sqlite3.OperationalError("database is locked")
+
+    async with open_ledger("alchemy on sqlite", request) as team, run_app(app, provide={"shop": team.pool}):
+        await book.execute()
+    assert ids == [ids[0]] * 2
+
+
 @pytest.mark.parametrize("name", ["asyncpg on postgres", "psycopg on pgbouncer"])
 @in_event_loop
 async def test_time_limits_of_the_server_hold_for_the_transaction_alone(name, request):
