@@ -331,6 +331,30 @@ async def test_conflicts_use_up_no_attempt(name, request):
         assert await ledger_of(team) == [12]
 
 
+@pytest.mark.parametrize("driver", ["asyncpg", "async psycopg", "async alchemy session"])
+@in_event_loop
+async def test_steps_leave_a_connection_of_the_pool_to_the_relay(driver, request):
+    app, begun, proceed = q.App("shop"), [], asyncio.Event()
+    shop = app.database("shop")
+
+    @app.task(slots=1)
+    async def confirm() -> None: ...
+
+    @app.task(slots=1, transaction=shop)
+    async def book(connection) -> None:
+        begun.append(True)
+        await proceed.wait()
+
+    async with open_ledger(f"{driver} on postgres", request) as team, run_app(app, provide={"shop": team.pool}):
+        async with team.transaction() as transaction:
+            runs = await asyncio.gather(*(book.at(timeout=PATIENCE).start() for _ in range(20)))
+            await until(lambda: len(begun) >= 9)
+            run = await transaction.send(shop, confirm.start)
+        await run.result(timeout=LONGEST_WAIT)
+        proceed.set()
+        await asyncio.gather(*(run.result() for run in runs))
+
+
 @in_event_loop
 async def test_retry_after_a_conflict_starts_no_task_twice(request):
     app, ids = q.App("shop"), []

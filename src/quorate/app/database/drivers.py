@@ -211,6 +211,11 @@ class SqlPool(abc.ABC):
     def __init__(self, raw: Any) -> None:
         self.raw = raw
 
+    @property
+    def size(self) -> int | None:
+        """How many connections the pool lends at a time, or None without a bound."""
+        return getattr(self.raw, "max_size", None)  # as psycopg calls it
+
     @abc.abstractmethod
     def transaction(self, isolation: str | None = None, *, writes: bool = True) -> Any:
         """Return a context manager, async or not, that yields a :class:`SqlConnection` in a new transaction.
@@ -257,6 +262,10 @@ class SqlPool(abc.ABC):
 class _AsyncpgPool(SqlPool):
     is_async = True
 
+    @property
+    def size(self) -> int:
+        return int(self.raw.get_max_size())
+
     @contextlib.asynccontextmanager
     async def transaction(self, isolation: str | None = None, *, writes: bool = True) -> AsyncIterator[SqlConnection]:
         async with self.raw.acquire() as raw, raw.transaction(isolation=isolation and isolation.replace(" ", "_")):
@@ -295,6 +304,11 @@ class _AlchemyPool(SqlPool):
         if not hasattr(self._engine, "connect"):
             raise InvalidArgument(f"{raw!r} has no engine: create it with bind=engine")
         self.dialect = check_dialect(self._engine.dialect.name)
+
+    @property
+    def size(self) -> int | None:
+        overflow = getattr(self._engine.pool, "_max_overflow", -1)  # SQLAlchemy has no public name for this
+        return None if overflow < 0 else self._engine.pool.size() + overflow
 
     def _start(self, raw: Any, isolation: str | None, writes: bool) -> None:
         """Begin a transaction on a sync connection. Closing that rolls back."""

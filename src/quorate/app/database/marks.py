@@ -78,6 +78,10 @@ class DatabaseMarks:
         self._start = start
         self._turn: Any = asyncio.Lock() if pool.dialect == "sqlite" else contextlib.nullcontext()
         """SQLite has one writer, and lets the others poll."""
+        self._share = self._turn
+        """Steps wait here, and not in the pool's queue, where the relay would wait behind all of them."""
+        if pool.dialect == "postgresql" and pool.size is not None:
+            self._share = asyncio.Semaphore(max(pool.size - 1, 1))
         self._removable: list[str] = []
         self._removal: asyncio.Task[None] | None = None
 
@@ -97,7 +101,7 @@ class DatabaseMarks:
         conflicts = 0
         while True:
             try:
-                async with self._turn:
+                async with self._share:
                     if self._pool.is_async:
                         return await self._run_async(transaction, code)
                     loop = asyncio.get_running_loop()
