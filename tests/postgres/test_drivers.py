@@ -63,6 +63,18 @@ def test_engine_that_commits_each_statement_still_lends_transactions(postgres):
     assert postgres.sql("SELECT count(*) FROM pg_tables WHERE tablename = 'undone'") == "0"
 
 
+@pytest.mark.parametrize("name", ["alchemy session on postgres", "async alchemy session on postgres"])
+@in_event_loop
+async def test_session_with_binds_writes_in_the_borrowed_transaction(name, request):
+    ledger = sqlalchemy.Table("ledger", sqlalchemy.MetaData(), sqlalchemy.Column("cents", sqlalchemy.Integer))
+    async with open_team(name, request.getfixturevalue) as team:
+        await team.execute("CREATE TABLE ledger (cents integer)")
+        team.pool.configure(binds={ledger: team.pool.kw["bind"]})
+        async with team.borrow() as transaction:
+            await transaction.call(lambda: transaction.connection.execute(ledger.insert().values(cents=1)))
+            assert await transaction.execute("SELECT cents FROM ledger") == [(1,)]
+
+
 def test_other_drivers_are_refused_by_name():
     connection = sqlite3.connect(":memory:")
     with pytest.raises(InvalidArgument, match=r"unsupported connection of type sqlite3\.Connection: use asyncpg"):

@@ -317,6 +317,11 @@ class _AlchemyPool(SqlPool):
         raw.begin()
         _Alchemy(raw).run_sync(self._begin(isolation, writes, lambda: raw.connection.driver_connection.in_transaction))
 
+    def _session_on(self, raw: Any) -> Any:
+        """Return a session that uses a connection in place of the engine, and leaves the commit to its owner."""
+        binds = {key: raw if bind is self._engine else bind for key, bind in (self.raw.kw.get("binds") or {}).items()}
+        return self.raw(bind=raw, binds=binds, join_transaction_mode="rollback_only")
+
     @contextlib.contextmanager
     def transaction(self, isolation: str | None = None, *, writes: bool = True) -> Any:
         with self._engine.connect() as raw:
@@ -324,7 +329,7 @@ class _AlchemyPool(SqlPool):
             if self.raw is self._engine:
                 yield _Alchemy(raw)
             else:
-                with self.raw(bind=raw, join_transaction_mode="rollback_only") as session:
+                with self._session_on(raw) as session:
                     yield _Alchemy(session)
                     session.commit()  # this only flushes
             raw.commit()
@@ -340,7 +345,7 @@ class _AsyncAlchemyPool(_AlchemyPool):
             if self.raw is self._engine:
                 yield _AsyncAlchemy(raw)
             else:
-                async with self.raw(bind=raw, join_transaction_mode="rollback_only") as session:
+                async with self._session_on(raw) as session:
                     yield _AsyncAlchemy(session)
                     await session.commit()
             await raw.commit()
