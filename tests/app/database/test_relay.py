@@ -137,6 +137,17 @@ async def test_two_names_for_one_database_relay_each_row_once(open_till, monkeyp
             assert sorted(await anna.entries()) == ["first", "second"]
 
 
+@pytest.mark.parametrize("options", [{}, {"poolclass": sqlalchemy.StaticPool}])
+@in_event_loop
+async def test_engine_without_a_connection_for_each_transaction_is_refused(options):
+    """The relay would find no tables, or roll back the transactions of others."""
+    shop, engine = create_shop(), sqlalchemy.create_engine("sqlite://", **options)
+    for resource in engine, sqlalchemy.orm.sessionmaker(engine):
+        with pytest.raises(ConfigError, match=r"its \w+Pool does not give each transaction a connection: .* a file"):
+            async with run_app(shop.app, provide={"db": resource}):
+                pass
+
+
 def test_schema_command_prints_the_sql():
     target = "app.support.apps.outbox_app:app"
     assert "REVOKE ALL" in CliRunner().invoke(app_command, ["schema", target]).output

@@ -165,7 +165,9 @@ class Database:
 
     def _find_pool(self, resources: Resources) -> SqlPool:
         """Return the resource of a worker. Raises ConfigError."""
-        return pool_of(resources.named("database", self.name), self.name)
+        pool = pool_of(resources.named("database", self.name), self.name)
+        pool.check_for_worker(self.name)
+        return pool
 
     def __repr__(self) -> str:
         return f"<Database {self.name}>"

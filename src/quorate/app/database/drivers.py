@@ -240,6 +240,9 @@ class SqlPool(abc.ABC):
         async with context as connection:
             return cast(T, await connection.run(script))
 
+    def check_for_worker(self, database: str) -> None:  # noqa: B027
+        """Raise ConfigError unless several transactions can be open at a time."""
+
     def as_request(self) -> contextlib.AbstractContextManager[None]:
         """Return a block around which a driver treats the connection of the current thread as around a request."""
         return contextlib.nullcontext()
@@ -309,6 +312,13 @@ class _AlchemyPool(SqlPool):
     def size(self) -> int | None:
         overflow = getattr(self._engine.pool, "_max_overflow", -1)  # SQLAlchemy has no public name for this
         return None if overflow < 0 else self._engine.pool.size() + overflow
+
+    def check_for_worker(self, database: str) -> None:
+        if (name := type(self._engine.pool).__name__) in ("StaticPool", "SingletonThreadPool"):
+            raise ConfigError(
+                f"cannot use the database {database}: its {name} does not give each transaction a connection: use the "
+                "default pool, and for SQLite a file instead of memory"
+            )
 
     def _start(self, raw: Any, isolation: str | None, writes: bool) -> None:
         """Begin a transaction on a sync connection. Closing that rolls back."""
