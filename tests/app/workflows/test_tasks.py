@@ -131,6 +131,9 @@ def test_wrong_declarations_are_refused():
             app.task(function)
     with pytest.raises(ConfigError, match="has no option max_retries="):
         app.task(max_retries=3)
+    for name in "mail/send", "shop.tasks.send", "":
+        with pytest.raises(ConfigError, match="invalid name"):
+            app.task(name=name)(resize.function)
     with pytest.raises(ConfigError, match="invalid retry=3"):
         app.task(retry=3)
     with pytest.raises(InvalidArgument, match="invalid after="):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import inspect
 import itertools
+import re
 import types
 from collections.abc import Callable, Coroutine, Sequence
 from typing import (
@@ -81,6 +82,8 @@ class Task(Generic[P, R]):
             raise ConfigError(f"@app.task decorates a function that returns, not {function!r}: write it above `def`")
         functools.update_wrapper(self, function, updated=())
         name = function.__name__ if name is None else str(name)
+        if not re.fullmatch(r"[\w-]{1,100}", name):
+            raise ConfigError(f"a task has the invalid name {name!r}: use 1 to 100 letters, digits, '-' and '_'")
         parameters = list(inspect.signature(function).parameters.values())
         self.function: Final = function
         self._resources: Final = [parameter.name for parameter in parameters if parameter.default is RESOURCE]
