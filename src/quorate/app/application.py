@@ -308,7 +308,8 @@ class App:
         Raises InvalidArgument for an invalid duration, and ConfigError for another mistake or a name that is taken.
         """
         if unknown := options.keys() - inspect.signature(step).parameters.keys():
-            raise ConfigError(f"@app.task has no option {min(unknown)}=: use the options of @q.step and @app.workflow")
+            known = sorted([*TaskOptions.__annotations__, "transaction", "isolation"])
+            raise ConfigError(f"@app.task has no option {min(unknown)}=: use one of {', '.join(known)}")
         mark_step = step(**options)
 
         def decorate(function: Callable[..., Any]) -> Task[Any, Any]:

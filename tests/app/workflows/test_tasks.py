@@ -129,7 +129,7 @@ def test_wrong_declarations_are_refused():
     ]:  # fmt: skip
         with pytest.raises(ConfigError, match=text):
             app.task(function)
-    with pytest.raises(ConfigError, match="has no option max_retries="):
+    with pytest.raises(ConfigError, match=r"has no option max_retries=: use one of concurrency, .* retry, "):
         app.task(max_retries=3)
     for name in "mail/send", "shop.tasks.send", "":
         with pytest.raises(ConfigError, match="invalid name"):
