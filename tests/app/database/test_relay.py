@@ -148,6 +148,14 @@ async def test_engine_without_a_connection_for_each_transaction_is_refused(optio
                 pass
 
 
+@in_event_loop
+async def test_task_in_place_of_its_start_is_explained(open_till):
+    async with open_till() as till:
+        for target in till.double, till.double.at("a"), till.Checkout.at("a"):
+            with pytest.raises(InvalidArgument, match=r"pass its \.start"):
+                await till.send((target, 1))
+
+
 def test_schema_command_prints_the_sql():
     target = "app.support.apps.outbox_app:app"
     assert "REVOKE ALL" in CliRunner().invoke(app_command, ["schema", target]).output

@@ -25,6 +25,7 @@ from quorate.app.model.functions import now
 from quorate.app.model.resources import Resources
 from quorate.app.workflows.handle import WorkflowHandle
 from quorate.app.workflows.journal.records import StartOptions
+from quorate.app.workflows.task import Task, TaskHandle
 from quorate.errors import ConfigError, InvalidArgument, LimitExceeded
 
 __all__ = ["Database"]
@@ -107,6 +108,8 @@ class Database:
             kind, call = ("async", "await {}.send") if sql.is_async else ("sync", "{}.send_sync")
             raise InvalidArgument(f"the connection is {kind}: write `{call.format(self.name)}(connection, ...)`")
         check_dialect(sql.dialect)
+        if isinstance(method, (Task, TaskHandle, WorkflowHandle)):
+            raise InvalidArgument(f"cannot send to {method!r}: pass its .start, and then the arguments")
         if (create := getattr(method, "__quorate_message__", None)) and hasattr(method, "__self__"):
             message: StoredMessage = create(method.__self__, self._sender, *arguments, **named)
         else:
