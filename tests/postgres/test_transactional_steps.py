@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import inspect
+import sqlite3
 import threading
 
 import pytest
@@ -328,6 +329,48 @@ async def test_conflicts_use_up_no_attempt(name, request):
         async with run_app(app, provide={"shop": team.pool}, workers=2):
             await asyncio.gather(*(book.at(timeout=PATIENCE).execute(1) for _ in range(12)))
         assert await ledger_of(team) == [12]
+
+
+@pytest.mark.parametrize("driver", ["asyncpg", "async psycopg", "async alchemy session"])
+@in_event_loop
+async def test_steps_leave_a_connection_of_the_pool_to_the_relay(driver, request):
+    app, begun, proceed = q.App("shop"), [], asyncio.Event()
+    shop = app.database("shop")
+
+    @app.task(slots=1)
+    async def confirm() -> None: ...
+
+    @app.task(slots=1, transaction=shop)
+    async def book(connection) -> None:
+        begun.append(True)
+        await proceed.wait()
+
+    async with open_ledger(f"{driver} on postgres", request) as team, run_app(app, provide={"shop": team.pool}):
+        async with team.transaction() as transaction:
+            runs = await asyncio.gather(*(book.at(timeout=PATIENCE).start() for _ in range(20)))
+            await until(lambda: len(begun) >= 9)
+            run = await transaction.send(shop, confirm.start)
+        await run.result(timeout=LONGEST_WAIT)
+        proceed.set()
+        await asyncio.gather(*(run.result() for run in runs))
+
+
+@in_event_loop
+async def test_retry_after_a_conflict_starts_no_task_twice(request):
+    app, ids = q.App("shop"), []
+
+    @app.task
+    async def confirm() -> None: ...
+
+    @app.task(transaction=app.database("shop"))
+    def book(connection) -> None:
+        ids.append(q.wait(confirm.start()).id)
+        if len(ids) == 1:
+            raise sqlite3.OperationalError("database is locked")
+
+    async with open_ledger("alchemy on sqlite", request) as team, run_app(app, provide={"shop": team.pool}):
+        await book.execute()
+    assert ids == [ids[0]] * 2
 
 
 @pytest.mark.parametrize("name", ["asyncpg on postgres", "psycopg on pgbouncer"])
