@@ -25,6 +25,7 @@ from quorate.app.model.functions import now
 from quorate.app.model.resources import Resources
 from quorate.app.workflows.handle import WorkflowHandle
 from quorate.app.workflows.journal.records import StartOptions
+from quorate.app.workflows.task import Task, TaskHandle
 from quorate.errors import ConfigError, InvalidArgument, LimitExceeded
 
 __all__ = ["Database"]
@@ -49,6 +50,7 @@ class Database:
         self.name: Final = name
         self.definition: Final = define_relay(app, name)
         self._app = app
+        self._owner = rows.owner_of(app.name, name)
         self._definitions = definitions
         # Messages are checked and encoded for the state of their sender, which here is the relay without a store.
         slot = SimpleNamespace(storage=SimpleNamespace(store=None, window=None, clock=Clock()))
@@ -77,7 +79,7 @@ class Database:
         """
         sql, message = self._prepare(connection, True, method, arguments, named)
         with tables.explaining_missing_tables(self.name):
-            await sql.run(rows.insert(self._app.name, message))
+            await sql.run(rows.insert(self._owner, message))
         return self._handle_of(message, method)
 
     @overload
@@ -95,7 +97,7 @@ class Database:
         """
         sql, message = self._prepare(connection, False, method, arguments, named)
         with tables.explaining_missing_tables(self.name):
-            sql.run_sync(rows.insert(self._app.name, message))
+            sql.run_sync(rows.insert(self._owner, message))
         return self._handle_of(message, method)
 
     def _prepare(
@@ -106,6 +108,8 @@ class Database:
             kind, call = ("async", "await {}.send") if sql.is_async else ("sync", "{}.send_sync")
             raise InvalidArgument(f"the connection is {kind}: write `{call.format(self.name)}(connection, ...)`")
         check_dialect(sql.dialect)
+        if isinstance(method, (Task, TaskHandle, WorkflowHandle)):
+            raise InvalidArgument(f"cannot send to {method!r}: pass its .start, and then the arguments")
         if (create := getattr(method, "__quorate_message__", None)) and hasattr(method, "__self__"):
             message: StoredMessage = create(method.__self__, self._sender, *arguments, **named)
         else:
@@ -164,7 +168,9 @@ class Database:
 
     def _find_pool(self, resources: Resources) -> SqlPool:
         """Return the resource of a worker. Raises ConfigError."""
-        return pool_of(resources.named("database", self.name), self.name)
+        pool = pool_of(resources.named("database", self.name), self.name)
+        pool.check_for_worker(self.name)
+        return pool
 
     def __repr__(self) -> str:
         return f"<Database {self.name}>"

@@ -211,6 +211,11 @@ class SqlPool(abc.ABC):
     def __init__(self, raw: Any) -> None:
         self.raw = raw
 
+    @property
+    def size(self) -> int | None:
+        """How many connections the pool lends at a time, or None without a bound."""
+        return getattr(self.raw, "max_size", None)  # as psycopg calls it
+
     @abc.abstractmethod
     def transaction(self, isolation: str | None = None, *, writes: bool = True) -> Any:
         """Return a context manager, async or not, that yields a :class:`SqlConnection` in a new transaction.
@@ -235,6 +240,9 @@ class SqlPool(abc.ABC):
         async with context as connection:
             return cast(T, await connection.run(script))
 
+    def check_for_worker(self, database: str) -> None:  # noqa: B027
+        """Raise ConfigError unless several transactions can be open at a time."""
+
     def as_request(self) -> contextlib.AbstractContextManager[None]:
         """Return a block around which a driver treats the connection of the current thread as around a request."""
         return contextlib.nullcontext()
@@ -256,6 +264,10 @@ class SqlPool(abc.ABC):
 
 class _AsyncpgPool(SqlPool):
     is_async = True
+
+    @property
+    def size(self) -> int:
+        return int(self.raw.get_max_size())
 
     @contextlib.asynccontextmanager
     async def transaction(self, isolation: str | None = None, *, writes: bool = True) -> AsyncIterator[SqlConnection]:
@@ -296,12 +308,29 @@ class _AlchemyPool(SqlPool):
             raise InvalidArgument(f"{raw!r} has no engine: create it with bind=engine")
         self.dialect = check_dialect(self._engine.dialect.name)
 
+    @property
+    def size(self) -> int | None:
+        overflow = getattr(self._engine.pool, "_max_overflow", -1)  # SQLAlchemy has no public name for this
+        return None if overflow < 0 else self._engine.pool.size() + overflow
+
+    def check_for_worker(self, database: str) -> None:
+        if (name := type(self._engine.pool).__name__) in ("StaticPool", "SingletonThreadPool"):
+            raise ConfigError(
+                f"cannot use the database {database}: its {name} does not give each transaction a connection: use the "
+                "default pool, and for SQLite a file instead of memory"
+            )
+
     def _start(self, raw: Any, isolation: str | None, writes: bool) -> None:
         """Begin a transaction on a sync connection. Closing that rolls back."""
         if self.dialect == "postgresql" and getattr(raw.connection.dbapi_connection, "autocommit", False):
             raw.execution_options(isolation_level="READ COMMITTED")
         raw.begin()
         _Alchemy(raw).run_sync(self._begin(isolation, writes, lambda: raw.connection.driver_connection.in_transaction))
+
+    def _session_on(self, raw: Any) -> Any:
+        """Return a session that uses a connection in place of the engine, and leaves the commit to its owner."""
+        binds = {key: raw if bind is self._engine else bind for key, bind in (self.raw.kw.get("binds") or {}).items()}
+        return self.raw(bind=raw, binds=binds, join_transaction_mode="rollback_only")
 
     @contextlib.contextmanager
     def transaction(self, isolation: str | None = None, *, writes: bool = True) -> Any:
@@ -310,7 +339,7 @@ class _AlchemyPool(SqlPool):
             if self.raw is self._engine:
                 yield _Alchemy(raw)
             else:
-                with self.raw(bind=raw, join_transaction_mode="rollback_only") as session:
+                with self._session_on(raw) as session:
                     yield _Alchemy(session)
                     session.commit()  # this only flushes
             raw.commit()
@@ -326,7 +355,7 @@ class _AsyncAlchemyPool(_AlchemyPool):
             if self.raw is self._engine:
                 yield _AsyncAlchemy(raw)
             else:
-                async with self.raw(bind=raw, join_transaction_mode="rollback_only") as session:
+                async with self._session_on(raw) as session:
                     yield _AsyncAlchemy(session)
                     await session.commit()
             await raw.commit()

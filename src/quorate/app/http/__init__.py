@@ -76,8 +76,8 @@ def router(
         paths.setdefault(operation.path, {}).update({verb: (endpoint, one) for verb, one in descriptions.items()})
         if is_open(operation.result):
             _log.warning(
-                "the router cannot mask secrets in the responses of %s.%s, because their type has a place for any "
-                "value: annotate every part of it",
+                "the router cannot mask all secrets in the responses of %s.%s, because their type has a place for "
+                "any value: annotate every part of it",
                 operation.definition.name, operation.name,
             )  # fmt: skip
     _add_routes(routes, paths)

@@ -41,6 +41,7 @@ from quorate.app.values.checks import Checks
 from quorate.app.values.codec import Codec
 from quorate.app.values.fidelity import SCALARS, has_untyped_parts, is_equal
 from quorate.app.values.generated import generated_paths, mark_generated
+from quorate.app.values.hidden import conceal, needs_concealing
 from quorate.app.values.shapes import OldDigestTest, Shapes, is_stored_by_name
 from quorate.app.values.signatures import dropped_arguments, signature_of
 from quorate.app.values.tuples import ignoring_removed_fields, without_removed_fields
@@ -311,6 +312,7 @@ class Method(BaseMethod):
         self.signature = signature_of(self.parameters, codec, has_notes=self._has_notes)
         """Sent with the arguments, so that another version of this method can detect the values that it would drop."""
         self._shapes: Final = Shapes(codec, self.parameters)
+        self.match_varying: Final = self._shapes.match_varying
         self._may_have_records: Final = self._has_records or any(map(has_untyped_parts, types))
         self.needs_shape_if_stored: Final = not (self._has_records and all(map(is_stored_by_name, types)))
         """False if arguments that are stored themselves can be compared as well without a shape."""
@@ -318,6 +320,14 @@ class Method(BaseMethod):
         if self._has_notes:
             self._encode_arguments = lambda arguments: self._add_notes(self._encode_plain(arguments), arguments)
         self._has_warned = False
+
+    def for_outside(self) -> Method:
+        """Return this method for a caller that shows its results: what is hidden does not arrive as plain data."""
+        if not needs_concealing(self.result_type):
+            return self
+        method = Method(self.component, self.name, self.function, self.codec)
+        method._decode_result = lambda data: self._decode_result(conceal(data, self.result_type))
+        return method
 
     def check_types(self) -> None:
         """Warn about each parameter or result that cannot be encoded, or is ambiguous. All codecs must be declared.
@@ -437,7 +447,7 @@ class Method(BaseMethod):
 
     def shape(self, arguments: tuple[Any, ...], named: dict[str, Any], is_nested: bool = False) -> bytes:
         """Return what it takes to compare arguments after their types have changed; empty if they have no records."""
-        if not self._may_have_records:
+        if not (self._may_have_records or self.codec.varying):
             return b""
         # The caller of a nested call goes on with its own generated values, so the receiver must have had the same.
         return self._shapes.of(self._bind(arguments, named), keeps_generated=is_nested)

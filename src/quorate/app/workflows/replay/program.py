@@ -24,6 +24,7 @@ from quorate.app.model.extensions import Extensions
 from quorate.app.model.methods import Method
 from quorate.app.model.retry import Retry
 from quorate.app.values.annotations import Field, name_of
+from quorate.app.values.hidden import needs_concealing
 from quorate.app.values.shapes import Shapes
 from quorate.app.values.tuples import ignoring_removed_fields
 from quorate.errors import InvalidArgument
@@ -180,7 +181,7 @@ class Program:
             self._starts[method.component] = method
         digest = method.step_digest(arguments, named)
         # The receiver of a call keeps no arguments with its result, but the journal keeps short ones.
-        is_only_in_journal = not (method.needs_shape_if_stored or method.is_exactly_once)
+        is_only_in_journal = not (method.needs_shape_if_stored or method.is_exactly_once or method.codec.varying)
         if is_only_in_journal and len(method.encode_arguments(arguments, named)) <= STORED_BYTES_MAX:
             return digest, b""
         return digest, method.shape(arguments, named)
@@ -219,6 +220,11 @@ class Program:
             return self.extensions.codec.digest(input, models.is_generated, lacks) == record.digest
 
         return self._input_shapes.difference((input,), shape, first, record.shape, has_old_digest)
+
+    @functools.cached_property
+    def has_open_input(self) -> bool:
+        """Whether a secret in the input may arrive as plain data."""
+        return needs_concealing(self.input_type)
 
     @functools.cached_property
     def _input_shapes(self) -> Shapes:

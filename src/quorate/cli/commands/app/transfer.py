@@ -15,6 +15,7 @@ import click
 from quorate import aio
 from quorate.cli.commands.app.admin import app_argument, store_option
 from quorate.cli.inputs.connection import client_options
+from quorate.cli.inputs.options import PathParam
 from quorate.cli.output.formats import report_done
 from quorate.cli.output.tables import console
 from quorate.errors import InvalidArgument
@@ -49,14 +50,15 @@ replace_option = click.option("--replace", is_flag=True, help="Discard the state
 
 @click.command()
 @app_argument
-@click.argument("file", type=click.Path(dir_okay=False, path_type=Path))
+@click.argument("file", type=PathParam(dir_okay=False))
 @store_option
 @click.option("--replace", is_flag=True, help="Replace FILE if it exists.")
 @client_options
 def export(name: str, file: Path, store: str, replace: bool, url: str | None, timeout: float, as_json: bool) -> None:
     """Write the state of a stopped APP to FILE.
 
-    FILE appears when it is complete and verified. It is compressed if its name ends with .gz.
+    FILE appears when it is complete and verified. It is compressed if its name ends with .gz. It includes secrets and
+    excluded fields.
     """
     rows = _run(lambda transfer, source: transfer.export(source, file), name, url, store, timeout, {}, replace)
     _report(as_json, rows, f"exported {name} to {file}")
@@ -64,7 +66,7 @@ def export(name: str, file: Path, store: str, replace: bool, url: str | None, ti
 
 @click.command("import")
 @app_argument
-@click.argument("file", type=click.Path(exists=True, dir_okay=False, path_type=Path))
+@click.argument("file", type=PathParam(exists=True, dir_okay=False))
 @store_option
 @slots_option
 @replace_option
