@@ -156,6 +156,27 @@ async def test_task_in_place_of_its_start_is_explained(open_till):
                 await till.send((target, 1))
 
 
+@in_event_loop
+async def test_cancel_of_a_task_can_be_sent_and_be_a_compensation(open_till):
+    async with open_till() as till:
+
+        @till.app.workflow(slots=1)
+        class Order(q.Workflow[str, None]):
+            async def run(self, id: str) -> None:
+                self.on_failure(till.double.at(id).cancel)
+                await self.sleep(7200)
+
+        a, b = (till.double.at(id, after=3600) for id in "ab")
+        await till.send((a.start, 1), (b.start, 1), (a.cancel,))
+        async with till.run() as rig:
+            await rig.settle()
+            await Order.at("f").start("b")
+            await rig.settle()
+            await Order.at("f").cancel()
+            await rig.settle()
+            assert [(await run.status()).status for run in (a, b)] == ["canceled"] * 2
+
+
 def test_schema_command_prints_the_sql():
     target = "app.support.apps.outbox_app:app"
     assert "REVOKE ALL" in CliRunner().invoke(app_command, ["schema", target]).output

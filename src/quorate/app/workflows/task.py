@@ -25,7 +25,7 @@ from typing import (
 
 import msgspec
 
-from quorate.app.core._core import Step, StepContext, new_message_id
+from quorate.app.core._core import Step, StepContext, new_message, new_message_id
 from quorate.app.core.durations import CALL_TIMEOUT, Duration
 from quorate.app.core.records.call_id import fingerprint
 from quorate.app.core.records.messages import StoredMessage
@@ -270,6 +270,8 @@ class TaskHandle(Generic[P, R]):
 
     start.__quorate_message__ = _message  # type: ignore[attr-defined]
     start.__quorate_call__ = lambda self, *arguments, **named: self._call(arguments, named)  # type: ignore[attr-defined]
+    cancel.__quorate_message__ = lambda self, sender: new_message(sender, self.run.cancel, (), {})  # type: ignore[attr-defined]
+    cancel.__quorate_call__ = lambda self: (self.run.cancel, (), {})  # type: ignore[attr-defined]
 
     def __repr__(self) -> str:
         return f"<TaskHandle {self._run or self._task.method.component!r}>"
