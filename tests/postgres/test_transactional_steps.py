@@ -356,6 +356,23 @@ async def test_steps_leave_a_connection_of_the_pool_to_the_relay(driver, request
 
 
 @in_event_loop
+async def test_conflicts_that_do_not_end_are_logged_once(request, monkeypatch, caplog):
+    errors = [sqlite3.OperationalError("database is locked") for _ in range(3)]
+
+    def script(cents):
+        yield BOOK, cents
+        if errors:
+            raise errors.pop()
+
+    monkeypatch.setattr(marks, "WARN_SECONDS", 0.0)
+    async with open_ledger("alchemy on sqlite", request) as team:
+        app, book = declare(team, script)
+        async with run_app(app, provide={"shop": team.pool}):
+            await book.execute(1)
+    assert caplog.text.count("a step of book keeps meeting conflicts in shop (OperationalError: database is") == 1
+
+
+@in_event_loop
 async def test_retry_after_a_conflict_starts_no_task_twice(request):
     app, ids = q.App("shop"), []
 

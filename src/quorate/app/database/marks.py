@@ -19,6 +19,7 @@ from quorate.app.database.drivers import NO_SAVEPOINT, Dialect, Script, SqlPool,
 from quorate.app.database.tables import explaining_missing_tables
 from quorate.app.model.functions import call_function, resolve
 from quorate.app.model.retry import backoff
+from quorate.app.stats.problems import first_line
 from quorate.app.workflows.attempts.transaction import Obstacle, StepMark, StepMistake, StepTransaction
 from quorate.errors import ConfigError, QuorateError
 
@@ -30,6 +31,8 @@ LOCK_WAIT_MS: Final = 200
 """How long one try waits for the open transaction of another attempt."""
 OWN_SECONDS: Final = 30.0
 """The time limit of a transaction without the user's code, and of a thread's wait for the journal."""
+WARN_SECONDS = 30.0
+"""Conflicts that go on for this long are logged."""
 REMOVAL_SECONDS: Final = 0.05
 BATCH_MAX: Final = 1000
 _CONFLICTS: Final = ("40001", "40P01", "busy", "locked")
@@ -98,7 +101,7 @@ class DatabaseMarks:
 
     async def run(self, transaction: StepTransaction, code: Callable[[Any], Any]) -> bytes:
         """See :class:`Marks`. Conflicts are retried until the step's time limit cancels this."""
-        conflicts = 0
+        conflicts, warn_at = 0, math.inf
         while True:
             try:
                 async with self._share:
@@ -109,6 +112,16 @@ class DatabaseMarks:
             except Exception as error:
                 if sqlstate(error) not in _CONFLICTS:
                     raise
+                now = asyncio.get_running_loop().time()
+                if not conflicts:
+                    warn_at = now + WARN_SECONDS
+                elif now >= warn_at:
+                    warn_at = math.inf
+                    _log.warning(
+                        "a step of %s keeps meeting conflicts in %s (%s), and is retried until its timeout: check that "
+                        "it writes only on the connection that it is given, and that no other writer takes long",
+                        transaction.mark.workflow, self._database, first_line(f"{type(error).__name__}: {error}"),
+                    )  # fmt: skip
             conflicts += 1
             await asyncio.sleep(backoff(conflicts, 0.005, 0.5) * (0.5 + random_fraction()))
 
