@@ -81,7 +81,7 @@ class DatabaseMarks:
         self._start = start
         self._turn: Any = asyncio.Lock() if pool.dialect == "sqlite" else contextlib.nullcontext()
         """SQLite has one writer, and lets the others poll."""
-        self._share = self._turn
+        self._share: Any = self._turn
         """Steps wait here, and not in the pool's queue, where the relay would wait behind all of them."""
         if pool.dialect == "postgresql" and pool.size is not None:
             self._share = asyncio.Semaphore(max(pool.size - 1, 1))
