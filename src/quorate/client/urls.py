@@ -171,7 +171,8 @@ def has_credential(text: str) -> bool:
     >>> has_credential("5;password=abc"), has_credential("/run/secrets/password")
     (True, False)
     """
-    return _CREDENTIAL.search(text) is not None
+    # A password is in its place. One with a separator may be a port that options follow, as in "db:5432;pwd=a@b".
+    return _CREDENTIAL.search(re.sub(r"^([\w+]+://[^:/?@]*:)[^;&,\s/?@]*@", r"\1@", text)) is not None
 
 
 def is_postgres(url: str) -> bool:
