@@ -35,6 +35,12 @@ def test_parsed_url_does_not_show_its_secret(url):
     assert "secret" not in repr(parse_service_url(url))
 
 
+@pytest.mark.parametrize("scheme", ["etcd", "consul", "zookeeper", "postgresql"])
+def test_password_may_look_like_an_option(scheme):
+    url = parse_service_url(f"{scheme}://anna:mypassword==@host")
+    assert "mypassword==" in (url.password or url.database.dsns[0])
+
+
 def test_password_with_a_slash_gets_advice():
     with pytest.raises(ConfigError, match="write '/' as %2F"):
         parse_service_url("etcd://anna:a/b@host")

@@ -209,3 +209,11 @@ def test_advice_for_channel_binding_makes_neons_url_verify_the_server():
     with pytest.raises(ConfigError, match=r"channel_binding.*replace it with sslrootcert=system"):
         parse_url(neon)
     assert "sslmode=verify-full" in parse_url(neon.replace("channel_binding=require", "sslrootcert=system")).dsns[0]
+
+
+@pytest.mark.parametrize(("name", "value"), [("password", "abc'"), ("options", '-csearch_path="shop"')])
+def test_last_option_of_a_store_keeps_its_quotation_mark(name, value):
+    from quorate.postgres.url import parse_url
+
+    [dsn] = parse_url(f"postgresql://anna@127.0.0.1/shop?{name}={value}").dsns
+    assert dict(parse_qsl(urlsplit(dsn).query))[name] == value

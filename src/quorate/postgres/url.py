@@ -124,9 +124,10 @@ def parse_url(text: str, invalid: str = "invalid store: expected 'cluster' or") 
     >>> parse_url(" Postgres://anna:secret@db:5432/shop?sslmode=require&password=secret ").shown
     'postgresql://db:5432/shop?schema=quorate'
     """
-    text = as_url(bare(text)) if is_utf8(text) else ""
+    text = text.strip() if _URL.fullmatch(text.strip()) else bare(text)  # an option may end with a quotation mark
+    text = as_url(text) if is_utf8(text) else ""
     match = _URL.fullmatch(text)
-    if match is None or has_credential(match["user"] or ""):  # as in "host;password=a@b"
+    if match is None or has_credential(text[: match.start("hosts")]):  # as in "host;password=a@b"
         raise ConfigError(
             f"{invalid} postgresql://USER:PASSWORD@HOST:PORT/DATABASE?schema=NAME, with special characters "
             "percent-encoded (%40 for @, %2F for /, %3F for ?, %23 for #), or host=HOST dbname=DATABASE user=USER"
