@@ -86,6 +86,13 @@ def test_every_path_option_expands_the_home_directory() -> None:
     assert [one.name for one in paths if not isinstance(one.type, PathParam)] == []
 
 
+@pytest.mark.parametrize("name", ["$HOME.svg", "ring$1.svg", "~ring.svg", "a$b/ring.svg"])
+def test_name_of_a_file_may_have_a_dollar_sign_or_a_tilde(name: str, tmp_path: Path) -> None:
+    (tmp_path / "a$b").mkdir()
+    assert invoke("ring", "draw", "a", "b", "--svg", name, cwd=tmp_path, HOME="home").exit_code == 0
+    assert (tmp_path / name).exists()
+
+
 def test_file_of_json_and_data_directory_may_be_in_the_home_directory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -67,7 +67,7 @@ def _append(path: Path, data: bytes) -> None:
 
 
 @secret.command()
-@click.argument("file", type=PathParam())
+@click.argument("file", type=PathParam(has_variables=True))
 @click.option(
     "--add", is_flag=True, help="Add a second secret to FILE, as the first step of replacing the current one."
 )
@@ -114,7 +114,9 @@ def identity_of(key_id: str, name: str, read: tuple[str, ...], write: tuple[str,
 
 @secret.command()
 @click.argument("name")
-@setting("--secret", type=PathParam(), metavar="FILE", required=True, help="File with the cluster secret.")
+@setting(
+    "--secret", type=PathParam(has_variables=True), metavar="FILE", required=True, help="File with the cluster secret."
+)
 @click.option("--read", multiple=True, metavar="PREFIX", help="Allow reading keys with this prefix. Can be repeated.")
 @click.option(
     "--write",
@@ -123,7 +125,14 @@ def identity_of(key_id: str, name: str, read: tuple[str, ...], write: tuple[str,
     help="Allow reading, writing and locking under this prefix. Can be repeated.",
 )
 @click.option("--operator", is_flag=True, help="Allow everything except joining the cluster as a node.")
-@click.option("-o", "--output", type=PathParam(), required=True, metavar="OUT", help="Write the grant to this file.")
+@click.option(
+    "-o",
+    "--output",
+    type=PathParam(has_variables=True),
+    required=True,
+    metavar="OUT",
+    help="Write the grant to this file.",
+)
 def grant(name: str, secret: Path, read: tuple[str, ...], write: tuple[str, ...], operator: bool, output: Path) -> None:
     """Create a grant for the client NAME. For example:
 
@@ -158,7 +167,7 @@ def describe_rights(identity: str | None) -> str:
 
 
 @secret.command()
-@click.argument("file", type=PathParam())
+@click.argument("file", type=PathParam(has_variables=True))
 @json_option
 def show(file: Path, as_json: bool) -> None:
     """Show what FILE allows, without the key itself.

@@ -97,7 +97,7 @@ def _save_running(url: str | None, file: Path, timeout: float) -> SnapshotMeta:
 
 @snapshot.command()
 @click.argument("file", type=PathParam(exists=True, dir_okay=False))
-@click.argument("directory", type=PathParam(file_okay=False))
+@click.argument("directory", type=PathParam(file_okay=False, has_variables=True))
 @click.option("--name", default="", help="Name of the node that the directory is for.")
 @click.option("--node", type=click.IntRange(1), help="Id of the node, instead of its name.")
 @click.option(

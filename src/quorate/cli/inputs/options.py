@@ -10,6 +10,8 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import click
 
+from quorate._system import expand_home
+
 __all__ = ["KEY", "PathParam", "Seconds", "combine", "console_option", "json_option"]
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -28,13 +30,19 @@ KEY: Final = KeyType()
 
 
 class PathParam(click.Path):
-    """A path in which ``~`` and ``$HOME`` are expanded, because no shell does that for files and variables."""
+    """A path in which ``~`` is expanded, because no shell does that after ``--option=``.
 
-    def __init__(self, **settings: Any) -> None:
+    With ``has_variables``, so is ``$HOME``. That is for the paths of a node, which also come from files and variables.
+    """
+
+    def __init__(self, *, has_variables: bool = False, **settings: Any) -> None:
         super().__init__(path_type=Path, **settings)
+        self._has_variables = has_variables
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
-        if isinstance(value, str) and re.match("~|.*[$]", value) and not os.path.lexists(value):
+        if isinstance(value, str) and not self._has_variables:
+            value = expand_home(value)
+        elif isinstance(value, str) and re.match("~|.*[$]", value) and not os.path.lexists(value):
             expanded = os.path.expanduser(os.path.expandvars(value))
             if re.match(r"~|.*[$][{\w]", expanded):
                 self.fail(f"cannot expand {value!r}: unknown user or variable; write the whole path", param, ctx)

@@ -61,7 +61,7 @@ def _load_config(ctx: click.Context, param: click.Parameter, value: Path | None)
 
 @click.command()
 @setting(
-    "--config", type=PathParam(exists=True, dir_okay=False), is_eager=True,
+    "--config", type=PathParam(exists=True, dir_okay=False, has_variables=True), is_eager=True,
     expose_value=False, callback=_load_config, metavar="FILE", help="TOML file with these settings.",
 )  # fmt: skip
 @setting("--name", required=True, help="Name of this node.")
@@ -77,13 +77,13 @@ def _load_config(ctx: click.Context, param: click.Parameter, value: Path | None)
     "--listen", metavar="ADDRESS",
     help="host:port, [IPv6]:port or unix:/path.  [default: this node's address in --members]",
 )  # fmt: skip
-@setting("--data-dir", type=PathParam(), help="Directory for the data.")
+@setting("--data-dir", type=PathParam(has_variables=True), help="Directory for the data.")
 @setting(
     "--durability", type=click.Choice(["fsync", "memory"], case_sensitive=False), default="fsync",
     show_default=True, help="With memory, nothing is stored on disk.",
 )  # fmt: skip
 @setting(
-    "--secret", type=PathParam(dir_okay=False), metavar="FILE",
+    "--secret", type=PathParam(dir_okay=False, has_variables=True), metavar="FILE",
     help="File with the cluster secret (quorate secret new FILE), the same on each node.",
 )  # fmt: skip
 @setting("--insecure", is_flag=True, help="Accept connections without a secret, even from other hosts.")

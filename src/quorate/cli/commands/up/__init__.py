@@ -35,7 +35,7 @@ __all__ = ["run_cluster", "up"]
     "--nodes", type=click.IntRange(1, len(NODE_NAMES)), help="Number of nodes.  [default: 3, or as in DIR]", metavar="N"
 )
 @click.option(
-    "--dir", "path", type=PathParam(),
+    "--dir", "path", type=PathParam(has_variables=True),
     help=f"Directory for the data, which later runs reuse.  [default: {DEFAULT_DIRECTORY}; temporary with a COMMAND]",
 )  # fmt: skip
 @click.option(
