@@ -159,3 +159,19 @@ def test_edit_keeps_the_parts_that_have_masks_and_hides_their_replacements():
             keep_hidden(from_json(edit | {"guests": guests}), stored)
     with pytest.raises(InvalidArgument, match="--reveal"):
         keep_hidden(from_json(edit), None)
+
+
+@pytest.mark.parametrize(
+    "stored", [b"", b"\xc1", b"\x81\xa1a", b"\x81\xa1\xff\x01", codec.encode(User())[:-3], b"\x91" * 5000 + b"\x01"],
+    ids=lambda stored: stored[:4].hex(),
+)  # fmt: skip
+def test_edit_replaces_a_damaged_value(stored):
+    new = from_json({"name": "ben"})
+    assert keep_hidden(new, stored) == new
+
+
+def test_edit_may_move_text_that_only_looks_like_a_mask():
+    new = from_json({"cards": ["1234", MASK, MASK]})
+    assert keep_hidden(new, from_json({"cards": [MASK]})) == new
+    with pytest.raises(InvalidArgument, match="--reveal"):
+        keep_hidden(new, from_json({"cards": []}))

@@ -25,6 +25,15 @@ def keep_hidden(new: bytes, stored: bytes | None) -> bytes:
 
     Raises InvalidArgument if it is not certain which part a mask stands for.
     """
+    if stored is not None and conceal(stored, shows_names=True) == stored:  # nothing is hidden
+        return new if has_masks(stored) else _without_masks(new)
+    try:
+        return _keep(new, stored)
+    except (msgspec.DecodeError, UnicodeError, RecursionError):  # the stored value is damaged, and is being repaired
+        return _without_masks(new)
+
+
+def _keep(new: bytes, stored: bytes | None) -> bytes:
     if stored is None:
         return _without_masks(new)
     if _is_unchanged(new, stored):
@@ -39,7 +48,7 @@ def keep_hidden(new: bytes, stored: bytes | None) -> bytes:
         if len(items) == len(old_items):
             # An item that differs may have moved here, and must not get the secrets of its predecessor.
             return marks.with_items(
-                old if _is_unchanged(item, old) else keep_hidden(_without_masks(item), old)
+                old if _is_unchanged(item, old) else _keep(_without_masks(item), old)
                 for item, old in zip(items, old_items, strict=True)
             )
     return _without_masks(new)
@@ -48,7 +57,7 @@ def keep_hidden(new: bytes, stored: bytes | None) -> bytes:
 def _keep_field(new: bytes, key: bytes, stored: bytes | None) -> tuple[bytes, bytes]:
     if stored is not None and (marks.is_excluded(key) or marks.is_name_of_secret(key)):
         return key, stored if new == _MASK else _without_masks(new)
-    return key, keep_hidden(new, stored)
+    return key, _keep(new, stored)
 
 
 def _is_unchanged(new: bytes, stored: bytes) -> bool:
