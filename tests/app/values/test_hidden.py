@@ -175,3 +175,11 @@ def test_edit_may_move_text_that_only_looks_like_a_mask():
     assert keep_hidden(new, from_json({"cards": [MASK]})) == new
     with pytest.raises(InvalidArgument, match="--reveal"):
         keep_hidden(new, from_json({"cards": []}))
+
+
+def test_generic_secret_in_a_struct_is_accepted_without_a_warning():
+    class Card(msgspec.Struct):
+        pin: Secret[int]
+
+    codec.check(Card)
+    assert codec.decode(codec.encode(Card(Secret(1234))), Card).pin.get_secret_value() == 1234

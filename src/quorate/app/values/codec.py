@@ -91,7 +91,7 @@ class Codec:
     def check(self, annotation: Any) -> None:
         """Raise TypeError if values of a type cannot be sent."""
         for cls in custom_classes(self.adapt(annotation)):
-            if self._converter(cls) is not None or cls in _DICTS:
+            if self._converter(cls) is not None or cls in _DICTS or models.is_bare_secret(cls):
                 continue
             if not (isinstance(cls, _StandIn) or models.is_pydantic(cls)):
                 raise TypeError(
