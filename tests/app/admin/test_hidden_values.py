@@ -112,3 +112,9 @@ def test_state_that_is_read_and_set_again_keeps_its_hidden_parts(shell, running)
     assert shell.json("state get vault Safe0 a --reveal")["value"] == {"name": "ben", "password": WORD, "note": WORD}
     assert not leaks(shell.run("state get vault Safe0 a").stdout)
     assert "nothing was written" in shell.run("state set vault Safe0 b", before, code=None).stderr
+
+
+def test_call_reveals_on_request(shell, running):
+    user = {"name": VISIBLE, "password": WORD, "note": WORD}
+    assert shell.json(f"call {TARGET} Safe0 a show --reveal")["result"] == user
+    assert shell.json(f"call {TARGET} Safe0 a untyped --reveal")["result"] == {"user": user, "token": WORD}

@@ -25,10 +25,11 @@ __all__ = ["call"]
 @click.argument("component")
 @click.argument("words", metavar="[KEY] METHOD [JSON]...", type=KEY, nargs=-1, required=True)
 @click.option("--idempotency-key", metavar="TEXT", help="Make it safe to repeat the command for an idempotent call.")
+@click.option("--reveal", is_flag=True, help="Print the secrets and excluded fields of the result.")
 @client_options
 def call(
-    target: str, component: str, words: tuple[bytes, ...], idempotency_key: str | None, url: str | None,
-    timeout: float, as_json: bool,
+    target: str, component: str, words: tuple[bytes, ...], idempotency_key: str | None, reveal: bool,
+    url: str | None, timeout: float, as_json: bool,
 ) -> None:  # fmt: skip
     """Call a method, and print its result as JSON.
 
@@ -55,14 +56,15 @@ def call(
     destination, arguments = _parse_destination(definition, key), parse_arguments(method, rest[1:], read_json)
 
     def show(result: Any) -> None:
-        value = to_json(conceal(method.encode_result(result)))
+        data = method.encode_result(result)
+        value = to_json(data if reveal else conceal(data))
         print_value({"result": value} if as_json else value, indent=None if method.is_stream else 2)
 
     async def run() -> None:
         async with aio.connect(url, timeout=timeout) as client, program.connect(client):
             reference = definition.reference(**destination, timeout=timeout, idempotency_key=idempotency_key)
             send = reference.caller.stream if method.is_stream else reference.caller.call
-            outcome = send(reference, method.for_outside(), arguments, {})
+            outcome = send(reference, method if reveal else method.for_outside(), arguments, {})
             if method.is_stream:
                 async for value in outcome:
                     show(value)
