@@ -177,6 +177,22 @@ def test_edit_may_move_text_that_only_looks_like_a_mask():
         keep_hidden(new, from_json({"cards": []}))
 
 
+def test_field_is_hidden_and_stored_if_its_condition_raises():
+    class Fragile(BaseModel):
+        codes: list[int] = Field(exclude_if=lambda codes: codes[0] > 0)
+
+    data = codec.encode(Fragile(codes=[]))
+    assert (to_json(data), show(data)) == ({"codes": []}, {"codes": MASK})
+
+
+def test_value_inside_of_bytes_is_masked_only_in_a_record_that_has_encoded_values():
+    data = codec.encode([codec.encode([codec.encode(User())]), b"\xdb\0\0 is not MessagePack"])
+    assert show(data) == to_json(data)
+    outer, other = codec.decode(from_json(show(data, has_encoded=True)))
+    assert to_json(codec.decode(outer)[0]) == {"name": VISIBLE, "password": MASK, "note": MASK}
+    assert other == b"\xdb\0\0 is not MessagePack"
+
+
 def test_generic_secret_in_a_struct_is_accepted_without_a_warning():
     class Card(msgspec.Struct):
         pin: Secret[int]

@@ -7,6 +7,7 @@ one of a subclass. The codec stores and sends all of them. :func:`mark` notes in
 
 from __future__ import annotations
 
+import contextlib
 import functools
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
@@ -19,7 +20,9 @@ from quorate.app.values.annotations import class_of, fields_of, is_record, membe
 from quorate.app.values.fidelity import SCALARS, item_kinds
 from quorate.mapping import models
 
-__all__ = ["MASK", "UNKNOWN", "conceal", "is_open", "mark", "mark_dump", "marker_for", "needs_concealing"]
+__all__ = [
+    "MASK", "UNKNOWN", "conceal", "conceal_encoded", "is_open", "mark", "mark_dump", "marker_for", "needs_concealing",
+]  # fmt: skip
 
 MASK: Final = "**********"
 UNKNOWN: Final[Any] = object()
@@ -299,7 +302,9 @@ def _mark_pairs(pairs: list[tuple[bytes, bytes]], place: _Place, value: Any, is_
 
 
 def _applies(condition: Callable[[Any], Any] | None, value: Any) -> bool:
-    return condition is None or value is UNKNOWN or bool(condition(value))
+    with contextlib.suppress(Exception):  # the app's condition must not keep a value from being stored
+        return condition is None or value is UNKNOWN or bool(condition(value))
+    return True
 
 
 # Concealing
@@ -315,6 +320,25 @@ def conceal(data: bytes | msgspec.Raw, annotation: Any = Any, *, shows_names: bo
         return _conceal(bytes(data), _place_of(annotation), shows_names, False)
     except (msgspec.DecodeError, UnicodeError, RecursionError):  # damaged, or too deep to find its hidden parts
         return _MASK
+
+
+def conceal_encoded(data: bytes) -> bytes:
+    """Return one of Quorate's records with masks in the encoded values that it has as bytes, at any depth.
+
+    This is not for an app's own state, whose bytes may look like an encoded value by chance.
+    """
+    if not marks.may_have_marks(data):
+        return data
+    if marks.is_array(data):
+        return marks.with_items(map(conceal_encoded, marks.items_of(data)))
+    if marks.is_map(data):
+        return marks.with_pairs([(key, conceal_encoded(item)) for key, item in marks.pairs_of(data)])
+    try:
+        inner = msgspec.msgpack.decode(data, type=bytes)
+        msgspec.msgpack.decode(inner, type=msgspec.Raw)
+    except (msgspec.DecodeError, RecursionError):  # not bytes, or not an encoded value
+        return data
+    return msgspec.msgpack.encode(conceal_encoded(conceal(inner, shows_names=True)))
 
 
 def _conceal(data: bytes, place: _Place | None, shows_names: bool, is_in_secret: bool) -> bytes:

@@ -35,7 +35,7 @@ from quorate.app.core.entropy import random_id
 from quorate.app.values.annotations import NO_DEFAULT, Field, class_of, fields_of, is_record, members
 from quorate.app.values.codec import Codec
 from quorate.app.values.fidelity import item_kinds
-from quorate.app.values.hidden import conceal
+from quorate.app.values.hidden import conceal, conceal_encoded
 from quorate.errors import InvalidArgument
 from quorate.mapping import models
 
@@ -115,9 +115,13 @@ def to_json(data: bytes | msgspec.Raw) -> Any:
         return {"$msgpack": _base64(bytes(data))}
 
 
-def show(data: bytes | msgspec.Raw) -> Any:
-    """Return a stored value for an operator: in the types of JSON, and with a mask for each hidden part."""
-    return to_json(conceal(data, shows_names=True))
+def show(data: bytes | msgspec.Raw, *, has_encoded: bool = False) -> Any:
+    """Return a stored value for an operator: in the types of JSON, and with a mask for each hidden part.
+
+    ``has_encoded`` is for one of Quorate's own records, which have the app's values as bytes.
+    """
+    shown = conceal(data, shows_names=True)
+    return to_json(conceal_encoded(shown) if has_encoded else shown)
 
 
 def _tagged(value: Any) -> Any:
