@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any, Final
 
@@ -46,7 +46,8 @@ class ScheduleStatus:
     """A schedule, as ``get`` and ``list`` return it.
 
     * ``name``, ``when``: as they were passed to ``set``.
-    * ``target``, ``input``: the name of the workflow or task, and its input as plain data.
+    * ``target``, ``input``: the name of the workflow or task, and its input as plain data. That has the real values
+      of secrets, so ``repr()`` leaves it out.
     * ``paused``, ``next_due``: whether it is paused, and otherwise its next due time.
     * ``active``, ``waiting``: the ids of the runs that have started and not ended, and of those that will start.
     * ``history``: the last ten runs that have ended or were skipped, oldest first.
@@ -55,7 +56,7 @@ class ScheduleStatus:
     name: str
     when: Cron | Every
     target: str
-    input: Any
+    input: Any = field(repr=False)
     paused: bool
     next_due: datetime | None
     active: tuple[str, ...]
