@@ -12,7 +12,7 @@ from prometheus_client import CollectorRegistry, generate_latest
 
 import quorate.app as q
 from app.support.apps import hidden_app
-from app.support.apps.hidden_app import app, cases, components, errors, workflows
+from app.support.apps.hidden_app import app, cases, components, errors, schedules, workflows
 from app.support.hidden_values import VISIBLE, WORD, leaks
 from app.support.web import serve
 from console.test_pages import visit
@@ -112,6 +112,35 @@ def test_state_that_is_read_and_set_again_keeps_its_hidden_parts(shell, running)
     assert shell.json("state get vault Safe0 a --reveal")["value"] == {"name": "ben", "password": WORD, "note": WORD}
     assert not leaks(shell.run("state get vault Safe0 a").stdout)
     assert "nothing was written" in shell.run("state set vault Safe0 b", before, code=None).stderr
+
+
+def test_records_of_runs_and_schedules_show_no_hidden_part_as_bytes(url, shell, running):
+    async def start():
+        await schedules.set("nightly", q.Cron("@yearly"), workflows[0], cases[0][1])
+        long_input = hidden_app.User(name=VISIBLE * 2000)  # so that the journal has rows
+        await (run := workflows[0].at("a", timeout=60)).start(long_input)
+        await run.signal(workflows[0].unread, cases[0][1])
+
+    running.call(start())
+    keys = ["schedules nightly", *(f"Trip0 a --map={name}" for name in ("journal", "outputs", "signals"))]
+    commands = [f"state get vault {key}" for key in keys]
+    for command in commands:
+        until(lambda: leaks(shell.run(f"{command} --reveal", code=None).output))  # noqa: B023
+    until(lambda: shell.run("find vault schedules by_name", code=None).exit_code == 0)
+    commands.append("find vault schedules by_name --json")
+    shown = {command: shell.run(command).output for command in commands}
+    with visit(url) as console:
+        for page in "Trip0&key=61", f"schedules&key={b'nightly'.hex()}":
+            shown[page] = console.get(f"/component?app=vault&component={page}").text
+    assert [place for place, text in shown.items() if leaks(text)] == []
+    refusal = shell.run("state set vault schedules nightly", shown[commands[0]], code=None)
+    assert "nothing was written" in refusal.stderr
+
+
+def test_status_of_a_schedule_has_its_input_but_does_not_print_it(running):
+    running.call(schedules.set("nightly", q.Cron("@yearly"), workflows[0], cases[0][1]))
+    status = running.call(schedules.get("nightly"))
+    assert (status.input["password"], leaks(status)) == (WORD, [])
 
 
 def test_call_reveals_on_request(shell, running):

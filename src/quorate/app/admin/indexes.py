@@ -9,7 +9,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from quorate.app.admin.connection import Admin, listed
-from quorate.app.admin.state import Document
+from quorate.app.admin.state import Document, is_own_record
 from quorate.app.indexes.builds import Build, Builds, lacking, read_builds
 from quorate.app.indexes.client import able_workers
 from quorate.app.indexes.queries import describe_progress
@@ -79,7 +79,10 @@ async def find_matches(admin: Admin, search: Search, after: str | None, limit: i
             break
         unread = query.after(page.last)
     return {
-        "matches": [key_fields(hit.key) | {"value": show(hit.value), "schema": hit.schema} for hit in hits[:limit]],
+        "matches": [
+            key_fields(hit.key) | {"value": show(hit.value, has_encoded=is_own_record(hit.value)), "schema": hit.schema}
+            for hit in hits[:limit]
+        ],
         "next": query.after(hits[limit - 1].term + hits[limit - 1].key).to_cursor() if len(hits) > limit else None,
     }
 

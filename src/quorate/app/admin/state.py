@@ -27,7 +27,7 @@ from quorate.app.values.json import key_fields, show, timestamp, to_json
 from quorate.client.keys import prefix_end
 from quorate.errors import InvalidArgument, Rejected, Unreachable, Unsupported
 
-__all__ = ["Document", "Inspector", "Stored", "address_of", "find_address"]
+__all__ = ["Document", "Inspector", "Stored", "address_of", "find_address", "is_own_record"]
 
 T = TypeVar("T")
 Document: TypeAlias = dict[str, Any]
@@ -35,6 +35,9 @@ Document: TypeAlias = dict[str, Any]
 MAPS_MAX: Final = 100
 PAGE_MESSAGES: Final = 500
 MESSAGE_KINDS: Final[Sequence[Listed]] = ("failed", "message")
+_OWN_FIELDS: Final = ({"incarnation", "started"}, {"terms", "record"})
+"""Some fields of a run and of a schedule. Without a worker, nothing else says what kind a component is."""
+_OWN_MAPS: Final = ("journal", "outputs", "signals")
 
 
 class Stored(NamedTuple):
@@ -68,14 +71,25 @@ async def find_address(admin: Admin, component: str, text: bytes | None) -> Addr
     return address_of(admin, component, text)
 
 
+def is_own_record(value: bytes | msgspec.Raw) -> bool:
+    """Return whether the value of a key is a run or a schedule, which have the app's values as bytes."""
+    with contextlib.suppress(msgspec.DecodeError, UnicodeError, RecursionError):
+        names = msgspec.msgpack.decode(value, type=dict[str, msgspec.Raw]).keys()
+        return any(names >= fields for fields in _OWN_FIELDS)
+    return False
+
+
 @final
 class Inspector:
     """Reads the state of an app. Hidden parts of values are masked, unless it ``reveals`` them."""
 
     def __init__(self, admin: Admin, reader: Reader, *, reveals: bool = False) -> None:
-        self._show = to_json if reveals else show
+        self._reveals = reveals
         self.admin: Final = admin
         self._reader = reader
+
+    def _show(self, data: bytes | msgspec.Raw, has_encoded: bool) -> Any:
+        return to_json(data) if self._reveals else show(data, has_encoded=has_encoded)
 
     async def keys(self, component: str, prefix: bytes, after: str | None, limit: int) -> Document:
         """List the keys that have stored state, with their slots and owners."""
@@ -122,7 +136,7 @@ class Inspector:
             start = prefix_end(quoted + b"/")
         return self._describe(address) | {
             "has_value": bool(head.value),
-            "value": self._show(head.value[0]) if head.value else None,
+            "value": self._show(head.value[0], is_own_record(head.value[0])) if head.value else None,
             "schema": head.schema if head.value else None,
             "maps": maps,
         }
@@ -132,7 +146,10 @@ class Inspector:
         folder = _folder(await self.head(address), map)
         start = folder + (prefix if after is None else _decode_cursor(after, str) + "\0").encode()
         entries = await self._reader.scan(address, "item", start, prefix_end(folder + prefix.encode()), limit + 1)
-        items = {entry.name[len(folder) :].decode(): self._show(entry.value or b"") for entry in entries[:limit]}
+        items = {
+            entry.name[len(folder) :].decode(): self._show(entry.value or b"", map in _OWN_MAPS)
+            for entry in entries[:limit]
+        }
         return {"items": items, "next": _encode_cursor(list(items)[-1]) if len(entries) > limit else None}
 
     async def find(self, address: Address, map: str | None, item: str | None) -> Stored:
@@ -174,7 +191,7 @@ class Inspector:
             "state": "set aside" if row.kind == "failed" else "waiting",
             "to": {"component": message.component, **key_fields(message.place.encode() or message.key)},
             "method": message.method,
-            "arguments": self._show(message.arguments),
+            "arguments": self._show(message.arguments, True),  # those between runs have encoded values
             "sent_at": timestamp(message.sent_at),
             "failures": message.failures,
             "error": message.error or None,

@@ -19,6 +19,7 @@ class User(BaseModel):
 
 USER = User()
 app = q.App("vault")
+schedules = app.schedules()
 cases = [(User, USER), (Any, USER), *map(generate, SEEDS)]
 components, workflows, errors = [], [], []
 
@@ -67,6 +68,7 @@ def declare(number, annotation, value):
     @app.workflow(slots=1, name=f"Trip{number}")
     class Trip(q.Workflow[annotation, annotation]):
         arrived = q.Signal(annotation)
+        unread = q.Signal(annotation)
         progress = q.Output(annotation)
 
         async def run(self, input: annotation) -> annotation:
