@@ -182,7 +182,7 @@ class RouteHandler:
 
     async def _start(self, parsed: ParsedRequest, allow: Allow) -> Response:
         run, task, arguments = self._target(parsed), self._operation.task, parsed.call.arguments
-        input = arguments["input"] if task is None else task._input_of(arguments)
+        input = arguments["input"] if task is None else task._input_of(dict(arguments))
         try:
             starting = run.start(input, group=allow.group, priority=allow.priority)
         except InvalidArgument as error:
