@@ -8,6 +8,7 @@ import pydantic
 import pytest
 from pydantic import BaseModel, Field, Secret, SecretStr
 
+import quorate.app as q
 from app.support.hidden_values import VISIBLE, WORD, generate, leaks
 from quorate import InvalidArgument
 from quorate.app.admin.edits import keep_hidden
@@ -199,3 +200,30 @@ def test_generic_secret_in_a_struct_is_accepted_without_a_warning():
 
     codec.check(Card)
     assert codec.decode(codec.encode(Card(Secret(1234))), Card).pin.get_secret_value() == 1234
+
+
+@dataclasses.dataclass
+class Badge:
+    name: str
+    pin: Annotated[str, Field(exclude=True)]
+
+
+@dataclasses.dataclass
+class GuestBadge(Badge):
+    host: str = VISIBLE
+
+
+def test_message_hides_an_excluded_field_of_a_signal_and_of_a_subclass():
+    app = q.App("doors")
+
+    @app.workflow
+    class Visit(q.Workflow[Badge, None]):
+        arrived = q.Signal(Badge)
+
+        async def run(self, badge: Badge) -> None: ...
+
+    methods, shown = Visit.__quorate__.methods, {"name": VISIBLE, "pin": MASK}
+    signal = methods["signal"].encode_message((Visit.arrived, Badge(VISIBLE, WORD)), {})
+    start = methods["start"].encode_message((GuestBadge(VISIBLE, WORD),), {})
+    assert [show(signal)[1], show(start)[0]] == [shown, shown]
+    assert to_json(signal)[1]["pin"] == to_json(start)[0]["pin"] == WORD

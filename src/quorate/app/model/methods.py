@@ -41,7 +41,7 @@ from quorate.app.values.checks import Checks
 from quorate.app.values.codec import Codec
 from quorate.app.values.fidelity import SCALARS, has_untyped_parts, is_equal
 from quorate.app.values.generated import generated_paths, mark_generated
-from quorate.app.values.hidden import conceal, needs_concealing
+from quorate.app.values.hidden import conceal, marker_for, needs_concealing
 from quorate.app.values.shapes import OldDigestTest, Shapes, is_stored_by_name
 from quorate.app.values.signatures import dropped_arguments, signature_of
 from quorate.app.values.tuples import ignoring_removed_fields, without_removed_fields
@@ -329,6 +329,11 @@ class Method(BaseMethod):
         method._decode_result = lambda data: self._decode_result(conceal(data, self.result_type))
         return method
 
+    def mark_arguments(self, type_of: Callable[..., Any]) -> None:
+        """Mark hidden parts by the type that a function returns for the arguments. Their annotations do not say it."""
+        encode, mark_encoded = self._encode_arguments, Checks(self.codec).mark_encoded
+        self._encode_arguments = lambda arguments: mark_encoded(encode(arguments), type_of(*arguments))
+
     def check_types(self) -> None:
         """Warn about each parameter or result that cannot be encoded, or is ambiguous. All codecs must be declared.
 
@@ -381,7 +386,8 @@ class Method(BaseMethod):
             plain = self._encode_plain(arguments) if self._has_notes else data
             if dropped := dropped_arguments(self._names, decoded, plain):
                 self._warn_of_dropped(dropped)
-                return self._add_notes(self.encode(decoded), decoded)
+                data, marker = self.encode(decoded), marker_for(self._arguments_type)
+                return self._add_notes(data if marker is None else marker(data, decoded), decoded)
         return data
 
     def _add_notes(self, data: bytes, arguments: tuple[Any, ...]) -> bytes:

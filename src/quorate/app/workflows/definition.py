@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+from types import GenericAlias
 from typing import Any, Final, TypeVar, get_args, get_origin
 
 from quorate.app.core.durations import Duration, to_seconds
@@ -86,6 +87,8 @@ def define_workflow(
         app, component, Declaration("sharded", slots), name=name, passivate=IDLE_SECONDS, where=where
     )
     definition.key_scopes["signal"] = lambda head, signal, value: scope_of_signal(head, signal.name)
+    pairs = {name: GenericAlias(tuple, (Any, type)) for name, type in signals.items()}
+    definition.methods["signal"].mark_arguments(lambda signal, value: pairs.get(getattr(signal, "name", ""), Any))
     app.extensions.hidden.update((definition.name, method) for method in _INTERNAL)
     cls.__quorate__ = definition
     return definition
