@@ -111,17 +111,23 @@ async def bank():
             yield rig, web
 
 
-@pytest.mark.parametrize("method", ["serve", "look"])
 @in_event_loop
-async def test_link_cannot_change_anything_but_the_site_itself_can(method):
+async def test_link_to_a_read_may_call_as_before():
+    async with bank() as (_, web):
+        assert (await web.get("/Teller/t/look?action=call", headers=LINK)).status_code == 200
+        assert await Account.at("a").balance() != 0
+
+
+@in_event_loop
+async def test_stream_of_a_link_cannot_change_anything_but_that_of_the_site_itself_can():
     async with bank() as (rig, web):
         for action in CHANGES:
-            response = await web.get(f"/Teller/t/{method}?action={action}", headers=LINK)
+            response = await web.get(f"/Teller/t/serve?action={action}", headers=LINK)
             assert problem(response) == (403, "Forbidden"), action
         await rig.settle()
         assert await Account.at("a").balance() == 0
         for action in CHANGES:
-            assert (await web.get(f"/Teller/t/{method}?action={action}")).status_code == 200, action
+            assert (await web.get(f"/Teller/t/serve?action={action}")).status_code == 200, action
 
 
 @in_event_loop

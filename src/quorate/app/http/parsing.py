@@ -65,7 +65,7 @@ class ParsedRequest(NamedTuple):
     wait: int
     after: int | None
     may_only_read: bool
-    """Whether a link or an image on another site has caused it. The browser may have added the user's cookies."""
+    """Whether a link or an image on another site has opened a stream, perhaps with the user's cookies."""
 
 
 def is_text(annotation: Any, schemas: Schemas) -> bool:
@@ -135,7 +135,8 @@ class RequestParser:
         elif operation.action == "output":  # a browser repeats the URL when it resumes, so the header counts first
             last = headers.get("Last-Event-ID")
             after = _number(last or query.get("after", ()), "Last-Event-ID" if last else "after", 2**53 - 1)
-        may_only_read = is_safe and "cross-site" in headers.get("Sec-Fetch-Site", ()) and "Origin" not in headers
+        is_link = is_safe and "cross-site" in headers.get("Sec-Fetch-Site", ()) and "Origin" not in headers
+        may_only_read = is_link and operation.action == "stream"
         return ParsedRequest(call, request, self._idempotency_key(headers), wait, after, may_only_read)
 
     def _key(self, scope: Scope, query: Fields) -> Any:
