@@ -28,7 +28,7 @@ from quorate.app.jobs.schedule import CronRule, IntervalRule, Schedule
 from quorate.app.limits.limit import Limit, Rate
 from quorate.app.model.component import Component
 from quorate.app.model.definition import Declarer, Definition, StateMode
-from quorate.app.model.extensions import Extensions, Middleware
+from quorate.app.model.extensions import Extensions, Middleware, ThreadMiddleware
 from quorate.app.model.index import list_keys
 from quorate.app.model.listing import Listing
 from quorate.app.model.methods import Method, cast
@@ -69,6 +69,7 @@ C = TypeVar("C", bound=type[Component[Any]])
 W = TypeVar("W", bound=type[Workflow[Any, Any]])
 E = TypeVar("E", bound=type[Exception])
 M = TypeVar("M", bound=Middleware)
+H = TypeVar("H", bound=ThreadMiddleware)
 F = TypeVar("F", bound=Callable[..., Any])
 
 
@@ -428,6 +429,24 @@ class App:
         self.extensions.middleware.append(function)
         return function
 
+    def thread_middleware(self, function: H, /) -> H:
+        """Declare ``def function(call, proceed)``, which runs in the thread of each plain method, step, job and task.
+
+        ``function`` receives a :class:`CallInfo`, and returns ``proceed()``. It is the place to check and close the
+        connections that a library keeps for each thread. The first one is the outermost.
+
+        Raises ConfigError if the function is ``async def``, or does not take two arguments.
+        """
+        advice = f"invalid thread middleware {function!r}: expected a plain `def name(call, proceed)`"
+        try:
+            inspect.signature(function).bind(None, None)
+        except TypeError:
+            raise ConfigError(advice) from None
+        if inspect.iscoroutinefunction(function) or inspect.isgeneratorfunction(function):
+            raise ConfigError(f"{advice} that returns proceed()")
+        self.extensions.add_thread_middleware(function)
+        return function
+
     def on(
         self, topic: str
     ) -> Callable[[Callable[P, Coroutine[Any, Any, None]]], Callable[P, Coroutine[Any, Any, None]]]:
@@ -602,6 +621,7 @@ class App:
         ttl: Duration | None = None,
         stop_seconds: Duration = 30.0,
         store: str | StateStore | None = None,
+        threads: int | None = None,
     ) -> Running:
         """Make this process a worker: ``async with app.run("quorate://h1:7400")``.
 
@@ -620,6 +640,7 @@ class App:
         * ``stop_seconds``: how long the worker may take to stop, which includes the hand-over of all slots, and
           the wait for running steps of workflows. Steps that take longer are repeated elsewhere.
         * ``store``: where state lives, such as ``"postgresql://db/shop"``. By default QUORATE_APP_STORE or the cluster.
+        * ``threads``: how many plain functions run at a time in the whole worker. By default 32 of each component.
 
         Raises ConfigError or InvalidArgument for an invalid option. Entering the block raises CallFailed if a lifespan
         fails.
@@ -628,10 +649,13 @@ class App:
         node, labels = node or socket.gethostname(), check_labels(labels)
         if dedicated and not labels:
             raise ConfigError("a dedicated worker without a label would host nothing: add --label, or labels=[...]")
+        if threads is not None and (type(threads) is not int or threads < 1):
+            raise ConfigError(f"invalid threads={threads!r}: expected a whole number of at least 1, or None")
         worker = Worker(name, "", node, zone, weight, labels, version=self.version, dedicated=bool(dedicated))
         ttl = ttl.total_seconds() if isinstance(ttl, timedelta) else ttl
         stop_seconds = stop_seconds.total_seconds() if isinstance(stop_seconds, timedelta) else stop_seconds
-        return Running(self, target, WorkerOptions(worker, listen, advertise, provide, ttl, stop_seconds, store))
+        options = WorkerOptions(worker, listen, advertise, provide, ttl, stop_seconds, store, threads)
+        return Running(self, target, options)
 
     def connect(self, target: Target = None) -> Running:
         """Call components from a process that hosts none: ``async with app.connect("quorate://h1:7400")``.

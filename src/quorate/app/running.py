@@ -10,7 +10,6 @@ import os
 import signal
 import socket
 from collections.abc import Callable, Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack, closing
 from typing import Any, Final, NamedTuple, Protocol, final
 
@@ -50,6 +49,7 @@ from quorate.app.model.context import Runtime
 from quorate.app.model.definition import Declarer, Definition
 from quorate.app.model.extensions import Extensions
 from quorate.app.model.resources import Lifespan, Provided, Resources
+from quorate.app.model.threads import Threads
 from quorate.app.model.topics import Subscription, encode_broadcast
 from quorate.app.placement.certificates import load_encryption, uses_secret
 from quorate.app.placement.finalizer import Finalizer
@@ -115,6 +115,7 @@ class WorkerOptions(NamedTuple):
     ttl: float | None
     stop_seconds: float
     store: str | StateStore | None
+    threads: int | None
 
 
 @final
@@ -158,8 +159,9 @@ class Running:
         async with AsyncExitStack() as stack:
             loop = asyncio.get_running_loop()
             shares = len(self.app.definitions) + 1  # one extra share for subscriptions
-            threads = ThreadPoolExecutor(THREADS * shares, thread_name_prefix=f"{self.app.name}-handler")
-            stack.callback(threads.shutdown, wait=False)
+            count = None if self._options is None else self._options.threads
+            threads = Threads(f"{self.app.name}-handler", count or THREADS * shares, max(count or 0, THREADS))
+            stack.callback(threads.close)
             self.deadlines = Deadlines(loop)
             client = await self._connect(stack)
             self.client = client.namespace(f".quorate/app/{self.app.name}/")

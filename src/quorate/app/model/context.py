@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable, Iterator, Mapping
-from concurrent.futures import Executor
 from dataclasses import dataclass
 from types import MappingProxyType
 from typing import Any, Final
@@ -14,6 +13,7 @@ from quorate.app.core._core import Context, current
 from quorate.app.core.variables import current_headers
 from quorate.app.model.clock import Clock
 from quorate.app.model.extensions import Extensions
+from quorate.app.model.threads import Threads
 from quorate.errors import AccessDenied, InvalidArgument, LimitExceeded
 
 __all__ = ["MAYBE", "READ_ONLY", "Context", "Runtime", "current", "headers", "read_only_refusal"]
@@ -36,7 +36,7 @@ class Runtime:
 
     extensions: Extensions
     loop: asyncio.AbstractEventLoop
-    threads: Executor
+    threads: Threads
     clock: Clock
     reference: Callable[..., Any]
     """Creates the references that ``at()`` returns."""

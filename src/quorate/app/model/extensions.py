@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Awaitable, Callable, Mapping
+from contextvars import ContextVar
 from typing import Any, Final, TypeAlias, final
 
 import msgspec
@@ -14,7 +16,17 @@ from quorate.app.values.codec import Codec
 from quorate.app.values.exceptions import Exceptions
 from quorate.errors import CallFailed, Indeterminate, NotHappened
 
-__all__ = ["CallInfo", "Extensions", "Finish", "Middleware", "Observer", "Outgoing", "Proceed", "outcome_of"]
+__all__ = [
+    "CallInfo",
+    "Extensions",
+    "Finish",
+    "Middleware",
+    "Observer",
+    "Outgoing",
+    "Proceed",
+    "ThreadMiddleware",
+    "outcome_of",
+]
 
 
 class CallInfo(msgspec.Struct, frozen=True):
@@ -34,6 +46,7 @@ class CallInfo(msgspec.Struct, frozen=True):
 
 Proceed: TypeAlias = Callable[[], Awaitable[Any]]
 Middleware: TypeAlias = Callable[[CallInfo, Proceed], Awaitable[Any]]
+ThreadMiddleware: TypeAlias = Callable[[CallInfo, Callable[[], Any]], Any]
 Finish: TypeAlias = Callable[[BaseException | None], None]
 """Called once when an observed operation ends, with its error. It may run in a different context than the start did."""
 Outgoing: TypeAlias = tuple[Callable[[], None], Finish]
@@ -77,6 +90,16 @@ class Observer:
         """Record that a reminder, message or job is handled this long after it was due."""
 
 
+_current_call: Final[ContextVar[CallInfo]] = ContextVar("quorate.call")
+
+
+class _CallRecorder(Observer):
+    """Keeps the description of each invocation for the middleware of its threads."""
+
+    def invoke(self, call: CallInfo) -> None:
+        _current_call.set(call)
+
+
 @final
 class Extensions(BaseExtensions):
     """The extensions of one app."""
@@ -86,6 +109,7 @@ class Extensions(BaseExtensions):
         self.codec: Final = Codec()
         self.checks: Final = Checks(self.codec)
         self.exceptions: Final = Exceptions(self.codec)
+        self._thread_middleware: Final[list[ThreadMiddleware]] = []
         self.injectors: Final[list[Observer]] = []
         """The observers that add headers. Without one, outgoing calls need no extra work."""
 
@@ -93,6 +117,18 @@ class Extensions(BaseExtensions):
         """Add an observer, or replace the one of the same class."""
         self.observers[:] = [*(other for other in self.observers if type(other) is not type(observer)), observer]
         self.injectors[:] = [other for other in self.observers if type(other).inject is not Observer.inject]
+
+    def add_thread_middleware(self, middleware: ThreadMiddleware) -> None:
+        """Add middleware for plain functions, inside of all that was added before."""
+        self._thread_middleware.append(middleware)
+        self.add_observer(_CallRecorder())
+
+    def in_thread_middleware(self, function: Callable[[], Any], component: str, name: str) -> Callable[[], Any]:
+        """Return a function inside all thread middleware. The names serve if a hook calls it, which nobody observes."""
+        for middleware in reversed(self._thread_middleware):
+            call = _current_call.get(None) or CallInfo("call", component, None, name, {})
+            function = functools.partial(middleware, call, function)
+        return function
 
     def count(self, event: str, component: str) -> None:
         """See :class:`Observer`."""

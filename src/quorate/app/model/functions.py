@@ -7,17 +7,24 @@ import contextvars
 import functools
 import inspect
 from collections.abc import Awaitable, Callable, Coroutine
+from concurrent import futures
 from datetime import datetime, timezone
 from types import AsyncGeneratorType, GeneratorType
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 
+from quorate.app.core._core import StepContext
 from quorate.app.core.variables import current
 from quorate.app.model.clock import outside_clock
+from quorate.app.model.context import Context
+from quorate.app.model.threads import current_place
 from quorate.errors import ConfigError
 
 __all__ = ["call_function", "now", "resolve", "wait"]
 
 T = TypeVar("T")
+
+KEEP_PLACE_SECONDS: Final = 0.02
+"""A thread keeps its place during a short wait for Quorate, such as a read of its state."""
 
 
 async def call_function(function: Callable[..., Any], /, *arguments: Any, **named: Any) -> Any:
@@ -44,21 +51,47 @@ def _is_unfinished(cls: type) -> bool:
 async def _run_in_thread(function: Callable[[], Any]) -> Any:
     """Run a function in the app's threads. If it has started, a cancellation takes effect only when it has ended."""
     context = current.get()
-    if context is None:  # a unit test calls the method
+    if context is None or context.runtime.loop is not asyncio.get_running_loop():  # as when a unit test calls a method
         return await asyncio.to_thread(function)
-    loop, ended = asyncio.get_running_loop(), asyncio.Event()
-    future = context.runtime.threads.submit(contextvars.copy_context().run, function)
-    future.add_done_callback(lambda _: loop.is_closed() or loop.call_soon_threadsafe(ended.set))
+    threads, component = context.runtime.threads, _component_of(context)
+    function = context.runtime.extensions.in_thread_middleware(function, component, context.name)
+    place = current_place.get()
+    if place is None or place.is_used or place.state != "held":
+        place = await threads.acquire(component)
+    place.is_used = True
+    outcome: futures.Future[Any] = futures.Future()
+    variables, ended = contextvars.copy_context(), asyncio.Event()
+
+    def run() -> None:
+        place.has_begun = True
+        current_place.set(place)
+        if outcome.set_running_or_notify_cancel():
+            try:
+                outcome.set_result(function())
+            except BaseException as error:
+                outcome.set_exception(error)
+
     cancellation = None
-    while not ended.is_set():
-        try:
-            await ended.wait()
-        except asyncio.CancelledError as error:  # noqa: PERF203
-            cancellation = cancellation or error  # AnyIO recognizes its own by the message
-            future.cancel()
+    try:
+        threads.start(functools.partial(variables.run, run), ended.set)
+        while not ended.is_set():
+            try:
+                await ended.wait()
+            except asyncio.CancelledError as error:  # noqa: PERF203
+                cancellation = cancellation or error  # AnyIO recognizes its own by the message
+                outcome.cancel()
+    finally:
+        threads.release(place)
     if cancellation is not None:
         raise cancellation
-    return future.result()
+    return outcome.result()
+
+
+def _component_of(context: Context) -> str:
+    """Return the component whose code runs in a context. Jobs and subscriptions count as one."""
+    if isinstance(context, StepContext):
+        return str(context.program.name)
+    return context.chain[-1].partition(" ")[0] if context.chain else "jobs"
 
 
 def now() -> datetime:
@@ -78,4 +111,9 @@ def wait(call: Coroutine[Any, Any, T], /) -> T:
         raise ConfigError(
             "wait() is for plain `def` methods and jobs: use `await` in `async def`, and app.connect_sync() elsewhere"
         )
-    return asyncio.run_coroutine_threadsafe(call, context.runtime.loop).result()
+    runtime, place = context.runtime, current_place.get()
+    future = asyncio.run_coroutine_threadsafe(call, runtime.loop)
+    if place is not None and not futures.wait([future], KEEP_PLACE_SECONDS).done:
+        runtime.loop.call_soon_threadsafe(runtime.threads.lend, place)  # what it waits for may need a thread
+        future.add_done_callback(lambda _: runtime.loop.call_soon_threadsafe(runtime.threads.take_back, place))
+    return future.result()

@@ -8,7 +8,7 @@ from collections.abc import Callable, Container, Coroutine, Mapping, Sequence
 from typing import Any, Final, Protocol
 
 from quorate.app.calling.caller import Caller
-from quorate.app.core._core import THREADS, new_message_id, start_eagerly
+from quorate.app.core._core import new_message_id, start_eagerly
 from quorate.app.core.records.failures import RecentCalls
 from quorate.app.core.records.runs import AttemptToken, RunRecord
 from quorate.app.delivery.dispatcher import Dispatcher
@@ -18,6 +18,7 @@ from quorate.app.limits.client import LimitClients
 from quorate.app.model.clock import Clock
 from quorate.app.model.definition import Definition
 from quorate.app.model.resources import Resources
+from quorate.app.model.threads import StepThreads
 from quorate.app.placement.table import RUNS_FORMAT
 from quorate.app.placement.watcher import TableWatcher
 from quorate.app.runtime.host import Host
@@ -97,7 +98,7 @@ class Engine:
         self.waits_for_attempts = True
         """Whether a stopping worker waits for its attempts. A test may clear it."""
         self.parking: Final = Parking(host, dispatcher, limit_clients)
-        self.threads: Final = {program: asyncio.Semaphore(THREADS) for program in programs}
+        self.threads: Final = {program: StepThreads(self.runtime.threads, program.name) for program in programs}
         self.step_failures = {program: Failures() for program in programs}
         self.run_failures = {program: Failures() for program in programs}
         self.definitions: Final = host.definitions

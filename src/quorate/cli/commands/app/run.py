@@ -31,6 +31,10 @@ __all__ = ["run"]
     "--workers", type=click.IntRange(1, 1000), default=1, show_default=True, metavar="N",
     help="Number of processes. Processes that exit are restarted.",
 )  # fmt: skip
+@click.option(
+    "--threads", type=click.IntRange(1), metavar="N",
+    help="How many plain functions each worker runs at a time.  [default: 32 of each component]",
+)  # fmt: skip
 @click.option("--reload", is_flag=True, help="Restart when a Python file under this directory changes.")
 @click.option(
     "--name",
@@ -71,6 +75,7 @@ def run(
     target: str,
     url: str | None,
     workers: int,
+    threads: int | None,
     reload: bool,
     name: str,
     listen: str | None,
@@ -109,7 +114,7 @@ def run(
     stop_seconds = to_seconds(stop_seconds, "--stop-seconds")
     settings = WorkerSettings(
         target, url or local_url(), name, listen, advertise, zone, labels, http, log_level, log_format, stop_seconds,
-        dedicated,
+        dedicated, threads,
     )  # fmt: skip
     if settings.url is None:
         from quorate.cli.commands.up import run_cluster

@@ -1,0 +1,228 @@
+"""The threads of one worker: which plain function may start, and in which thread.
+
+A function needs a *place*. Components take turns for places, and none is given while threads that compute in Python
+keep the event loop waiting for the GIL. Only the event loop changes this state.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+import queue
+import sys
+import threading
+import time
+from collections import Counter, deque
+from collections.abc import Callable
+from contextvars import ContextVar
+from typing import Any, Final, Literal, final
+
+__all__ = ["Place", "StepThreads", "Threads", "current_place"]
+
+IDLE_SECONDS: Final = 10.0
+"""A thread without work ends after this long, and with it the connections that libraries keep for each thread."""
+UNTESTED_MAX: Final = 4
+"""How many functions may start before the event loop measures what they cost it."""
+WAIT_INTERVALS_MAX: Final = 1.6
+"""How long the loop may wait for the GIL on average, in switch intervals. Each computing thread adds about one."""
+LAPSE_SECONDS: Final = 1.0
+"""An attempt loses a place that it has not used after this long, because it may wait for code that needs one."""
+RESERVED_SECONDS: Final = 0.1
+"""A place whose function has not begun after this long no longer holds up the next measurement."""
+
+
+@final
+class Place:
+    """The right to run one function: "queued", then "held" ("lent" while it waits for Quorate), then "free"."""
+
+    def __init__(self, component: str, granted: asyncio.Future[None]) -> None:
+        self.component: Final = component
+        self.granted: Final = granted
+        self.state: Literal["queued", "held", "lent", "free"] = "queued"
+        self.granted_at = math.inf
+        self.is_used = False
+        self.has_begun = False
+        """Set by the thread."""
+
+
+current_place: Final[ContextVar[Place | None]] = ContextVar("quorate.place", default=None)
+"""The place of the running function, or the one that an attempt has reserved for its step."""
+
+
+@final
+class Threads:
+    """Runs at most ``count`` plain functions at a time. ``name`` is that of its threads."""
+
+    def __init__(self, name: str, count: int, component_max: int) -> None:
+        self.count: Final = count
+        self.component_max: Final = component_max
+        """How many functions of one component may have begun, including those that wait for Quorate."""
+        self._name = name
+        self._loop = asyncio.get_running_loop()
+        self._queues: dict[str, deque[Place]] = {}
+        """By component, in the order of their turns. Lines and attempts bound their length."""
+        self._held = Counter[str]()
+        self._untested: set[Place] = set()
+        self._allowance = UNTESTED_MAX
+        self._gil_seconds = 0.0
+        """The moving average of the loop's wait for the GIL."""
+        self._measure_at = 0.0
+        self._timer: asyncio.TimerHandle | None = None
+        self._idle: dict[queue.SimpleQueue[Any], None] = {}
+        """The inboxes of the idle threads. A thread may remove its own, and the side that removes an inbox owns it."""
+        self._is_closed = False
+
+    def close(self) -> None:
+        """End the idle threads now, and the others when their functions return."""
+        self._is_closed = True
+        while self._wake_idle(None):
+            pass
+
+    # Places
+
+    async def acquire(self, component: str) -> Place:
+        """Wait for the turn of a component, and return a place. The caller must release it."""
+        place = Place(component, self._loop.create_future())
+        self._queues.setdefault(component, deque()).append(place)
+        self._grant()
+        try:
+            await place.granted
+        except asyncio.CancelledError:
+            self.release(place)
+            raise
+        return place
+
+    def release(self, place: Place) -> None:
+        """Give a place to the next function. Repeating this does nothing."""
+        self.lend(place)
+        place.state = "free"
+
+    def take_back(self, place: Place) -> None:
+        """Count a thread again. It does not wait for a turn, because it may hold a lock that the others need."""
+        if place.state == "lent":
+            place.state = "held"
+            self._held[place.component] += 1
+
+    def lend(self, place: Place) -> None:
+        """Stop counting a thread."""
+        if place.state == "held":
+            place.state = "lent"
+            self._held[place.component] -= 1
+            self._untested.discard(place)
+            if not self._held[place.component]:
+                del self._held[place.component]
+            self._grant()
+
+    def _grant(self) -> None:
+        while self._queues and self._held.total() < self.count:
+            # A component without a thread always gets one, so that the work of others cannot silence it.
+            component = next(iter(self._queues))
+            if component in self._held and not self._has_room():
+                if (idle := next((name for name in self._queues if name not in self._held), None)) is None:
+                    self._grant_later()
+                    return
+                component = idle
+            places = self._queues.pop(component)
+            place = places.popleft()
+            if places:
+                self._queues[component] = places
+            if not place.granted.cancelled():
+                place.state, place.granted_at = "held", time.monotonic()
+                self._held[component] += 1
+                self._untested.add(place)
+                place.granted.set_result(None)
+
+    def _grant_later(self) -> None:
+        def grant() -> None:
+            self._timer = None
+            self._grant()
+
+        if self._timer is None:
+            self._timer = self._loop.call_later(max(self._measure_at - time.monotonic(), 0.001), grant)
+
+    def _has_room(self) -> bool:
+        """Return whether the event loop can bear another thread."""
+        if len(self._untested) >= self._allowance and (now := time.monotonic()) >= self._measure_at:
+            tested = {place for place in self._untested if place.has_begun or now > place.granted_at + RESERVED_SECONDS}
+            if tested or not self._untested:
+                self._untested -= tested
+                self._measure()
+        return len(self._untested) < self._allowance
+
+    def _measure(self) -> None:
+        """Give the GIL away, and set the allowance by how long it takes to get it back."""
+        began, used, interval = time.monotonic(), time.process_time(), sys.getswitchinterval()
+        time.sleep(1e-5)
+        # On a busy machine the loop also waits for a processor, but then this process uses none.
+        seconds = min(time.monotonic() - began, 8 * (time.process_time() - used))
+        self._gil_seconds += (min(seconds, 8 * interval) - self._gil_seconds) / 4
+        if self._gil_seconds > WAIT_INTERVALS_MAX * interval:
+            self._allowance, self._measure_at = 0, time.monotonic() + min(4 * seconds, 1.0)
+        else:
+            self._allowance = UNTESTED_MAX if seconds < interval else 1
+
+    # Threads
+
+    def start(self, function: Callable[[], None], on_end: Callable[[], object]) -> None:
+        """Call a function that does not raise in a thread, and then ``on_end`` in the event loop."""
+        if not self._wake_idle((function, on_end)):
+            inbox: queue.SimpleQueue[Any] = queue.SimpleQueue()
+            inbox.put((function, on_end))
+            threading.Thread(target=self._work, args=[inbox], name=self._name).start()
+
+    def _wake_idle(self, work: object) -> bool:
+        try:
+            inbox, _ = self._idle.popitem()  # the one that has worked last, so that the others can end
+        except KeyError:
+            return False
+        inbox.put(work)
+        return True
+
+    def _work(self, inbox: queue.SimpleQueue[Any]) -> None:
+        while work := self._next_work(inbox):
+            work[0]()
+            self._idle[inbox] = None  # before the loop hears of the end, or it would start another thread
+            with contextlib.suppress(RuntimeError):  # the loop is closed
+                self._loop.call_soon_threadsafe(work[1])
+            del work  # an idle thread keeps no arguments alive
+
+    def _next_work(self, inbox: queue.SimpleQueue[Any]) -> Any:
+        try:
+            return inbox.get(timeout=0 if self._is_closed else IDLE_SECONDS)
+        except queue.Empty:
+            has_left = self._idle.pop(inbox, False) is None
+            return None if has_left else inbox.get()
+
+
+@final
+class StepThreads:
+    """The share of one workflow. An attempt reserves its place, so that the wait does not count toward its timeout."""
+
+    def __init__(self, threads: Threads, workflow: str) -> None:
+        self._threads = threads
+        self._workflow = workflow
+        self._attempts = asyncio.Semaphore(threads.component_max)
+        self._timers: dict[Place, asyncio.TimerHandle] = {}
+
+    async def acquire(self) -> None:
+        """Wait for a place, and make it that of the current task."""
+        await self._attempts.acquire()
+        try:
+            place = await self._threads.acquire(self._workflow)
+        except asyncio.CancelledError:
+            self._attempts.release()
+            raise
+        current_place.set(place)
+        self._timers[place] = asyncio.get_running_loop().call_later(LAPSE_SECONDS, self._lapse, place)
+
+    def _lapse(self, place: Place) -> None:
+        if not place.is_used:
+            self._threads.release(place)
+
+    def release(self) -> None:
+        """End the attempt of the current task."""
+        self._attempts.release()
+        if (place := current_place.get()) in self._timers:  # the garbage collector may close it in another context
+            self._timers.pop(place).cancel()
+            self._threads.release(place)
