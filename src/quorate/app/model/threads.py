@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import math
 import queue
 import sys
@@ -52,13 +53,13 @@ current_place: Final[ContextVar[Place | None]] = ContextVar("quorate.place", def
 
 @final
 class Threads:
-    """Runs at most ``count`` plain functions at a time. ``name`` is that of its threads."""
+    """Runs at most ``count`` plain functions at a time. ``name`` begins the names of its threads."""
 
     def __init__(self, name: str, count: int, component_max: int) -> None:
         self.count: Final = count
         self.component_max: Final = component_max
         """How many functions of one component may have begun, including those that wait for Quorate."""
-        self._name = name
+        self._names = (f"{name}_{number}" for number in itertools.count())
         self._loop = asyncio.get_running_loop()
         self._queues: dict[str, deque[Place]] = {}
         """By component, in the order of their turns. Lines and attempts bound their length."""
@@ -169,7 +170,7 @@ class Threads:
         if not self._wake_idle((function, on_end)):
             inbox: queue.SimpleQueue[Any] = queue.SimpleQueue()
             inbox.put((function, on_end))
-            threading.Thread(target=self._work, args=[inbox], name=self._name).start()
+            threading.Thread(target=self._work, args=[inbox], name=next(self._names)).start()
 
     def _wake_idle(self, work: object) -> bool:
         try:
