@@ -38,6 +38,7 @@ from quorate.app.values.annotations import NO_DEFAULT, Field
 from quorate.app.values.codec import Codec
 from quorate.app.workflows.handle import WorkflowHandle, start_message, start_options
 from quorate.app.workflows.journal.records import WorkflowStatus, name_step
+from quorate.app.workflows.processes import run_in_process
 from quorate.app.workflows.replay.replay import RunContext
 from quorate.app.workflows.workflow import Workflow
 from quorate.errors import ConfigError, InvalidArgument, Unreachable
@@ -74,7 +75,7 @@ class Task(Generic[P, R]):
 
     def __init__(
         self, function: Callable[..., Any], name: str | None, codec: Codec, step: Callable[[Any], Any],
-        has_connection: bool,
+        has_connection: bool, in_process: bool = False,
     ) -> None:  # fmt: skip
         code = inspect.unwrap(function)
         if not inspect.isfunction(code) or inspect.isasyncgenfunction(code) or inspect.isgeneratorfunction(code):
@@ -88,7 +89,17 @@ class Task(Generic[P, R]):
             raise ConfigError(f"the task {name} takes self, but no worker has that instance: write a plain function")
         if has_connection and not parameters:
             raise ConfigError(f"the task {name} has transaction=, so its first parameter must take the connection")
+        if in_process and (has_connection or self._resources):
+            raise ConfigError(
+                f"the task {name} has process=True, so it can take neither a resource nor transaction=: open what it "
+                "needs inside the function"
+            )
+        self._in_process: Final = in_process
+        self._codec: Final = codec
         unsent = [parameters[0].name, *self._resources] if has_connection else self._resources
+        self._by_position: Final = [
+            one.name for one in parameters if one.kind is one.POSITIONAL_ONLY and one.name not in unsent
+        ]
         self.method: Final = Method(name, "start", call(without_parameters(function, unsent)), codec)
         """The parameters that callers pass."""
         fields = [_field(parameter, codec) for parameter in self.method.parameters]
@@ -99,9 +110,7 @@ class Task(Generic[P, R]):
     def _create_workflow(
         self, name: str, codec: Codec, step: Callable[[Any], Any], has_connection: bool
     ) -> type[Workflow[Any, R]]:
-        function, input_type, names = self.function, self._input_type, [one.name for one in self.method.parameters]
-        parameters = inspect.signature(function).parameters
-        by_position = [one for one in names if parameters[one].kind is inspect.Parameter.POSITIONAL_ONLY]
+        task, function, input_type = self, self.function, self._input_type
 
         # The step has no arguments, so a journal fits every later signature that can read the input.
         async def run(self: Any, input: Any) -> Any:
@@ -109,20 +118,27 @@ class Task(Generic[P, R]):
             return await self.perform()
 
         def perform(self: Any, *connection: Any) -> Any:
-            named = msgspec.structs.asdict(codec.decode(self.input, input_type))
-            return function(*connection, *map(named.pop, by_position), **named, **self.resources)
+            return task._apply(self.input, connection, self.resources)
 
         async def perform_async(self: Any, *connection: Any) -> Any:
             return await resolve(perform(self, *connection))
 
+        async def perform_in_process(self: Any) -> Any:
+            return await run_in_process(task, self.input)
+
         is_async = inspect.iscoroutinefunction(inspect.unwrap(function, stop=inspect.iscoroutinefunction))
-        member: Any = perform_async if is_async else perform
+        member: Any = perform_in_process if self._in_process else perform_async if is_async else perform
         example = (lambda self, connection: None) if has_connection else (lambda self: None)
         member.__signature__ = inspect.signature(example)
         member.__name__, member.__annotations__ = name, {"return": self.method.result_type}
         members = {"run": run, "perform": step(member), "__quorate_task__": self, "__doc__": function.__doc__}
         base = Workflow[input_type, self.method.result_type]  # type: ignore[name-defined, valid-type]
         return types.new_class(name, (base,), exec_body=lambda body: body.update(members, __module__=__name__))
+
+    def _apply(self, input: bytes, connection: tuple[Any, ...], resources: dict[str, Any]) -> Any:
+        """Call the function with an encoded input."""
+        named = msgspec.structs.asdict(self._codec.decode(input, self._input_type))
+        return self.function(*connection, *map(named.pop, self._by_position), **named, **resources)
 
     def __call__(self, *arguments: Any, **named: Any) -> Any:
         """Call the function."""
@@ -321,6 +337,7 @@ class TaskOptions(TypedDict, total=False):
     retention: Duration
     slots: int
     where: Sequence[str]
+    process: bool
     retry: Retry
     timeout: Duration
     concurrency: int | None

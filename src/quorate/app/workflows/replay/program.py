@@ -124,6 +124,7 @@ class Program:
             name = self.name if self.task else self._policies.get(policy, policy.function.__qualname__)
             method = self.methods[policy.function] = Method(self.name, name, policy.function, self.extensions.codec)
             method.uses_thread |= policy.transaction is not None and not policy.transaction.is_async
+            method.uses_thread |= bool(self.task and self.task._in_process)  # an attempt waits for a child in that way
         return method
 
     def check_types(self) -> None:

@@ -1,0 +1,278 @@
+"""``@app.task(process=True)``: both sides of an attempt that runs in a child process. Pebble keeps the pool.
+
+A child imports the module of the task. Only bytes of the app's codec and plain values pass between the two sides, so
+nothing of the user's has to be picklable. Log records take a socket of their own, so that they survive a crash.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import importlib
+import inspect
+import logging
+import logging.handlers
+import multiprocessing
+import os
+import signal
+import socket
+import sys
+import threading
+import traceback
+from collections.abc import Callable, Sequence
+from concurrent.futures import BrokenExecutor
+from contextvars import ContextVar
+from typing import Any, Final, Literal, NamedTuple, NoReturn, final
+
+import msgspec
+
+from quorate._system import die_with_parent
+from quorate.app.core._core import StepContext
+from quorate.app.core.records.failures import ENCODING_ERRORS
+from quorate.app.core.variables import current, current_headers
+from quorate.app.model.clock import Clock
+from quorate.app.model.context import Runtime
+from quorate.app.model.extensions import CallInfo
+from quorate.app.model.functions import resolve
+from quorate.app.model.retry import GiveUp, RetryAfter
+from quorate.errors import CallFailed, ConfigError
+
+__all__ = ["Processes", "run_in_process"]
+
+FIELD_MAX: Final = 16_000
+"""The most characters of a log message that a child passes on."""
+RECORD_BYTES_MAX: Final = 100_000
+
+_reserved: Final[ContextVar[Processes]] = ContextVar("quorate.processes")
+
+
+class ProcessDied(Exception):
+    """The child process has ended during an attempt."""
+
+
+class _Request(NamedTuple):
+    module: str
+    attribute: str
+    input: bytes
+    run_id: str
+    step: tuple[Any, ...]
+    attempt: int
+    headers: dict[str, str]
+
+
+class _Outcome(NamedTuple):
+    kind: Literal["result", "mistake", "retry_after", "give_up", "error"]
+    value: Any
+    """In that order: the encoded result, a reason, seconds, a reason, or the encoded error if it is declared."""
+    type: str = ""
+    text: str = ""
+    traceback: str = ""
+
+
+# The worker's side
+
+
+@final
+class Processes:
+    """The children of one worker, which start with the first attempt. Raises ConfigError if they could not run."""
+
+    def __init__(self, tasks: Sequence[Any], count: int | None) -> None:
+        try:
+            self._pebble = importlib.import_module("pebble")
+        except ImportError:
+            raise ConfigError(
+                f"the task {tasks[0].method.component} has process=True, which needs Pebble: pip install "
+                "'quorate[processes]'"
+            ) from None
+        for task in tasks:
+            if getattr(sys.modules.get(task.__module__), task.__qualname__, None) is not task:
+                raise ConfigError(
+                    f"a child process cannot import the task {task.method.component} as {task.__module__}."
+                    f"{task.__qualname__}: write @app.task(process=True) above a `def` at the top level of a module"
+                )
+        self._modules = sorted({task.__module__ for task in tasks})
+        self._count = count or _count_cores()
+        self._free = asyncio.Semaphore(self._count)
+        self._pool: Any = None
+        self._records, self._children_records = socket.socketpair(socket.AF_UNIX, socket.SOCK_DGRAM)
+        self._records.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 2 * RECORD_BYTES_MAX)
+        self._children_records.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 2 * RECORD_BYTES_MAX)
+        self._records.setblocking(False)
+        asyncio.get_running_loop().add_reader(self._records, self._log_record)
+
+    async def close(self) -> None:
+        """Kill the children."""
+        if self._pool is not None:
+            await asyncio.to_thread(_stop_pool, self._pool)
+        while self._log_record():
+            pass
+        asyncio.get_running_loop().remove_reader(self._records)
+        self._records.close()
+        self._children_records.close()
+
+    async def acquire(self) -> None:
+        """Wait until a child is free and has imported the program, which does not count toward the task's timeout."""
+        await self._free.acquire()
+        _reserved.set(self)
+        try:
+            with contextlib.suppress(ProcessDied, OSError):  # the attempt tries again, and reports it
+                await self.call(os.getpid)
+        except asyncio.CancelledError:
+            self.release()
+            raise
+
+    def release(self) -> None:
+        """End the attempt of the current task."""
+        self._free.release()
+
+    async def call(self, function: Callable[..., Any], *arguments: Any) -> Any:
+        """Call a function in a child. A cancellation kills the child. Raises ProcessDied."""
+        if self._pool is None:
+            levels = {logger.name: logger.level for logger in _loggers()}
+            setup = (os.getpid(), self._modules, self._children_records, levels)
+            context = multiprocessing.get_context("spawn")  # a fork would inherit the locks of the native threads
+            self._pool = self._pebble.ProcessPool(self._count, initializer=_prepare, initargs=setup, context=context)
+        pool = self._pool
+        try:
+            return await asyncio.wrap_future(pool.schedule(function, arguments))
+        except self._pebble.ProcessExpired as error:
+            raise ProcessDied(_describe_exit(error.exitcode)) from None
+        except (BrokenExecutor, RuntimeError) as error:  # Pebble gives a pool up if a child dies while all are idle
+            if self._pool is pool:
+                self._pool = None
+                await asyncio.to_thread(_stop_pool, pool)
+            raise ProcessDied(
+                f"the child processes have failed ({error}); if they cannot start, see the worker's standard error, "
+                'and let a script start its worker under `if __name__ == "__main__":`'
+            ) from None
+
+    def _log_record(self) -> bool:
+        """Pass a record of a child to the handlers of this process. Return whether there was one."""
+        try:
+            record = logging.makeLogRecord(msgspec.msgpack.decode(self._records.recv(RECORD_BYTES_MAX)))
+        except BlockingIOError:
+            return False
+        logging.getLogger(record.name).handle(record)
+        return True
+
+
+async def run_in_process(task: Any, input: bytes) -> Any:
+    """Make the current attempt at a task in a child, and return or raise what its function did."""
+    context: Any = current.get()
+    headers = dict(current_headers.get() or {})
+    request = _Request(
+        task.__module__, task.__qualname__, input, context.run_id, context.step, context.attempt, headers
+    )
+    outcome: _Outcome = await _reserved.get().call(_attempt, request)
+    if outcome.kind == "result":
+        return task.method.decode_result(outcome.value)
+    if outcome.kind == "mistake":
+        context.mistake = (outcome.value, "")
+        return None
+    if outcome.kind != "error":
+        raise (RetryAfter if outcome.kind == "retry_after" else GiveUp)(outcome.value)
+    failure = CallFailed(outcome.text, type=outcome.type, text=outcome.text)
+    failure._declared = outcome.value
+    error = context.runtime.extensions.exceptions.restore(failure) or type(outcome.type, (Exception,), {})(outcome.text)
+    raise error from Exception(f"in the child process:\n{outcome.traceback}")
+
+
+def _count_cores() -> int:
+    return len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+
+
+def _stop_pool(pool: Any) -> None:
+    pool.stop()
+    pool.join()
+
+
+def _describe_exit(code: int) -> str:
+    if code >= 0:
+        return f"the child process exited with the code {code}"
+    advice = "; check whether it ran out of memory" if code == -signal.SIGKILL else ""
+    return f"the child process was ended by signal {-code} ({signal.strsignal(-code)}){advice}"
+
+
+def _loggers() -> list[logging.Logger]:
+    named = list(logging.root.manager.loggerDict.values())
+    return [logging.root, *(logger for logger in named if isinstance(logger, logging.Logger))]
+
+
+# The child's side
+
+
+class _RecordSender(logging.handlers.QueueHandler):
+    """Sends each record as one datagram, so that a child that is killed leaves no half of one."""
+
+    queue: Any
+
+    def enqueue(self, record: logging.LogRecord) -> None:
+        fields = vars(record) | {"msg": record.msg[:FIELD_MAX].encode(errors="replace").decode(), "message": None}
+        data = msgspec.msgpack.encode(fields, enc_hook=repr)
+        if len(data) > RECORD_BYTES_MAX:
+            raise ValueError(f"a log record has {len(data):,} bytes: pass less as extra=")  # logging prints this
+        self.queue.send(data)
+
+
+def _prepare(worker: int, modules: list[str], records: Any, levels: dict[str, int]) -> None:
+    die_with_parent(worker)
+    threading.Thread(target=_exit_with_worker, daemon=True).start()  # for other systems than Linux
+    for module in modules:
+        with contextlib.suppress(Exception):  # the attempt imports it again, and reports the error
+            importlib.import_module(module)
+    signal.signal(signal.SIGTERM, signal.SIG_DFL)  # Pebble's handler would wait for compiled code
+    for name, level in levels.items():
+        logging.getLogger(name).setLevel(level)
+    for logger in _loggers():  # the worker has the same handlers
+        logger.handlers, logger.propagate = [], True
+    logging.root.addHandler(_RecordSender(records))
+
+
+def _exit_with_worker() -> None:
+    if (worker := multiprocessing.parent_process()) is not None:
+        worker.join()
+        os._exit(1)
+
+
+def _refuse_call(*_: object) -> NoReturn:
+    raise ConfigError("a task with process=True cannot make calls: return a value, and let a workflow make them")
+
+
+def _attempt(request: _Request) -> _Outcome:
+    try:
+        task = getattr(importlib.import_module(request.module), request.attribute)
+    except Exception as error:
+        return _Outcome("error", b"", type(error).__name__, str(error), traceback.format_exc())
+    program, name = task.workflow.__quorate__.cls.__quorate_program__, task.method.component
+    extensions, context = program.extensions, StepContext(name)
+    absent: Any = None
+    context.runtime = Runtime(extensions, absent, absent, Clock(), _refuse_call, _refuse_call)
+    context.program, context.run_id, context.step, context.attempt = (
+        program,
+        request.run_id,
+        request.step,
+        request.attempt,
+    )
+    current.set(context)
+    current_headers.set(request.headers)
+    call = CallInfo("step", name, request.run_id, name, request.headers)
+    try:
+        result = extensions.in_thread_middleware(lambda: task._apply(request.input, (), {}), call)()
+        if inspect.isawaitable(result):
+            result = asyncio.run(resolve(result))
+    except RetryAfter as error:
+        return _Outcome("retry_after", error.seconds)
+    except GiveUp as error:
+        return _Outcome("give_up", str(error))
+    except BaseException as error:
+        exceptions, error_name = extensions.exceptions, type(error).__name__
+        if not (declared := exceptions.encode(error)) and exceptions.is_declared(error):
+            return _Outcome("mistake", f"{name} raised {error_name}, which cannot be stored: correct its attributes")
+        return _Outcome("error", declared, error_name, exceptions.text_of(error), traceback.format_exc())
+    finally:
+        sys.stdout.flush()  # a child never exits by itself
+    try:
+        task.method.decode_result(value := task.method.encode_result(result))
+    except (CallFailed, *ENCODING_ERRORS) as error:
+        return _Outcome("mistake", f"the result of {name} cannot be stored: {error}; correct it or its annotation")
+    return _Outcome("result", value)
