@@ -14,7 +14,8 @@ from simulator.program import Program
 WRITTEN_ONCE = ("accounts.py", "callers.py", "outbox.py", "schedules.py", "stage.py", "witness.py")
 """The parts of every program that are not generated text."""
 NOT_GENERATED = {
-    "needs a thread": "wait App.connect_sync",
+    "needs a thread": "wait App.connect_sync App.thread_middleware App.run(threads)",
+    "needs a child process": "App.task(process) App.run(processes)",
     "needs a real socket, a signal or TLS": (
         "App(encrypt) App.replace_certificate App.run(advertise) Running.wait_for_signal"
     ),
