@@ -312,6 +312,12 @@ class Membership:
             with contextlib.suppress(asyncio.TimeoutError):
                 await wait_for(self._changed.wait(), timeout)
 
+    def prolong(self) -> None:
+        """Keep the session although the event loop is late. Any thread may call this."""
+        if (session := self._session) is not None:
+            with contextlib.suppress(QuorateError):
+                session.limit(self._ttl)
+
     def rejoin(self) -> None:
         """Stop serving at once. The worker then drops its slots and their cached state, and joins again."""
         if self._session is not None:

@@ -39,6 +39,8 @@ class Watchdog:
     def __init__(
         self, functions: Iterable[tuple[str, Callable[..., Any]]], on_block: Callable[[asyncio.Task[Any] | None], None]
     ) -> None:
+        self.on_starved: Callable[[], None] = lambda: None
+        """Called in the thread while the loop is late only because it waits for its turns at the GIL."""
         self._on_block = on_block
         self._unblocked_at = -math.inf
         self._names: dict[CodeType, list[str]] = {}
@@ -79,22 +81,33 @@ class Watchdog:
 
     def _watch(self) -> None:
         seen = reported = 0.0
+        looked_at = time.monotonic()
         while not self._stopped.wait(BEAT_SECONDS / 2):
-            due = self._due
+            due, now = self._due, time.monotonic()
+            is_late = now - looked_at > BEAT_SECONDS / 2 + LATE_SECONDS  # then this thread has waited for the GIL too
+            if is_late and now > due + BEAT_SECONDS and not self._places(self._frames()):
+                self.on_starved()
+            looked_at = now
             if due != reported and (seconds := time.monotonic() - due) >= BLOCKED_SECONDS - BEAT_SECONDS / 2:
                 # Without a method in the stack, look twice: the whole process may just have been paused.
                 if self._report(seconds + BEAT_SECONDS / 2, needs_method=due != seen):
                     reported = due
                 seen = due
 
-    def _report(self, seconds: float, *, needs_method: bool) -> bool:
+    def _frames(self) -> list[tuple[FrameType, int]]:
         innermost = sys._current_frames().get(self._thread_id)
-        if innermost is None or not self._loop.is_running():
-            return False
-        frames = list(traceback.walk_stack(innermost))
-        places = [
+        return [] if innermost is None else list(traceback.walk_stack(innermost))
+
+    def _places(self, frames: list[tuple[FrameType, int]]) -> list[tuple[CodeType, int]]:
+        """Return where the loop is in the program's own code, innermost first."""
+        return [
             (frame.f_code, line) for frame, line in frames if _is_foreign(frame) and frame.f_code not in self._outer
         ]
+
+    def _report(self, seconds: float, *, needs_method: bool) -> bool:
+        if not (frames := self._frames()) or not self._loop.is_running():
+            return False
+        places = self._places(frames)
         methods = [(code, line) for code, line in places if code in self._names]
         if needs_method and not methods:
             return False
@@ -104,7 +117,7 @@ class Watchdog:
             _log.warning(
                 "the event loop has not turned for %.1f s although it runs none of the program's code, so its worker "
                 "serves nothing and may lose its slots; check whether the machine is overloaded, or a thread holds the "
-                "GIL\n%s",
+                "GIL, as compiled code does that belongs in a task with process=True\n%s",
                 seconds, stack,
             )  # fmt: skip
             return True
