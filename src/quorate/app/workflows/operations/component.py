@@ -194,7 +194,16 @@ class Runs(Component[str]):
         if record.is_queued:
             reason = record.limit and await find_deadlock(self.engine, record.limit, record.group)
             return msgspec.structs.replace(status, reason=reason).for_any_caller()
-        return status if record.ended else msgspec.structs.replace(status, steps=self._driver.run.steps_done)
+        if record.ended:
+            return status
+        return msgspec.structs.replace(
+            status, steps=self._driver.run.steps_done, reason=record.reason or self._overdue()
+        )
+
+    def _overdue(self) -> str:
+        """Return the text for a thread of this run that has outlived its time limit, if there is one."""
+        subject = f"{self.__quorate_program__.name} {self.key!r}"
+        return next((one.describe() for one in self.engine.runtime.threads.overdue() if one.subject == subject), "")
 
     @stream
     async def result(self, seconds: float) -> AsyncIterator[JournalEntry]:
