@@ -297,6 +297,7 @@ class App:
         retention: Duration = timedelta(days=7),
         slots: int = 64,
         where: Sequence[str] = (),
+        process: bool = False,
         **options: Any,
     ) -> Any:
         """Declare a :class:`~quorate.app.Task`, which is a workflow of one step: ``@app.task(timeout=60)``.
@@ -304,6 +305,7 @@ class App:
         * ``function``: the function. It runs at least once; a plain ``def`` runs in a thread.
         * ``name``: the name under which its runs are stored; by default that of the function.
         * ``retention``, ``slots``, ``where``: as in :meth:`workflow`.
+        * ``process``: run each attempt in a child process, which a timeout or a cancel kills. It cannot make calls.
         * ``options``: those of :func:`~quorate.app.step`. A ``limit`` is held for each attempt.
 
         Raises InvalidArgument for an invalid duration, and ConfigError for another mistake or a name that is taken.
@@ -314,7 +316,7 @@ class App:
 
         def decorate(function: Callable[..., Any]) -> Task[Any, Any]:
             has_connection = options.get("transaction") is not None
-            task: Task[Any, Any] = Task(function, name, self.extensions.codec, mark_step, has_connection)
+            task: Task[Any, Any] = Task(function, name, self.extensions.codec, mark_step, has_connection, bool(process))
             self.workflow(retention=retention, slots=slots, where=where)(task.workflow)
             return task
 
@@ -622,6 +624,7 @@ class App:
         stop_seconds: Duration = 30.0,
         store: str | StateStore | None = None,
         threads: int | None = None,
+        processes: int | None = None,
     ) -> Running:
         """Make this process a worker: ``async with app.run("quorate://h1:7400")``.
 
@@ -641,6 +644,7 @@ class App:
           the wait for running steps of workflows. Steps that take longer are repeated elsewhere.
         * ``store``: where state lives, such as ``"postgresql://db/shop"``. By default QUORATE_APP_STORE or the cluster.
         * ``threads``: how many plain functions run at a time in the whole worker. By default 32 of each component.
+        * ``processes``: how many child processes run the tasks with ``process=True``. By default one for each core.
 
         Raises ConfigError or InvalidArgument for an invalid option. Entering the block raises CallFailed if a lifespan
         fails.
@@ -649,12 +653,13 @@ class App:
         node, labels = node or socket.gethostname(), check_labels(labels)
         if dedicated and not labels:
             raise ConfigError("a dedicated worker without a label would host nothing: add --label, or labels=[...]")
-        if threads is not None and (type(threads) is not int or threads < 1):
-            raise ConfigError(f"invalid threads={threads!r}: expected a whole number of at least 1, or None")
+        for option, count in (("threads", threads), ("processes", processes)):
+            if count is not None and (type(count) is not int or count < 1):
+                raise ConfigError(f"invalid {option}={count!r}: expected a whole number of at least 1, or None")
         worker = Worker(name, "", node, zone, weight, labels, version=self.version, dedicated=bool(dedicated))
         ttl = ttl.total_seconds() if isinstance(ttl, timedelta) else ttl
         stop_seconds = stop_seconds.total_seconds() if isinstance(stop_seconds, timedelta) else stop_seconds
-        options = WorkerOptions(worker, listen, advertise, provide, ttl, stop_seconds, store, threads)
+        options = WorkerOptions(worker, listen, advertise, provide, ttl, stop_seconds, store, threads, processes)
         return Running(self, target, options)
 
     def connect(self, target: Target = None) -> Running:

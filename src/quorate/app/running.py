@@ -78,6 +78,7 @@ from quorate.app.workflows.attempts.engine import Engine, programs_of
 from quorate.app.workflows.operations.deadlock import find_deadlocks
 from quorate.app.workflows.operations.deployment import DeploymentCheck
 from quorate.app.workflows.operations.stuck import count_stuck_runs
+from quorate.app.workflows.processes import Processes
 from quorate.errors import ConfigError
 
 __all__ = ["Running", "Target", "WorkerOptions"]
@@ -116,6 +117,7 @@ class WorkerOptions(NamedTuple):
     stop_seconds: float
     store: str | StateStore | None
     threads: int | None
+    processes: int | None
 
 
 @final
@@ -241,6 +243,10 @@ class Running:
         finalizer, is_external = Finalizer(guard, self.watcher, binding), not isinstance(self.store, ClusterStore)
         if is_external:
             await guard.require("store=")
+        in_children = [program for program in programs_of(definitions) if program.task and program.task._in_process]
+        if in_children:
+            processes = Processes([program.task for program in in_children], options.processes)
+            stack.push_async_callback(processes.close)
         tasks, problems = Tasks(), Problems()
         stack.push_async_callback(tasks.close)
         environment = Environment(self.runtime, tasks, self.deadlines, problems, used=self.used)
@@ -280,6 +286,8 @@ class Running:
                 self.limit_clients,
                 {} if self.databases is None else self.databases.marks,
             )
+            if in_children:
+                self.engine.threads.update(dict.fromkeys(in_children, processes))
             self.engine.app_version = options.worker.version
             self.resources.add({Engine: self.engine})
         for definition in definitions.values():
@@ -345,6 +353,8 @@ class Running:
             on_lost=on_lost,
             finish=None if self.engine is None else self.engine.finish,
         )
+        threads, prolong = self.runtime.threads, self.membership.prolong
+        watchdog.on_starved = lambda: prolong() if threads.is_busy else None
         binding.on_went_back(functools.partial(indexes.went_back, self.membership.rejoin))
         await self.membership.start()
         here = peers.here = Peer(self.name, address, self.deadlines)

@@ -58,7 +58,10 @@ class TrialMark(NamedTuple):
 
 def worker_lost(subject: str) -> CallFailed:
     """Return the error for an attempt that ran alone and never ended."""
-    text = "its worker died or lost its slots while it ran; see the log for a crash or a blocked event loop"
+    text = (
+        "its worker died or lost its slots while it ran; see the log for a crash or a blocked event loop, and move "
+        "compiled code that crashes or holds the GIL to a task with process=True"
+    )
     return CallFailed(f"{subject} has failed: {text}", type="WorkerLost", text=text)
 
 

@@ -176,6 +176,7 @@ class HealthMonitor:
         problems = self.host.environment.problems
         is_doubtful = self._is_store_up and self._probe.running_seconds > DOUBT_SECONDS
         steps, runs = self.recent_failures()
+        overdue = reversed(self.host.environment.runtime.threads.overdue())
         return Report(
             is_connected=self.host.is_alive(),
             is_store_up=None if is_doubtful else self._is_store_up,
@@ -190,6 +191,7 @@ class HealthMonitor:
             steps=steps,
             runs=runs,
             limits=self.limits(),
+            overdue_threads={thread.component: f"{thread.subject}: {thread.describe()}" for thread in overdue},
         )
 
     def _longest_running(self) -> tuple[RunningCall, ...]:

@@ -34,6 +34,7 @@ _STATUS_OF: Final = {
     **dict.fromkeys(("messages_waiting", "messages_set_aside", "reminders_overdue"), "needs attention"),
     **dict.fromkeys(("runs_stuck", "runs_would_be_stuck", "store_filling"), "needs attention"),
     **dict.fromkeys(("steps_failing", "runs_failing", "limit_deadlock", "schedule_held_up"), "needs attention"),
+    "threads_overdue": "needs attention",
     "unknown": "unknown",
 }
 
@@ -137,6 +138,8 @@ class Report(msgspec.Struct, omit_defaults=True):
     """By workflow: the attempts at steps and the ends of runs in the last five minutes."""
     limits: dict[str, LimitLoad] = {}
     """The limits that this worker owns."""
+    overdue_threads: dict[str, str] = {}
+    """By component: its oldest thread that has outlived its time limit."""
 
 
 class Reason(NamedTuple):
@@ -227,6 +230,8 @@ def _judge_workers(reports: Mapping[str, Report]) -> Iterator[Reason]:
             yield Reason("unreachable", "", f"the worker {name} cannot reach the address of {other}")
         for component, error in report.unhealthy.items():
             yield Reason("keys_unhealthy", component, error)
+        for component, text in report.overdue_threads.items():
+            yield Reason("threads_overdue", component, f"on {name}, {text}")
         # Each worker is judged alone: the others must not hide a broken one, and its metrics know only its own calls.
         for kind, noun, counts in (
             ("calls_failing", "calls to", report.calls),

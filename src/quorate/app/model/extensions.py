@@ -123,11 +123,10 @@ class Extensions(BaseExtensions):
         self._thread_middleware.append(middleware)
         self.add_observer(_CallRecorder())
 
-    def in_thread_middleware(self, function: Callable[[], Any], component: str, name: str) -> Callable[[], Any]:
-        """Return a function inside all thread middleware. The names serve if a hook calls it, which nobody observes."""
+    def in_thread_middleware(self, function: Callable[[], Any], default: CallInfo) -> Callable[[], Any]:
+        """Return a function inside all thread middleware. ``default`` describes code that no observer has seen."""
         for middleware in reversed(self._thread_middleware):
-            call = _current_call.get(None) or CallInfo("call", component, None, name, {})
-            function = functools.partial(middleware, call, function)
+            function = functools.partial(middleware, _current_call.get(default), function)
         return function
 
     def count(self, event: str, component: str) -> None:

@@ -16,7 +16,8 @@ from quorate.app.core._core import StepContext
 from quorate.app.core.variables import current
 from quorate.app.model.clock import outside_clock
 from quorate.app.model.context import Context
-from quorate.app.model.threads import current_place
+from quorate.app.model.extensions import CallInfo
+from quorate.app.model.threads import LateThread, current_place
 from quorate.errors import ConfigError
 
 __all__ = ["call_function", "now", "resolve", "wait"]
@@ -54,7 +55,9 @@ async def _run_in_thread(function: Callable[[], Any]) -> Any:
     if context is None or context.runtime.loop is not asyncio.get_running_loop():  # as when a unit test calls a method
         return await asyncio.to_thread(function)
     threads, component = context.runtime.threads, _component_of(context)
-    function = context.runtime.extensions.in_thread_middleware(function, component, context.name)
+    function = context.runtime.extensions.in_thread_middleware(
+        function, CallInfo("call", component, None, context.name, {})
+    )
     place = current_place.get()
     if place is None or place.is_used or place.state != "held":
         place = await threads.acquire(component)
@@ -79,8 +82,12 @@ async def _run_in_thread(function: Callable[[], Any]) -> Any:
                 await ended.wait()
             except asyncio.CancelledError as error:  # noqa: PERF203
                 cancellation = cancellation or error  # AnyIO recognizes its own by the message
-                outcome.cancel()
+                if not outcome.cancel() and context.deadline is not None:
+                    threads.canceled[place] = LateThread(
+                        component, _subject_of(context), context.name, context.deadline
+                    )
     finally:
+        threads.canceled.pop(place, None)
         threads.release(place)
     if cancellation is not None:
         raise cancellation
@@ -92,6 +99,12 @@ def _component_of(context: Context) -> str:
     if isinstance(context, StepContext):
         return str(context.program.name)
     return context.chain[-1].partition(" ")[0] if context.chain else "jobs"
+
+
+def _subject_of(context: Context) -> str:
+    if isinstance(context, StepContext):
+        return f"{context.program.name} {context.run_id!r}"
+    return context.chain[-1] if context.chain else "a subscription"
 
 
 def now() -> datetime:
@@ -106,6 +119,9 @@ def wait(call: Coroutine[Any, Any, T], /) -> T:
     ``call`` is the coroutine to wait for. Raises its errors, and ConfigError outside of such a method or job.
     """
     context = current.get()
+    if context is not None and context.runtime.loop is None:
+        call.close()
+        raise ConfigError("a task with process=True cannot wait for Quorate: return a value, and use it in a workflow")
     if context is None or asyncio._get_running_loop() is not None:
         call.close()
         raise ConfigError(

@@ -17,9 +17,9 @@ import time
 from collections import Counter, deque
 from collections.abc import Callable
 from contextvars import ContextVar
-from typing import Any, Final, Literal, final
+from typing import Any, Final, Literal, NamedTuple, final
 
-__all__ = ["Place", "StepThreads", "Threads", "current_place"]
+__all__ = ["LateThread", "Place", "StepThreads", "Threads", "current_place"]
 
 IDLE_SECONDS: Final = 10.0
 """A thread without work ends after this long, and with it the connections that libraries keep for each thread."""
@@ -47,6 +47,22 @@ class Place:
         """Set by the thread."""
 
 
+class LateThread(NamedTuple):
+    """A function that still runs although it was canceled. ``subject`` is its component with its key."""
+
+    component: str
+    subject: str
+    name: str
+    deadline: float
+
+    def describe(self) -> str:
+        """Return what has happened, and what helps."""
+        return (
+            f"the thread of {self.name}() still runs {time.monotonic() - self.deadline:.0f} s after its time limit, "
+            "and cannot be stopped: give its blocking calls a timeout, or use a task with process=True"
+        )
+
+
 current_place: Final[ContextVar[Place | None]] = ContextVar("quorate.place", default=None)
 """The place of the running function, or the one that an attempt has reserved for its step."""
 
@@ -59,6 +75,7 @@ class Threads:
         self.count: Final = count
         self.component_max: Final = component_max
         """How many functions of one component may have begun, including those that wait for Quorate."""
+        self.canceled: Final[dict[Place, LateThread]] = {}
         self._names = (f"{name}_{number}" for number in itertools.count())
         self._loop = asyncio.get_running_loop()
         self._queues: dict[str, deque[Place]] = {}
@@ -79,6 +96,15 @@ class Threads:
         self._is_closed = True
         while self._wake_idle(None):
             pass
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether a function runs. Any thread may ask."""
+        return bool(self._held)
+
+    def overdue(self) -> list[LateThread]:
+        """Return the functions that have outlived their time limits, oldest first."""
+        return [thread for thread in self.canceled.values() if thread.deadline <= time.monotonic()]
 
     # Places
 

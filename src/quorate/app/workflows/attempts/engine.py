@@ -28,6 +28,7 @@ from quorate.app.workflows.attempts.permits import Parking
 from quorate.app.workflows.attempts.transaction import Marks
 from quorate.app.workflows.journal.reading import ReadingBudget
 from quorate.app.workflows.journal.retention import Retention
+from quorate.app.workflows.processes import Processes
 from quorate.app.workflows.replay.program import Program
 from quorate.app.workflows.replay.replay import Replay, runtime_for_runs
 from quorate.app.workflows.replay.trial import TrialReplay
@@ -98,7 +99,9 @@ class Engine:
         self.waits_for_attempts = True
         """Whether a stopping worker waits for its attempts. A test may clear it."""
         self.parking: Final = Parking(host, dispatcher, limit_clients)
-        self.threads: Final = {program: StepThreads(self.runtime.threads, program.name) for program in programs}
+        self.threads: Final[dict[Program, StepThreads | Processes]] = {
+            program: StepThreads(self.runtime.threads, program.name) for program in programs
+        }
         self.step_failures = {program: Failures() for program in programs}
         self.run_failures = {program: Failures() for program in programs}
         self.definitions: Final = host.definitions

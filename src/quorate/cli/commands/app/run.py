@@ -35,6 +35,10 @@ __all__ = ["run"]
     "--threads", type=click.IntRange(1), metavar="N",
     help="How many plain functions each worker runs at a time.  [default: 32 of each component]",
 )  # fmt: skip
+@click.option(
+    "--processes", type=click.IntRange(1), metavar="N",
+    help="How many child processes each worker has for tasks with process=True.  [default: one for each core]",
+)  # fmt: skip
 @click.option("--reload", is_flag=True, help="Restart when a Python file under this directory changes.")
 @click.option(
     "--name",
@@ -76,6 +80,7 @@ def run(
     url: str | None,
     workers: int,
     threads: int | None,
+    processes: int | None,
     reload: bool,
     name: str,
     listen: str | None,
@@ -114,7 +119,7 @@ def run(
     stop_seconds = to_seconds(stop_seconds, "--stop-seconds")
     settings = WorkerSettings(
         target, url or local_url(), name, listen, advertise, zone, labels, http, log_level, log_format, stop_seconds,
-        dedicated, threads,
+        dedicated, threads, processes,
     )  # fmt: skip
     if settings.url is None:
         from quorate.cli.commands.up import run_cluster

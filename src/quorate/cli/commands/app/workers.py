@@ -57,6 +57,7 @@ class WorkerSettings:
     stop_seconds: float = 30.0
     dedicated: bool = False
     threads: int | None = None
+    processes: int | None = None
 
     def numbered(self, number: int) -> WorkerSettings:
         """Return the settings of one of several workers, with a different name and port."""
@@ -98,7 +99,7 @@ async def _work(app: App, settings: WorkerSettings) -> None:
         running = app.run(
             settings.url, name=settings.name, listen=settings.listen, advertise=settings.advertise, zone=settings.zone,
             labels=settings.labels, dedicated=settings.dedicated, stop_seconds=settings.stop_seconds,
-            threads=settings.threads,
+            threads=settings.threads, processes=settings.processes,
         )  # fmt: skip
         if settings.http is not None:
             _log_address(stack.enter_context(worker_server(settings.http, running)))
@@ -152,6 +153,7 @@ def worker_command(settings: WorkerSettings, *extra: str) -> list[str]:
         "--log-format": settings.log_format,
         "--stop-seconds": settings.stop_seconds,
         "--threads": settings.threads,
+        "--processes": settings.processes,
     }
     words = [f"{name}={value}" for name, value in options.items() if value is not None]
     words += [f"--label={label}" for label in settings.labels] + ["--dedicated"] * settings.dedicated

@@ -1,0 +1,122 @@
+"""Tasks with ``process=True``."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import signal
+import subprocess
+import sys
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+import quorate.app as q
+from app.support.apps import process_app
+from app.support.apps.process_app import TooLarge, app, describe, double, fail, hang, hang_briefly
+from app.support.event_loop import LONGEST_WAIT
+from app.support.scenario import play
+from quorate import ConfigError
+
+
+async def until(condition: Callable[[], object]) -> None:
+    while not condition():
+        await asyncio.sleep(0.01)
+
+
+def has_ended(pid: int) -> bool:
+    state = subprocess.run(["ps", "-o", "stat=", "-p", str(pid)], capture_output=True, text=True, check=False).stdout
+    return state.strip()[:1] in ("", "Z")
+
+
+async def child_of(path: Path) -> int:
+    await until(path.exists)
+    return int(path.read_text())
+
+
+def test_child_has_the_context_logs_and_errors_of_a_step(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level(logging.INFO, "children")
+
+    async def scenario() -> int:
+        child, step_id, attempt, wrapped = await describe.at("d").execute("Anna")
+        assert (attempt, wrapped) == (1, "step describe d")
+        assert child != os.getpid()
+        assert step_id != (await describe.execute("Ben"))[1]
+        assert await double.execute(21) == 42
+        with pytest.raises(TooLarge, match="9000 pixels") as declared:
+            await fail.execute("declared")
+        assert declared.value.width == 9000
+        with pytest.raises(q.StepFailed, match="after 1 attempt: GiveUp: it is no image"):
+            await fail.execute("give up")
+        with pytest.raises(q.StepFailed, match="process=True cannot"):
+            await fail.execute("call")
+        assert await fail.execute("later", str(tmp_path / "asked")) == 1
+        run = await fail.start("unstorable")
+        while (status := await run.status()).status != "stuck":
+            await asyncio.sleep(0.01)
+        assert "the result of fail cannot be stored" in status.reason
+
+        os.kill(child, signal.SIGKILL)  # while it is idle
+        await until(lambda: has_ended(child))
+        return (await describe.execute("Cleo"))[0]
+
+    assert has_ended(play(app, scenario, processes=1)), "a stopped worker leaves no child"
+    first, *others = (record for record in caplog.records if record.name == "children")
+    assert (first.getMessage(), vars(first)["size"], len(others)) == ("describe 'd': hello, Anna", 3, 2)
+
+
+def test_crash_timeout_and_cancel_each_end_one_attempt(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    async def scenario() -> None:
+        bystander = await hang.start(str(tmp_path / "bystander"))
+        child = await child_of(tmp_path / "bystander")
+        for how in ("segmentation fault", "killed", "memory", "exit"):
+            assert await fail.execute(how) == 2, how
+        with pytest.raises(q.StepFailed, match="after 1 attempt: TimeoutError"):
+            await hang_briefly.execute(str(tmp_path / "late"))
+        assert await double.execute(1) == 2, "so the late child was replaced"
+
+        assert await child_of(tmp_path / "bystander") == child
+        assert not has_ended(child)
+        await bystander.cancel()
+        with pytest.raises(q.Canceled):
+            await bystander.result()
+        await until(lambda: has_ended(child))
+
+    play(app, scenario, processes=2)
+    for text in ("last words", "ended by signal 11", "whether it ran out of memory", "MemoryError", "sys.exit(3)"):
+        assert text in caplog.text
+
+
+def test_killed_worker_leaves_no_child(tmp_path: Path) -> None:
+    async def scenario(worker: subprocess.Popen[bytes]) -> None:
+        child = await child_of(tmp_path / "child")
+        worker.kill()
+        await until(lambda: has_ended(child))
+
+    with subprocess.Popen([sys.executable, process_app.__file__, tmp_path / "child"]) as worker:
+        try:
+            asyncio.run(asyncio.wait_for(scenario(worker), LONGEST_WAIT))
+        finally:
+            worker.kill()
+
+
+def test_tasks_that_no_child_could_run_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    def uses(bucket: dict[str, str] = q.resource()) -> None: ...
+    def books(connection: object) -> None: ...
+    def local() -> None: ...
+
+    other = q.App("refusing")
+    with pytest.raises(ConfigError, match="neither a resource nor transaction="):
+        other.task(process=True)(uses)
+    with pytest.raises(ConfigError, match="neither a resource nor transaction="):
+        other.task(process=True, transaction=q.App("shop").database("shop"))(books)
+    with pytest.raises(ConfigError, match="invalid processes=0"):
+        other.run(processes=0)
+    other.task(process=True)(local)
+    with pytest.raises(ConfigError, match="cannot import the task local"):
+        play(other, lambda: asyncio.sleep(0))
+    monkeypatch.setitem(sys.modules, "pebble", None)
+    with pytest.raises(ConfigError, match=r"pip install 'quorate\[processes\]'"):
+        play(app, lambda: asyncio.sleep(0))
