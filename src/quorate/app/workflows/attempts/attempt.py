@@ -109,8 +109,8 @@ class Attempt(AttemptResult):
         self._tickets = tickets
         self._is_abandoned = step.is_abandoned  # the flag of the step cannot serve, because unloading sets it too
         self._is_interruptible = False
-        self._threads: asyncio.Semaphore | None = None
-        """The semaphore for the workflow's threads, while the attempt holds it."""
+        self._threads: Any = None
+        """The workflow's threads or child processes, while the attempt holds one of them."""
         self._finishes: Sequence[Finish] = ()
         self._trial: Trial | None = None
 
@@ -287,7 +287,7 @@ class Attempt(AttemptResult):
         """Wait for a thread and for the trial, as the step needs them. Return whether its code may run."""
         site = self._site
         if self.step.method.uses_thread:
-            await site.engine.threads[site.program].acquire()
+            await site.engine.threads[site.program].acquire(self.step.name)
             self._threads = site.engine.threads[site.program]
         if site.engine.is_stopping or (self._needs_trial() and not await self._begin_trial()):
             return False
