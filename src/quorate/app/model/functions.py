@@ -60,13 +60,12 @@ async def _run_in_thread(function: Callable[[], Any]) -> Any:
     )
     place = current_place.get()
     if place is None or place.is_used or place.state != "held":
-        place = await threads.acquire(component)
-    place.is_used = True
+        # Each run of a job has another name.
+        place = await threads.acquire(component, context.name if component != "jobs" else "")
     outcome: futures.Future[Any] = futures.Future()
     variables, ended = contextvars.copy_context(), asyncio.Event()
 
     def run() -> None:
-        place.has_begun = True
         current_place.set(place)
         if outcome.set_running_or_notify_cancel():
             try:
@@ -76,7 +75,7 @@ async def _run_in_thread(function: Callable[[], Any]) -> Any:
 
     cancellation = None
     try:
-        threads.start(functools.partial(variables.run, run), ended.set)
+        threads.start(place, functools.partial(variables.run, run), ended.set)
         while not ended.is_set():
             try:
                 await ended.wait()

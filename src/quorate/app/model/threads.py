@@ -23,8 +23,10 @@ __all__ = ["LateThread", "Place", "StepThreads", "Threads", "current_place"]
 
 IDLE_SECONDS: Final = 10.0
 """A thread without work ends after this long, and with it the connections that libraries keep for each thread."""
-UNTESTED_MAX: Final = 4
+UNTESTED_MAX: Final = 2
 """How many functions may start before the event loop measures what they cost it."""
+LIGHT_WEIGHT: Final = 1 / 8
+"""How much a function counts toward that if its last call used less processor time than one switch interval."""
 WAIT_INTERVALS_MAX: Final = 1.6
 """How long the loop may wait for the GIL on average, in switch intervals. Each computing thread adds about one."""
 LAPSE_SECONDS: Final = 1.0
@@ -37,8 +39,9 @@ RESERVED_SECONDS: Final = 0.1
 class Place:
     """The right to run one function: "queued", then "held" ("lent" while it waits for Quorate), then "free"."""
 
-    def __init__(self, component: str, granted: asyncio.Future[None]) -> None:
+    def __init__(self, component: str, name: str, granted: asyncio.Future[None]) -> None:
         self.component: Final = component
+        self.name: Final = name
         self.granted: Final = granted
         self.state: Literal["queued", "held", "lent", "free"] = "queued"
         self.granted_at = math.inf
@@ -81,7 +84,10 @@ class Threads:
         self._queues: dict[str, deque[Place]] = {}
         """By component, in the order of their turns. Lines and attempts bound their length."""
         self._held = Counter[str]()
-        self._untested: set[Place] = set()
+        self._untested: dict[Place, float] = {}
+        """The places that were granted since the last measurement, with their weights."""
+        self._weights: dict[tuple[str, str], float] = {}
+        """By component and function. Threads write it."""
         self._allowance = UNTESTED_MAX
         self._gil_seconds = 0.0
         """The moving average of the loop's wait for the GIL."""
@@ -108,9 +114,9 @@ class Threads:
 
     # Places
 
-    async def acquire(self, component: str) -> Place:
-        """Wait for the turn of a component, and return a place. The caller must release it."""
-        place = Place(component, self._loop.create_future())
+    async def acquire(self, component: str, name: str) -> Place:
+        """Wait for the turn of a component, and return a place for one of its functions. The caller must release it."""
+        place = Place(component, name, self._loop.create_future())
         self._queues.setdefault(component, deque()).append(place)
         self._grant()
         try:
@@ -136,7 +142,7 @@ class Threads:
         if place.state == "held":
             place.state = "lent"
             self._held[place.component] -= 1
-            self._untested.discard(place)
+            self._untested.pop(place, None)
             if not self._held[place.component]:
                 del self._held[place.component]
             self._grant()
@@ -157,7 +163,7 @@ class Threads:
             if not place.granted.cancelled():
                 place.state, place.granted_at = "held", time.monotonic()
                 self._held[component] += 1
-                self._untested.add(place)
+                self._untested[place] = self._weights.get((component, place.name), 1.0)
                 place.granted.set_result(None)
 
     def _grant_later(self) -> None:
@@ -170,12 +176,13 @@ class Threads:
 
     def _has_room(self) -> bool:
         """Return whether the event loop can bear another thread."""
-        if len(self._untested) >= self._allowance and (now := time.monotonic()) >= self._measure_at:
-            tested = {place for place in self._untested if place.has_begun or now > place.granted_at + RESERVED_SECONDS}
+        if sum(self._untested.values()) >= self._allowance and (now := time.monotonic()) >= self._measure_at:
+            tested = [place for place in self._untested if place.has_begun or now > place.granted_at + RESERVED_SECONDS]
             if tested or not self._untested:
-                self._untested -= tested
+                for place in tested:
+                    del self._untested[place]
                 self._measure()
-        return len(self._untested) < self._allowance
+        return sum(self._untested.values()) < self._allowance
 
     def _measure(self) -> None:
         """Give the GIL away, and set the allowance by how long it takes to get it back."""
@@ -191,11 +198,12 @@ class Threads:
 
     # Threads
 
-    def start(self, function: Callable[[], None], on_end: Callable[[], object]) -> None:
+    def start(self, place: Place, function: Callable[[], None], on_end: Callable[[], object]) -> None:
         """Call a function that does not raise in a thread, and then ``on_end`` in the event loop."""
-        if not self._wake_idle((function, on_end)):
+        place.is_used = True
+        if not self._wake_idle((place, function, on_end)):
             inbox: queue.SimpleQueue[Any] = queue.SimpleQueue()
-            inbox.put((function, on_end))
+            inbox.put((place, function, on_end))
             threading.Thread(target=self._work, args=[inbox], name=next(self._names)).start()
 
     def _wake_idle(self, work: object) -> bool:
@@ -208,11 +216,16 @@ class Threads:
 
     def _work(self, inbox: queue.SimpleQueue[Any]) -> None:
         while work := self._next_work(inbox):
-            work[0]()
+            place, function, on_end = work
+            place.has_begun, used = True, time.thread_time()
+            function()
+            if place.name:
+                is_light = time.thread_time() - used < sys.getswitchinterval()
+                self._weights[place.component, place.name] = LIGHT_WEIGHT if is_light else 1.0
             self._idle[inbox] = None  # before the loop hears of the end, or it would start another thread
             with contextlib.suppress(RuntimeError):  # the loop is closed
-                self._loop.call_soon_threadsafe(work[1])
-            del work  # an idle thread keeps no arguments alive
+                self._loop.call_soon_threadsafe(on_end)
+            del work, function  # an idle thread keeps no arguments alive
 
     def _next_work(self, inbox: queue.SimpleQueue[Any]) -> Any:
         try:
@@ -232,11 +245,11 @@ class StepThreads:
         self._attempts = asyncio.Semaphore(threads.component_max)
         self._timers: dict[Place, asyncio.TimerHandle] = {}
 
-    async def acquire(self) -> None:
-        """Wait for a place, and make it that of the current task."""
+    async def acquire(self, step: str) -> None:
+        """Wait for a place for a step, and make it that of the current task."""
         await self._attempts.acquire()
         try:
-            place = await self._threads.acquire(self._workflow)
+            place = await self._threads.acquire(self._workflow, step)
         except asyncio.CancelledError:
             self._attempts.release()
             raise

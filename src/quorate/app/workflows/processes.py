@@ -110,7 +110,7 @@ class Processes:
         self._records.close()
         self._children_records.close()
 
-    async def acquire(self) -> None:
+    async def acquire(self, step: str) -> None:
         """Wait until a child is free and has imported the program, which does not count toward the task's timeout."""
         await self._free.acquire()
         _reserved.set(self)
