@@ -59,6 +59,7 @@ SUBJECTS = {
         "postgres-alone": ("peers.postgres_alone:main", "PostgreSQL alone, next to asyncpg, etcd, nodes and DBOS"),
         "limits": ("limits:main", "contended limits, long queues and outputs, next to a queue of DBOS"),
         "tasks": ("components.tasks:main", "100,000 schedules, and how long tasks wait beside an idle worker"),
+        "threads": ("components.threads:main", "plain tasks in threads and in processes, and calls beside them"),
         "ring-peers": ("peers.ring:main", "the ring next to uhashring, tooz, pymemcache and pylibmc"),
     },
     "Tools": {
