@@ -49,7 +49,7 @@ from quorate.app.model.context import Runtime
 from quorate.app.model.definition import Declarer, Definition
 from quorate.app.model.extensions import Extensions
 from quorate.app.model.resources import Lifespan, Provided, Resources
-from quorate.app.model.threads import Threads
+from quorate.app.model.threads import ThreadPool
 from quorate.app.model.topics import Subscription, encode_broadcast
 from quorate.app.placement.certificates import load_encryption, uses_secret
 from quorate.app.placement.finalizer import Finalizer
@@ -162,7 +162,7 @@ class Running:
             loop = asyncio.get_running_loop()
             shares = len(self.app.definitions) + 1  # one extra share for subscriptions
             count = None if self._options is None else self._options.threads
-            threads = Threads(f"{self.app.name}-handler", count or THREADS * shares, max(count or 0, THREADS))
+            threads = ThreadPool(f"{self.app.name}-handler", count or THREADS * shares, max(count or 0, THREADS))
             stack.callback(threads.close)
             self.deadlines = Deadlines(loop)
             client = await self._connect(stack)

@@ -17,8 +17,11 @@ import quorate.app as q
 from app.support.apps import process_app
 from app.support.apps.process_app import TooLarge, app, describe, double, fail, hang, hang_briefly
 from app.support.event_loop import LONGEST_WAIT
+from app.support.paths import APPS
 from app.support.scenario import play
+from cli.running import Command
 from quorate import ConfigError
+from quorate.cli.commands.app.workers import WorkerSettings, worker_command
 
 
 async def until(condition: Callable[[], object]) -> None:
@@ -102,6 +105,20 @@ def test_killed_worker_leaves_no_child(tmp_path: Path) -> None:
             worker.kill()
 
 
+def test_command_passes_its_bounds_on(url: str) -> None:
+    assert {"--threads=3", "--processes=1"} <= set(worker_command(WorkerSettings("a:b", threads=3, processes=1)))
+    with Command("app", "run", "process_app:app", f"--url={url}", "--threads=3", "--processes=1", cwd=APPS) as worker:
+        worker.line("worker started")
+
+        async def find_children() -> set[int]:
+            async with app.connect(url):
+                return {child for child, *_ in await asyncio.gather(*map(describe.execute, "abcdef"))}
+
+        assert len(asyncio.run(find_children())) == 1
+        worker.line("hello, a")
+        assert worker.end(signal.SIGTERM) == 0
+
+
 def test_tasks_that_no_child_could_run_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     def uses(bucket: dict[str, str] = q.resource()) -> None: ...
     def books(connection: object) -> None: ...
@@ -118,5 +135,5 @@ def test_tasks_that_no_child_could_run_are_refused(monkeypatch: pytest.MonkeyPat
     with pytest.raises(ConfigError, match="cannot import the task local"):
         play(other, lambda: asyncio.sleep(0))
     monkeypatch.setitem(sys.modules, "pebble", None)
-    with pytest.raises(ConfigError, match=r"pip install 'quorate\[processes\]'"):
+    with pytest.raises(ConfigError, match="pip install pebble"):
         play(app, lambda: asyncio.sleep(0))

@@ -13,7 +13,7 @@ from quorate.app.core._core import Context, current
 from quorate.app.core.variables import current_headers
 from quorate.app.model.clock import Clock
 from quorate.app.model.extensions import Extensions
-from quorate.app.model.threads import Threads
+from quorate.app.model.threads import ThreadPool
 from quorate.errors import AccessDenied, InvalidArgument, LimitExceeded
 
 __all__ = ["MAYBE", "READ_ONLY", "Context", "Runtime", "current", "headers", "read_only_refusal"]
@@ -36,7 +36,7 @@ class Runtime:
 
     extensions: Extensions
     loop: asyncio.AbstractEventLoop
-    threads: Threads
+    threads: ThreadPool
     clock: Clock
     reference: Callable[..., Any]
     """Creates the references that ``at()`` returns."""

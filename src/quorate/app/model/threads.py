@@ -19,7 +19,7 @@ from collections.abc import Callable
 from contextvars import ContextVar
 from typing import Any, Final, Literal, NamedTuple, final
 
-__all__ = ["LateThread", "Place", "StepThreads", "Threads", "current_place"]
+__all__ = ["LateThread", "StepThreads", "ThreadPlace", "ThreadPool", "current_place"]
 
 IDLE_SECONDS: Final = 10.0
 """A thread without work ends after this long, and with it the connections that libraries keep for each thread."""
@@ -36,7 +36,7 @@ RESERVED_SECONDS: Final = 0.1
 
 
 @final
-class Place:
+class ThreadPlace:
     """The right to run one function: "queued", then "held" ("lent" while it waits for Quorate), then "free"."""
 
     def __init__(self, component: str, name: str, granted: asyncio.Future[None]) -> None:
@@ -66,25 +66,25 @@ class LateThread(NamedTuple):
         )
 
 
-current_place: Final[ContextVar[Place | None]] = ContextVar("quorate.place", default=None)
+current_place: Final[ContextVar[ThreadPlace | None]] = ContextVar("quorate.place", default=None)
 """The place of the running function, or the one that an attempt has reserved for its step."""
 
 
 @final
-class Threads:
+class ThreadPool:
     """Runs at most ``count`` plain functions at a time. ``name`` begins the names of its threads."""
 
     def __init__(self, name: str, count: int, component_max: int) -> None:
         self.count: Final = count
         self.component_max: Final = component_max
         """How many functions of one component may have begun, including those that wait for Quorate."""
-        self.canceled: Final[dict[Place, LateThread]] = {}
+        self.canceled: Final[dict[ThreadPlace, LateThread]] = {}
         self._names = (f"{name}_{number}" for number in itertools.count())
         self._loop = asyncio.get_running_loop()
-        self._queues: dict[str, deque[Place]] = {}
+        self._queues: dict[str, deque[ThreadPlace]] = {}
         """By component, in the order of their turns. Lines and attempts bound their length."""
         self._held = Counter[str]()
-        self._untested: dict[Place, float] = {}
+        self._untested: dict[ThreadPlace, float] = {}
         """The places that were granted since the last measurement, with their weights."""
         self._weights: dict[tuple[str, str], float] = {}
         """By component and function. Threads write it."""
@@ -114,30 +114,34 @@ class Threads:
 
     # Places
 
-    async def acquire(self, component: str, name: str) -> Place:
+    async def acquire(self, component: str, name: str) -> ThreadPlace:
         """Wait for the turn of a component, and return a place for one of its functions. The caller must release it."""
-        place = Place(component, name, self._loop.create_future())
+        place = ThreadPlace(component, name, self._loop.create_future())
         self._queues.setdefault(component, deque()).append(place)
         self._grant()
         try:
             await place.granted
         except asyncio.CancelledError:
+            if place in (places := self._queues.get(component, deque())):
+                places.remove(place)
+                if not places:
+                    del self._queues[component]
             self.release(place)
             raise
         return place
 
-    def release(self, place: Place) -> None:
+    def release(self, place: ThreadPlace) -> None:
         """Give a place to the next function. Repeating this does nothing."""
         self.lend(place)
         place.state = "free"
 
-    def take_back(self, place: Place) -> None:
+    def take_back(self, place: ThreadPlace) -> None:
         """Count a thread again. It does not wait for a turn, because it may hold a lock that the others need."""
         if place.state == "lent":
             place.state = "held"
             self._held[place.component] += 1
 
-    def lend(self, place: Place) -> None:
+    def lend(self, place: ThreadPlace) -> None:
         """Stop counting a thread."""
         if place.state == "held":
             place.state = "lent"
@@ -198,7 +202,7 @@ class Threads:
 
     # Threads
 
-    def start(self, place: Place, function: Callable[[], None], on_end: Callable[[], object]) -> None:
+    def start(self, place: ThreadPlace, function: Callable[[], None], on_end: Callable[[], object]) -> None:
         """Call a function that does not raise in a thread, and then ``on_end`` in the event loop."""
         place.is_used = True
         if not self._wake_idle((place, function, on_end)):
@@ -239,11 +243,11 @@ class Threads:
 class StepThreads:
     """The share of one workflow. An attempt reserves its place, so that the wait does not count toward its timeout."""
 
-    def __init__(self, threads: Threads, workflow: str) -> None:
+    def __init__(self, threads: ThreadPool, workflow: str) -> None:
         self._threads = threads
         self._workflow = workflow
         self._attempts = asyncio.Semaphore(threads.component_max)
-        self._timers: dict[Place, asyncio.TimerHandle] = {}
+        self._timers: dict[ThreadPlace, asyncio.TimerHandle] = {}
 
     async def acquire(self, step: str) -> None:
         """Wait for a place for a step, and make it that of the current task."""
@@ -256,7 +260,7 @@ class StepThreads:
         current_place.set(place)
         self._timers[place] = asyncio.get_running_loop().call_later(LAPSE_SECONDS, self._lapse, place)
 
-    def _lapse(self, place: Place) -> None:
+    def _lapse(self, place: ThreadPlace) -> None:
         if not place.is_used:
             self._threads.release(place)
 

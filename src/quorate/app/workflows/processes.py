@@ -81,8 +81,7 @@ class Processes:
             self._pebble = importlib.import_module("pebble")
         except ImportError:
             raise ConfigError(
-                f"the task {tasks[0].method.component} has process=True, which needs Pebble: pip install "
-                "'quorate[processes]'"
+                f"the task {tasks[0].method.component} has process=True, which needs Pebble: pip install pebble"
             ) from None
         for task in tasks:
             if getattr(sys.modules.get(task.__module__), task.__qualname__, None) is not task:
@@ -115,8 +114,10 @@ class Processes:
         await self._free.acquire()
         _reserved.set(self)
         try:
-            with contextlib.suppress(ProcessDied, OSError):  # the attempt tries again, and reports it
-                await self.call(os.getpid)
+            for _ in range(2):  # the first call may find a broken pool, and the attempt reports what lasts longer
+                with contextlib.suppress(ProcessDied, OSError):
+                    await self.call(os.getpid)
+                    break
         except asyncio.CancelledError:
             self.release()
             raise
