@@ -64,15 +64,15 @@ async def latency(options: argparse.Namespace) -> None:
     """Calls beside 200 steps that compute at once, or only after a pause, when many of them have started."""
     for pause in options.pauses:
         attempts.clear()
-        until, seconds = time.time() + options.seconds, []
+        until, seconds, started = time.time() + options.seconds, [], 0
         steps = asyncio.gather(*(compute.execute(pause, until) for _ in range(200)), return_exceptions=True)
         while time.time() < until:
+            started = len(attempts)
             for method in (Echo.at(1).ping, Echo.at(1).plain):
                 began = time.perf_counter()
                 await method()
                 seconds.append(time.perf_counter() - began)
             await asyncio.sleep(0.05)
-        started = len(attempts)
         errors = sum(outcome is not None for outcome in await steps)
         print(
             f"200 steps that compute after {pause:g} s: {len(attempts)} attempts, {started} at first, {errors} errors; "
