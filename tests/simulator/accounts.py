@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator
 from datetime import timedelta
 
 import quorate.app as q
-from simulator.library import Broken, Declined
+from simulator.library import Broken, Declined, with_options
 
 Effects = list[tuple[str, str]]
 
@@ -113,7 +113,7 @@ def declare_accounts(
 
         @q.call(idempotent=True)
         async def send_to_run(self, mark: str, how: str, workflow: str, id: str, value: str, options: dict) -> str:
-            run = names[workflow].at(id)
+            run, options = with_options(names[workflow], id, options)
             if how == "start":
                 await self.send(run.start, order_class(token=value), **options)
             elif how == "signal":

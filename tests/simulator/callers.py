@@ -16,7 +16,7 @@ from quorate.app.admin.runs import control_runs
 from quorate.app.admin.state import address_of
 from quorate.errors import QuorateError
 from simulator import outbox, schedules
-from simulator.library import Declined
+from simulator.library import Declined, with_options
 from simulator.program import SHARED_ID, SHARED_INPUT
 
 OPERATOR_ACTIONS = ("end", "check", "erase", "settle", "drop_for_limits", "look_at_limit")
@@ -85,7 +85,13 @@ class Caller:
         return self._names[run.partition("/")[0]]
 
     def _at(self, run):
-        return self._class(run).at(run.partition("/")[2], timeout=5.0, idempotency_key=None)
+        options = {} if isinstance(self._class(run), q.Task) else {"idempotency_key": None}
+        return self._class(run).at(run.partition("/")[2], timeout=5.0, **options)
+
+    def _task(self, run, **options):
+        """Return the handle for the start of a task, or None for a workflow."""
+        is_task = isinstance(self._class(run), q.Task)
+        return with_options(self._class(run), run.partition("/")[2], options, timeout=5.0)[0] if is_task else None
 
     def _order(self, run, input):
         """Requests with the same number as their ``input`` repeat each other."""
@@ -98,11 +104,16 @@ class Caller:
     # Runs
 
     async def start(self, run, input=None, group=None, priority=None, after=None, deadline=None):
+        if task := self._task(run, group=group, priority=priority, after=after, deadline=deadline):
+            await task.start(self._order(run, input))
+            return
         await self._at(run).start(
             self._order(run, input), group=group, priority=priority, after=after, deadline=deadline
         )
 
     async def execute(self, run, input=None, timeout=None, group=None, priority=None, after=None, deadline=None):
+        if task := self._task(run, group=group, priority=priority, after=after, deadline=deadline):
+            return await task.execute(self._order(run, input))
         return await self._at(run).execute(
             self._order(run, input), timeout=timeout, group=group, priority=priority, after=after, deadline=deadline
         )

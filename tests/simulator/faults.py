@@ -6,7 +6,7 @@ import collections
 from quorate.app.admin import operations
 from quorate.app.admin.removal import open_removal
 from quorate.errors import InvalidArgument, QuorateError
-from simulator.team_database import LATE_SECONDS
+from simulator.team_database import COMMIT_FATES, LATE_SECONDS
 
 Fate = collections.namedtuple("Fate", "kind seconds")
 FATES = {
@@ -222,6 +222,12 @@ class Faults:
             process.cut_off_until = max(process.cut_off_until, until)
 
     # The team's database
+
+    def spoil_commit(self, fate="unanswered", seconds=0.0):
+        """Let the next commit of a step in the cued worker fail. The server keeps it open for ``seconds``."""
+        if (database := self._stage.team_database) is not None and self.cued is not None:
+            self._world.note(f"will have a commit that {COMMIT_FATES[fate]} ({seconds} s)", self.cued)
+            database.fates[self.cued] = fate, seconds
 
     def spoil_sql(self, seconds=2.0, is_down=False):
         """Let all requests fail, or some. A commit may then take effect although it has failed, also later."""

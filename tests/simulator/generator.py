@@ -7,7 +7,7 @@
          └────────▶ plot.py ────────▶ the events ────┘
 """
 
-from simulator import outbox, schedules
+from simulator import outbox, schedules, tasks
 from simulator.features import FAULTS, LONG_SECONDS, Features
 from simulator.idioms import IDIOMS, Draft
 from simulator.plot import Plot
@@ -31,8 +31,10 @@ IDIOM_SHARE = 0.75
 
 def generate(seed):
     story = _draw_story(seed)
-    has_outbox = seed >= outbox.SEEDS.start and (seed - outbox.SEEDS.start) % outbox.SEEDS.step == 0
-    return outbox.add_to(story) if has_outbox else story
+    for part in (outbox, tasks):
+        if seed >= part.SEEDS.start and (seed - part.SEEDS.start) % part.SEEDS.step == 0:
+            story = part.add_to(story)
+    return story
 
 
 def _draw_story(seed):

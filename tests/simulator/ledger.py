@@ -112,7 +112,7 @@ Effect = collections.namedtuple("Effect", "at key mark token")
 
 
 class Ledger:
-    """Follows the commits of a world. ``workflows`` are the names of the components whose keys are runs."""
+    """Follows the commits of a world. ``workflows`` are the nodes of the components whose keys are runs."""
 
     def __init__(self, world, workflows):
         self.rows = collections.defaultdict(dict)
@@ -206,7 +206,10 @@ class Ledger:
             self._open[workflow, id] = life
         former = life.last if life.chapters else None
         chapter = _continue_chapter(life, write)
-        self._follow_journal(chapter, _read_journal(rows, head, record), write)
+        entries = _read_journal(rows, head, record)
+        if self._workflows[workflow].kind == "task":
+            _read_as_workflow(workflow, entries)
+        self._follow_journal(chapter, entries, write)
         for signal in _read_map(rows, head, "signals").values():
             write.unread.setdefault(signal["name"], []).append(value := _decode(signal["value"]))
             life.signals.setdefault(value, world.now)
@@ -247,6 +250,15 @@ def _continue_chapter(life, write):
         life.chapters.append(Chapter(life, write.at, record.repairs[-1], entries=former.entries))
     life.chapters[-1].writes.append(write)
     return life.chapters[-1]
+
+
+def _read_as_workflow(task, entries):
+    """Give the journal of a task the form that a workflow of one step has. Its input is the list of its arguments."""
+    (order,) = entries["input"].value
+    entries["input"].value = order
+    for entry in entries.values():
+        if entry.kind == "step":
+            entry.name, entry.arguments = task, ["0", order["token"]]
 
 
 def _read_head(rows):

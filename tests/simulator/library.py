@@ -51,6 +51,14 @@ async def race(*coroutines):
     return winner.result()
 
 
+def with_options(target, id, options, **at):
+    """Return the handle of a run, and the options for its ``start``. A task takes those in ``at``."""
+    if not isinstance(target, q.Task):
+        return target.at(id, **at), options
+    group, priority, after, deadline = map(options.get, ("group", "priority", "after", "deadline"))
+    return target.at(id, group=group, priority=priority, after=after, deadline=deadline, **at), {}
+
+
 def enum_member(name):
     return enum.Enum("Name", {name: name}, type=str)[name]
 

@@ -49,6 +49,9 @@ class Ask:
     abandoned_at: int | None = None
     """The position behind which the program has given it up."""
     is_compensation: bool = False
+    is_transaction: bool = False
+    is_held: bool = False
+    """Whether the run's cancel waits for its outcome."""
     start: "Ask | None" = None
     """For a child's result: the start of that child in this journal."""
     options: dict = dataclasses.field(default_factory=dict)
@@ -187,6 +190,9 @@ class Model:
         """The positions at which the program has raised a bug, whether or not that has left ``run``."""
         self._compensations, self._starts, self._restart = [], {}, None
         self._late_ending = None
+        self._is_task = chapter.life.workflow == program.task
+        self._cancel_due_in = set()
+        """The tasks that have got the result of a committed step in place of the run's cancel."""
         self._numbers = collections.defaultdict(lambda: itertools.count(1))
         self._loop = Loop(self)
         begin = chapter.entries["input"]
@@ -221,7 +227,7 @@ class Model:
                 raise Mismatch(f"outcome {entry.position} has canceled {ask}, which the model still awaits")
             if ask.kind == "step" and list(ask.arguments) != [*entry.arguments, ""][:2]:
                 raise Mismatch(f"outcome {entry.position} has the arguments {entry.arguments}, not {ask.arguments}")
-            if not ask.is_abandoned and (self.bug_at is None or self.is_ending):
+            if (ask.is_held or not ask.is_abandoned) and (self.bug_at is None or self.is_ending):
                 ask.resolve(entry)
         self._advance()
 
@@ -295,7 +301,8 @@ class Model:
     async def _run(self, run, order):
         library.set_precision()
         try:
-            ending = "returns", await run.run(order)
+            result = await run.run(order)
+            ending = ("raises", "Canceled") if self._is_cancel_due() else ("returns", result)
         except BaseException as error:
             if isinstance(error, GeneratorExit):
                 raise
@@ -341,12 +348,13 @@ class Model:
 
     # For the program
 
-    def create(self, kind, name, *arguments, target="", seconds=None, **options):
+    def create(self, kind, name, *arguments, target="", seconds=None, is_transaction=False, **options):
         frame = sys._getframe()
         while frame is not None and frame.f_globals["__name__"] != MODULE:
             frame = frame.f_back
         number = next(self._numbers[kind, name, target])
-        return Ask(kind, name, frame.f_lineno if frame else 0, arguments, target, seconds, number, options=options)
+        line = frame.f_lineno if frame else 0
+        return Ask(kind, name, line, arguments, target, seconds, number, is_transaction=is_transaction, options=options)
 
     def open(self, ask, resolve):
         ask.position, ask.since, ask.resolve, ask.task = self.position, self.now, resolve, asyncio.current_task()
@@ -368,8 +376,10 @@ class Model:
         self.open(ask, lambda entry: future.done() or future.set_result(entry))
         try:
             entry = await future
-        except asyncio.CancelledError:
+        except asyncio.CancelledError as cancel:
             self.abandon(ask)
+            if ask.is_transaction and isinstance(cancel, Canceled) and ask in self.waiting:
+                return await self._hold_cancel(ask, cancel)
             raise
         if entry.error is not None:
             kinds = {"declared": library.Declined, "WaitTimeout": q.WaitTimeout, "Canceled": q.Canceled}
@@ -378,6 +388,31 @@ class Model:
         if ask.name == "start":
             self._starts[ask.target] = ask
         return entry.value
+
+    async def _hold_cancel(self, ask, cancel):
+        """Return the result of a step that has committed, and leave the cancel for the next await. A task has none."""
+        future, task = self._loop.create_future(), asyncio.current_task()
+        ask.is_held, ask.resolve = True, lambda entry: future.done() or future.set_result(entry)
+        if (entry := await future).error is not None:
+            raise cancel
+        if not self._is_task:
+            self._cancel_due_in.add(task)
+            task.gets_canceled_run = True
+            if hasattr(asyncio.Task, "uncancel"):
+                task.uncancel()
+            task.cancel()
+        return entry.value
+
+    def _is_cancel_due(self):
+        task = asyncio.current_task()
+        return task in self._cancel_due_in and task._must_cancel
+
+    def id_of_child(self, task, token):
+        """Return the id that the journal has for a task which the program starts without one."""
+        for entry in self.chapter.entries.values():
+            if entry.name.startswith(f"{task} '") and token in repr(entry.arguments):
+                return entry.name.split("'")[1]
+        return token
 
     async def map(self, function, items, *, window, return_exceptions=False):
         """However it ends, it cancels each open item once, and waits for all of them."""
@@ -433,7 +468,8 @@ class Model:
         """It takes no position, and does not wait."""
 
     def restart(self, order):
-        self._restart = order.round
+        if not self._is_cancel_due():
+            self._restart = order.round
         raise asyncio.CancelledError
 
 
@@ -479,7 +515,8 @@ class _Interface:
         return {
             "q": interface,
             "asyncio": types.SimpleNamespace(**vars(asyncio) | {"TaskGroup": TaskGroup}),
-            "app": types.SimpleNamespace(limit=ignore, workflow=lambda **_: lambda cls: cls),
+            "app": types.SimpleNamespace(limit=ignore, workflow=lambda **_: lambda cls: cls, task=self._task),
+            "shop": True,
             "declare_accounts": lambda *_, **__: types.SimpleNamespace(at=self._account),
             "Bug": lambda: model.bugs.append(model.position) or library.Bug(),
             "watch": lambda *_, **__: contextlib.nullcontext(),
@@ -489,10 +526,31 @@ class _Interface:
     def _asking(self, kind, name, *arguments, **details):
         return self._model.ask(self._model.create(kind, name, *arguments, **details))
 
-    def _step(self, function=None, **_):
+    def _step(self, function=None, transaction=False, **_):
         if function is None:
-            return self._step
-        return lambda run, at, last="", order=None: self._asking("step", function.__name__, at, last)
+            return functools.partial(self._step, transaction=transaction)
+        asking = functools.partial(self._asking, "step", function.__name__, is_transaction=transaction)
+        return lambda run, at, last="", order=None: asking(at, last)
+
+    def _task(self, function=None, transaction=False, **_):
+        if function is None:
+            return functools.partial(self._task, transaction=transaction)
+        name, step = function.__name__, self._step(function, transaction)
+
+        def at(id=None, **options):
+            def find(order):
+                return self._handle(f"{name}/{id or self._model.id_of_child(name, order.token)}")
+
+            handle = self._handle(f"{name}/{id}")
+            handle.start = lambda order: find(order).start(order, **options)
+            handle.execute = lambda order: find(order).execute(order, **options)
+            return handle
+
+        def task(id):
+            return types.SimpleNamespace(run=lambda order: step(None, "0", order.token))
+
+        task.at, task.start, task.execute = at, at().start, at().execute
+        return task
 
     async def _emit(self, item):
         self._model.emitted.append(item)

@@ -5,6 +5,7 @@ import contextlib
 import dataclasses
 import random
 
+from simulator.library import with_options
 from simulator.story import Event, Story
 from simulator.team_database import Transaction
 
@@ -54,7 +55,8 @@ async def transact(stage, names, request, accounts, plan, starts, signals, after
             workflow, id = starts.split("/", 1)
             options = {name: value for name, value in {"after": after, "deadline": deadline}.items() if value}
             order = names["Order"](token=note(starts, request.token, **options))
-            run = await names[NAME].send(transaction, names[workflow].at(id).start, order, **options)
+            handle, options = with_options(names[workflow], id, options)
+            run = await names[NAME].send(transaction, handle.start, order, **options)
             if signals:
                 await names[NAME].send(transaction, run.signal, names[workflow].go, stage.witness.token("m"))
         await asyncio.sleep(pause)

@@ -60,6 +60,8 @@ def play(story):
     counts = collections.Counter(write.status for life in stage.ledger.lives for write in life.writes[-1:])
     counts |= {"attempts": len(stage.witness.attempts), "effects": len(stage.ledger.effects)}
     counts |= {"scheduled runs": len(stage.ledger.schedules.runs)}
+    transactions = [attempt.transaction for attempt in stage.witness.attempts if attempt.transaction]
+    counts |= {"commits of steps": sum(one.committed_at < math.inf for one in transactions)}
     counts |= {"troubles": len(stage.troubles), "passes": stage.world.passes}
     return Verdict(violations, transcript, director.missed, dict(counts))
 

@@ -34,6 +34,10 @@ class Program:
     def __init__(self, story):
         self.story = story
         self.steps, self.patches = {}, {}
+        self.task = next((name for name, node in story.workflows.items() if node.kind == "task"), None)
+        """The name of the task, which is also that of its step."""
+        self.transactional = set()
+        """The names of the steps that have ``transaction=``."""
         self.steps_behind_bugs = set()
         """The steps in a ``finally`` to which a bug leads, until a version corrects it."""
         self._lines = []
@@ -82,7 +86,7 @@ class Program:
             self._add(0, "")
             self._add(0, f"Account = declare_accounts(app, Order{_keywords(story.accounts, story.accounts)})")
         for name, workflow in reversed(story.workflows.items()):
-            self._write_workflow(name, workflow)
+            (self._write_task if name == self.task else self._write_workflow)(name, workflow)
 
     def _write_limit(self, name, bounds):
         rate = ""
@@ -121,16 +125,35 @@ class Program:
         for step in self._methods:
             self._write_method(step, self.steps[step])
 
+    def _write_task(self, name, task):
+        options = self.steps[name] = next((node.options for node in task.blocks[0]), {})
+        policy, connection, script = self._describe_step(name, options)
+        self._add(0, "")
+        self._add(0, f"@app.task(slots={task.options.get('slots', 1)}{_keywords(task.options, ['retention'])}{policy})")
+        self._add(0, f"async def {name}({connection}order: Order) -> str:")
+        self._add(1, f"return await work(None, {name!r}, '0', order.token{script})")
+
     def _write_method(self, name, options):
+        policy, connection, script = self._describe_step(name, options)
+        self._add(0, "")
+        self._add(1, f"@q.step({policy[2:]})" if policy else "@q.step")
+        self._add(1, f"async def {name}(self, {connection}at: str, last: str = '', order: Order | None = None) -> str:")
+        self._add(2, f"return await work(self, {name!r}, at, last{script})")
+
+    def _describe_step(self, name, options):
+        """Return the options of its decorator, its parameter for a connection, and the options of its body."""
         policy = _keywords(options, _POLICY)
         if "attempts" in options:
             policy += f", retry=q.Retry(attempts={options['attempts']}, pause=0.3, pause_max=2)"
         if options.get("limit") and self.story.pool is not None:
             policy += ", limit=pool"
-        self._add(0, "")
-        self._add(1, f"@q.step({policy[2:]})" if policy else "@q.step")
-        self._add(1, f"async def {name}(self, at: str, last: str = '', order: Order | None = None) -> str:")
-        self._add(2, f"return await work(self, {name!r}, at, last{_keywords(options, _SCRIPT)})")
+        script = _keywords(options, _SCRIPT)
+        if options.get("starts") and self.task:
+            script += f", starts=[{self.task}] * {options['starts']}"
+        if not options.get("transaction") or self.story.outbox is None:
+            return policy, "", script
+        self.transactional.add(name)
+        return f"{policy}, transaction=shop, isolation='read committed'", "sql, ", f"{script}, sql=sql"
 
     # Statements
 
@@ -202,7 +225,22 @@ class Program:
             "cancel": f"await {handle}.cancel()",
             "status": f"await {handle}.status()",
         }
+        if name == self.task:
+            line |= self._calls_of_task(number, options, handle, order)
         self._add(depth, line[options.get("how", "execute")])
+
+    def _calls_of_task(self, number, options, handle, order):
+        """A task takes the options of its start in ``at``, and has no signals."""
+        start = _keywords(options, _START)
+        handle = f"{handle[:-1]}{start})"
+        if options.get("is_unnamed"):
+            handle = f"{self.task}.at({start[2:]})" if start else self.task
+            order = f'Order(token=f"{self._name}/{{self.id}} starts t{number} {{at}};")'
+        return {
+            "execute": f"last = await {handle}.execute({order})",
+            "start": f"await {handle}.start({order})",
+            "signal": "await self.sleep(0)",
+        }
 
     def _write_undo(self, depth, number, options):
         how = options.get("how", "step")

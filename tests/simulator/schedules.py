@@ -1,8 +1,9 @@
 """Schedules in a story: their part of the program, their requests, and how a seed draws them.
 
-Every schedule starts the workflow ``Tick``, which only takes time. ``laws/due_times.py`` judges its runs.
+Every schedule starts the workflow or task ``Tick``, which only takes time. ``laws/due_times.py`` judges its runs.
 """
 
+import asyncio
 import dataclasses
 import math
 import random
@@ -25,8 +26,16 @@ class Work:
     fails: bool
 
 
-def declare(app, retention=0.5):
+def declare(app, retention=0.5, is_task=False):
     """Return the names that the program gains. The retention is short, so that a second start makes a second run."""
+
+    async def tick(work: Work) -> None:
+        await asyncio.sleep(work.seconds)
+        if work.fails:
+            raise Declined("today")
+
+    if is_task:
+        return {"schedules": app.schedules(), "Tick": app.task(name="Tick", slots=2, retention=retention)(tick)}
 
     @app.workflow(slots=2, retention=retention)
     class Tick(q.Workflow[Work, None]):

@@ -26,7 +26,7 @@ def _without(options, name):
 
 def _smaller_stories(story):
     workflows, events, settings = story.workflows, story.events, story.settings
-    for name in [name for name, workflow in workflows.items() if workflow.blocks[0]]:
+    for name in [name for name, workflow in workflows.items() if workflow.blocks[0] and workflow.kind != "task"]:
         yield Story(workflows | {name: Node("workflow", [])}, events, **settings)
     for size in (16, 4, 1):
         for index in reversed(range(0, len(events), size)):

@@ -6,18 +6,20 @@ from simulator import schedules
 from simulator.accounts import declare_accounts
 from simulator.callers import Caller
 from simulator.faults import FATES, Faults
+from simulator.team_database import COMMIT_FATES
 
 _STEP = (
-    "attempts timeout concurrency on_exhausted limit "  # of @q.step
-    "seconds plan is_selective is_stubborn emits acquires calls padding takes_order"  # of what its body does
+    "attempts timeout concurrency on_exhausted limit transaction "  # of @q.step
+    "seconds plan is_selective is_stubborn emits acquires calls starts padding takes_order"  # of what its body does
 )
 OPTIONS = {
     "workflow": "slots retention limit is_decorated has_enum_name sets_tenant cancels_itself",
+    "task": "slots retention",
     "step": _STEP,
     "undo": f"how account child is_shared {_STEP}",
     "call": "account seconds plan takes_order",
     "read": "account",
-    "child": "how child is_shared name timeout group priority after deadline",
+    "child": "how child is_shared is_unnamed name timeout group priority after deadline",
     "sleep": "seconds is_timer",
     "signal": "name timeout",
     "bug": "until",
@@ -41,6 +43,7 @@ PLAN_WORDS = (
 """What an attempt does. The ``plan`` of a step has a word for each of its first attempts."""
 CUES = (
     "commit", "landed", "read", "attempt", "attempt ends", "call", "returns", "erased",
+    "marked", "sql commit", "sql committed",
     "queued", "running", "stuck", "completed", "failed", "canceled",
 )  # fmt: skip
 BOUNDS = ("concurrency", "per_group", "rate", "since", "until", "rate_since")
@@ -73,6 +76,8 @@ def _check_event(story, event):
     if event.action == "spoil":
         _expect("cue of spoil", [options.get("cue")], ["commit"])
         _expect("fate", [options.get("fate", "unanswered")], FATES)
+    if event.action == "spoil_commit":
+        _expect("fate", [options.get("fate", "unanswered")], COMMIT_FATES)
     if "run" in options and event.action != "erase":
         _expect(
             "beginning of a run's name",

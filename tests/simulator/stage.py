@@ -123,7 +123,7 @@ class Stage:
                 "work": functools.partial(witness.work, names),
                 "declare_accounts": functools.partial(declare_accounts, witness, names),
             }  # fmt: skip
-            names |= self.program.execute(version, library.NAMES | given)
+            names |= self.program.execute(version, library.NAMES | names | given)
             if self.story.schedules is not None:
                 names |= schedules.declare(app, **self.story.schedules)
         return self._names[version]

@@ -70,7 +70,10 @@ class Event:
 
 
 class Story:
-    """``workflows`` maps a name to a node of the kind "workflow". A workflow starts only those behind it."""
+    """``workflows`` maps a name to a node of the kind "workflow". A workflow starts only those behind it.
+
+    The last one may be of the kind "task", whose only statement is a step.
+    """
 
     def __init__(self, workflows, events, **settings):
         if unknown := settings.keys() - SETTINGS.keys():

@@ -2,45 +2,74 @@
 
 A transaction sees what is committed, and its own writes. It keeps those as statements, and runs them again at its
 commit. As in PostgreSQL, a row of the outbox gets its number at the insert, so numbers are not in the order of commits.
-The transactions in which workers write take turns, as in SQLite, and the server ends one that is idle for too long.
+A commit that has been sent arrives, whatever happens to its sender. The server ends a transaction that is idle for too
+long, or whose process is dead.
+
+With the dialect "sqlite", the transactions in which workers write take turns. With "postgresql", they run side by side
+at the level "read committed", and only the marks have locks: one for each key that a transaction inserts or deletes.
 """
 
 import asyncio
 import contextlib
+import itertools
+import json
 import math
 import sqlite3
 
-from quorate.app.database import tables
+from quorate.app.database import marks, rows, tables
 from quorate.app.database.drivers import SqlConnection, SqlPool
 
 IDLE_SECONDS = 10.0
+"""Only for SQLite. PostgreSQL has the limit that a transaction sets."""
 LOCK_SECONDS = 0.05
 LATE_SECONDS = 3.0
-"""The longest time after its error at which a commit still takes effect."""
+"""The longest time after its error at which a commit still takes effect, unless the story says otherwise."""
 FAILING_SHARE = 0.3
+COMMIT_FATES = {
+    "unanswered": "takes effect, but its answer is lost",
+    "lost": "is lost with its connection",
+    "conflict": "fails to serialize",
+}
 _INSERT = "INSERT INTO quorate_outbox ("
+_WHOLE = "the whole database"
+
+
+class SqlError(ConnectionError):
+    def __init__(self, text, sqlstate=""):
+        super().__init__(text)
+        self.sqlstate = sqlstate
 
 
 class TeamDatabase:
     """With ``reuses_numbers``, a row gets the lowest number above those that exist, as it may after a restore."""
 
-    def __init__(self, world, latency, *, reuses_numbers=False):
-        self.world, self.latency = world, latency
+    def __init__(self, world, latency, *, reuses_numbers=False, dialect="sqlite"):
+        self.world, self.latency, self.dialect = world, latency, dialect
         self.down_until = self.flaky_until = 0.0
         self.dice = world.dice("the team's database")
         self.sqlite = sqlite3.connect(":memory:", isolation_level=None)
-        self.writer = None
-        """The transaction of a worker that may write."""
+        self.locks = {}
+        """The transaction that has last locked each mark, or the whole database."""
+        self.fates = {}
+        """For a process, what goes wrong with its next commit of a step, and how late that commit is."""
+        self.failures = []
+        """When requests have failed."""
+        self.running = None
+        """The transaction whose statement SQLite executes."""
+        self.ids = itertools.count(1)
         self._reuses_numbers = reuses_numbers
         self._last_number = 0
         self._numbered = {}
         """The transaction that has drawn each number."""
-        for statement in tables.statements("sqlite"):
+        for statement in (*tables.statements("sqlite"), "CREATE TABLE bookings (token text)"):
             self.sqlite.execute(statement)
+        self.sqlite.create_function("txid_current", 0, lambda: self.running.id)
+        self.sqlite.create_function("current_setting", 1, lambda name: self.running.settings.get(name, "0"))
+        self.sqlite.create_function("set_config", 3, lambda name, value, _: self.running.settings.update({name: value}))
 
-    def rows(self, query):
+    def rows(self, query, *parameters):
         """Return committed rows, for a judge."""
-        return self.sqlite.execute(query).fetchall()
+        return self.sqlite.execute(query, parameters).fetchall()
 
     def draw_number(self, transaction):
         if self._reuses_numbers:
@@ -59,47 +88,102 @@ class TeamDatabase:
 class Transaction(SqlConnection):
     """``committed_at`` says what has really happened, whatever its process has been told."""
 
-    is_async, dialect = True, "sqlite"
+    is_async = True
 
     def __init__(self, database, process):
         super().__init__(self)
-        self.committed_at = math.inf
+        self.id, self.settings = next(database.ids), {}
+        self.began, self.committed_at = database.world.now, math.inf
+        self.left_at = math.inf
+        """When its process has stopped waiting for it."""
+        self.has_failed = False
+        self.run_name = ""
+        """The run whose step has executed its code in this transaction."""
         self._database, self._process, self._world = database, process, database.world
         self._writes, self._used_at, self._is_open = [], self._world.now, True
+
+    @property
+    def dialect(self):
+        return self._database.dialect
+
+    def _limit(self, setting):
+        return int(self.settings.get(setting, 0)) / 1000 or math.inf
+
+    @property
+    def _is_alive(self):
+        if self.dialect == "postgresql" and self._world.now > self._used_at + self._limit(
+            "idle_in_transaction_session_timeout"
+        ):
+            self.end()
+        return self._is_open
+
+    def _failure(self, text, sqlstate=""):
+        self.has_failed = True
+        self._database.failures.append(self._world.now)
+        return SqlError(text, sqlstate)
 
     async def _travel(self):
         await asyncio.sleep(self._process.latency(self._database.latency))
 
     async def _arrive(self):
         await self._travel()
-        if not self._is_open or self._database.is_failing():
+        if not self._is_alive or self._database.is_failing():
             self.end()
-            raise ConnectionError("the connection to the database is lost")
+            raise self._failure("the connection to the database is lost")
         self._used_at = self._world.now
 
-    async def lock(self):
-        database = self._database
+    async def lock_database(self):
         await self._arrive()
-        while (holder := database.writer) is not None:
-            if holder._process.is_dead or self._world.now > holder._used_at + IDLE_SECONDS:
+        await self._lock(_WHOLE)
+
+    async def _lock(self, name):
+        locks, until = self._database.locks, self._world.now + self._limit("lock_timeout")
+        while (holder := locks.get(name, self)) is not self and holder._is_alive:
+            if holder._process.is_dead or (name == _WHOLE and self._world.now > holder._used_at + IDLE_SECONDS):
                 holder.end()
+            elif self._world.now >= until:
+                raise SqlError("canceling statement due to lock timeout", "55P03")
             else:
                 await asyncio.sleep(LOCK_SECONDS)
-        database.writer, self._used_at = self, self._world.now
+                self._used_at = self._world.now
+        if not self._is_open:
+            raise self._failure("the connection to the database is lost")
+        locks[name] = self
 
     async def execute(self, text, *parameters):
         await self._arrive()
-        if text.startswith(_INSERT):
+        is_mark = text.startswith("INSERT INTO quorate_marks")
+        for texts in (rows._IN_LIST, marks._IS_LISTED):
+            text = text.replace(texts["postgresql"], texts["sqlite"])
+        if text.startswith(("SAVEPOINT", "RELEASE")) or "pg_roles" in text:
+            text = "SELECT 1 WHERE 0"
+        elif text.startswith(_INSERT):
             text = text.replace("(", "(number, ", 1).replace("VALUES (", "VALUES (?, ")
             parameters = self._database.draw_number(self), *parameters
-        rows = self._run([*self._writes, (text, parameters)], "ROLLBACK")
-        if text.startswith(("INSERT", "UPDATE", "DELETE")):
+        elif is_mark:
+            await self._lock(parameters[1])
+        elif text.startswith("DELETE FROM quorate_marks"):
+            parameters = parameters[0], json.dumps(await self._lock_visible(json.loads(parameters[1])))
+        result = self._run([*self._writes, (text, parameters)], "ROLLBACK")
+        if is_mark and "RETURNING" in text and not result:  # DO NOTHING locks nothing
+            del self._database.locks[parameters[1]]
+        elif text.startswith(("INSERT", "UPDATE", "DELETE")):
             self._writes.append((text, parameters))
+        if is_mark:
+            self._world.on_cue("marked", f"{parameters[2]}/{parameters[3].decode()}", self._process)
         await self._travel()
-        return rows
+        return result
+
+    async def _lock_visible(self, step_ids):
+        """A deletion neither sees nor waits for a mark that another transaction has only inserted."""
+        stored = self._run([*self._writes, ("SELECT step FROM quorate_marks", ())], "ROLLBACK")
+        visible = sorted(step_id for step_id in step_ids if (step_id,) in stored)
+        for step_id in visible:
+            await self._lock(step_id)
+        return visible
 
     def _run(self, statements, ending):
-        sqlite = self._database.sqlite
+        sqlite, self._database.running = self._database.sqlite, self
         sqlite.execute("BEGIN")
         try:
             return [[], *(sqlite.execute(*statement).fetchall() for statement in statements)][-1]
@@ -107,46 +191,65 @@ class Transaction(SqlConnection):
             sqlite.execute(ending)
 
     async def commit(self):
-        await self._arrive()
-        if not (self._writes and self._database.is_failing()):
-            self._apply()
-            return await self._travel()
-        self._world.note("loses the answer to a commit of the team's database")
-        self._world.after(self._database.dice.choice([0.0, 0.0, 0.1, LATE_SECONDS]), self._apply)
-        raise ConnectionError("the connection to the database is lost, and the commit may have happened")
+        answer = asyncio.get_running_loop().create_future()
+        if self.run_name:
+            self._world.on_cue("sql commit", self.run_name, self._process)
+        self._world.after(self._process.latency(self._database.latency), self._receive_commit, answer)
+        if error := await answer:
+            raise error
+
+    def _receive_commit(self, answer):
+        database, error = self._database, None
+        fate, seconds = database.fates.pop(self._process, ("", 0.0)) if self.run_name else ("", 0.0)
+        if not self._is_alive or database.is_failing():
+            fate = "lost"
+        elif not fate and self._writes and database.is_failing():
+            fate, seconds = "unanswered", database.dice.choice([0.0, 0.0, 0.1, LATE_SECONDS])
+        if fate:
+            error = self._failure("the commit has failed, or its answer is lost", "40001" * (fate == "conflict"))
+        if fate and self._writes:
+            self._world.note(f"has a commit in the team's database that {COMMIT_FATES[fate]}", self._process)
+        self._used_at = self._world.now + seconds
+        self._world.after(seconds, self.end if fate in ("lost", "conflict") else self._apply)
+        self._world.after(self._process.latency(database.latency), lambda: answer.done() or answer.set_result(error))
 
     def _apply(self):
         if self._is_open:
             self._run(self._writes, "COMMIT")
             self.committed_at = self._world.now
             self.end()
+            if self.run_name:
+                self._world.note(f"commits the SQL of a step of {self.run_name}", self._process)
+                self._world.on_cue("sql committed", self.run_name, self._process)
 
     def end(self):
         self._is_open = False
-        if self._database.writer is self:
-            self._database.writer = None
 
 
 class Pool(SqlPool):
     """The resource of one worker."""
 
-    is_async, dialect = True, "sqlite"
+    is_async = True
 
     def __init__(self, database, process):
         super().__init__(database)
+        self.dialect = "sqlite" if database is None else database.dialect
         self._process = process
 
     @contextlib.asynccontextmanager
     async def transaction(self, isolation=None, *, writes=True):
         transaction = Transaction(self.raw, self._process)
         try:
-            if writes:
-                await transaction.lock()
+            if writes and self.dialect == "sqlite":
+                await transaction.lock_database()
             yield transaction
         except BaseException:
             transaction.end()
             raise
-        await transaction.commit()
+        else:
+            await transaction.commit()
+        finally:
+            transaction.left_at = self.raw.world.now
 
     def reading(self):
         return contextlib.nullcontext(Transaction(self.raw, self._process))

@@ -10,14 +10,16 @@ import math
 import zlib
 
 import quorate.app as q
+from quorate.app.model.context import current
 from quorate.errors import QuorateError
 from simulator.library import Broken, Bug, Declined
+from simulator.team_database import SqlError
 
 LONG_SECONDS = 400
 """An attempt that takes this long is still running when the laws are checked."""
 HUGE_BYTES = 1_500_000
 RETRY_AFTER_SECONDS = 1.5
-_OWN_ERRORS = (Broken, Bug, Declined, q.GiveUp, TimeoutError)
+_OWN_ERRORS = (Broken, Bug, Declined, q.GiveUp, SqlError, TimeoutError)
 
 
 @dataclasses.dataclass(eq=False)
@@ -53,6 +55,12 @@ class Attempt(Work):
     items: list = dataclasses.field(default_factory=list)
     has_acquired: bool = False
     lost_tenant: bool = False
+    transaction: object = None
+    started_tasks: int = 0
+
+    @property
+    def task_input(self):
+        return f"{self.step_id} from a step"
 
     def __str__(self):
         return f"attempt {self.token} at {self.step}({self.at!r}) of {self.life.name}"
@@ -162,19 +170,20 @@ class Witness(logging.Handler):
             finally:
                 block.ended = self.world.now
 
-    async def work(self, names, run, step, at, last, *, seconds=0, plan=(), emits=0, padding=0, **extras):
-        """The body of every step. ``names`` are the globals of the program.
+    async def work(self, names, run, step, at, last, *, seconds=0, plan=(), emits=0, padding=0, sql=None, **extras):
+        """The body of every step. ``names`` are the globals of the program. A task has no ``run``.
 
         With ``is_selective``, only half of the runs and items follow the ``plan``.
         """
-        world, name, process = self.world, f"{type(run).__name__}/{run.id}", self.world.current
+        world, process = self.world, self.world.current
+        name = f"{step}/{current.get().run_id}" if run is None else f"{type(run).__name__}/{run.id}"
         lives = self.ledger.lives_of(name)
         if process.is_dead or not lives:
             self.show(f"the step {step} of {name}, whose start", "[unstored.0]")
             await asyncio.Future()
         attempt = self.begin(
             Attempt, life=lives[-1], step=step, at=at, last=last, step_id=q.step_id(), number=q.attempt(),
-            token=self.token(step),
+            token=self.token("task" if run is None else step), transaction=sql,
         )  # fmt: skip
         if extras.pop("is_selective", False) and zlib.crc32(f"{name} {step} {at}".encode()) % 7 < 3:
             plan = ()
@@ -187,14 +196,17 @@ class Witness(logging.Handler):
         world.note(f"begins the {attempt}")
         world.on_cue("attempt", name, process)
         try:
+            if sql is not None:
+                sql.run_name = name
+                await sql.execute("INSERT INTO bookings VALUES (?)", attempt.token)
             for number in range(emits):
                 attempt.items.append(f"{attempt.token} {number}")
                 await run.progress.emit(attempt.items[-1])
             await self._spend(names, attempt, seconds, **extras)
-            attempt.lost_tenant = run.tenant is None
+            attempt.lost_tenant = run is not None and run.tenant is None
             attempt.how = word
             return await self._end(names, attempt.token, word) + " " * padding
-        except QuorateError:
+        except (QuorateError, SqlError):
             attempt.how = "error"
             raise
         finally:
@@ -203,7 +215,10 @@ class Witness(logging.Handler):
                 world.note(f"ends the {attempt}: {attempt.how}")
                 world.on_cue("attempt ends", name, process)
 
-    async def _spend(self, names, attempt, seconds, *, acquires=False, calls=False, is_stubborn=False):
+    async def _spend(self, names, attempt, seconds, *, acquires=False, calls=False, starts=(), is_stubborn=False):
+        for task in starts:
+            await task.start(names["Order"](token=attempt.task_input))
+            attempt.started_tasks += 1
         if calls and "Account" in names:
             await names["Account"].at("a", idempotency_key=q.step_id()).add(f"{attempt.step_id} from a step")
         async with self.hold(names.get("pool") if acquires else None):

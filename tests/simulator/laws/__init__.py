@@ -9,15 +9,19 @@
     due_times.py   judges the runs of schedules
     leftovers.py   looks for what stays after the last erasure
     rows.py        judges the rows of the outbox, for *once* and *progress*
+    tasks.py       judges the ids that Quorate derives for tasks, for *once*
+    transactions.py judges the SQL of steps, for *once*, *truth* and *nothing stays*
     placement.py   follows the claims and plans on which all of this rests
 """
 
-from simulator.laws import cancel, due_times, durable_first, once, permits, progress, readers, same_story, time, truth
+from simulator.laws import (
+    cancel, due_times, durable_first, once, permits, progress, readers, same_story, tasks, time, transactions, truth,
+)
 from simulator.laws.judge import Violation
 
 
 def check_history(judge):
-    laws = (same_story, progress, once, durable_first, cancel, time, permits, readers, truth, due_times)
+    laws = transactions, tasks, same_story, progress, once, durable_first, cancel, time, permits, readers, truth, due_times
     violations = [violation for law in laws for violation in law.check(judge)]
     judge.stage.placement.check_sessions()
     violations += judge.stage.placement.violations

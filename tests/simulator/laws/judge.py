@@ -163,9 +163,18 @@ class Judge:
     def uses_pool(self, attempt):
         return bool(self.program.steps[attempt.step].get("limit")) and self.declares(attempt.process, "pool")
 
+    def count_unseen_failures(self, step, begin, end):
+        """Return how many attempts may have failed in Quorate's statements around the code of a transactional step."""
+        if step not in self.program.transactional:
+            return 0
+        failures = sum(begin <= time <= end for time in self.stage.team_database.failures)
+        return failures + (end - begin) // self.program.steps[step].get("timeout", 600)
+
     def has_timed_out(self, attempt, until):
         """The time limit of an attempt includes the commits that retract earlier items, and that store its own."""
         options, seconds = self.program.steps[attempt.step], min(attempt.until, until) - attempt.began
+        if attempt.transaction is not None:  # the limit is that of the whole transaction
+            seconds = min(attempt.transaction.left_at, attempt.process.died_at, until) - attempt.transaction.began
         if "emits" in options and "timeout" in options:
             if attempt.how == "canceled":
                 return True

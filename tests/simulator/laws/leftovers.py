@@ -5,6 +5,7 @@ import gc
 import types
 
 from simulator.laws.judge import Violation
+from simulator.laws.transactions import find_marks
 
 LAW = "nothing stays"
 _OUTSIDE = (type, types.ModuleType, types.FunctionType, types.BuiltinFunctionType, types.FrameType, BaseException)
@@ -14,7 +15,7 @@ _DECLARATIONS = ("App", "Definition", "Extensions", "Limit", "Method", "Program"
 
 
 def in_store(judge):
-    violations = []
+    violations = find_marks(judge)
     for (component, key), rows in judge.ledger.rows.items():
         # A limit and a relay keep their values, and no story erases a daemon.
         kinds = {kind for kind, _ in rows} - ({"head"} if component.startswith(("limit:", "outbox:")) else set())

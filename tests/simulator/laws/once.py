@@ -60,6 +60,7 @@ def _has_cause(judge, first, second):
     is_outage = process.has_left and first.how != "canceled" and not judge.stage.was_served(process.died_at)
     return (
         first.how in FAILURES
+        or (first.transaction is not None and first.transaction.has_failed)
         or judge.has_timed_out(first, second.began)
         or is_outage
         or (first.how in ("return a huge result", "decline with a huge error") and second.process is not process)

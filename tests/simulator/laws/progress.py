@@ -65,6 +65,9 @@ def _has_reason(judge, chapter, write):
             is_exhausted = judge.program.steps[attempt.step].get("on_exhausted") == "stuck" and "failed after" in reason
             if (is_exhausted and not _was_given_up(judge, chapter, attempt)) or "huge" in attempt.how:
                 return True
+    step = reason.partition(" failed after")[0]
+    if judge.count_unseen_failures(step, life.since, write.at):
+        return judge.program.steps[step].get("on_exhausted") == "stuck"
     return any(map(judge.has_changed_past, life.chapters))
 
 

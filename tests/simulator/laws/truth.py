@@ -162,6 +162,7 @@ def _lie_about_step(judge, model, ask):
         or _may_have_killed(judge, attempt, ask.entry)
     ]
     count = len(failed) + _count_unseen_timeouts(options, attempts, ask.entry)
+    count += judge.count_unseen_failures(ask.name, model.chapter.life.since, ask.entry.stored_at)
     return count < options.get("attempts", 10) and "StepFailed means that the attempts are used up"
 
 

@@ -1,0 +1,114 @@
+"""Stories with tasks and transactional steps keep all laws, and their judges see bugs that are put in."""
+
+import pytest
+
+from simulator import search, tasks
+from simulator.mutations import Edit, Mutation, applied
+from simulator.play import judge
+from simulator.story import Event, Node, Story
+
+MARKS = "quorate.app.database.marks"
+START = Event(0, "start", run="A/r1")
+BOOK = Node("step", transaction=True)
+LOST_ANSWER = Event(0, "spoil_commit", cue="sql commit")
+CANCEL = Event(0, "cancel", run="A/r1", cue="sql commit")
+CUT_OFF = Event(0, "cut_off", cue="sql commit", seconds=7.0)
+OUTCOME = "an outcome says whether its SQL has happened"
+ONCE = "the SQL of a step commits at most once"
+
+
+def story(statements, *events, kind="workflow", dialect="postgresql", **settings):
+    workflows = {"A": Node(kind, statements)} | ({} if kind == "task" else {"B": Node("task", [Node("step")])})
+    return Story(workflows, [*events, START], outbox={"dialect": dialect}, **settings)
+
+
+BUGS = {
+    "an attempt does not confirm its mark": (
+        Edit(MARKS, "await transaction.confirm()", "pass"), OUTCOME, story([BOOK], LOST_ANSWER, CANCEL),
+    ),
+    "an attempt goes on although it is refused": (
+        Edit("quorate.app.workflows.attempts.transaction", "raise Obstacle(reason)", "pass"),
+        ONCE,
+        story(
+            [BOOK], Event(0, "end_session", cue="marked"), Event(0, "pause", cue="marked", seconds=7.0),
+            Event(0, "pause", cue="landed", of="A/r1", seconds=7.0), workers=2,
+        ),
+    ),
+    "a cancel does not look at the mark": (
+        Edit(MARKS, "return await self._write(look())", "return None"),
+        "a transactional task is completed exactly if it has committed",
+        story([BOOK], LOST_ANSWER, CANCEL, kind="task"),
+    ),
+    "a last failure does not wait for an open commit": (
+        Edit(MARKS, "except (Obstacle, StepMistake):\n            raise", "except Obstacle:\n            return None"),
+        OUTCOME,
+        story([Node("step", transaction=True, attempts=1)], Event(0, "spoil_commit", cue="sql commit", seconds=2.0)),
+    ),
+    "a mark is removed before the outcome is stored": (
+        Edit(MARKS, "return await self._run_async(transaction, code)",
+             "return [await self._run_async(transaction, code), self.remove(transaction.mark.step)][0]"),
+        ONCE,
+        story([BOOK], CUT_OFF, dialect="sqlite"),
+    ),
+    "marks are swept by age": (
+        Edit(MARKS, " and not await is_needed(mark)", ""),
+        ONCE,
+        story([BOOK], CUT_OFF, knobs={"database.relay.SWEEP_SECONDS": 1.0}),
+    ),
+    "marks are not swept": (
+        Edit(MARKS, "if unneeded:", "if False:"),
+        "no mark stays",
+        story([BOOK], LOST_ANSWER, Event(0, "end", run="A/r1", cue="sql commit")),
+    ),
+    "a step starts a task under a random id": (
+        Edit("quorate.app.workflows.task", "return fingerprint(name_step(*context.step), name, digest, number)",
+             "return new_message_id()"),
+        "a retry starts no task twice",
+        story([Node("step", starts=1, plan=("fail",), attempts=2)]),
+    ),
+    "a cancel overtakes the result of a committed step": (
+        Edit("quorate.app.workflows.replay.replay", "if is_transaction and isinstance", "if False and isinstance"),
+        "the run follows the model",
+        story([BOOK, Node("undo", transaction=True)], LOST_ANSWER, CANCEL),
+    ),
+}  # fmt: skip
+FOUND_FAULTS = {
+    "a restart loses the cancel that a committed step has held back": story(
+        [BOOK, Node("restart")], LOST_ANSWER, CANCEL
+    ),
+    "a step starts its task again after a deployment has added a field": story(
+        [Node("step", starts=1, seconds=3)], Event(0.5, "deploy"), stop_seconds=0.5
+    ),
+    "the cancel of a task is refused as a compensation": story([Node("undo", how="cancel"), Node("decline")]),
+    "the cancel of a task is refused as a message": story(
+        [], Event(0, "start", run="B/r1", after=5), Event(1, "send", run="B/r1", how="cancel"), accounts={}
+    ),
+    "the items of a step are retracted although it has committed": story(
+        [Node("step", transaction=True, emits=1)], LOST_ANSWER
+    ),
+}
+
+
+def mutation_of(name):
+    return Mutation(name, name, "", BUGS[name][:1])
+
+
+@pytest.mark.timeout(1800)  # shrinking a failure plays hundreds of stories
+def test_stories_with_tasks_keep_the_laws():
+    if failure := search.first_failure(tasks.SEEDS):
+        pytest.fail(search.tell_failure(*failure), pytrace=False)
+
+
+@pytest.mark.parametrize("name", BUGS)
+def test_judge_sees_a_bug(name):
+    _, rule, story = BUGS[name]
+    assert not judge(story).violations
+    with applied(mutation_of(name)):
+        assert rule in [violation.rule for violation in judge(story).violations]
+
+
+@pytest.mark.parametrize("name", FOUND_FAULTS)
+def test_story_of_a_found_fault_keeps_the_laws(name):
+    verdict = judge(FOUND_FAULTS[name])
+    assert not verdict.violations
+    assert not [text for _, _, text in verdict.transcript if "InvalidArgument" in text]
