@@ -671,8 +671,9 @@ class Replay(BaseReplay):
         return patches.answers[name] if self.is_unloaded else patches.ask(name)
 
     def restart(self, input: Any) -> NoReturn:
-        """See :meth:`Workflow.restart`."""
-        if not (self.is_ending or self.is_unloaded or self._restart):
+        """See :meth:`Workflow.restart`. It does not outlive a cancel that a committed step has held back."""
+        has_cancel = self._held_cancel is not None and is_cancel_pending(asyncio.current_task(self.loop))
+        if not (self.is_ending or self.is_unloaded or self._restart or has_cancel):
             if not self.position:
                 self.stop("run() restarts before its first step, and so would never end: await a step or a wait first")
             try:
