@@ -28,7 +28,7 @@ from quorate.app.values.generated import is_generated, may_be_generated
 from quorate.app.values.signatures import constant_default
 from quorate.mapping import models
 
-__all__ = ["OldDigestTest", "Shapes", "is_stored_by_name"]
+__all__ = ["OldDigestTest", "Shapes", "has_default", "is_stored_by_name"]
 
 COLUMNS_MAX: Final = 200
 """With more columns, a shape has only one digest: it still ignores an added field, but not a removed one."""
@@ -119,6 +119,12 @@ def _is_default(value: Any, default: Any) -> bool:
         return False
     is_nan = type(value) is type(default) is float and value != value and default != default
     return value is default or is_nan or is_equal(value, default)
+
+
+def has_default(record: Any, name: str) -> bool:
+    """Return whether a field has its default, so that other versions of its class may lack it."""
+    fields = [field for field in fields_of(type(record)) if field.name == name]
+    return bool(fields) and _is_default(getattr(record, name, NO_DEFAULT), constant_default(fields[0]))
 
 
 class _Member(NamedTuple):

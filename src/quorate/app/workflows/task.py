@@ -36,11 +36,13 @@ from quorate.app.model.resources import RESOURCE
 from quorate.app.model.retry import Retry
 from quorate.app.values.annotations import NO_DEFAULT, Field
 from quorate.app.values.codec import Codec
+from quorate.app.values.shapes import has_default
 from quorate.app.workflows.handle import WorkflowHandle, start_message, start_options
 from quorate.app.workflows.journal.records import WorkflowStatus, name_step
 from quorate.app.workflows.replay.replay import RunContext
 from quorate.app.workflows.workflow import Workflow
 from quorate.errors import ConfigError, InvalidArgument, Unreachable
+from quorate.mapping import models
 
 __all__ = [
     "AsyncTask", "PlainTask", "Task", "TaskDecorator", "TaskHandle", "TaskOptions", "TransactionalTaskDecorator",
@@ -83,6 +85,7 @@ class Task(Generic[P, R]):
         name = function.__name__ if name is None else str(name)
         parameters = list(inspect.signature(function).parameters.values())
         self.function: Final = function
+        self._codec: Final = codec
         self._resources: Final = [parameter.name for parameter in parameters if parameter.default is RESOURCE]
         if "self" in (parameter.name for parameter in parameters):
             raise ConfigError(f"the task {name} takes self, but no worker has that instance: write a plain function")
@@ -279,7 +282,8 @@ def _new_id(context: Context | None, task: Task[Any, Any], input: Any) -> str:
         replay = context.replay
         return fingerprint(replay._record.incarnation, replay._number(Step("call", f"{name}.at", "", None)).key)
     if isinstance(context, StepContext):
-        digest = b"" if input is None else task.workflow.__quorate__.cls.__quorate_program__.describe_input(input)[0]
+        # Without defaults, because the next attempt may run in a version that has added a parameter or a field.
+        digest = b"" if input is None else task._codec.digest(input, models.is_generated, has_default)
         context.starts = context.starts or {}
         number = next(context.starts.setdefault((name, digest), itertools.count()))
         return fingerprint(name_step(*context.step), name, digest, number)
