@@ -24,7 +24,7 @@ from typing import (
 
 import msgspec
 
-from quorate.app.core._core import Step, StepContext, new_message_id
+from quorate.app.core._core import Step, StepContext, new_message, new_message_id
 from quorate.app.core.durations import CALL_TIMEOUT, Duration
 from quorate.app.core.records.call_id import fingerprint
 from quorate.app.core.records.messages import StoredMessage
@@ -198,6 +198,20 @@ def _field(parameter: Field, codec: Codec) -> tuple[Any, ...]:
     return name, annotation, msgspec.field(default_factory=lambda: default) if is_mutable and default else default
 
 
+def _same_as_of_run(method: T) -> T:
+    """Let ``send`` and ``on_failure`` take a method of a task's handle for the same one of its run."""
+    name = method.__name__  # type: ignore[attr-defined]
+
+    def as_call(handle: Any, /, *arguments: Any, **named: Any) -> tuple[Any, tuple[Any, ...], dict[str, Any]]:
+        return getattr(handle.run, name), arguments, named
+
+    def as_message(handle: Any, sender: Any, /, *arguments: Any, **named: Any) -> StoredMessage:
+        return new_message(sender, *as_call(handle, *arguments, **named))
+
+    vars(method).update(__quorate_call__=as_call, __quorate_message__=as_message)
+    return method
+
+
 @final
 class TaskHandle(Generic[P, R]):
     """One run of a task, which need not exist yet, and the options for its start. :meth:`Task.at` returns it."""
@@ -251,10 +265,12 @@ class TaskHandle(Generic[P, R]):
         """Return the state of the run. Raises NoSuchRun."""
         return self.run.status()
 
+    @_same_as_of_run
     def cancel(self) -> Coroutine[Any, Any, None]:
         """Cancel the run. Does nothing if it has ended, and raises NoSuchRun."""
         return self.run.cancel()
 
+    @_same_as_of_run
     def resume(self, *, from_step: int | None = None, deadline: Duration | None = None) -> Coroutine[Any, Any, None]:
         """See :meth:`WorkflowHandle.resume`, also for ``from_step``, ``deadline`` and what it raises."""
         return self.run.resume(from_step=from_step, deadline=deadline)
