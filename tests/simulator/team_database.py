@@ -107,7 +107,7 @@ class Transaction(SqlConnection):
         return self._database.dialect
 
     def _limit(self, setting):
-        return int(self.settings.get(setting, 0)) / 1000 or math.inf
+        return int(self.settings.get(setting, "0").replace("s", "000")) / 1000 or math.inf
 
     @property
     def _is_alive(self):

@@ -86,6 +86,12 @@ FOUND_FAULTS = {
     "the items of a step are retracted although it has committed": story(
         [Node("step", transaction=True, emits=1)], LOST_ANSWER
     ),
+    "a step commits before its items are stored": story(
+        [Node("step", transaction=True, emits=2)], Event(0, "kill", cue="sql committed"), commit_latency=0.15
+    ),
+    "the items of a step are doubled by a conflict": story(
+        [Node("step", transaction=True, emits=1)], Event(0, "spoil_commit", cue="sql commit", fate="conflict")
+    ),
 }
 
 

@@ -167,7 +167,9 @@ class Judge:
         """Return how many attempts may have failed in Quorate's statements around the code of a transactional step."""
         if step not in self.program.transactional:
             return 0
-        failures = sum(begin <= time <= end for time in self.stage.team_database.failures)
+        sessions = [one for worker in self.stage.workers for one in worker.connection.sessions if one.is_of_worker]
+        losses = [min(one.ended_at, one.lost_at) for one in sessions if not one.client.process.has_left or one.is_forced]
+        failures = sum(begin <= time <= end for time in (*self.stage.team_database.failures, *losses))
         return failures + (end - begin) // self.program.steps[step].get("timeout", 600)
 
     def has_timed_out(self, attempt, until):

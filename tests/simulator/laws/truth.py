@@ -152,7 +152,9 @@ def _lie_about_step(judge, model, ask):
         return not is_result and "the result of a step is that of an attempt"
     if error["kind"] == "declared" or any(attempt.how == "give up" for attempt in attempts):
         return None
-    if error.get("type") == "WorkerLost" and not (attempts and _may_have_killed(judge, attempts[-1], ask.entry)):
+    unseen = judge.count_unseen_failures(ask.name, model.chapter.life.since, ask.entry.stored_at)
+    is_suspect = unseen or (attempts and _may_have_killed(judge, attempts[-1], ask.entry))
+    if error.get("type") == "WorkerLost" and not is_suspect:
         return "WorkerLost means that the step may have killed its worker"
     failed = [
         attempt
@@ -161,8 +163,7 @@ def _lie_about_step(judge, model, ask):
         or judge.has_timed_out(attempt, math.inf)
         or _may_have_killed(judge, attempt, ask.entry)
     ]
-    count = len(failed) + _count_unseen_timeouts(options, attempts, ask.entry)
-    count += judge.count_unseen_failures(ask.name, model.chapter.life.since, ask.entry.stored_at)
+    count = len(failed) + _count_unseen_timeouts(options, attempts, ask.entry) + unseen
     return count < options.get("attempts", 10) and "StepFailed means that the attempts are used up"
 
 

@@ -115,7 +115,10 @@ class DatabaseMarks:
             if claim.result is not None:
                 return claim.result
             await transaction.confirm()
-            result = transaction.encode(await resolve(code(connection.raw)))
+            value = await resolve(code(connection.raw))
+            if transaction.emitter is not None:
+                await transaction.emitter.flush()
+            result = transaction.encode(value)
             with self._explaining_errors():
                 await connection.run(self._store(transaction.mark, claim, result))
             return result
@@ -130,7 +133,10 @@ class DatabaseMarks:
             if claim.result is not None:
                 return claim.result
             asyncio.run_coroutine_threadsafe(transaction.confirm(), loop).result(OWN_SECONDS)
-            result = transaction.encode(code(connection.raw))
+            value = code(connection.raw)
+            if transaction.emitter is not None:
+                asyncio.run_coroutine_threadsafe(transaction.emitter.flush(), loop).result(OWN_SECONDS)
+            result = transaction.encode(value)
             with self._explaining_errors():
                 connection.run_sync(self._store(transaction.mark, claim, result))
             return result

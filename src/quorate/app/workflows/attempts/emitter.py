@@ -47,18 +47,31 @@ class Emitter:
         log, key = self._log, self._step.key
         self._context.emit, log.attempts[key] = self._emit, self._id
         try:
-            if log.has_items_of(key):
-                await asyncio.shield(log.retract_step(key))  # an interrupted write would replace the instance
+            if self._context.transaction is None:
+                await self.retract()
+            else:  # only it knows whether the earlier items are those of an attempt that has committed
+                self._context.transaction.emitter = self
             return await proceed()
         finally:
             self._is_open = False
             try:
-                if self._sender is not None and not self._is_stopped():
-                    await asyncio.wait([self._sender])
+                await self.flush()
             finally:
                 self._pending.clear()
                 if log.attempts.get(key) == self._id:
                     del log.attempts[key]
+
+    async def retract(self) -> None:
+        """Retract the items that the step has emitted so far, because its code is about to run."""
+        await self.flush()
+        if self._log.has_items_of(key := self._step.key):
+            await asyncio.shield(self._log.retract_step(key))  # an interrupted write would replace the instance
+        self._index = 0
+
+    async def flush(self) -> None:
+        """Wait until the items so far are durable."""
+        if self._sender is not None and not self._is_stopped():
+            await asyncio.wait([self._sender])
 
     async def _emit(self, name: str, data: bytes) -> None:
         while self._pending_bytes > PENDING_BYTES_MAX and self._sender is not None:

@@ -105,6 +105,8 @@ class StepTransaction:
         self.seconds: Final[float] = policy.timeout
         self._database: Final[str] = policy.transaction.database.name
         self._marks: Final[Marks] = site.engine.marks[self._database]
+        self.emitter: Any = None
+        """The :class:`Emitter` of the attempt, if its workflow has outputs. Its items are durable before the commit."""
         self._site = site
         self._attempt = attempt
 
@@ -125,6 +127,8 @@ class StepTransaction:
         # In a task of its own, because interrupting a write would replace the instance.
         if reason := await asyncio.shield(self._site.engine.tasks.start(self._note_mark())):
             raise Obstacle(reason)
+        if self.emitter is not None:
+            await self.emitter.retract()
 
     async def _note_mark(self) -> str:
         site, attempt = self._site, self._attempt
