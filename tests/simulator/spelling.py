@@ -43,7 +43,7 @@ PLAN_WORDS = (
 """What an attempt does. The ``plan`` of a step has a word for each of its first attempts."""
 CUES = (
     "commit", "landed", "read", "attempt", "attempt ends", "call", "returns", "erased",
-    "marked", "sql commit", "sql committed",
+    "sql begin", "marked", "sql commit", "sql committed",
     "queued", "running", "stuck", "completed", "failed", "canceled",
 )  # fmt: skip
 BOUNDS = ("concurrency", "per_group", "rate", "since", "until", "rate_since")

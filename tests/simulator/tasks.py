@@ -11,6 +11,7 @@ from simulator.team_database import COMMIT_FATES
 SEEDS = range(500, 560, 3)
 """The gate plays these. Each third seed from the first on has tasks, so that lower ones keep their stories."""
 _PLANS = [("fail",), ("fail",) * 2, ("decline",), ("retry later",), ("give up",), ("crash",)]
+_CUES = ["sql begin", "sql begin", "marked", "attempt", *["sql commit"] * 3, "sql committed"]
 _FAULTS = {
     "spoil_commit": 6, "cancel": 6, "pause": 3, "cut_off": 3, "kill": 2, "stop": 2, "end_session": 1, "spoil_sql": 2,
     "end": 1, "resume": 1,
@@ -78,9 +79,12 @@ def _draw_beginning(dice, is_parent_of_task):
 
 
 def _draw_trouble(dice, run):
-    """Return up to three events at the same moment of a transaction, or shortly after it."""
-    cue = {"cue": dice.choice(["marked", "attempt", "sql commit", "sql commit"])} | dice.maybe(0.3, skip=[1, 2])
+    """Return a few events at the same moment of a transaction, or shortly after it."""
+    cue = {"cue": dice.choice(_CUES)} | dice.maybe(0.3, skip=[1, 2])
     events = []
+    if dice.random() < 0.2:  # it wakes up behind its successor, and still takes itself for the owner
+        seconds = dice.choice([1.0, 2.5])
+        events += [Event(0.0, "end_session", of=run, **cue), Event(0.0, "pause", of=run, seconds=seconds, **cue)]
     for action in dict.fromkeys(dice.choices(list(_FAULTS), list(_FAULTS.values()), k=dice.choice([1, 2, 3]))):
         options = {"of": run} | cue
         if action in ("cancel", "end", "resume"):

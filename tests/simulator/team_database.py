@@ -18,6 +18,7 @@ import sqlite3
 
 from quorate.app.database import marks, rows, tables
 from quorate.app.database.drivers import SqlConnection, SqlPool
+from quorate.app.model.context import current
 
 IDLE_SECONDS = 10.0
 """Only for SQLite. PostgreSQL has the limit that a transaction sets."""
@@ -239,6 +240,8 @@ class Pool(SqlPool):
     @contextlib.asynccontextmanager
     async def transaction(self, isolation=None, *, writes=True):
         transaction = Transaction(self.raw, self._process)
+        if step := getattr(current.get(), "transaction", None):
+            self.raw.world.on_cue("sql begin", f"{step.mark.workflow}/{step.mark.run.decode()}", self._process)
         try:
             if writes and self.dialect == "sqlite":
                 await transaction.lock_database()

@@ -7,11 +7,11 @@ from pathlib import Path
 import quorate.app as q
 from quorate.app.model.index import BoundIndex
 from quorate.app.model.state import State, StateMap
-from simulator import callers, faults, outbox, schedules, search
+from simulator import callers, faults, outbox, schedules, search, tasks
 from simulator.generator import generate
 from simulator.program import Program
 
-WRITTEN_ONCE = ("accounts.py", "callers.py", "outbox.py", "schedules.py", "stage.py", "witness.py")
+WRITTEN_ONCE = ("accounts.py", "callers.py", "library.py", "outbox.py", "schedules.py", "stage.py", "witness.py")
 """The parts of every program that are not generated text."""
 NOT_GENERATED = {
     "needs a thread": "wait App.connect_sync",
@@ -24,9 +24,9 @@ NOT_GENERATED = {
     ),
     "only decides or says where a slot is": (
         "App.run(node) App.run(zone) App.run(weight) App.run(labels) App.sharded(where) App.workflow(where) "
-        "App.run(dedicated) Component.at(node)"
+        "App.run(dedicated) App.task(where) Component.at(node)"
     ),
-    "only supplies or converts values": "App.codec App.settings App.lifespan Component.upgrade",
+    "only supplies or converts values": "App.codec App.settings App.lifespan Component.upgrade Task.input resource",
     "exports to another library what statistics() and middleware, which are generated, also get": (
         "App.enable_metrics App.enable_tracing"
     ),
@@ -79,7 +79,7 @@ def options_of(function):
 def used_features():
     """Return the names that stories call or define, and each pair of such a name and a keyword."""
     sources = [(Path(__file__).parent / name).read_text(encoding="utf-8") for name in WRITTEN_ONCE]
-    sources += [Program(generate(seed)).source() for seed in search.GATE_SEEDS]
+    sources += [Program(generate(seed)).source() for seed in (*search.GATE_SEEDS, *tasks.SEEDS)]
     used = set()
     for node in (node for source in sources for node in ast.walk(ast.parse(source))):
         if isinstance(node, ast.Call):
@@ -108,7 +108,7 @@ def test_each_feature_is_generated_or_has_a_reason():
 
 def test_each_request_and_each_fault_is_generated():
     actions = {name for cls in (callers.Caller, faults.Faults) for name in vars(cls) if not name.startswith("_")}
-    stories = [generate(seed) for seed in (*search.GATE_SEEDS, *schedules.SEEDS, *outbox.SEEDS)]
+    stories = [generate(seed) for seed in (*search.GATE_SEEDS, *schedules.SEEDS, *outbox.SEEDS, *tasks.SEEDS)]
     assert actions - {event.action for story in stories for event in story.events} == {"search", "finish_deployment"}
     kinds = {name.removeprefix("_write_") for name in vars(Program) if name.startswith("_write_")}
     unused = kinds - {node.kind for story in stories for node in story.nodes()}

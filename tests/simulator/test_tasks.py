@@ -26,12 +26,11 @@ BUGS = {
     "an attempt does not confirm its mark": (
         Edit(MARKS, "await transaction.confirm()", "pass"), OUTCOME, story([BOOK], LOST_ANSWER, CANCEL),
     ),
-    "an attempt goes on although it is refused": (
-        Edit("quorate.app.workflows.attempts.transaction", "raise Obstacle(reason)", "pass"),
+    "an attempt asks only its own worker whether it is current": (
+        Edit("quorate.app.workflows.attempts.transaction", "await stored.write(commit)", "pass"),
         ONCE,
         story(
-            [BOOK], Event(0, "end_session", cue="marked"), Event(0, "pause", cue="marked", seconds=7.0),
-            Event(0, "pause", cue="landed", of="A/r1", seconds=7.0), workers=2,
+            [BOOK], Event(0, "end_session", cue="sql begin"), Event(0, "pause", cue="sql begin", seconds=2.2), workers=2
         ),
     ),
     "a cancel does not look at the mark": (

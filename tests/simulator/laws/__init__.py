@@ -15,13 +15,37 @@
 """
 
 from simulator.laws import (
-    cancel, due_times, durable_first, once, permits, progress, readers, same_story, tasks, time, transactions, truth,
+    cancel,
+    due_times,
+    durable_first,
+    once,
+    permits,
+    progress,
+    readers,
+    same_story,
+    tasks,
+    time,
+    transactions,
+    truth,
 )
 from simulator.laws.judge import Violation
 
 
 def check_history(judge):
-    laws = transactions, tasks, same_story, progress, once, durable_first, cancel, time, permits, readers, truth, due_times
+    laws = (
+        transactions,
+        tasks,
+        same_story,
+        progress,
+        once,
+        durable_first,
+        cancel,
+        time,
+        permits,
+        readers,
+        truth,
+        due_times,
+    )
     violations = [violation for law in laws for violation in law.check(judge)]
     judge.stage.placement.check_sessions()
     violations += judge.stage.placement.violations

@@ -168,7 +168,9 @@ class Judge:
         if step not in self.program.transactional:
             return 0
         sessions = [one for worker in self.stage.workers for one in worker.connection.sessions if one.is_of_worker]
-        losses = [min(one.ended_at, one.lost_at) for one in sessions if not one.client.process.has_left or one.is_forced]
+        losses = [
+            min(one.ended_at, one.lost_at) for one in sessions if not one.client.process.has_left or one.is_forced
+        ]
         failures = sum(begin <= time <= end for time in (*self.stage.team_database.failures, *losses))
         return failures + (end - begin) // self.program.steps[step].get("timeout", 600)
 

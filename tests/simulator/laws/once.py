@@ -60,7 +60,7 @@ def _has_cause(judge, first, second):
     is_outage = process.has_left and first.how != "canceled" and not judge.stage.was_served(process.died_at)
     return (
         first.how in FAILURES
-        or (first.transaction is not None and first.transaction.has_failed)
+        or (first.transaction is not None and _may_be_rolled_back(judge, first, second))
         or judge.has_timed_out(first, second.began)
         or is_outage
         or (first.how in ("return a huge result", "decline with a huge error") and second.process is not process)
@@ -69,6 +69,12 @@ def _has_cause(judge, first, second):
         or min(process.died_at, second.began) >= process.stop_began + judge.story.stop_seconds
         or "stuck" in first.life.statuses(first.began, second.began)
     )  # fmt: skip
+
+
+def _may_be_rolled_back(judge, first, second):
+    """An error counts only after a look at the mark, and a move gives that only a moment."""
+    has_raised = first.how not in ("succeed", "linger", "canceled")
+    return first.transaction.has_failed or (has_raised and judge.stage.had_moves(first.until, second.began))
 
 
 def _check_effects(judge):
