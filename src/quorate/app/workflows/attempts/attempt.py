@@ -431,7 +431,9 @@ class Attempt(AttemptResult):
         site, step = self._site, self.step
         program, extensions = site.program, site.extensions
         proceed: Proceed = functools.partial(step.method.start_encoded, self.instance, step.arguments)
-        if self._tickets:  # last, because middleware and the emitter may wait, and a rate counts from here
+        if context.transaction is not None:
+            context.transaction.tickets = self._tickets
+        elif self._tickets:  # last, because middleware and the emitter may wait, and a rate counts from here
             proceed = functools.partial(self._start_tickets, proceed)
         if program.outputs:
             emitter = Emitter(site.engine, site.stored, step, context, lambda: self.is_stopped)

@@ -14,11 +14,12 @@ from __future__ import annotations
 import asyncio
 import functools
 import inspect
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any, Final, NamedTuple, Protocol, final
 
 from quorate.app.core._core import Step
 from quorate.app.core.records.runs import JournalEntry
+from quorate.app.limits.client import Ticket
 from quorate.app.model.context import current
 from quorate.app.model.methods import call, without_parameters
 from quorate.app.model.retry import GiveUp, RetryAfter
@@ -107,6 +108,8 @@ class StepTransaction:
         self._marks: Final[Marks] = site.engine.marks[self._database]
         self.emitter: Any = None
         """The :class:`Emitter` of the attempt, if its workflow has outputs. Its items are durable before the commit."""
+        self.tickets: Sequence[Ticket] = ()
+        """The permits of the attempt. A rate counts from the start of the code, and not from the wait for the mark."""
         self._site = site
         self._attempt = attempt
 
@@ -129,6 +132,8 @@ class StepTransaction:
             raise Obstacle(reason)
         if self.emitter is not None:
             await self.emitter.retract()
+        for ticket in self.tickets:
+            ticket.start()
 
     async def _note_mark(self) -> str:
         site, attempt = self._site, self._attempt
