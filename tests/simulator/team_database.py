@@ -97,7 +97,7 @@ class Transaction(SqlConnection):
         self.began, self.committed_at = database.world.now, math.inf
         self.left_at = math.inf
         """When its process has stopped waiting for it."""
-        self.has_failed = False
+        self.has_failed = self.has_conflict = False
         self.run_name = ""
         """The run whose step has executed its code in this transaction."""
         self._database, self._process, self._world = database, process, database.world
@@ -119,7 +119,7 @@ class Transaction(SqlConnection):
         return self._is_open
 
     def _failure(self, text, sqlstate=""):
-        self.has_failed = True
+        self.has_failed, self.has_conflict = True, bool(sqlstate)
         self._database.failures.append(self._world.now)
         return SqlError(text, sqlstate)
 

@@ -88,6 +88,17 @@ FOUND_FAULTS = {
     "a step commits before its items are stored": story(
         [Node("step", transaction=True, emits=2)], Event(0, "kill", cue="sql committed"), commit_latency=0.15
     ),
+    "a rate counts from the wait for a transaction": story(
+        [
+            Node(
+                "gather",
+                [Node("step", transaction=True, seconds=3)],
+                *[[Node("step", transaction=True, limit=True)]] * 2,
+            )
+        ],
+        dialect="sqlite",
+        pool={"rate": (1, 1.0)},
+    ),
     "the items of a step are doubled by a conflict": story(
         [Node("step", transaction=True, emits=1)], Event(0, "spoil_commit", cue="sql commit", fate="conflict")
     ),

@@ -56,10 +56,15 @@ def holders_of_pool(judge):
     def until(work):
         return min(work.until, work.session.ended_at, work.session.lost_at)
 
-    durable = judge.ledger.durable
+    def asked(attempt):
+        """After a conflict, the code of a transaction runs again under the same permit."""
+        earlier = [one for one in attempts if one.step_id == attempt.step_id and one.began < attempt.began]
+        is_repeated = earlier and earlier[-1].transaction and earlier[-1].transaction.has_conflict
+        return -math.inf if is_repeated else judge.ledger.durable.get(attempt.last, 0.0)
+
     attempts = [attempt for attempt in judge.witness.attempts if judge.uses_pool(attempt)]
     holders = [
-        Holder(f"the {one}", one.life.last.record.group, one.began, until(one), durable.get(one.last, 0.0))
+        Holder(f"the {one}", one.life.last.record.group, one.began, until(one), asked(one))
         for one in attempts
         if one.has_session(one.began)
     ]
