@@ -169,7 +169,12 @@ class Director:
             is_open = any(one.ended == math.inf for one in asked)
             return [Violation("progress", "a schedule can be deleted", "one is left")] * is_open
 
-        return violations or self._until_gone(delete_all, PROGRESS_SECONDS)
+        def find_open_tasks():  # their attempts would time out in each skip
+            runs = [run for run in rows.runs.values() if run.until == math.inf and self.story.schedules.get("is_task")]
+            return [Violation("progress", "a scheduled task ends", f"{run.id} is open") for run in runs]
+
+        violations = violations or self._until_gone(delete_all, PROGRESS_SECONDS)
+        return violations or self._until_gone(find_open_tasks, PROGRESS_SECONDS)
 
     def _await_progress(self):
         violations = self._until_gone(lambda: progress.find_due_work(self.judge), PROGRESS_SECONDS)
