@@ -453,3 +453,29 @@ def test_wrong_options_are_refused():
         app.task(name="book", transaction=shop)(lambda: None)
     with pytest.raises(ConfigError, match="uses a database of another app"):
         other.task(name="book", transaction=shop)(lambda connection: None)
+
+
+@in_event_loop
+async def test_items_of_a_plain_step_stay_if_its_attempt_has_committed(request):
+    app, answers = q.App("shop"), [lambda: None, lose_answer]
+    shop = app.database("shop")
+    after_commits(app, lambda: answers and answers.pop()())
+
+    @app.workflow
+    class Checkout(q.Workflow[int, None]):
+        progress = q.Output(int)
+
+        async def run(self, cents: int) -> None:
+            await self.book(cents)
+
+        @q.step(transaction=shop, retry=AT_ONCE)
+        def book(self, connection, cents: int) -> None:
+            connection_of(connection).execute(BOOK, cents)
+            q.wait(self.progress.emit(q.attempt()))
+            if q.attempt() == 1:
+                raise OSError("it rolls back")
+
+    async with open_ledger("alchemy on sqlite", request) as team, run_app(app, provide={"shop": team.pool}):
+        await Checkout.at("o1").execute(7)
+        first, retried, second = [item async for _, item in Checkout.at("o1").events(Checkout.progress)]
+        assert (first, type(retried), second, answers, await ledger_of(team)) == (1, q.Retried, 2, [], [7])
