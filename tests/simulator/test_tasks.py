@@ -99,6 +99,9 @@ FOUND_FAULTS = {
         dialect="sqlite",
         pool={"rate": (1, 1.0)},
     ),
+    "a step starts its task again after a conflict": story(
+        [Node("step", transaction=True, starts=2)], Event(0, "spoil_commit", cue="sql commit", fate="conflict")
+    ),
     "the items of a step are doubled by a conflict": story(
         [Node("step", transaction=True, emits=1)], Event(0, "spoil_commit", cue="sql commit", fate="conflict")
     ),

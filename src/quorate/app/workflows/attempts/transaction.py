@@ -86,8 +86,13 @@ def in_transaction(function: Callable[..., Any]) -> Any:
     @functools.wraps(function)
     async def run(self: object, /, *arguments: Any, **named: Any) -> Any:
         context: Any = current.get()
+
+        def code(connection: Any) -> Any:
+            context.starts = None  # after a conflict, the code runs again, and must derive the same ids for its tasks
+            return function(self, connection, *arguments, **named)
+
         try:
-            return await context.transaction.run(lambda connection: function(self, connection, *arguments, **named))
+            return await context.transaction.run(code)
         except StepMistake as mistake:
             context.mistake = str(mistake), ""
             raise
