@@ -37,12 +37,14 @@ from quorate.app.model.resources import RESOURCE
 from quorate.app.model.retry import Retry
 from quorate.app.values.annotations import NO_DEFAULT, Field
 from quorate.app.values.codec import Codec
+from quorate.app.values.shapes import has_default
 from quorate.app.workflows.handle import WorkflowHandle, start_message, start_options
 from quorate.app.workflows.journal.records import WorkflowStatus, name_step
 from quorate.app.workflows.processes import run_in_process
 from quorate.app.workflows.replay.replay import RunContext
 from quorate.app.workflows.workflow import Workflow
 from quorate.errors import ConfigError, InvalidArgument, Unreachable
+from quorate.mapping import models
 
 __all__ = [
     "AsyncTask", "PlainTask", "Task", "TaskDecorator", "TaskHandle", "TaskOptions", "TransactionalTaskDecorator",
@@ -87,6 +89,7 @@ class Task(Generic[P, R]):
             raise ConfigError(f"a task has the invalid name {name!r}: use 1 to 100 letters, digits, '-' and '_'")
         parameters = list(inspect.signature(function).parameters.values())
         self.function: Final = function
+        self._codec: Final = codec
         self._resources: Final = [parameter.name for parameter in parameters if parameter.default is RESOURCE]
         if "self" in (parameter.name for parameter in parameters):
             raise ConfigError(f"the task {name} takes self, but no worker has that instance: write a plain function")
@@ -214,6 +217,20 @@ def _field(parameter: Field, codec: Codec) -> tuple[Any, ...]:
     return name, annotation, msgspec.field(default_factory=lambda: default) if is_mutable and default else default
 
 
+def _same_as_of_run(method: T) -> T:
+    """Let ``send`` and ``on_failure`` take a method of a task's handle for the same one of its run."""
+    name = method.__name__  # type: ignore[attr-defined]
+
+    def as_call(handle: Any, /, *arguments: Any, **named: Any) -> tuple[Any, tuple[Any, ...], dict[str, Any]]:
+        return getattr(handle.run, name), arguments, named
+
+    def as_message(handle: Any, sender: Any, /, *arguments: Any, **named: Any) -> StoredMessage:
+        return new_message(sender, *as_call(handle, *arguments, **named))
+
+    vars(method).update(__quorate_call__=as_call, __quorate_message__=as_message)
+    return method
+
+
 @final
 class TaskHandle(Generic[P, R]):
     """One run of a task, which need not exist yet, and the options for its start. :meth:`Task.at` returns it."""
@@ -267,10 +284,12 @@ class TaskHandle(Generic[P, R]):
         """Return the state of the run. Raises NoSuchRun."""
         return self.run.status()
 
+    @_same_as_of_run
     def cancel(self) -> Coroutine[Any, Any, None]:
         """Cancel the run. Does nothing if it has ended, and raises NoSuchRun."""
         return self.run.cancel()
 
+    @_same_as_of_run
     def resume(self, *, from_step: int | None = None, deadline: Duration | None = None) -> Coroutine[Any, Any, None]:
         """See :meth:`WorkflowHandle.resume`, also for ``from_step``, ``deadline`` and what it raises."""
         return self.run.resume(from_step=from_step, deadline=deadline)
@@ -300,7 +319,8 @@ def _new_id(context: Context | None, task: Task[Any, Any], input: Any) -> str:
         replay = context.replay
         return fingerprint(replay._record.incarnation, replay._number(Step("call", f"{name}.at", "", None)).key)
     if isinstance(context, StepContext):
-        digest = b"" if input is None else task.workflow.__quorate__.cls.__quorate_program__.describe_input(input)[0]
+        # Without defaults, because the next attempt may run in a version that has added a parameter or a field.
+        digest = b"" if input is None else task._codec.digest(input, models.is_generated, has_default)
         context.starts = context.starts or {}
         number = next(context.starts.setdefault((name, digest), itertools.count()))
         return fingerprint(name_step(*context.step), name, digest, number)
