@@ -305,8 +305,6 @@ class TaskHandle(Generic[P, R]):
 
     start.__quorate_message__ = _message  # type: ignore[attr-defined]
     start.__quorate_call__ = lambda self, *arguments, **named: self._call(arguments, named)  # type: ignore[attr-defined]
-    cancel.__quorate_message__ = lambda self, sender: new_message(sender, self.run.cancel, (), {})  # type: ignore[attr-defined]
-    cancel.__quorate_call__ = lambda self: (self.run.cancel, (), {})  # type: ignore[attr-defined]
 
     def __repr__(self) -> str:
         return f"<TaskHandle {self._run or self._task.method.component!r}>"
