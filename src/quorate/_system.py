@@ -25,6 +25,7 @@ __all__ = [
     "TCP_KEEPIDLE",
     "USES_LINUX",
     "ChildGuard",
+    "count_cores",
     "die_with_parent",
     "exchange_names",
     "expand_home",
@@ -106,6 +107,11 @@ def keep_port(host: str, port: int = 0) -> socket.socket:
 
 
 # Child processes
+
+
+def count_cores() -> int:
+    """Return how many cores this process may use."""
+    return len(os.sched_getaffinity(0)) if USES_LINUX else os.cpu_count() or 1
 
 
 def die_with_parent(parent: int) -> None:

@@ -26,7 +26,7 @@ from typing import Any, Final, Literal, NamedTuple, NoReturn, final
 
 import msgspec
 
-from quorate._system import die_with_parent
+from quorate._system import count_cores, die_with_parent
 from quorate.app.core._core import StepContext
 from quorate.app.core.records.failures import ENCODING_ERRORS
 from quorate.app.core.variables import current, current_headers
@@ -90,7 +90,7 @@ class Processes:
                     f"{task.__qualname__}: write @app.task(process=True) above a `def` at the top level of a module"
                 )
         self._modules = sorted({task.__module__ for task in tasks})
-        self._count = count or _count_cores()
+        self._count = count or count_cores()
         self._free = asyncio.Semaphore(self._count)
         self._pool: Any = None
         self._records, self._children_records = socket.socketpair(socket.AF_UNIX, socket.SOCK_DGRAM)
@@ -176,10 +176,6 @@ async def run_in_process(task: Any, input: bytes) -> Any:
     failure._declared = outcome.value
     error = context.runtime.extensions.exceptions.restore(failure) or type(outcome.type, (Exception,), {})(outcome.text)
     raise error from Exception(f"in the child process:\n{outcome.traceback}")
-
-
-def _count_cores() -> int:
-    return len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
 
 
 def _stop_pool(pool: Any) -> None:
