@@ -48,6 +48,8 @@ class Database:
             raise ConfigError(f"invalid name of a database {shown}: use 1 to 64 letters, digits, '-' and '_'")
         self.name: Final = name
         self.definition: Final = define_relay(app, name)
+        self.own_pool: Callable[[], object] | None = None
+        """Returns the pool of a database that needs no resource, as one of Django."""
         self._app = app
         self._definitions = definitions
         # Messages are checked and encoded for the state of their sender, which here is the relay without a store.
@@ -164,7 +166,7 @@ class Database:
 
     def _find_pool(self, resources: Resources) -> SqlPool:
         """Return the resource of a worker. Raises ConfigError."""
-        return pool_of(resources.named("database", self.name), self.name)
+        return pool_of(self.own_pool() if self.own_pool else resources.named("database", self.name), self.name)
 
     def __repr__(self) -> str:
         return f"<Database {self.name}>"

@@ -33,6 +33,7 @@ from quorate.app.delivery.work import Absent
 from quorate.app.health.status import Backlog
 from quorate.app.model.component import Component
 from quorate.app.model.definition import Declarer, Definition
+from quorate.app.model.methods import read
 from quorate.app.model.retry import backoff
 from quorate.app.placement.table import Table
 from quorate.app.runtime.activation import Activation
@@ -169,7 +170,7 @@ class Databases:
 
 
 class Relay(Component[None]):
-    """Relays the rows of one database, and sweeps its marks. It has no methods for callers."""
+    """Relays the rows of one database, and sweeps its marks."""
 
     databases: Databases
     _activation: Activation = None  # type: ignore[assignment]
@@ -223,6 +224,14 @@ class Relay(Component[None]):
         """Raise if the last rounds have failed. A single failure may be a stale connection."""
         if self._failures > 1:
             raise Unreachable(f"cannot relay the rows of the database {self._name}: {self._error}")
+
+    @read
+    async def first_message(self, component: str, key: bytes) -> bytes | None:
+        """Return the arguments of the first message for a key that has left the table, and is not delivered yet."""
+        await self._key.load()
+        pair = pair_name(self._key.address, component, key, "", self._key.committed.series or 0)
+        entries = await self._key.messages_of(pair, 1)
+        return msgspec.msgpack.decode(entries[0].value or b"", type=StoredMessage).arguments if entries else None
 
     async def catch_up(self) -> None:
         """Wait until a new round has failed, or has found nothing that can be relayed. This is for tests."""

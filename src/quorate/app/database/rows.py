@@ -18,7 +18,7 @@ from quorate.app.database.drivers import Dialect, Script
 from quorate.app.database.tables import INDEXED
 from quorate.app.health.status import WorkCount
 
-__all__ = ["FORMAT", "OutboxRow", "OutboxTable", "RowId", "decode_message", "insert"]
+__all__ = ["FORMAT", "OutboxRow", "OutboxTable", "RowId", "decode_message", "first_message", "insert"]
 
 FORMAT: Final = 1
 COUNTED_MAX: Final = 100_000
@@ -82,6 +82,12 @@ def insert(app: str, message: StoredMessage) -> Script[None]:
     receiver = message.place.encode() or message.key
     data = msgspec.msgpack.encode((message.arguments, message.headers, message.signature))
     yield _INSERT, random_bits(63), app, message.component, receiver, message.method, message.sent_at, FORMAT, data
+
+
+def first_message(app: str, component: str, key: bytes) -> Script[bytes | None]:
+    """Return the arguments of the first row for a key, if one waits."""
+    rows = yield f"SELECT message {_OF_APP} AND component = ? AND receiver = ? ORDER BY number", app, component, key
+    return decode_message(_as_bytes(rows[0][0]))[0] if rows else None
 
 
 class OutboxTable(NamedTuple):

@@ -126,5 +126,6 @@ def explaining_missing_tables(database: str) -> Iterator[None]:
             raise
         raise ConfigError(
             f"the database {database} lacks Quorate's tables: run the SQL that `quorate app schema MODULE:APP` prints, "
-            "call create_tables(pool), or declare them for Alembic with tables(metadata)"
+            "call create_tables(pool), declare them for Alembic with tables(metadata), or in Django add "
+            f"quorate.app.django to INSTALLED_APPS and run `manage.py migrate --database {database}`"
         ) from error
