@@ -1,6 +1,7 @@
 """Tools to test your own system: real and simulated clusters, faults, histories, a linearizability checker.
 
 - :func:`run_app`: your app in the test's process, with fakes and a clock to advance. It needs msgspec.
+- :func:`run_app_sync`: the same for tests that are not ``async``.
 - :class:`ProcessCluster`: real nodes, one process each, to kill, pause and start again.
 - :class:`SimCluster`: the Raft core in simulated time, driven by one seed, with your state machine.
 - :class:`History` and :func:`check`: record what clients saw, and judge it.
@@ -32,6 +33,8 @@ if TYPE_CHECKING:
     from quorate.testing.simulation.seeds import Outcome, find_violation, run_many, run_seed
     from quorate.testing.simulation.state_machine import Registers, StateMachine
     from quorate.testing.stores import StateStoreSuite as StateStoreSuite
+    from quorate.testing.sync_apps import SyncRig as SyncRig
+    from quorate.testing.sync_apps import run_app_sync as run_app_sync
     from quorate.testing.workflows import replay as replay
 
 __all__ = [
@@ -77,8 +80,10 @@ _NEED_MSGSPEC = {
     "AppRig": "apps",
     "ManualClock": "apps",
     "StateStoreSuite": "stores",
+    "SyncRig": "sync_apps",
     "replay": "workflows",
     "run_app": "apps",
+    "run_app_sync": "sync_apps",
 }
 """These names are not in ``__all__``, so that ``import *`` works without msgspec."""
 

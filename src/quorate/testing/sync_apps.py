@@ -1,0 +1,96 @@
+"""``run_app`` for tests that are not ``async``. The app's event loop runs in a thread, so the test may block."""
+
+from __future__ import annotations
+
+import asyncio
+import concurrent.futures
+import contextlib
+import threading
+from collections.abc import AsyncIterator, Coroutine, Iterator
+from typing import Any, Final, TypeVar, final
+
+from quorate.app import App
+from quorate.app.core.durations import Duration
+from quorate.errors import ConfigError
+from quorate.testing.apps import SETTLE_SECONDS, AppRig, run_app
+
+__all__ = ["SyncRig", "run_app_sync"]
+
+T = TypeVar("T")
+
+
+@final
+class SyncRig:
+    """An app under test, made by :func:`run_app_sync`.
+
+    ``aio`` is its :class:`AppRig`, which has the faults: ``rig.call(rig.aio.crash(run))``.
+    """
+
+    def __init__(self, rig: AppRig, loop: asyncio.AbstractEventLoop) -> None:
+        self.aio: Final = rig
+        self._loop = loop
+
+    def call(self, call: Coroutine[Any, Any, T]) -> T:
+        """Return the result of what an async test would await: ``rig.call(Checkout.at("o1").result())``.
+
+        Raises the errors of the ``call``, and ConfigError after the end of the block or inside the app's own loop.
+        """
+        if self._loop.is_closed() or asyncio._get_running_loop() is self._loop:
+            call.close()
+            raise ConfigError("rig.call() is for the test, inside `with run_app_sync(app)`: use `await` in the app")
+        future = asyncio.run_coroutine_threadsafe(call, self._loop)
+        try:
+            return future.result()
+        finally:
+            future.cancel()  # if Ctrl-C or the test's time limit has ended the wait
+
+    def iterate(self, values: AsyncIterator[T]) -> Iterator[T]:
+        """Yield the ``values`` that an async test would read with ``async for``. Raises as :meth:`call` does."""
+
+        async def advance() -> list[T]:
+            async for value in values:
+                return [value]
+            return []
+
+        while page := self.call(advance()):
+            yield page[0]
+
+    def settle(self, timeout: Duration = SETTLE_SECONDS) -> None:
+        """See :meth:`AppRig.settle`, also for ``timeout``."""
+        self.call(self.aio.settle(timeout))
+
+    def advance(self, duration: Duration) -> None:
+        """Move the test's clock forward by ``duration``; see :meth:`ManualClock.advance`."""
+        self.call(self.aio.clock.advance(duration))
+
+
+@contextlib.contextmanager
+def run_app_sync(app: App, **options: Any) -> Iterator[SyncRig]:
+    """Run an ``app`` with empty state, in a test that is not ``async``: ``with run_app_sync(app) as rig``.
+
+    ``options`` and errors are those of :func:`run_app`.
+    """
+    started: concurrent.futures.Future[SyncRig] = concurrent.futures.Future()
+    leaving: concurrent.futures.Future[None] = concurrent.futures.Future()
+    ended: concurrent.futures.Future[None] = concurrent.futures.Future()
+
+    async def serve() -> None:
+        async with run_app(app, **options) as rig:
+            started.set_result(SyncRig(rig, asyncio.get_running_loop()))
+            await asyncio.wrap_future(leaving)
+
+    def run() -> None:
+        try:
+            asyncio.run(serve())
+        except BaseException as error:
+            (ended if started.done() else started).set_exception(error)
+
+    thread = threading.Thread(target=run, name="quorate.testing", daemon=True)
+    thread.start()
+    try:
+        yield started.result()
+    finally:
+        leaving.set_result(None)
+        thread.join()
+        if ended.done():
+            ended.result()
