@@ -18,6 +18,7 @@ import quorate
 
 FLAGS = doctest.NORMALIZE_WHITESPACE | doctest.ELLIPSIS
 MODULES = ["quorate", *sorted(module.name for module in pkgutil.walk_packages(quorate.__path__, "quorate."))]
+MODULES.remove("quorate.app.django.models")  # only a project of Django can import it
 
 
 def docstrings(module: ModuleType) -> Iterator[tuple[str, str]]:
