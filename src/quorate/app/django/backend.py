@@ -1,0 +1,210 @@
+"""The backend of Django's tasks. ``enqueue`` inserts a row of the outbox, and ``get_result`` follows that row."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import contextvars
+import importlib
+import json
+import os
+import re
+import secrets
+from collections.abc import Coroutine
+from datetime import timedelta
+from typing import Any, Final, TypeVar, final
+
+from django.apps import apps
+from django.core import checks
+from django.db import connections
+from django.utils.module_loading import module_has_submodule
+
+import quorate.app as q
+from quorate.app.core.records.runs import END, INPUT
+from quorate.app.database.drivers import connection_of
+from quorate.app.database.rows import first_message
+from quorate.app.database.tables import explaining_missing_tables
+from quorate.app.django.connections import database, dialect_of, url
+from quorate.app.django.queues import VERSION, Enqueued, Runner, TaskState, define_queue, read_attempts
+from quorate.app.django.task_api import BaseTaskBackend, InvalidTask, base, exceptions, normalize_json, signals
+from quorate.app.sync import SyncRunning
+from quorate.app.workflows.operations.control import read_journal
+from quorate.errors import ConfigError, InvalidArgument
+
+__all__ = ["Backend", "TaskApp"]
+
+T = TypeVar("T")
+
+DEFAULTS: Final[dict[str, Any]] = {
+    "name": "django", "database": "default", "modules": (), "concurrency": 16, "retry": 1, "timeout": 600.0,
+    "retention": timedelta(days=7),
+}  # fmt: skip
+_QUEUE: Final = r"[A-Za-z0-9_-]{1,32}"
+_ID: Final = re.compile(rf"({_QUEUE})-[0-9a-f]{{30}}")
+"""An id begins with its queue, and has fewer than 64 characters."""
+
+_apps: Final[dict[str, TaskApp]] = {}
+"""By their settings. Django creates a backend for each thread, and these share one app and one connection."""
+
+
+class Backend(BaseTaskBackend):  # type: ignore[misc]
+    """Runs Django's tasks in ``manage.py quorate_worker``. Name it as the ``BACKEND`` in the setting ``TASKS``."""
+
+    supports_defer = supports_async_task = supports_get_result = supports_priority = True
+
+    @property
+    def app(self) -> q.App:
+        """The app in which the tasks run, as for ``run_app_sync``. Raises ConfigError for an invalid option."""
+        return self._tasks.app
+
+    @property
+    def _tasks(self) -> TaskApp:
+        key = repr((self.alias, type(self), sorted(self.queues, key=str), self.options))
+        return _apps.get(key) or _apps.setdefault(key, TaskApp(self))
+
+    def enqueue(self, task: Any, args: Any, kwargs: Any) -> Any:
+        """Store a ``task`` with ``args`` and ``kwargs`` in the current transaction, and return its ``TaskResult``.
+
+        Raises Django's ``InvalidTask`` for a task that workers do not import, TypeError for arguments that are not
+        JSON, and LimitExceeded if they are too large.
+        """
+        self.validate_task(task)
+        tasks, now = self._tasks, q.now().timestamp()
+        if getattr(tasks.find_task(task.module_path), "func", None) is not task.func:
+            raise InvalidTask(
+                f"workers do not import the task {task.module_path}: declare it in the module `tasks` of an installed "
+                f'app, or add "{task.func.__module__}" to OPTIONS["modules"] of the backend {self.alias}'
+            )
+        arguments = json.dumps(normalize_json([args, kwargs]))
+        run_after = None if task.run_after is None else task.run_after.timestamp()
+        enqueued = Enqueued(VERSION, task.module_path, arguments, task.queue_name, int(task.priority), now, run_after)
+        result = TaskState(tasks.send(enqueued), enqueued).to_result(task, self.alias)
+        signals.task_enqueued.send(type(self), task_result=result)
+        return result
+
+    def get_result(self, result_id: str) -> Any:
+        """Return the ``TaskResult`` with a ``result_id``.
+
+        Raises Django's ``TaskResultDoesNotExist``, and Unreachable if the row is gone and no worker answers.
+        """
+        state = self._tasks.find_state(result_id)
+        if state is None:
+            raise exceptions.TaskResultDoesNotExist(result_id)
+        if (task := self._tasks.find_task(state.enqueued.task)) is None:
+            raise exceptions.TaskResultDoesNotExist(f"{result_id}: this process has no task {state.enqueued.task!r}")
+        return state.to_result(task, self.alias)
+
+    def check(self, **kwargs: Any) -> list[Any]:
+        """Return the mistakes in the options, for ``manage.py check``, which passes ``kwargs``."""
+        try:
+            dialect_of(self._tasks.database.name)
+            self._tasks.import_tasks()
+        except (ConfigError, ImportError) as error:
+            return [checks.Error(str(error), obj=f'TASKS["{self.alias}"]', id="quorate.E001")]
+        if not apps.is_installed("quorate.app.django"):
+            text = 'the tables and the worker are missing: add "quorate.app.django" to INSTALLED_APPS'
+            return [checks.Error(text, obj=f'TASKS["{self.alias}"]', id="quorate.E002")]
+        return []
+
+
+@final
+class TaskApp:
+    """The app of one backend, its declared tasks, and the connection of this process to its workers."""
+
+    def __init__(self, backend: Backend) -> None:
+        if unknown := backend.options.keys() - DEFAULTS.keys():
+            raise ConfigError(f"unknown option {min(unknown, key=str)!r}: expected one of {', '.join(DEFAULTS)}")
+        options = DEFAULTS | backend.options
+        self._modules = options["modules"]
+        if not isinstance(self._modules, (list, tuple)) or not all(type(name) is str for name in self._modules):
+            raise ConfigError(f'invalid modules={self._modules!r}: expected a list, such as ["shop.mail"]')
+        self._declared: dict[str, Any] = {}
+        self.app: Final = q.App(options["name"])
+        self.database: Final = database(self.app, options["database"])
+        self.queues: Final[dict[str, type[q.Workflow[Enqueued, str]]]] = {}
+        try:
+            retry = options["retry"] if isinstance(options["retry"], q.Retry) else q.Retry(attempts=options["retry"])
+            runner = Runner(self.app, backend.alias, type(backend), self.find_task, retry)
+            for queue in sorted(backend.queues, key=str) or ["default"]:
+                if not (isinstance(queue, str) and re.fullmatch(_QUEUE, queue)):
+                    raise ConfigError(f"invalid queue {queue!r}: use 1 to 32 letters, digits, '-' and '_'")
+                name = f"queue-{queue}"  # also the label of the workers that take it
+                declare = self.app.workflow(name=name, retention=options["retention"], where=[name])
+                self.queues[queue] = declare(define_queue(runner, options["timeout"], options["concurrency"]))
+        except InvalidArgument as error:
+            raise ConfigError(str(error)) from None
+        self._connection: Final = SyncRunning(lambda: self.app.connect(url(self.database.name)))
+
+    def import_tasks(self) -> None:
+        """Import the modules that the settings name, and note the tasks that they have at their top level."""
+        installed = [config for config in apps.get_app_configs() if module_has_submodule(config.module, "tasks")]
+        for name in [*(f"{config.name}.tasks" for config in installed), *self._modules]:
+            members = list(vars(importlib.import_module(name)).values())
+            # isinstance() would evaluate lazy objects.
+            self._declared.update({task.module_path: task for task in members if issubclass(type(task), base.Task)})
+
+    def find_task(self, path: str) -> Any:
+        """Return a declared task, or None. The path may come from a row, so it is never imported."""
+        if path not in self._declared:
+            self.import_tasks()
+        return self._declared.get(path)
+
+    def send(self, enqueued: Enqueued) -> str:
+        """Insert the row of a task, and return its id. With an empty ``QUEUES``, all names share one queue."""
+        queue = enqueued.queue if enqueued.queue in self.queues else "default"
+        run = self.queues[queue].at(f"{queue}-{secrets.token_hex(15)}")
+        after = None if enqueued.run_after is None else enqueued.run_after - enqueued.enqueued_at
+        connection = connections[self.database.name]
+        self.database.send_sync(connection, run.start, enqueued, priority=enqueued.priority, after=after)
+        return run.id
+
+    def find_state(self, id: object) -> TaskState | None:
+        """Look for a task in the table, the relay and its run. It moves in that order, so it cannot be missed."""
+        if not (isinstance(id, str) and (match := _ID.fullmatch(id)) and match[1] in self.queues):
+            return None
+        workflow = self.queues[match[1]]
+        script = first_message(self.app.name, workflow.__quorate__.name, id.encode())
+        with explaining_missing_tables(self.database.name):
+            arguments = connection_of(connections[self.database.name]).run_sync(script)
+        if arguments is not None:
+            return _waiting(workflow, id, arguments)
+        return self._call(self._find_delivered(workflow, id))
+
+    async def _find_delivered(self, workflow: type[q.Workflow[Enqueued, str]], id: str) -> TaskState | None:
+        relay: Any = self.database.definition.cls
+        if arguments := await relay.at().first_message(workflow.__quorate__.name, id.encode()):
+            return _waiting(workflow, id, arguments)
+        with contextlib.suppress(q.NoSuchRun):
+            return await _read_run(workflow.at(id))
+        return None
+
+    def _call(self, call: Coroutine[Any, Any, T]) -> T:
+        """Run a call in this process's worker, or else connect. It does not belong to a step that may be running."""
+        context = contextvars.Context()
+        for running in self.app._running:
+            if running.host is not None and running.process == os.getpid():
+                return context.run(asyncio.run_coroutine_threadsafe, call, running.runtime.loop).result()
+        with contextlib.closing(call):
+            return context.run(lambda: self._connection.open().call(call))
+
+
+def _waiting(workflow: Any, id: str, arguments: bytes) -> TaskState:
+    """Return the state of a task whose start has not been delivered."""
+    return TaskState(id, workflow.__quorate__.methods["start_with"].decode_arguments(arguments)[0])
+
+
+async def _read_run(run: q.WorkflowHandle[Enqueued, str]) -> TaskState:
+    journal, under_way = await read_journal(run)
+    record, program = journal.record, run._program
+    attempts = await read_attempts(run)  # after the journal, because they are stored before the outcome
+    state = TaskState(run.id, program.decode(journal.entries[INPUT].value, Enqueued, "the input"), attempts=attempts)
+    if record.ended is None:
+        entries = [*(journal.entries | under_way).values(), *(() if under_way else record.waits)]
+        waits = any(not entry.position and (entry.until is not None or entry.kind == "sleep") for entry in entries)
+        return state._replace(status="RUNNING" if attempts and record.status == "running" and not waits else "READY")
+    state, end = state._replace(finished_at=record.ended), journal.entries[END]
+    if end.error is None:
+        return state._replace(status="SUCCESSFUL", value=program.decode(end.value, str, "the result"))
+    is_recorded = end.error.kind == "StepFailed" and attempts and attempts[-1].error_class
+    errors = [] if is_recorded else [(f"quorate.errors.{end.error.kind}", end.error.message)]
+    return state._replace(status="FAILED", errors=errors)

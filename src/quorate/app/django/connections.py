@@ -1,0 +1,106 @@
+"""The databases of Django's settings: as the database of an app, and as the place where workers keep their state."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import os
+from collections.abc import Callable
+from typing import Any, Final
+from urllib.parse import urlencode
+
+from django.conf import settings
+from django.db import close_old_connections, connections, reset_queries
+
+from quorate.api.sharing import socket_path
+from quorate.app import App, CallInfo, Database
+from quorate.app.database.drivers import Dialect, pool_of
+from quorate.client.urls import VARIABLE
+from quorate.errors import ConfigError
+
+__all__ = ["database", "dialect_of", "node_directory", "url"]
+
+_PARAMETERS: Final = {"NAME": "dbname", "USER": "user", "PASSWORD": "password", "HOST": "host", "PORT": "port"}
+_ONLY_FOR_DJANGO: Final = (
+    "autocommit", "context", "cursor_factory", "isolation_level", "pool", "prepare_threshold", "row_factory",
+    "server_side_binding",
+)  # fmt: skip
+
+
+def database(app: App, alias: str = "default") -> Database:
+    """Declare a database of Django's settings for an ``app``: ``shop = quorate.app.django.database(app)``.
+
+    This is :meth:`~quorate.app.App.database` under the name ``alias``, and needs no resource. Around each plain
+    function of the app, Django's connections are checked and closed as around a request.
+
+    Raises ConfigError if the app has a database of that name.
+    """
+    is_first = all(other.own_pool is None for other in app.databases.values())
+    declared = app.database(alias)
+    declared.own_pool = functools.partial(_usable_alias, alias)
+    if is_first:
+        app.thread_middleware(_as_request)
+    return declared
+
+
+def _as_request(call: CallInfo, proceed: Callable[[], Any]) -> Any:
+    reset_queries()
+    close_old_connections()
+    try:
+        return proceed()
+    finally:
+        close_old_connections()
+
+
+def dialect_of(alias: str) -> Dialect:
+    """Return the kind of a database. Raises ConfigError for an unknown alias, or an unsupported kind."""
+    return pool_of(str(alias), str(alias)).dialect
+
+
+def _usable_alias(alias: str) -> str:
+    """Refuse SQLite in memory, where a writer fails at once while a worker's thread reads."""
+    if dialect_of(alias) == "sqlite" and connections[alias].is_in_memory_db():
+        raise ConfigError(
+            f"a worker cannot share the database {alias}, which is in memory: use a file. For tests, set "
+            f'DATABASES["{alias}"]["TEST"] = {{"NAME": BASE_DIR / "test.sqlite3"}}'
+        )
+    return alias
+
+
+def _given_url() -> str | None:
+    return getattr(settings, VARIABLE, None) or os.environ.get(VARIABLE)
+
+
+def node_directory(alias: str) -> str | None:
+    """Return the directory of the node that workers embed, or None if they need none. Raises ConfigError."""
+    if _given_url() or dialect_of(alias) != "sqlite":
+        return None
+    name = str(connections[alias].settings_dict["NAME"])
+    path = name.removeprefix("file:").partition("?")[0] if name.startswith("file:") else name
+    return f"{os.path.realpath(path)}.quorate"
+
+
+def url(alias: str = "default") -> str:
+    """Return the URL that ``manage.py quorate_worker`` uses: ``running = app.connect_sync(url())``.
+
+    That is QUORATE_URL, from the settings or else the environment. Without it, it is the PostgreSQL database ``alias``,
+    with its password, or the socket of the node beside that SQLite database.
+
+    Raises ConfigError for an unknown alias, another kind of database, or a path that does not suit a socket.
+    """
+    if given := _given_url():
+        return given
+    if (directory := node_directory(alias)) is not None:
+        with contextlib.suppress(ConfigError):
+            if not {",", "?"} & set(directory):
+                return f"unix:{socket_path(directory)}"
+        raise ConfigError(
+            f"cannot put a socket into {directory}: move the database to a shorter path without ',' and '?', or set "
+            f"{VARIABLE}"
+        )
+    entry = connections[alias].settings_dict
+    options = {name: entry[key] for key, name in _PARAMETERS.items() if entry[key]}
+    for name, value in entry["OPTIONS"].items():
+        if name not in _ONLY_FOR_DJANGO and value is not None:
+            options.setdefault("role" if name == "assume_role" else name, value)
+    return f"postgresql://?{urlencode(options)}"

@@ -1,0 +1,99 @@
+"""``manage.py quorate_worker``: runs the app of each task backend, and the project's own app, in one process."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import signal
+from argparse import ArgumentParser
+from typing import Any
+
+from django.core.management.base import BaseCommand, CommandError
+
+from quorate import Node
+from quorate.app import Running
+from quorate.app.django.connections import node_directory, url
+from quorate.app.django.project import find_backends, find_own_app
+from quorate.errors import ConfigError, QuorateError
+
+__all__ = ["Command"]
+
+_log = logging.getLogger("quorate.app")
+
+
+class Command(BaseCommand):  # type: ignore[misc]
+    """The command."""
+
+    help = "Run Django's tasks, and the app in the setting QUORATE_APP, until SIGTERM or Ctrl-C."
+
+    def add_arguments(self, parser: ArgumentParser) -> None:
+        """Declare the options."""
+        add = parser.add_argument
+        add("--queue", action="append", default=[], help="Take only this queue. Can be repeated.")
+        add("--threads", type=int, default=16, help="How many plain functions of each app run at a time (16).")
+        add("--label", action="append", default=[], help="Label that QUORATE_APP can require. Can be repeated.")
+        add("--name", default="", help="Name of the worker (host name and number).")
+        add("--advertise", metavar="HOST", help="Address where other processes reach this worker.")
+        add("--listen", metavar="HOST:0", help="Address where the worker listens. Each app needs a port of its own.")
+        add("--stop-seconds", type=float, default=30.0, help="How long running tasks may delay a stop (30).")
+
+    def handle(self, *arguments: Any, **options: Any) -> None:
+        """Run the worker."""
+        if not _log.hasHandlers():  # the project has not configured Quorate's logs
+            handler = logging.StreamHandler()
+            handler.setFormatter(logging.Formatter("%(asctime)s %(levelname)s %(message)s"))
+            logging.getLogger("quorate").addHandler(handler)
+            logging.getLogger("quorate").setLevel(logging.INFO if options["verbosity"] else logging.WARNING)
+        try:
+            with contextlib.ExitStack() as stack:
+                workers = _create_workers(options)
+                for directory in {node_directory(alias) for _, alias in workers} - {None}:
+                    stack.enter_context(Node("django", data_dir=directory, shared=True)).wait_ready()
+                asyncio.run(_serve([worker for worker, _ in workers]))
+        except QuorateError as error:
+            raise CommandError(str(error), returncode=2 if isinstance(error, ConfigError) else 1) from error
+
+
+def _create_workers(options: dict[str, Any]) -> list[tuple[Running, str]]:
+    """Return each worker, with the alias of the database in or beside which it keeps its state."""
+    shared = {name: options[name] for name in ("threads", "name", "advertise", "listen", "stop_seconds")}
+    task_apps, own, workers = [backend._tasks for backend in find_backends()], find_own_app(), []
+    queues = {queue for tasks in task_apps for queue in tasks.queues}
+    if unknown := set(options["queue"]) - queues:
+        raise ConfigError(f"unknown queue {min(unknown)!r}: TASKS has {', '.join(sorted(queues)) or 'none'}")
+    for tasks in task_apps:
+        tasks.import_tasks()
+        alias, taken = tasks.database.name, tasks.queues.keys() & (options["queue"] or queues)
+        labels = [tasks.queues[queue].__quorate__.name for queue in sorted(taken)]
+        if labels:
+            workers.append((tasks.app.run(url(alias), labels=labels, **shared), alias))
+    if own is not None:
+        workers.append((own.run(url(), labels=options["label"], **shared), "default"))
+    if not workers:
+        raise ConfigError('there is nothing to run: name "quorate.app.django.Backend" in TASKS, or set QUORATE_APP')
+    return workers
+
+
+async def _serve(workers: list[Running]) -> None:
+    """Run the workers until a signal comes or one fails. They stop at the same time, so each has its whole delay."""
+    loop, stop = asyncio.get_running_loop(), asyncio.Event()
+
+    def on_signal() -> None:
+        stop.set()
+        signal.signal(signal.SIGINT, signal.SIG_DFL)  # a further Ctrl-C exits at once
+
+    async def serve(worker: Running) -> None:
+        try:
+            async with worker:
+                _log.info("worker %s of the app %s has started", worker.name, worker.app.name)
+                await stop.wait()
+                _log.info("worker %s of the app %s is stopping", worker.name, worker.app.name)
+        finally:
+            stop.set()
+
+    for number in (signal.SIGTERM, signal.SIGINT):
+        loop.add_signal_handler(number, on_signal)
+    for outcome in await asyncio.gather(*map(serve, workers), return_exceptions=True):
+        if outcome is not None:
+            raise outcome

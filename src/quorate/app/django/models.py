@@ -1,0 +1,25 @@
+"""Quorate does not query through this model. It lets ``flush`` empty the outbox, as after a ``TransactionTestCase``."""
+
+from __future__ import annotations
+
+from django.db import models
+
+__all__ = ["OutboxRow"]
+
+
+class OutboxRow(models.Model):  # type: ignore[misc]
+    """A row of the outbox. docs/internals/formats.md describes the columns."""
+
+    number = models.BigAutoField(primary_key=True)
+    id = models.BigIntegerField()
+    app = models.TextField()
+    component = models.TextField()
+    receiver = models.BinaryField()
+    method = models.TextField()
+    sent_at = models.FloatField()
+    format = models.IntegerField()
+    message = models.BinaryField()
+
+    class Meta:
+        db_table = "quorate_outbox"
+        default_permissions = ()

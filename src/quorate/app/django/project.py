@@ -1,0 +1,70 @@
+"""Finds the apps that the settings name, and checks them. It works without Django's task API until one is needed."""
+
+from __future__ import annotations
+
+import importlib.util
+import pkgutil
+from typing import Any
+
+from django.conf import settings
+from django.core import checks
+from django.db import connections
+
+from quorate.app import App
+from quorate.app.django.connections import dialect_of, url
+from quorate.client.urls import is_postgres
+from quorate.errors import ConfigError
+
+__all__ = ["check_project", "find_backends", "find_own_app"]
+
+
+def find_backends() -> list[Any]:
+    """Return Quorate's backends in ``TASKS``. Raises ImportError without Django's task API."""
+    if not getattr(settings, "TASKS", None):
+        return []
+    from quorate.app.django.backend import Backend
+    from quorate.app.django.task_api import task_backends
+
+    return [backend for backend in task_backends.all() if isinstance(backend, Backend)]
+
+
+def find_own_app() -> App | None:
+    """Import the app that the setting ``QUORATE_APP`` names, if there is one. Raises ConfigError."""
+    if (target := getattr(settings, "QUORATE_APP", None)) is None:
+        return None
+    advice = 'expected "MODULE:APP" for a quorate.app.App, such as "shop.flows:app"'
+    try:
+        app = pkgutil.resolve_name(target)
+    except (ImportError, AttributeError, TypeError, ValueError) as error:
+        raise ConfigError(f"invalid QUORATE_APP={target!r} ({error}): {advice}") from error
+    if not isinstance(app, App):
+        raise ConfigError(f"invalid QUORATE_APP={target!r}: {advice}")
+    return app
+
+
+def check_project(**kwargs: Any) -> list[Any]:
+    """Return the mistakes that would keep a worker from starting, or would make transactions fail beside it."""
+    try:
+        own = find_own_app()
+        backends = [backend for backend in find_backends() if not backend.check()]  # Django reports the others
+        places = [(backend.app, backend._tasks.database.name) for backend in backends]
+        places += [] if own is None else [(own, "default")]
+        names = [app.name for app, _ in places]
+        for app, alias in places:
+            if names.count(app.name) > 1:
+                raise ConfigError(f'two apps have the name {app.name}: give a backend another OPTIONS["name"]')
+            if is_postgres(url(alias)) and importlib.util.find_spec("asyncpg") is None:
+                raise ConfigError("workers that keep their state in PostgreSQL need asyncpg: pip install asyncpg")
+        aliases = {name for app, _ in places for name, database in app.databases.items() if database.own_pool}
+        on_sqlite = [alias for alias in sorted(aliases) if dialect_of(alias) == "sqlite"]
+    except (ConfigError, ImportError) as error:
+        return [checks.Error(str(error), id="quorate.E003")]
+    return [
+        checks.Warning(
+            'a transaction that reads and then writes fails with "database is locked" while a worker writes',
+            hint='Set "OPTIONS": {"transaction_mode": "IMMEDIATE"}.', obj=f'DATABASES["{alias}"]', id="quorate.W001",
+        )
+        for alias in on_sqlite
+        if str(connections[alias].settings_dict["OPTIONS"].get("transaction_mode")).upper()
+        not in ("IMMEDIATE", "EXCLUSIVE")
+    ]  # fmt: skip

@@ -1,0 +1,206 @@
+"""Each queue of Django's tasks is a workflow of one step, and each enqueued task is one of its runs.
+
+The journal has the input and the outcome. Django also asks for the worker and the traceback of each attempt, so the
+step emits those to the output ``attempts``. docs/internals/formats.md describes both records.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import concurrent.futures
+import inspect
+import json
+import time
+import traceback
+from collections.abc import Callable, Coroutine, Sequence
+from datetime import datetime, timezone
+from typing import Any, Final, NamedTuple, final
+
+import msgspec
+from asgiref.sync import ThreadSensitiveContext, sync_to_async
+from django.conf import settings
+from django.db import connections
+
+import quorate.app as q
+from quorate.app.django.task_api import base, normalize_json, signals
+from quorate.app.model.context import current
+from quorate.app.values.exceptions import is_prevention
+from quorate.app.workflows.outputs import page_method
+from quorate.errors import QuorateError
+
+__all__ = ["VERSION", "AttemptRecord", "Enqueued", "Runner", "TaskState", "define_queue", "read_attempts"]
+
+VERSION: Final = 1
+TRACEBACK_BYTES_MAX: Final = 32_000
+"""The end of a longer traceback is kept."""
+
+
+class Enqueued(msgspec.Struct, frozen=True):
+    """The input of a run. ``arguments`` is the JSON of ``[args, kwargs]``, and times are in seconds since 1970."""
+
+    version: int
+    task: str
+    arguments: str
+    queue: str
+    priority: int
+    enqueued_at: float
+    run_after: float | None
+
+
+class AttemptRecord(msgspec.Struct, frozen=True, omit_defaults=True):
+    """An attempt is emitted when it starts, and again with its error if it fails."""
+
+    number: int
+    worker: str
+    started_at: float
+    error_class: str = ""
+    traceback: str = ""
+
+
+class TaskState(NamedTuple):
+    """All that is known about a run. ``value`` is JSON, and ``errors`` are those that no attempt has recorded."""
+
+    id: str
+    enqueued: Enqueued
+    status: str = "READY"
+    attempts: Sequence[AttemptRecord] = ()
+    finished_at: float | None = None
+    value: str = "null"
+    errors: Sequence[tuple[str, str]] = ()
+
+    def to_result(self, task: Any, backend: str) -> Any:
+        """Return Django's ``TaskResult`` for a declared ``task``."""
+        enqueued, attempts = self.enqueued, self.attempts
+        args, kwargs = json.loads(enqueued.arguments)
+        errors = [*((one.error_class, one.traceback) for one in attempts if one.error_class), *self.errors]
+        result = base.TaskResult(
+            task=task.using(
+                priority=enqueued.priority, queue_name=enqueued.queue, run_after=_to_datetime(enqueued.run_after),
+                backend=backend,
+            ),
+            id=self.id, status=base.TaskResultStatus(self.status), args=args, kwargs=kwargs, backend=backend,
+            enqueued_at=_to_datetime(enqueued.enqueued_at), finished_at=_to_datetime(self.finished_at),
+            started_at=_to_datetime(attempts[0].started_at) if attempts else None,
+            last_attempted_at=_to_datetime(attempts[-1].started_at) if attempts else None,
+            errors=[base.TaskError(exception_class_path=path, traceback=text) for path, text in errors],
+            worker_ids=[one.worker for one in attempts],
+        )  # fmt: skip
+        object.__setattr__(result, "_return_value", json.loads(self.value))
+        return result
+
+
+def _to_datetime(seconds: float | None) -> datetime | None:
+    return None if seconds is None else datetime.fromtimestamp(seconds, timezone.utc if settings.USE_TZ else None)
+
+
+async def read_attempts(run: q.WorkflowHandle[Enqueued, str]) -> list[AttemptRecord]:
+    """Return the attempts of a run so far. Unlike ``events()``, this does not wait for later ones."""
+    attempts: dict[int, AttemptRecord] = {}
+    after = 0
+    while True:
+        page = await run.caller.call(run, page_method(run.definition.name), ("attempts", after, 0.0), {})
+        for item in page.items:
+            if not isinstance(item, tuple):  # Retried, which does not make an attempt less true
+                attempt = run._program.decode(item, AttemptRecord, "an attempt")
+                attempts[attempt.number] = attempt
+        if page.is_last or not page.items:
+            return list(attempts.values())
+        after += len(page.items)
+
+
+@final
+class Runner(NamedTuple):
+    """Runs the attempts of an ``app`` for the backend with an ``alias``, whose class is the ``sender`` of signals."""
+
+    app: q.App
+    alias: str
+    sender: type
+    find_task: Callable[[str], Any]
+    retry: q.Retry
+
+    def attempt(self, workflow: Any, enqueued: Enqueued) -> str:
+        """Make one attempt in this thread, and return the JSON of its result."""
+        task, context = self.find_task(enqueued.task), current.get()
+        assert context is not None, "this is a step"
+        deadline, threads = context.deadline or 0.0, context.runtime.threads
+        worker = next((running.name for running in self.app._running if running.runtime.threads is threads), "")
+        state = TaskState(workflow.id, enqueued, "RUNNING", q.wait(_begin(workflow, worker)))
+        result = state.to_result(task, self.alias)
+        signals.task_started.send_robust(self.sender, task_result=result)
+        try:
+            first = [base.TaskContext(task_result=result)] if task.takes_context else []
+            value = task.func(*first, *result.args, **result.kwargs)
+            if inspect.iscoroutine(value):
+                value = q.wait(_as_async_request(value, deadline - time.monotonic()))
+            if time.monotonic() >= deadline:
+                raise TimeoutError("the task has taken longer than its timeout")
+            encoded = json.dumps(normalize_json(value))
+        except (q.RetryAfter, concurrent.futures.CancelledError):  # the second one if the worker is exiting
+            raise
+        except BaseException as error:
+            failed = _with_error(state.attempts[-1], error)
+            q.wait(workflow.attempts.emit(failed))
+            is_last = self.retry.attempts is not None and q.attempt() >= self.retry.attempts
+            if isinstance(error, q.GiveUp) or (is_last and not is_prevention(error)):
+                self._finish(task, state._replace(status="FAILED", attempts=[*state.attempts[:-1], failed]))
+            raise
+        self._finish(task, state._replace(status="SUCCESSFUL", value=encoded))
+        return encoded
+
+    def _finish(self, task: Any, state: TaskState) -> None:
+        result = state._replace(finished_at=q.now().timestamp()).to_result(task, self.alias)
+        signals.task_finished.send_robust(self.sender, task_result=result)
+
+
+async def _begin(workflow: Any, worker: str) -> list[AttemptRecord]:
+    """Record the start of an attempt, and return all attempts."""
+    try:
+        earlier = await read_attempts(workflow.at(workflow.id))
+    except QuorateError:  # the task has not run, so this must not use up an attempt
+        raise q.RetryAfter(1.0) from None
+    attempt = AttemptRecord(len(earlier) + 1, worker, q.now().timestamp())
+    await workflow.attempts.emit(attempt)
+    return [*earlier, attempt]
+
+
+async def _as_async_request(code: Coroutine[Any, Any, Any], seconds: float) -> Any:
+    """Run the code of an async task. As under ASGI, its queries get a thread and a connection of their own."""
+
+    async def run() -> Any:
+        try:
+            return await code
+        except (SystemExit, KeyboardInterrupt) as error:  # asyncio would end the worker
+            raise RuntimeError(f"the task has raised {error!r}") from error
+
+    async with ThreadSensitiveContext():  # type: ignore[no-untyped-call]
+        try:
+            return await asyncio.wait_for(run(), seconds)
+        finally:
+            await sync_to_async(connections.close_all)()
+
+
+def _with_error(attempt: AttemptRecord, error: BaseException) -> AttemptRecord:
+    text = "".join(traceback.format_exception(error)).encode(errors="backslashreplace")[-TRACEBACK_BYTES_MAX:]
+    path = f"{type(error).__module__}.{type(error).__qualname__}"
+    return msgspec.structs.replace(attempt, error_class=path, traceback=text.decode(errors="ignore"))
+
+
+def define_queue(runner: Runner, timeout: Any, concurrency: int) -> type[q.Workflow[Enqueued, str]]:
+    """Return the workflow of one queue. Raises InvalidArgument or ConfigError for an invalid option."""
+
+    class Queue(q.Workflow[Enqueued, str]):
+        attempts = q.Output(AttemptRecord)
+
+        async def run(self, enqueued: Enqueued) -> str:
+            # The run is stuck until it reaches a worker that has the task, because web apps are often deployed first.
+            if enqueued.version != VERSION:
+                raise LookupError(f"the task is stored in version {enqueued.version}: upgrade Quorate in all workers")
+            if runner.find_task(enqueued.task) is None:
+                raise LookupError(f"this worker has no task {enqueued.task!r}: deploy it, or end the run")
+            return await self.perform(enqueued)
+
+        @q.step(retry=runner.retry, timeout=timeout, concurrency=concurrency)
+        def perform(self, enqueued: Enqueued) -> str:
+            return runner.attempt(self, enqueued)
+
+    return Queue

@@ -1,0 +1,23 @@
+"""Django's task API: ``django.tasks`` since Django 6.0, and before that the backport, whose names differ in places."""
+
+from __future__ import annotations
+
+import django
+
+if django.VERSION >= (6, 0):
+    from django.tasks import base, checks, exceptions, signals, task_backends
+    from django.tasks.backends.base import BaseTaskBackend
+    from django.tasks.exceptions import InvalidTask
+    from django.utils.json import normalize_json
+else:
+    try:
+        from django_tasks import base, checks, exceptions, signals, task_backends
+        from django_tasks.backends.base import BaseTaskBackend
+        from django_tasks.exceptions import InvalidTaskError as InvalidTask
+        from django_tasks.utils import normalize_json
+    except ImportError as error:
+        raise ImportError("before Django 6.0, tasks need the backport: pip install 'django-tasks>=0.12'") from error
+
+__all__ = [
+    "BaseTaskBackend", "InvalidTask", "base", "checks", "exceptions", "normalize_json", "signals", "task_backends",
+]  # fmt: skip

@@ -1,0 +1,162 @@
+"""New projects of Django on SQLite, with real workers and web servers. tests/postgres/test_django.py repeats them."""
+
+import ast
+import contextlib
+import hashlib
+import socket
+from pathlib import Path
+
+import httpx
+import pytest
+
+import quorate.app.django
+from app.support.django_project import PATIENCE, TWO_SETTINGS, new_project
+from polling import until
+
+SERVERS = {
+    "gunicorn": "gunicorn mysite.wsgi --preload --workers=2 --threads=2 --bind=fd://{}",
+    "uvicorn": "uvicorn mysite.asgi:application --lifespan=off --fd={}",
+}
+CONNECT_BEFORE_THE_FORK = """
+from django.db import connections
+from shop.tasks import store
+import os
+if "EARLIER_ID" in os.environ:
+    assert store.get_result(os.environ["EARLIER_ID"]).is_finished
+    connections.close_all()
+"""
+
+
+@pytest.fixture
+def project():
+    with new_project() as project:
+        project.configure('DATABASES["second"] = {**DATABASES["default"], "NAME": BASE_DIR / "second.sqlite3"}')
+        yield project
+
+
+def make_immediate(project):
+    project.configure("""
+for name, entry in DATABASES.items():
+    if entry["ENGINE"].endswith("sqlite3"):
+        entry |= {"OPTIONS": {"transaction_mode": "IMMEDIATE"}, "TEST": {"NAME": BASE_DIR / f"test-{name}.sqlite3"}}
+""")
+
+
+def wait_for_status(shell, name, status):
+    until(lambda: shell(f"{name}.refresh() or str({name}.status)") == repr(status), PATIENCE)
+
+
+def test_two_settings_and_two_commands_run_a_task(project):
+    project.configure(TWO_SETTINGS)
+    project.manage("migrate")
+    assert "No changes detected" in project.manage("makemigrations", "--check")
+    with project.shell() as shell:
+        assert shell("(early := add.enqueue(1, b=2)).refresh() or early.kwargs") == "{'b': 2}"
+        with project.worker("--name=one"):
+            wait_for_status(shell, "early", "SUCCESSFUL")
+            assert shell("early.return_value, early.worker_ids") == "(3, ['one'])"
+        assert shell("early.refresh()") == "Unreachable"
+
+
+def test_backend_in_the_tests_of_a_project(project):
+    """These are the tests of support/django_shop/tests.py."""
+    project.configure(TWO_SETTINGS)
+    make_immediate(project)
+    assert "\nOK" in project.manage("test", "--noinput", "shop")
+
+
+def test_workers_take_their_queues_and_run_the_own_app(project):
+    project.configure(f'{TWO_SETTINGS}TASKS["default"]["QUEUES"] = ["default", "mail"]\nQUORATE_APP = "shop.flows:app"')
+    make_immediate(project)
+    project.manage("migrate")
+    with project.shell() as shell, project.worker("--queue=default", "--name=main"):
+        shell("(mail := add.using(queue_name='mail').enqueue(1))")
+        shell("flows.shop.send_sync(connection, flows.Checkout.at('1').start, 'vase')")
+        until(lambda: shell("Group.objects.filter(name='receipt for vase').count()") == "1", PATIENCE)
+        assert shell("mail.refresh() or mail.attempts") == "0"
+        with project.worker("--queue=mail", "--name=mailer"):
+            wait_for_status(shell, "mail", "SUCCESSFUL")
+            assert shell("mail.worker_ids") == "['mailer']"
+
+
+@pytest.mark.slow
+def test_task_of_a_killed_worker_runs_again(project):
+    project.configure(TWO_SETTINGS)
+    project.manage("migrate")
+    with project.shell() as shell:
+        shell("(result := misbehave.enqueue('hang'))")
+        with project.worker("--name=killed") as worker:
+            wait_for_status(shell, "result", "RUNNING")
+            worker.kill()
+            worker.wait()
+        with project.worker("--name=stopped", "--stop-seconds=1") as worker:
+            wait_for_status(shell, "result", "SUCCESSFUL")
+            assert shell("result.return_value, result.worker_ids") == f"({worker.pid}, ['killed', 'stopped'])"
+            shell("(plain := misbehave.enqueue('hang')), (other := misbehave_async.enqueue('hang'))")
+            wait_for_status(shell, "plain", "RUNNING")
+            wait_for_status(shell, "other", "RUNNING")
+        with project.worker("--stop-seconds=1"):
+            wait_for_status(shell, "plain", "SUCCESSFUL")
+            until(lambda: shell("other.refresh() or (other.attempts, other.errors)") == "(2, [])", PATIENCE)
+
+
+@contextlib.contextmanager
+def serve(project, server):
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        command, address = SERVERS[server].format(listener.fileno()), f"http://127.0.0.1:{listener.getsockname()[1]}"
+        with (
+            project.start("-m", *command.split(), pass_fds=[listener.fileno()]),
+            httpx.Client(base_url=address, timeout=PATIENCE, trust_env=False, headers={"Connection": "close"}) as web,
+        ):
+            yield web
+
+
+@pytest.mark.parametrize(
+    ("server", "alias"),
+    [
+        ("gunicorn", "default"),
+        ("uvicorn", "second"),
+        pytest.param("gunicorn", "second", marks=pytest.mark.slow),
+        pytest.param("uvicorn", "default", marks=pytest.mark.slow),
+    ],
+)
+def test_task_runs_later_unless_its_request_rolls_back(project, server, alias):
+    project.configure(f"""{TWO_SETTINGS}
+TASKS["default"]["OPTIONS"] = {{"database": "{alias}"}}
+DATABASES["{alias}"]["ATOMIC_REQUESTS"] = True
+ROOT_URLCONF, DEBUG, ALLOWED_HOSTS = "shop.urls", False, ["127.0.0.1"]
+""")
+    make_immediate(project)
+    with (project.folder / "mysite/wsgi.py").open("a", encoding="utf-8") as file:
+        file.write(CONNECT_BEFORE_THE_FORK)
+    for name in {"default", alias}:
+        project.manage("migrate", f"--database={name}")
+
+    def status(id):
+        response = web.get(f"/result/{id}")
+        return response.is_success and response.json()["status"]
+
+    with contextlib.ExitStack() as stack:
+        web = stack.enter_context(serve(project, server))
+        assert web.get("/order/refused-early").status_code == 500
+        id = web.get("/order/early").json()["id"]
+        assert status(id) == "READY"
+        stack.enter_context(project.worker())
+        until(lambda: status(id) == "SUCCESSFUL", PATIENCE)
+        if server == "gunicorn":
+            project.environment["EARLIER_ID"] = id
+            web = stack.enter_context(serve(project, server))
+        assert web.get("/order/refused-late").status_code == 500
+        id = web.get("/order/late").json()["id"]
+        until(lambda: status(id) == "SUCCESSFUL", PATIENCE)
+        assert [status(id) for _ in range(10)] == 10 * ["SUCCESSFUL"]
+    script = "from django.contrib.auth.models import Group; print(sorted(group.name for group in Group.objects.all()))"
+    assert project.manage("shell", "-v0", "-c", script).strip() == "['early', 'late']"
+
+
+def test_first_migration_does_not_follow_later_tables():
+    source = Path(quorate.app.django.__file__).with_name("migrations").joinpath("0001_initial.py").read_text("utf-8")
+    nodes = ast.parse(source).body
+    assert [node.module for node in nodes if isinstance(node, ast.ImportFrom)] == ["__future__", "typing", "django.db"]
+    sql = repr([ast.literal_eval(node.value) for node in nodes if isinstance(node, ast.Assign)])
+    assert hashlib.sha256(sql.encode()).hexdigest()[:16] == "0874f1b8faff597a", "add a migration instead"

@@ -1,0 +1,44 @@
+"""The project's own app."""
+
+from django.contrib.auth.models import Group
+
+import quorate.app as q
+import quorate.app.django
+
+from . import tasks
+
+app = q.App("shop")
+shop = quorate.app.django.database(app)
+seen_by_job = []
+
+
+@app.workflow
+class Checkout(q.Workflow[str, int]):
+    async def run(self, name: str) -> int:
+        await self.sleep(3600 if name == "slow" else 0)
+        return await self.book(name)
+
+    @q.step(transaction=shop, retry=q.Retry(attempts=1))
+    def book(self, connection, name: str) -> int:
+        Group.objects.create(name=name)
+        tasks.store.enqueue(f"receipt for {name}")
+        if name == "refused":
+            raise ValueError(name)
+        return Group.objects.filter(name=name).count()
+
+
+@app.task(retry=q.Retry(attempts=1))
+def in_task() -> int:
+    return tasks.server_process.call()
+
+
+@app.singleton
+class Probe(q.Component[None]):
+    @q.call
+    def in_method(self) -> int:
+        return tasks.server_process.call()
+
+
+@app.every(10**9, retry=0)
+def in_job() -> None:
+    seen_by_job.append(tasks.server_process.call())

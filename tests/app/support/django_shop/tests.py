@@ -1,0 +1,428 @@
+"""Tests that need the settings of a project. tests/app/django/test_project.py runs them with `manage.py test`."""
+# ruff: noqa: PT009, PT027
+
+import asyncio
+import contextlib
+import datetime
+import logging
+import sys
+import threading
+import time
+import unittest
+from unittest import mock
+
+from django.conf import settings
+from django.contrib.auth.models import Group
+from django.core import checks
+from django.core.management import CommandError, call_command
+from django.db import connection, connections, transaction
+from django.test import SimpleTestCase, TransactionTestCase, override_settings
+
+import quorate.app as q
+from quorate.app.database import tables
+from quorate.app.delivery.outbox import Outbox
+from quorate.app.django import url
+from quorate.app.django.models import OutboxRow
+from quorate.app.django.queues import Enqueued
+from quorate.errors import ConfigError, LimitExceeded, StepFailed
+from quorate.testing import run_app_sync
+
+from . import extra, flows, tasks
+from .api import InvalidTask, default_task_backend, exceptions, signals
+
+logging.disable(logging.ERROR)
+BACKEND = "quorate.app.django.Backend"
+only_on_postgres = unittest.skipUnless(connection.vendor == "postgresql", "needs PostgreSQL")
+
+
+def with_options(queues=("default",), **options):
+    return override_settings(TASKS={"default": {"BACKEND": BACKEND, "QUEUES": queues, "OPTIONS": options}})
+
+
+def worker(**options):
+    return run_app_sync(default_task_backend.app, **options)
+
+
+def fresh(result):
+    result.refresh()
+    return result
+
+
+def until(condition):
+    deadline = time.monotonic() + 60
+    while not condition():
+        assert time.monotonic() < deadline
+        time.sleep(0.005)
+
+
+def query(text, *parameters):
+    with connection.cursor() as cursor:
+        cursor.execute(text, parameters or None)
+        return cursor.fetchall() if cursor.description else []
+
+
+class Tasks(TransactionTestCase):
+    def setUp(self):
+        tasks.started.clear()
+        tasks.gate.clear()
+        self.assertFalse(OutboxRow.objects.exists(), "a row of an earlier test is left")
+
+    def test_result_has_the_arguments_from_the_row_until_the_end_of_the_retention(self):
+        arguments = [2**70, "\ud800é", {"a": [1.5, None]}]
+        result = tasks.echo.using(priority=7).enqueue(*arguments, b=(1, 2))
+        self.assertLess(len(result.id), 64)
+        self.assertEqual(tasks.echo.get_result(result.id), result)
+        with worker() as rig:
+            done = tasks.echo.get_result(result.id)
+            self.assertEqual((done.status, done.worker_ids, done.errors), ("SUCCESSFUL", ["test"], []))
+            self.assertEqual((done.task, done.enqueued_at), (result.task, result.enqueued_at))
+            self.assertEqual(done.return_value, [done.args, done.kwargs])
+            self.assertEqual(done.return_value, [arguments, {"b": [1, 2]}])
+            with self.assertRaises(exceptions.TaskResultMismatch):
+                tasks.add.get_result(result.id)
+            rig.advance(datetime.timedelta(days=6))
+            result.refresh()
+            rig.advance(datetime.timedelta(days=2))
+            self.assertRaises(exceptions.TaskResultDoesNotExist, result.refresh)
+
+    def test_task_is_found_between_its_row_and_its_run(self):
+        release, deliver = threading.Event(), Outbox.attempt
+
+        async def deliver_later(*arguments):
+            await asyncio.to_thread(release.wait, 60)
+            return await deliver(*arguments)
+
+        with mock.patch.object(Outbox, "attempt", deliver_later), worker() as rig:
+            result = tasks.add.enqueue(1, 2)
+            until(lambda: not OutboxRow.objects.exists())
+            try:
+                with self.assertRaises(q.NoSuchRun):
+                    rig.call(default_task_backend._tasks.queues["default"].at(result.id).status())
+                self.assertEqual(tasks.add.get_result(result.id), result)
+            finally:
+                release.set()
+            rig.settle()
+            self.assertEqual(fresh(result).return_value, 3)
+
+    def test_status_never_goes_back(self):
+        with worker():
+            for number in range(20):
+                result, seen = tasks.add.enqueue(number), []
+                while not fresh(result).is_finished:
+                    seen.append(result.status)
+                self.assertEqual(seen, sorted(seen))
+
+    def test_unknown_ids_do_not_exist(self):
+        with worker():
+            for id in ("", "123", 123, "default-" + 30 * "0", "other-" + 30 * "0", 1000 * "x", "\0"):
+                self.assertRaises(exceptions.TaskResultDoesNotExist, default_task_backend.get_result, id)
+
+    def test_rolled_back_task_never_runs(self):
+        with worker() as rig:
+            with contextlib.suppress(ValueError), transaction.atomic():
+                result = tasks.store.enqueue("a")
+                self.assertEqual(fresh(result).status, "READY")
+                raise ValueError
+            tasks.store_async.enqueue("b")
+            rig.settle()
+            self.assertRaises(exceptions.TaskResultDoesNotExist, result.refresh)
+        self.assertEqual([group.name for group in Group.objects.all()], ["b"])
+
+    def test_run_after_delays_a_task(self):
+        for use_tz in (True, False):
+            with override_settings(USE_TZ=use_tz), worker() as rig:
+                due = q.now() + datetime.timedelta(hours=1)
+                due = due if use_tz else due.astimezone().replace(tzinfo=None)
+                result = tasks.add.using(run_after=due).enqueue(1)
+                rig.advance(3599)
+                self.assertEqual((fresh(result).status, tasks.add.get_result(result.id).task.run_after), ("READY", due))
+                rig.advance(1)
+                self.assertEqual(fresh(result).started_at, due)
+
+    def test_one_attempt_by_default_and_the_end_of_a_long_traceback(self):
+        with worker() as rig:
+            result = tasks.fail.enqueue(5, 50_000 * "é")
+            rig.advance(3600)
+            self.assertEqual((fresh(result).status, result.attempts), ("FAILED", 1))
+            [error] = result.errors
+            self.assertIs(error.exception_class, ValueError)
+            self.assertTrue(error.traceback.endswith("éé 1\n"))
+
+    @with_options(retry=q.Retry(attempts=3, pause=10))
+    def test_each_attempt_is_recorded_and_signaled(self):
+        heard = []
+
+        def hear(signal, task_result, **_):
+            heard.append((task_result.status, task_result.attempts, sys.exc_info()[0]))
+
+        for signal in (signals.task_enqueued, signals.task_started, signals.task_finished):
+            signal.connect(hear)
+            self.addCleanup(signal.disconnect, hear)
+        with worker() as rig:
+            result = tasks.fail.enqueue(2)
+            rig.settle()
+            self.assertEqual((fresh(result).status, result.attempts, result.finished_at), ("READY", 1, None))
+            rig.advance(30)
+            self.assertEqual(fresh(result).return_value, [result.id, "RUNNING", 2])
+            self.assertEqual(
+                [error.traceback[-17:] for error in result.errors], [f"ValueError: no {n}\n" for n in "12"]
+            )
+            self.assertIn("in fail", result.errors[0].traceback)
+            self.assertEqual((result.last_attempted_at - result.started_at).total_seconds(), 30)
+            running = [("READY", 0, None), *(("RUNNING", number, None) for number in (1, 2, 3))]
+            self.assertEqual(heard, [*running, ("SUCCESSFUL", 3, None)])
+            heard.clear()
+            tasks.fail.enqueue(3)
+            rig.advance(30)
+            self.assertEqual(heard, [*running, ("FAILED", 3, ValueError)])
+
+    def test_failing_receiver_does_not_fail_the_task(self):
+        def refuse(**_):
+            raise ValueError
+
+        signals.task_finished.connect(refuse)
+        self.addCleanup(signals.task_finished.disconnect, refuse)
+        result = tasks.add.enqueue(1)
+        with worker():
+            self.assertEqual(fresh(result).return_value, 1)
+
+    def test_unusual_ends_fail_only_their_task(self):
+        expected = {"exit": SystemExit, "object": TypeError, "give up": q.GiveUp}
+        results = [(tasks.misbehave.enqueue(how), cls) for how, cls in expected.items()]
+        results.append((tasks.misbehave_async.enqueue("exit"), RuntimeError))
+        later = tasks.misbehave.enqueue("later")
+        with worker() as rig:
+            for result, cls in results:
+                self.assertEqual([error.exception_class for error in fresh(result).errors], [cls])
+                self.assertEqual(result.status, "FAILED")
+            self.assertEqual(fresh(later).status, "READY")
+            rig.advance(60)
+            self.assertEqual((fresh(later).status, later.attempts, later.errors), ("SUCCESSFUL", 2, []))
+
+    @with_options(timeout=0.2)
+    def test_timeout_cancels_an_async_task(self):
+        result = tasks.misbehave_async.enqueue("hang")
+        with worker():
+            self.assertEqual(fresh(result).status, "FAILED")
+            self.assertIn("TimeoutError", result.errors[0].traceback)
+
+    def test_canceled_task_has_failed(self):
+        with worker() as rig:
+            result = tasks.add.using(run_after=q.now() + datetime.timedelta(hours=1)).enqueue(1)
+            rig.settle()
+            rig.call(default_task_backend._tasks.queues["default"].at(result.id).cancel())
+            rig.settle()
+            self.assertEqual((fresh(result).status, result.errors[0].exception_class), ("FAILED", q.Canceled))
+
+    @with_options(concurrency=1, queues=["default", "mail"])
+    def test_higher_priorities_go_first_and_queues_do_not_wait_for_each_other(self):
+        with worker() as rig:
+            self.addCleanup(tasks.gate.set)
+            first = tasks.hold.enqueue("first")
+            until(lambda: fresh(first).status == "RUNNING")
+            self.assertEqual(first.worker_ids, ["test"])
+            waiting = [tasks.hold.using(priority=priority).enqueue(priority) for priority in (0, -100, 100, 5)]
+            mail = tasks.add.using(queue_name="mail").enqueue(1)
+            until(lambda: fresh(mail).is_finished)
+            parking = rig.aio.running.engine.parking
+            until(lambda: sum(len(client.tickets) for client in list(parking._by_step.values())) == 5)
+            self.assertEqual({fresh(result).status for result in waiting}, {"READY"})
+            tasks.gate.set()
+            rig.settle()
+        self.assertEqual(tasks.started, ["first", 100, 5, 0, -100])
+
+    def test_task_of_a_dead_worker_runs_again(self):
+        with worker(workers=2) as rig:
+            self.addCleanup(tasks.gate.set)
+            result = tasks.hold.enqueue("a")
+            until(lambda: fresh(result).status == "RUNNING")
+            [dead] = [one for one in rig.aio.workers if one.name == result.worker_ids[0]]
+            rig.call(rig.aio.kill(dead))
+            until(lambda: len(tasks.started) == 2)
+            tasks.gate.set()
+            rig.settle()
+            self.assertEqual((fresh(result).return_value, sorted(result.worker_ids)), ("a", ["test", "test-2"]))
+
+    def test_task_reads_the_result_of_another(self):
+        with worker() as rig:
+            first = tasks.add.enqueue(20, 22)
+            rig.settle()
+            second = tasks.look_up.enqueue(first.id)
+            rig.settle()
+            self.assertEqual(fresh(second).return_value, 42)
+
+    @with_options(queues=[])
+    def test_without_a_list_of_queues_any_name_is_allowed(self):
+        result = tasks.add.using(queue_name="any name!").enqueue(1)
+        with worker():
+            self.assertEqual(tasks.add.get_result(result.id).task.queue_name, "any name!")
+            self.assertEqual(fresh(result).return_value, 1)
+
+    def test_refused_enqueue_stores_nothing(self):
+        self.assertRaisesMessage(InvalidTask, 'add "shop.extra" to OPTIONS["modules"]', extra.greet.enqueue)
+        self.assertRaises(TypeError, tasks.echo.enqueue, object())
+        self.assertRaises(LimitExceeded, tasks.echo.enqueue, 1_000_000 * "x")
+        self.assertFalse(OutboxRow.objects.exists())
+        with with_options(modules=["shop.extra"]):
+            result = extra.greet.enqueue()
+            with worker():
+                self.assertEqual(fresh(result).return_value, "hello")
+
+    def test_row_that_names_another_module_imports_and_runs_nothing(self):
+        marker = settings.BASE_DIR / "touched"
+        (settings.BASE_DIR / "stranger.py").write_text(f"open({str(marker)!r}, 'w').close()\nrun = print\n")
+        names = ["stranger.run", "os.mkdir", "shop.tasks.os.mkdir", "shop.tasks.Group", "shop.extra.greet", ""]
+        sender, arguments = default_task_backend._tasks, f'[["{marker}"], {{}}]'
+        ids = [sender.send(Enqueued(1, name, arguments, "default", 0, 0.0, None)) for name in names]
+        self.assertRaises(exceptions.TaskResultDoesNotExist, default_task_backend.get_result, ids[0])
+        with worker() as rig:
+            for id in ids:
+                status = rig.call(sender.queues["default"].at(id).status())
+                self.assertEqual((status.status, status.steps), ("stuck", 0))
+                self.assertIn("this worker has no task", status.reason)
+                self.assertRaises(exceptions.TaskResultDoesNotExist, default_task_backend.get_result, id)
+        self.assertFalse(marker.exists() or "stranger" in sys.modules)
+
+    def test_task_that_is_deployed_later_waits_for_its_worker(self):
+        with worker(workers=1) as rig:
+            sender = default_task_backend._tasks
+            with mock.patch.dict(sender._declared, clear=True), mock.patch.object(tasks, "add"):
+                id = sender.send(Enqueued(1, "shop.tasks.add", "[[1], {}]", "default", 0, 0.0, None))
+                rig.settle()
+                self.assertEqual(rig.call(sender.queues["default"].at(id).status()).status, "stuck")
+            self.assertEqual(tasks.add.get_result(id).status, "READY")
+            rig.call(rig.aio.kill(rig.aio.running))
+            rig.call(rig.aio.start_worker())
+            rig.settle()
+            self.assertEqual(tasks.add.get_result(id).return_value, 1)
+
+
+class OwnApp(TransactionTestCase):
+    def test_transactional_step_commits_its_rows_and_its_tasks_together(self):
+        with run_app_sync(flows.app, provide={}) as rig, worker() as task_rig:
+            with transaction.atomic():
+                slow = flows.shop.send_sync(connection, flows.Checkout.at("1").start, "slow")
+                refused = flows.shop.send_sync(connection, flows.Checkout.at("2").start, "refused")
+            rig.advance(3600)
+            task_rig.settle()
+            self.assertEqual(rig.call(slow.result(timeout=60)), 1)
+            self.assertRaises(StepFailed, rig.call, refused.result(timeout=60))
+        self.assertEqual(sorted(group.name for group in Group.objects.all()), ["receipt for slow", "slow"])
+
+    def server_processes(self, rig, task_rig):
+        """Return the processes of the server that a task, a method, a job and a task of Django have used."""
+        rig.call(flows.app.trigger("in_job"))
+        result = tasks.server_process.enqueue()
+        rig.settle()
+        task_rig.settle()
+        direct = [rig.call(flows.in_task.execute()), rig.call(flows.Probe.at().in_method())]
+        return {*direct, flows.seen_by_job.pop(), fresh(result).return_value}
+
+    @only_on_postgres
+    def test_plain_functions_go_on_after_the_server_has_closed_their_connections(self):
+        lasting = mock.patch.dict(connections.settings["default"], CONN_MAX_AGE=None, CONN_HEALTH_CHECKS=True)
+        with lasting, run_app_sync(flows.app) as rig, worker() as task_rig:
+            for _ in range(3):
+                for process in self.server_processes(rig, task_rig):
+                    self.assertEqual(query("SELECT pg_terminate_backend(%s, 60000)", process), [(True,)])
+
+    @only_on_postgres
+    def test_plain_functions_leave_no_connection_open(self):
+        with run_app_sync(flows.app) as rig, worker() as task_rig:
+            processes = list(self.server_processes(rig, task_rig))
+            self.assertEqual(len(processes), 4)
+            until(lambda: not query("SELECT 1 FROM pg_stat_activity WHERE pid = ANY (%s)", processes))
+
+
+class Tables(TransactionTestCase):
+    def describe(self):
+        with connection.cursor() as cursor:
+            introspection = connection.introspection
+            return {
+                name: (
+                    introspection.get_table_description(cursor, name),
+                    introspection.get_constraints(cursor, name),
+                    query("SELECT indexdef FROM pg_indexes WHERE tablename = %s ORDER BY 1", name)
+                    if connection.vendor == "postgresql"
+                    else [row[1:] for row in query(f"PRAGMA index_list({name})")],
+                )
+                for name in tables.COLUMNS
+            }
+
+    def test_migrations_create_the_present_tables(self):
+        """If this fails, add a migration. A released one never changes."""
+        migrated = self.describe()
+        call_command("migrate", "quorate", "zero", verbosity=0)
+        self.assertRaisesMessage(ConfigError, "manage.py migrate", tasks.add.enqueue, 1)
+        flows.shop.create_tables_sync("default")
+        self.assertEqual(self.describe(), migrated)
+        tasks.add.enqueue(1)
+        call_command("migrate", "quorate", verbosity=0)
+        self.assertEqual(OutboxRow.objects.count(), 1)
+
+    @only_on_postgres
+    def test_migration_revokes_public_rights(self):
+        call_command("migrate", "quorate", "zero", verbosity=0)
+        for kind in ("TABLES", "SEQUENCES"):
+            query(f"ALTER DEFAULT PRIVILEGES GRANT ALL ON {kind} TO PUBLIC")
+        call_command("migrate", "quorate", verbosity=0)
+        rights = "SELECT relname FROM pg_class, aclexplode(relacl) WHERE relname ~ '^quorate' AND grantee = 0"
+        self.assertEqual(query(rights), [])
+
+
+class Settings(SimpleTestCase):
+    def assert_finds(self, id, text):
+        [message] = [message for message in checks.run_checks() if message.id.startswith("quorate")]
+        self.assertEqual(message.id, f"quorate.{id}")
+        self.assertIn(text, str(message))
+
+    def database(self, **changes):
+        return mock.patch.dict(connections.settings["default"], changes)
+
+    def test_check_finds_wrong_options(self):
+        for options, text in [
+            ({"retries": 3}, "unknown option 'retries'"),
+            ({"retry": "3"}, "invalid attempts='3'"),
+            ({"timeout": -1}, "timeout"),
+            ({"retention": "a week"}, "retention"),
+            ({"concurrency": 0}, "invalid concurrency=0"),
+            ({"name": "my shop"}, "invalid app name"),
+            ({"database": "absent"}, "'absent' is not the alias"),
+            ({"database": None}, "invalid name of a database"),
+            ({"modules": "shop.extra"}, "expected a list"),
+            ({"modules": ["shop.absent"]}, "No module named 'shop.absent'"),
+            ({"queues": ["default", "two words"]}, "invalid queue 'two words'"),
+        ]:
+            with self.subTest(options), with_options(**options):
+                self.assert_finds("E001", text)
+
+    def test_check_finds_wrong_settings(self):
+        for changes, text in [
+            ({"QUORATE_APP": "shop.absent:app"}, "No module named"),
+            ({"QUORATE_APP": "shop.flows:shop"}, 'expected "MODULE:APP"'),
+            ({"QUORATE_APP": 1}, 'expected "MODULE:APP"'),
+            ({"TASKS": {"default": {"BACKEND": BACKEND}, "other": {"BACKEND": BACKEND}}}, "two apps have the name"),
+        ]:
+            with self.subTest(changes), override_settings(**changes):
+                self.assert_finds("E003", text)
+        with mock.patch("django.apps.apps.is_installed", lambda name: name != "quorate.app.django"):
+            self.assert_finds("E002", "INSTALLED_APPS")
+
+    def test_worker_refuses_an_unknown_queue(self):
+        with self.assertRaisesMessage(CommandError, "unknown queue 'mail': TASKS has default"):
+            call_command("quorate_worker", "--queue=mail")
+
+    def test_url_of_the_settings_comes_first(self):
+        with mock.patch.dict("os.environ", QUORATE_URL="unix:/environment"):
+            self.assertEqual(url(), "unix:/environment")
+            with override_settings(QUORATE_URL="unix:/settings"):
+                self.assertEqual(url(), "unix:/settings")
+
+    @unittest.skipUnless(connection.vendor == "sqlite", "needs SQLite")
+    def test_limits_of_sqlite_are_explained(self):
+        with self.database(OPTIONS={}):
+            self.assert_finds("W001", '"transaction_mode": "IMMEDIATE"')
+        with self.database(NAME=settings.BASE_DIR / (100 * "x")):
+            self.assert_finds("E003", "shorter path")
+        with self.database(NAME=":memory:"), self.assertRaisesMessage(ConfigError, '["TEST"]'), worker():
+            pass

@@ -1,0 +1,43 @@
+"""The projects of tests/app/django on PostgreSQL, which is then the only service of their workers."""
+
+import uuid
+from urllib.parse import urlsplit
+
+import pytest
+
+from app.django.test_project import (
+    test_backend_in_the_tests_of_a_project,
+    test_task_of_a_killed_worker_runs_again,
+    test_task_runs_later_unless_its_request_rolls_back,
+    test_two_settings_and_two_commands_run_a_task,
+)
+from app.support.django_project import new_project
+
+__all__ = [
+    "test_backend_in_the_tests_of_a_project",
+    "test_task_of_a_killed_worker_runs_again",
+    "test_task_runs_later_unless_its_request_rolls_back",
+    "test_two_settings_and_two_commands_run_a_task",
+]
+
+PASSWORD = "p@ss w/ord?&#%=+é"
+
+
+@pytest.fixture
+def project(postgres):
+    """Its role is not a superuser, and its settings have options that only Django understands."""
+    name, server = f"django_{uuid.uuid4().hex}", urlsplit(postgres.url)
+    postgres.sql(f"CREATE ROLE {name} LOGIN CREATEDB PASSWORD '{PASSWORD}'")
+    databases = {}
+    for alias in ("default", "second"):
+        postgres.sql(f"CREATE DATABASE {name}_{alias} OWNER {name}")
+        databases[alias] = {
+            "ENGINE": "django.db.backends.postgresql", "NAME": f"{name}_{alias}", "USER": name, "PASSWORD": PASSWORD,
+            "HOST": server.hostname, "PORT": server.port,
+            "OPTIONS": {"isolation_level": 2, "server_side_binding": alias == "second", "connect_timeout": 60},
+        }  # fmt: skip
+    databases["second"]["OPTIONS"] |= {"assume_role": name, "sslmode": "prefer", "options": "-c lock_timeout=60s"}
+    with new_project() as project:
+        project.configure(f"DATABASES = {databases!r}")
+        yield project
+        assert not list(project.folder.glob("*.quorate")), "no node is embedded"
