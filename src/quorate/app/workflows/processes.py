@@ -129,7 +129,8 @@ class Processes:
         """Call a function in a child. A cancellation kills the child. Raises ProcessDied."""
         if self._pool is None:
             levels = {logger.name: logger.level for logger in _loggers()}
-            setup = (os.getpid(), self._modules, self._children_records, levels)
+            has_django = "django.apps" in sys.modules and sys.modules["django.apps"].apps.ready
+            setup = (os.getpid(), self._modules, self._children_records, levels, has_django)
             context = multiprocessing.get_context("spawn")  # a fork would inherit the locks of the native threads
             self._pool = self._pebble.ProcessPool(self._count, initializer=_prepare, initargs=setup, context=context)
         pool = self._pool
@@ -214,9 +215,11 @@ class _RecordSender(logging.handlers.QueueHandler):
         self.queue.send(data)
 
 
-def _prepare(worker: int, modules: list[str], records: Any, levels: dict[str, int]) -> None:
+def _prepare(worker: int, modules: list[str], records: Any, levels: dict[str, int], has_django: bool) -> None:
     die_with_parent(worker)
     threading.Thread(target=_exit_with_worker, daemon=True).start()  # for other systems than Linux
+    if has_django and "DJANGO_SETTINGS_MODULE" in os.environ:  # models cannot be imported before this
+        importlib.import_module("django").setup()
     for module in modules:
         with contextlib.suppress(Exception):  # the attempt imports it again, and reports the error
             importlib.import_module(module)
