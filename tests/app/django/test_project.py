@@ -56,6 +56,8 @@ def test_two_settings_and_two_commands_run_a_task(project):
             wait_for_status(shell, "early", "SUCCESSFUL")
             assert shell("early.return_value, early.worker_ids") == "(3, ['one'])"
         assert shell("early.refresh()") == "Unreachable"
+        shell("connection.close() or (child := os.fork()) or os._exit(add.enqueue(1).status != 'READY')")
+        assert shell("os.waitpid(child, 0)[1]") == "0"
 
 
 def test_backend_in_the_tests_of_a_project(project):
@@ -69,10 +71,12 @@ def test_workers_take_their_queues_and_run_the_own_app(project):
     project.configure(f'{TWO_SETTINGS}TASKS["default"]["QUEUES"] = ["default", "mail"]\nQUORATE_APP = "shop.flows:app"')
     make_immediate(project)
     project.manage("migrate")
-    with project.shell() as shell, project.worker("--queue=default", "--name=main"):
+    with project.shell() as shell, project.worker("--queue=default", "--name=main", "--processes=1"):
         shell("(mail := add.using(queue_name='mail').enqueue(1))")
         shell("flows.shop.send_sync(connection, flows.Checkout.at('1').start, 'vase')")
         until(lambda: shell("Group.objects.filter(name='receipt for vase').count()") == "1", PATIENCE)
+        shell("flows.shop.send_sync(connection, flows.store_in_child.start, 'child')")
+        until(lambda: shell("Group.objects.filter(name='child').count()") == "1", PATIENCE)
         assert shell("mail.refresh() or mail.attempts") == "0"
         with project.worker("--queue=mail", "--name=mailer"):
             wait_for_status(shell, "mail", "SUCCESSFUL")

@@ -20,6 +20,7 @@ from django.db import connections
 from django.utils.module_loading import module_has_submodule
 
 import quorate.app as q
+from quorate.app.core.durations import CALL_TIMEOUT
 from quorate.app.core.records.runs import END, INPUT
 from quorate.app.database.drivers import connection_of
 from quorate.app.database.rows import first_message
@@ -152,11 +153,13 @@ class TaskApp:
     def send(self, enqueued: Enqueued) -> str:
         """Insert the row of a task, and return its id. With an empty ``QUEUES``, all names share one queue."""
         queue = enqueued.queue if enqueued.queue in self.queues else "default"
-        run = self.queues[queue].at(f"{queue}-{secrets.token_hex(15)}")
+        definition, key = self.queues[queue].__quorate__, f"{queue}-{secrets.token_hex(15)}".encode()
+        # After a fork, at() would connect again if the parent had a connection, and that needs a worker.
+        run: Any = q.WorkflowHandle(definition, self.app._detached, key, definition.slot_of(key), CALL_TIMEOUT, None)
         after = None if enqueued.run_after is None else enqueued.run_after - enqueued.enqueued_at
         connection = connections[self.database.name]
         self.database.send_sync(connection, run.start, enqueued, priority=enqueued.priority, after=after)
-        return run.id
+        return key.decode()
 
     def find_state(self, id: object) -> TaskState | None:
         """Look for a task in the table, the relay and its run. It moves in that order, so it cannot be missed."""
@@ -171,6 +174,8 @@ class TaskApp:
         return self._call(self._find_delivered(workflow, id))
 
     async def _find_delivered(self, workflow: type[q.Workflow[Enqueued, str]], id: str) -> TaskState | None:
+        with contextlib.suppress(q.NoSuchRun):  # most tasks are there, so the only relay is not asked for them
+            return await _read_run(workflow.at(id))
         relay: Any = self.database.definition.cls
         if arguments := await relay.at().first_message(workflow.__quorate__.name, id.encode()):
             return _waiting(workflow, id, arguments)

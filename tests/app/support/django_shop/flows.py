@@ -32,6 +32,11 @@ def in_task() -> int:
     return tasks.server_process.call()
 
 
+@app.task(process=True, retry=q.Retry(attempts=1))
+def store_in_child(name: str) -> None:
+    Group.objects.create(name=name)
+
+
 @app.singleton
 class Probe(q.Component[None]):
     @q.call

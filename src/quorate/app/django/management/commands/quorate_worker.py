@@ -32,6 +32,7 @@ class Command(BaseCommand):  # type: ignore[misc]
         add = parser.add_argument
         add("--queue", action="append", default=[], help="Take only this queue. Can be repeated.")
         add("--threads", type=int, default=16, help="How many plain functions of each app run at a time (16).")
+        add("--processes", type=int, help="Children for the tasks of QUORATE_APP with process=True (one per core).")
         add("--label", action="append", default=[], help="Label that QUORATE_APP can require. Can be repeated.")
         add("--name", default="", help="Name of the worker (host name and number).")
         add("--advertise", metavar="HOST", help="Address where other processes reach this worker.")
@@ -69,7 +70,7 @@ def _create_workers(options: dict[str, Any]) -> list[tuple[Running, str]]:
         if labels:
             workers.append((tasks.app.run(url(alias), labels=labels, **shared), alias))
     if own is not None:
-        workers.append((own.run(url(), labels=options["label"], **shared), "default"))
+        workers.append((own.run(url(), labels=options["label"], processes=options["processes"], **shared), "default"))
     if not workers:
         raise ConfigError('there is nothing to run: name "quorate.app.django.Backend" in TASKS, or set QUORATE_APP')
     return workers
