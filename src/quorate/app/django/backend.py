@@ -26,7 +26,7 @@ from quorate.app.database.drivers import connection_of
 from quorate.app.database.rows import first_message
 from quorate.app.database.tables import explaining_missing_tables
 from quorate.app.django.connections import database, dialect_of, url
-from quorate.app.django.queues import VERSION, Enqueued, Runner, TaskState, define_queue, read_attempts
+from quorate.app.django.queues import VERSION, AttemptRunner, Enqueued, TaskState, define_queue, read_attempts
 from quorate.app.django.task_api import BaseTaskBackend, InvalidTask, base, exceptions, normalize_json, signals
 from quorate.app.sync import SyncRunning
 from quorate.app.workflows.operations.control import read_journal
@@ -125,7 +125,7 @@ class TaskApp:
         self.queues: Final[dict[str, type[q.Workflow[Enqueued, str]]]] = {}
         try:
             retry = options["retry"] if isinstance(options["retry"], q.Retry) else q.Retry(attempts=options["retry"])
-            runner = Runner(self.app, backend.alias, type(backend), self.find_task, retry)
+            runner = AttemptRunner(self.app, backend.alias, type(backend), self.find_task, retry)
             for queue in sorted(backend.queues, key=str) or ["default"]:
                 if not (isinstance(queue, str) and re.fullmatch(_QUEUE, queue)):
                     raise ConfigError(f"invalid queue {queue!r}: use 1 to 32 letters, digits, '-' and '_'")

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from django.db import models
 
-__all__ = ["OutboxRow"]
+__all__ = ["WaitingRow"]
 
 
-class OutboxRow(models.Model):  # type: ignore[misc]
+class WaitingRow(models.Model):  # type: ignore[misc]
     """A row of the outbox. docs/internals/formats.md describes the columns."""
 
     number = models.BigAutoField(primary_key=True)

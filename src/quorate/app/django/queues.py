@@ -28,7 +28,7 @@ from quorate.app.values.exceptions import is_prevention
 from quorate.app.workflows.outputs import page_method
 from quorate.errors import QuorateError
 
-__all__ = ["VERSION", "AttemptRecord", "Enqueued", "Runner", "TaskState", "define_queue", "read_attempts"]
+__all__ = ["VERSION", "AttemptRecord", "AttemptRunner", "Enqueued", "TaskState", "define_queue", "read_attempts"]
 
 VERSION: Final = 1
 TRACEBACK_BYTES_MAX: Final = 32_000
@@ -109,7 +109,7 @@ async def read_attempts(run: q.WorkflowHandle[Enqueued, str]) -> list[AttemptRec
 
 
 @final
-class Runner(NamedTuple):
+class AttemptRunner(NamedTuple):
     """Runs the attempts of an ``app`` for the backend with an ``alias``, whose class is the ``sender`` of signals."""
 
     app: q.App
@@ -172,7 +172,7 @@ async def _as_async_request(code: Coroutine[Any, Any, Any], seconds: float) -> A
         except (SystemExit, KeyboardInterrupt) as error:  # asyncio would end the worker
             raise RuntimeError(f"the task has raised {error!r}") from error
 
-    async with ThreadSensitiveContext():  # type: ignore[no-untyped-call]
+    async with ThreadSensitiveContext():
         try:
             return await asyncio.wait_for(run(), seconds)
         finally:
@@ -185,7 +185,7 @@ def _with_error(attempt: AttemptRecord, error: BaseException) -> AttemptRecord:
     return msgspec.structs.replace(attempt, error_class=path, traceback=text.decode(errors="ignore"))
 
 
-def define_queue(runner: Runner, timeout: Any, concurrency: int) -> type[q.Workflow[Enqueued, str]]:
+def define_queue(runner: AttemptRunner, timeout: Any, concurrency: int) -> type[q.Workflow[Enqueued, str]]:
     """Return the workflow of one queue. Raises InvalidArgument or ConfigError for an invalid option."""
 
     class Queue(q.Workflow[Enqueued, str]):

@@ -22,7 +22,7 @@ import quorate.app as q
 from quorate.app.database import tables
 from quorate.app.delivery.outbox import Outbox
 from quorate.app.django import url
-from quorate.app.django.models import OutboxRow
+from quorate.app.django.models import WaitingRow
 from quorate.app.django.queues import Enqueued
 from quorate.errors import ConfigError, LimitExceeded, StepFailed
 from quorate.testing import run_app_sync
@@ -65,7 +65,7 @@ class Tasks(TransactionTestCase):
     def setUp(self):
         tasks.started.clear()
         tasks.gate.clear()
-        self.assertFalse(OutboxRow.objects.exists(), "a row of an earlier test is left")
+        self.assertFalse(WaitingRow.objects.exists(), "a row of an earlier test is left")
 
     def test_result_has_the_arguments_from_the_row_until_the_end_of_the_retention(self):
         arguments = [2**70, "\ud800é", {"a": [1.5, None]}]
@@ -94,7 +94,7 @@ class Tasks(TransactionTestCase):
 
         with mock.patch.object(Outbox, "attempt", deliver_later), worker() as rig:
             result = tasks.add.enqueue(1, 2)
-            until(lambda: not OutboxRow.objects.exists())
+            until(lambda: not WaitingRow.objects.exists())
             try:
                 with self.assertRaises(q.NoSuchRun):
                     rig.call(default_task_backend._tasks.queues["default"].at(result.id).status())
@@ -262,7 +262,7 @@ class Tasks(TransactionTestCase):
         self.assertRaisesMessage(InvalidTask, 'add "shop.extra" to OPTIONS["modules"]', extra.greet.enqueue)
         self.assertRaises(TypeError, tasks.echo.enqueue, object())
         self.assertRaises(LimitExceeded, tasks.echo.enqueue, 1_000_000 * "x")
-        self.assertFalse(OutboxRow.objects.exists())
+        self.assertFalse(WaitingRow.objects.exists())
         with with_options(modules=["shop.extra"]):
             result = extra.greet.enqueue()
             with worker():
@@ -358,7 +358,7 @@ class Tables(TransactionTestCase):
         self.assertEqual(self.describe(), migrated)
         tasks.add.enqueue(1)
         call_command("migrate", "quorate", verbosity=0)
-        self.assertEqual(OutboxRow.objects.count(), 1)
+        self.assertEqual(WaitingRow.objects.count(), 1)
 
     @only_on_postgres
     def test_migration_revokes_public_rights(self):

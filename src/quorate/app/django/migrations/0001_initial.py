@@ -55,7 +55,7 @@ class Migration(migrations.Migration):  # type: ignore[misc]
     initial = True
     operations: ClassVar[list[Any]] = [
         CreateTables(
-            name="OutboxRow",
+            name="WaitingRow",
             fields=[
                 ("number", models.BigAutoField(primary_key=True, serialize=False)),
                 ("id", models.BigIntegerField()),
