@@ -5,9 +5,11 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import os
 import signal
+import threading
 from argparse import ArgumentParser
-from typing import Any
+from typing import Any, Final
 
 from django.core.management.base import BaseCommand, CommandError
 
@@ -18,6 +20,9 @@ from quorate.app.django.project import find_backends, find_own_app
 from quorate.errors import ConfigError, QuorateError
 
 __all__ = ["Command"]
+
+EXIT_SECONDS: Final = 5.0
+"""How long the process waits for its threads after the workers have stopped."""
 
 _log = logging.getLogger("quorate.app")
 
@@ -51,7 +56,9 @@ class Command(BaseCommand):  # type: ignore[misc]
                 workers = _create_workers(options)
                 for directory in {node_directory(alias) for _, alias in workers} - {None}:
                     stack.enter_context(Node("django", data_dir=directory, shared=True)).wait_ready()
-                asyncio.run(_serve([worker for worker, _ in workers]))
+                exit_timer = threading.Timer(EXIT_SECONDS, _exit_despite_threads)
+                stack.callback(exit_timer.cancel)
+                asyncio.run(_serve([worker for worker, _ in workers], exit_timer))
         except QuorateError as error:
             raise CommandError(str(error), returncode=2 if isinstance(error, ConfigError) else 1) from error
 
@@ -76,7 +83,12 @@ def _create_workers(options: dict[str, Any]) -> list[tuple[Running, str]]:
     return workers
 
 
-async def _serve(workers: list[Running]) -> None:
+def _exit_despite_threads() -> None:
+    _log.warning("exiting although tasks still run in threads; another worker repeats them")
+    os._exit(0)
+
+
+async def _serve(workers: list[Running], exit_timer: threading.Timer) -> None:
     """Run the workers until a signal comes or one fails. They stop at the same time, so each has its whole delay."""
     loop, stop = asyncio.get_running_loop(), asyncio.Event()
 
@@ -98,3 +110,4 @@ async def _serve(workers: list[Running]) -> None:
     for outcome in await asyncio.gather(*map(serve, workers), return_exceptions=True):
         if outcome is not None:
             raise outcome
+    exit_timer.start()  # a thread cannot be canceled, and asyncio.run() would wait for it
