@@ -49,6 +49,8 @@ class Database:
             raise ConfigError(f"invalid name of a database {shown}: use 1 to 64 letters, digits, '-' and '_'")
         self.name: Final = name
         self.definition: Final = define_relay(app, name)
+        self.own_pool: Callable[[], object] | None = None
+        """Returns the pool of a database that needs no resource, as one of Django."""
         self._app = app
         self._owner = rows.owner_of(app.name, name)
         self._definitions = definitions
@@ -168,7 +170,7 @@ class Database:
 
     def _find_pool(self, resources: Resources) -> SqlPool:
         """Return the resource of a worker. Raises ConfigError."""
-        pool = pool_of(resources.named("database", self.name), self.name)
+        pool = pool_of(self.own_pool() if self.own_pool else resources.named("database", self.name), self.name)
         pool.check_for_worker(self.name)
         return pool
 
