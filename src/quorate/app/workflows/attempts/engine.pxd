@@ -11,7 +11,7 @@ cdef class Engine:
     cdef readonly object environment, clock, tasks, parking
     cdef readonly Deadlines deadlines
     cdef readonly dict busy, step_failures
-    cdef public object failing_since
+    cdef public object failing_since, probe
     cdef public bint is_stopping, replays_always
     cdef bint _has_system_clock
     cdef list _ready

@@ -73,6 +73,8 @@ class Engine:
         self.is_stopping = False
         self.replays_always = False
         """Whether each run is unloaded after each outcome. A test may set it."""
+        self.probe: Any = None
+        """The :class:`Probe` of a test that injects faults. It is None in production."""
         self.failing_since: float | None = None
         """When the store began to refuse the commits of runs."""
         self.dispatcher: Final = dispatcher
