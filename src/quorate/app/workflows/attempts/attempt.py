@@ -422,6 +422,8 @@ class Attempt(AttemptResult):
 
     def _start_code(self, context: StepContext) -> Awaitable[Any]:
         site, step = self._site, self.step
+        if site.engine.probe is not None:
+            return self._start_wrapped(context)
         if self._tickets or site.program.outputs or site.extensions.middleware or site.extensions.observers:
             return self._start_wrapped(context)
         started: Awaitable[Any] = step.method.start_encoded(self.instance, step.arguments)
@@ -431,6 +433,8 @@ class Attempt(AttemptResult):
         site, step = self._site, self.step
         program, extensions = site.program, site.extensions
         proceed: Proceed = functools.partial(step.method.start_encoded, self.instance, step.arguments)
+        if site.engine.probe is not None:
+            proceed = functools.partial(site.engine.probe.around, site.activation, step, proceed)
         if self._tickets:  # last, because middleware and the emitter may wait, and a rate counts from here
             proceed = functools.partial(self._start_tickets, proceed)
         if program.outputs:
@@ -475,7 +479,13 @@ class Attempt(AttemptResult):
         policy = step.method.retry or RETRY
         try:
             stored = self._site.stored
-            answer = await self._send(await with_earlier(stored.state, stored.record, step))
+            arguments, probe = await with_earlier(stored.state, stored.record, step), self._site.engine.probe
+            if probe is None:
+                answer = await self._send(arguments)
+            else:
+                answer = await probe.around(self._site.activation, step, functools.partial(self._send, arguments))
+        except RetryAfter as error:  # only a probe raises it here
+            self.entry.until = self._site.engine.now() + error.seconds
         except CallFailed as failure:
             if failure._has_run and not failure._is_prevented:
                 self._fail(failure, policy)

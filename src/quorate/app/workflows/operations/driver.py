@@ -14,7 +14,7 @@ import math
 import time
 from collections.abc import Awaitable, Callable, Container, Coroutine, Iterator
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, Protocol
 
 from quorate.app.core.records.runs import INPUT, RUNNING, TIMER, JournalEntry
 from quorate.app.model.clock import Alarm
@@ -36,10 +36,10 @@ from quorate.app.workflows.machine.run import RunState
 from quorate.app.workflows.machine.waits import entry_of
 from quorate.app.workflows.operations.answers import Waiters, deactivate_ended
 from quorate.app.workflows.replay.program import Program
-from quorate.app.workflows.replay.replay import Fault, Replay
+from quorate.app.workflows.replay.replay import Fault, Replay, Step
 from quorate.errors import Indeterminate, Moved, QuorateError
 
-__all__ = ["Driver"]
+__all__ = ["Driver", "Probe"]
 
 TRANSACTION_SECONDS: Final = 120.0
 """The time limit of a turn, which may have to read a whole journal."""
@@ -49,6 +49,19 @@ ALARM_SECONDS_MAX: Final = 86_400.0
 
 _TICK: Final = events.Tick()
 _log = logging.getLogger("quorate.app")
+
+
+class Probe(Protocol):
+    """Lets a test watch the runs of a worker, and inject faults. It is set as ``Engine.probe``."""
+
+    def on_decision(self, activation: Activation, driver: Driver) -> None:
+        """Called before each decision of a run is performed."""
+
+    def delay_turn(self, activation: Activation) -> asyncio.Future[Any] | None:
+        """Return what has to end before a run gets its next turn. A run needs one to end a wait, or to end itself."""
+
+    async def around(self, activation: Activation, step: Step, proceed: Callable[[], Awaitable[Any]]) -> Any:
+        """Run the code of a step, or make a call, by awaiting ``proceed()``. RetryAfter repeats the attempt."""
 
 
 class Driver:
@@ -181,6 +194,8 @@ class Driver:
                 self._engine, self.run.program, self._activation, self.stored, self._schedule
             )
             self._hold = self._activation.hold(self)
+        if self._engine.probe is not None:
+            self._engine.probe.on_decision(self._activation, self)
         for action in decision.actions:
             _PERFORMERS[type(action)](self, action)
         if holds is not self._held:
@@ -294,8 +309,15 @@ class Driver:
             self._start(wait(commit))
 
     def _ask_for_turn(self, action: actions.AskForTurn) -> None:
-        self._wants_turn = True
-        self._schedule()
+        probe = self._engine.probe
+        if probe is not None and (delay := probe.delay_turn(self._activation)) is not None:
+            delay.add_done_callback(partial(self._ask_again, action))
+        else:
+            self._wants_turn = True
+            self._schedule()
+
+    def _ask_again(self, action: actions.AskForTurn, delay: object) -> None:
+        self._ask_for_turn(action)
 
     def _take_turn(self) -> RunEvent | None:
         """Return the turn at once if the key is idle and nothing has to be read. Otherwise queue for it."""
@@ -485,6 +507,10 @@ class Driver:
             self._perform(self._decide(events.Abort(None)))
 
     # For the component, the engine and tests
+
+    async def inject(self, event: events.Request) -> None:
+        """Decide a request that no call has brought, in a turn of the key."""
+        await self._in_turn(partial(self.request, event))
 
     @property
     def is_active(self) -> bool:
