@@ -1,6 +1,7 @@
 """Tools to test your own system: real and simulated clusters, faults, histories, a linearizability checker.
 
 - :func:`run_app`: your app in the test's process, with fakes and a clock to advance. It needs msgspec.
+- :func:`explore`: a test of your workflows, repeated with each fault at each step. It needs msgspec.
 - :class:`ProcessCluster`: real nodes, one process each, to kill, pause and start again.
 - :class:`SimCluster`: the Raft core in simulated time, driven by one seed, with your state machine.
 - :class:`History` and :func:`check`: record what clients saw, and judge it.
@@ -21,6 +22,10 @@ if TYPE_CHECKING:
     from quorate.testing.apps import AppRig as AppRig
     from quorate.testing.apps import ManualClock as ManualClock
     from quorate.testing.apps import run_app as run_app
+    from quorate.testing.exploration import Exploration as Exploration
+    from quorate.testing.exploration import explore as explore
+    from quorate.testing.findings import ExplorationFailed as ExplorationFailed
+    from quorate.testing.findings import Finding as Finding
     from quorate.testing.flows import FlowClient, FlowRig, FlowTask
     from quorate.testing.history import NEVER, History, Operation
     from quorate.testing.linearizability import MUTEX, REGISTER, Model, Verdict, check
@@ -75,8 +80,12 @@ _MODULES = (
 )
 _NEED_MSGSPEC = {
     "AppRig": "apps",
+    "Exploration": "exploration",
+    "ExplorationFailed": "findings",
+    "Finding": "findings",
     "ManualClock": "apps",
     "StateStoreSuite": "stores",
+    "explore": "exploration",
     "replay": "workflows",
     "run_app": "apps",
 }

@@ -14,6 +14,8 @@ from quorate.app.core.records.wire import PING, Call
 from quorate.app.jobs.scheduler import JobScheduler
 from quorate.app.model.context import Context
 from quorate.app.placement.plan import next_plan
+from quorate.app.runtime.activation import Activation
+from quorate.app.runtime.host import Host
 from quorate.app.state.store import StateStore
 from quorate.app.stores.binding import CLUSTER
 from quorate.app.transport.waiting import wait_for
@@ -22,7 +24,9 @@ from quorate.app.workflows.journal.records import name_step
 from quorate.app.workflows.replay.program import StepContext
 from quorate.errors import QuorateError, RequestTimeout
 
-__all__ = ["drain_outboxes", "empty_store", "find_work", "flush_connections", "is_placed", "kill_worker"]
+__all__ = [
+    "crash_instance", "drain_outboxes", "empty_store", "find_work", "flush_connections", "is_placed", "kill_worker",
+]  # fmt: skip
 
 PING_SECONDS: Final = 30.0
 
@@ -130,6 +134,16 @@ def is_placed(workers: Sequence[Running], caller: Running) -> bool:
             if is_misplaced and not owned.running_jobs:  # a slot stays until its jobs have ended
                 return False
     return True
+
+
+async def crash_instance(host: Host, activation: Activation) -> None:
+    """Discard an instance without a hook, and interrupt its calls."""
+    host._deactivate(activation, "lost")
+    activation._needs_hook, activation.state.refusal = False, activation.moved()
+    activation.interrupt(activation.moved())
+    await asyncio.wait([activation.ending])
+    if activation.owned.definition.is_always_active:
+        host._keep_active(activation.owned)
 
 
 async def kill_worker(worker: Running) -> None:

@@ -28,9 +28,11 @@ from quorate.app.runtime.activation import Activation
 from quorate.app.runtime.host import Host
 from quorate.app.state.store import StateStore
 from quorate.app.workflows.operations.control import export_journal
+from quorate.app.workflows.operations.driver import Probe
 from quorate.client.urls import is_postgres
 from quorate.errors import ConfigError, InvalidArgument, RequestTimeout, Unreachable
 from quorate.testing._app_workers import (
+    crash_instance,
     drain_outboxes,
     empty_store,
     find_work,
@@ -114,10 +116,11 @@ class AppRig:
 
     def __init__(
         self,
+        app: App,
         client: aio.Client,
         outside: Running | None,
         store: str | StateStore,
-        run: Callable[..., Running],
+        run: Callable[[App, str], Running],
         start: float,
         replays: bool = False,
     ) -> None:
@@ -127,8 +130,13 @@ class AppRig:
         self.clock: Final = ManualClock(start, self.settle)
         self._outside = outside
         """With ``workers=``, this makes the calls of the test, so that they and their references outlive any worker."""
+        self._app = app
+        """The app of the next worker."""
         self._run = run
         self._replays = replays
+        self._probe: Probe | None = None
+        self._faults: set[asyncio.Task[Any]] = set()
+        """The faults that :func:`explore` is injecting."""
         self._numbers = itertools.count(1)
         self._used: dict[Activation, None] = {}
         """The keys that may be busy. Workers and alarms add them, and they are removed when they are found idle."""
@@ -181,6 +189,8 @@ class AppRig:
         )
 
     def _find_work(self) -> object:
+        if self._faults:
+            return "an injected fault"
         for activation in [one for one in self._limited if not any(map(self._waits_for_limit, one._running))]:
             self._used[activation] = self._limited.pop(activation)
         for activation in [activation for activation in self._streaming if not activation._streams]:
@@ -262,15 +272,8 @@ class AppRig:
         reference = _reference_of(component)
         for host in [worker.host for worker in self.workers if worker.host is not None]:
             owned = host.owned.get((reference.definition.name, reference.slot))
-            if owned is None or reference.key not in owned.activations:
-                continue
-            activation = owned.activations[reference.key]
-            host._deactivate(activation, "lost")
-            activation._needs_hook, activation.state.refusal = False, activation.moved()
-            activation.interrupt(activation.moved())
-            await asyncio.wait([activation.ending])
-            if owned.definition.is_always_active:
-                host._keep_active(owned)
+            if owned is not None and reference.key in owned.activations:
+                await crash_instance(host, owned.activations[reference.key])
 
     async def kill(self, worker: Running) -> None:
         """End a worker as SIGKILL would, and wait until the others have its slots: ``await rig.kill(rig.workers[0])``.
@@ -298,7 +301,7 @@ class AppRig:
 
     async def _start_worker(self) -> Running:
         name = "test" if (number := next(self._numbers)) == 1 else f"test-{number}"
-        worker = self._run(name=name, node=name)
+        worker = self._run(self._app, name)
         worker.clock, worker.used = self.clock, self._used
         self.workers.append(worker)  # before it starts, because its first keys may be active by then
         try:
@@ -307,11 +310,20 @@ class AppRig:
             self.workers.remove(worker)
             raise
         if worker.engine is not None:
-            worker.engine.replays_always = self._replays
+            worker.engine.replays_always, worker.engine.probe = self._replays, self._probe
         if self._outside is not None:  # only code outside of components and jobs uses this attribute
             worker.runtime = dataclasses.replace(worker.runtime, reference=self._outside.caller.reference)
         self.running = worker
         return worker
+
+    async def _replace_workers(self, workers: list[Running]) -> None:
+        """Start a successor for each of these workers, and let them hand their slots over, as a deployment does."""
+        for _ in workers:
+            await self._start_worker()
+        for worker in workers:
+            await worker.__aexit__(None, None, None)
+            self.workers.remove(worker)
+        await self._wait_for_placement()
 
     async def _wait_for_placement(self) -> None:
         deadline = time.monotonic() + SETTLE_SECONDS
@@ -378,12 +390,12 @@ async def run_app(
         raise InvalidArgument(f"invalid start={start!r}: expected a datetime with a time zone")
     if workers is not None and (isinstance(workers, bool) or not isinstance(workers, int) or workers < 1):
         raise InvalidArgument(f"invalid workers={workers!r}: expected a number of workers, at least 1")
-    labels = sorted({label for definition in app.definitions.values() for label in definition.where})
     resources = list(provide) if isinstance(provide, Iterator) else provide or ()  # each worker reads them
 
-    def run(*, name: str, node: str) -> Running:
+    def run(app: App, name: str) -> Running:
+        labels = sorted({label for definition in app.definitions.values() for label in definition.where})
         # The long session survives a breakpoint.
-        worker = app.run(client, name=name, node=node, labels=labels, provide=resources, ttl=3600.0, store=own_store)
+        worker = app.run(client, name=name, node=name, labels=labels, provide=resources, ttl=3600.0, store=own_store)
         if not (provide is None if lifespan is None else lifespan):
             worker.lifespans = []
         return worker
@@ -395,7 +407,7 @@ async def run_app(
         contextlib.nullcontext() if workers is None else app.connect(client) as outside,
     ):
         now = float(int(time.time())) if start is None else start.timestamp()
-        rig = AppRig(client, outside, own_store, run, now, replay)
+        rig = AppRig(app, client, outside, own_store, run, now, replay)
         with use_outside(rig.clock):
             try:
                 for _ in range(workers or 1):

@@ -1,0 +1,298 @@
+"""One trial of :func:`quorate.testing.explore`: notes the points that an app passes, and injects faults at them.
+
+Runs are reached through the ``Probe`` of their engine, and handlers of messages through a middleware. The code at a
+point is held until its fault has arrived, so the order of the two never depends on time.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import contextvars
+from collections import Counter
+from collections.abc import AsyncIterator, Callable, Coroutine, Hashable, Iterable, Iterator
+from typing import Any, Final, NamedTuple, final
+
+from quorate.app import App, CallInfo, RetryAfter
+from quorate.app.core.records.wire import STEP
+from quorate.app.model.context import current
+from quorate.app.model.extensions import Proceed
+from quorate.app.runtime.activation import Activation
+from quorate.app.runtime.invocation import Refused
+from quorate.app.workflows.machine.events import CancelRequest
+from quorate.app.workflows.machine.run import RunState
+from quorate.app.workflows.operations.driver import Driver
+from quorate.app.workflows.replay.replay import Step
+from quorate.errors import Overloaded
+from quorate.testing._app_workers import crash_instance
+from quorate.testing.apps import AppRig
+from quorate.testing.findings import Fault, Story, describe_error
+
+__all__ = ["Injector", "Point"]
+
+POLL_SECONDS: Final = 0.001
+WAITS: Final = ("sleep", "signal", "child")
+
+
+class Point(NamedTuple):
+    """A place for faults. Its name has no id and no arguments, because those may be random."""
+
+    name: str
+    kind: str
+    """That of a :class:`Step`, or "message"."""
+    subject: str
+    """How the story names it."""
+    line: str = ""
+    is_compensation: bool = False
+    can_cancel: bool = False
+
+    def faults(self) -> Iterator[Fault]:
+        """Yield the faults that can happen here.
+
+        A cancel after the effect comes first, so that a compensation is first reached with something to undo. The
+        moment after a wait is the one before the next point.
+        """
+        is_wait = self.kind in WAITS
+        for kind in ["cancel"] * self.can_cancel + ["crash"] + ["error"] * (not is_wait):
+            for moment in ("before",) if is_wait else ("after", "before"):
+                yield Fault(kind, moment, self.name)
+        for kind in ["overlap", "late"] * (self.kind == "step") + ["move", "deploy"]:
+            yield Fault(kind, "at", self.name)
+
+
+@final
+class Injector:
+    """The probe of all workers of a rig. It injects each of ``faults`` once, in their order."""
+
+    def __init__(self, faults: Iterable[Fault]) -> None:
+        self.pending: Final = list(faults)
+        self.points: Final[dict[Hashable, Point]] = {}
+        self.story: Final = Story()
+        self.troubles: Final[dict[str, str]] = {}
+        """Why each run is stuck, or cannot get past a compensation."""
+        self.has_been_stuck: Final = asyncio.Event()
+        self.canceled: Final[set[str]] = set()
+        """The ids of the run that has got the injected cancel, and of the runs that this has ended."""
+        self._injections: list[asyncio.Task[None]] = []
+        self._attempts: list[asyncio.Task[None]] = []
+        self._counts = Counter[str]()
+        self._statuses: dict[str, str] = {}
+        self._drivers: dict[Activation, Driver] = {}
+        self._delays: dict[Activation, asyncio.Task[None]] = {}
+        self._lost: dict[Hashable, Callable[[], asyncio.Task[None]]] = {}
+        """Starts the attempt of a lost worker: by point if it overlaps, and by run if it is late."""
+
+    @contextlib.asynccontextmanager
+    async def attach(self, rig: AppRig, apps: Iterable[App]) -> AsyncIterator[None]:
+        """Watch the workers of a rig during a block."""
+        self._rig, rig._probe = rig, self
+        self._context = contextvars.copy_context()
+        for worker in rig.workers:
+            if worker.engine is not None:
+                worker.engine.probe = self
+        with contextlib.ExitStack() as stack:
+            for app in apps:
+                app.extensions.middleware.append(self._around_message)
+                stack.callback(app.extensions.middleware.remove, self._around_message)
+            try:
+                yield
+            finally:
+                self.story.is_closed = True
+                self._lost.clear()
+                for task in self._attempts:
+                    task.cancel()
+                await asyncio.gather(*self._attempts, return_exceptions=True)
+                await asyncio.gather(*self._injections)
+
+    # Points
+
+    def _note(self, identity: Hashable, point: Point) -> Point:
+        """Return the point with an identity. A new one gets a number if its name is taken."""
+        if identity not in self.points:
+            self._counts[point.name] += 1
+            number = self._counts[point.name]
+            self.points[identity] = point._replace(name=f"{point.name}#{number}") if number > 1 else point
+        return self.points[identity]
+
+    def _note_step(self, run: RunState, step: Step) -> Point:
+        if step.kind in ("call", "read"):
+            name, subject = step.method.path, f"the call {step.name}()"
+        elif step.kind == "step":
+            name, subject = step.name, f"the step {step.name}()"
+        else:
+            name = step.source if step.kind == "signal" else step.kind
+            subject = "a sleep" if step.kind == "sleep" else f"the wait for {step.name}"
+        if step.is_compensation:
+            subject = f"the compensation {step.name}()"
+        can_cancel = not (run.record.cancel or run.code is None or run.code.is_ending)
+        name, subject = f"{run.program.name}.{name}", f"{subject} of {run.shown}"
+        point = Point(name, step.kind, subject, step.line, step.is_compensation, can_cancel)
+        return self._note(_identify(run, step), point)
+
+    def on_decision(self, activation: Activation, driver: Driver) -> None:
+        """See :class:`Probe`."""
+        self._drivers[activation], run = driver, driver.run
+        for step in () if run.code is None else run.code.waits.values():
+            if _identify(run, step) not in self.points:
+                point = self._note_step(run, step)
+                self.story.add(f"{point.subject} begins", point.line)
+                if (fault := self._take_fault(point)) is not None:
+                    self._delays[activation] = self._start(self._inject(fault, point, activation))
+        if run.record is not None and self._statuses.get(run.shown) != run.record.status:
+            self._note_status(run)
+
+    def _note_status(self, run: RunState) -> None:
+        record = run.record
+        self._statuses[run.shown] = record.status
+        self.troubles.pop(run.shown, None)
+        if record.status == "stuck":
+            self.troubles[run.shown] = f"{run.shown} is stuck at {record.line}: {record.reason}"
+            self.story.add(f"{run.shown} is stuck", record.line)
+            self.has_been_stuck.set()
+        elif record.ended is not None:
+            self.story.add(f"{run.shown} ends as {record.status}")
+            if any(repr(id) in record.reason for id in self.canceled):
+                self.canceled.add(run.id)
+
+    def delay_turn(self, activation: Activation) -> asyncio.Future[Any] | None:
+        """See :class:`Probe`. A late attempt goes on just before the end is stored, so the scenario cannot miss it."""
+        run = self._drivers[activation].run
+        ending = None if run.code is None else run.code.ending
+        if ending is not None and not ending.is_restart and run.shown in self._lost:
+            return self._lost.pop(run.shown)()
+        return self._delays.pop(activation, None)
+
+    async def around(self, activation: Activation, step: Step, proceed: Proceed) -> Any:
+        """See :class:`Probe`."""
+        run = self._drivers[activation].run
+        point = self._note_step(run, step)
+        lost = self._lost.pop(point, None)
+        overlapping = None if lost is None else lost()
+        if step.is_compensation:
+            self.troubles.pop(run.shown, None)
+        try:
+            return await self._pass(point, activation, proceed, step)
+        except Exception as error:
+            if step.is_compensation and not isinstance(error, RetryAfter):
+                self.troubles[run.shown] = f"{point.subject} at {point.line} keeps raising {describe_error(error)}"
+            raise
+        finally:
+            if overlapping is not None:  # otherwise it would be late, which is another fault
+                await overlapping
+
+    async def _around_message(self, call: CallInfo, proceed: Proceed) -> Any:
+        invocation: Any = current.get()
+        is_message = call.kind == "message" and invocation.extra.message != STEP
+        activation = self._find_activation(call.component, invocation) if is_message else None
+        if activation is None or activation.owned.definition.is_workflow:
+            return await proceed()
+        identity = repr(activation), invocation.id.caller, invocation.extra.message
+        point = Point(f"{call.component}.{call.method}", "message", f"the message {activation}.{call.method}()")
+        return await self._pass(self._note(identity, point), activation, proceed)
+
+    def _find_activation(self, component: str, invocation: Any) -> Activation | None:
+        """Return the instance that runs an invocation, or None if it belongs to another test of the same app."""
+        for worker in self._rig.workers:
+            owned = worker.host and worker.host.owned.get((component, invocation.call.slot))
+            activation = owned.activations.get(invocation.call.key) if owned else None
+            if activation is not None and invocation in activation.running():
+                return activation
+        return None
+
+    async def _pass(self, point: Point, activation: Activation, proceed: Proceed, step: Step | None = None) -> Any:
+        """Run the code at a point, with its fault if it has one."""
+        if (fault := self._take_fault(point)) is None:
+            return await self._run(point, proceed)
+        if fault.kind in ("overlap", "late"):
+            owner = point if fault.kind == "overlap" else self._drivers[activation].run.shown
+            self._lost[owner] = self._keep_attempt(point, proceed)
+        if fault.moment == "before" or fault.kind in ("overlap", "late"):
+            await self._suffer(fault, point, activation, step)
+            return await self._run(point, proceed)
+        try:
+            result = await self._run(point, proceed)
+        except Exception:
+            await self._suffer(fault, point, activation, step)
+            raise
+        await self._suffer(fault, point, activation, step)
+        return result
+
+    async def _run(self, point: Point, proceed: Proceed, note: str = "") -> Any:
+        try:
+            result = await proceed()
+        except Exception as error:
+            self.story.add(f"{point.subject} raises {describe_error(error)}{note}", point.line)
+            raise
+        self.story.add(f"{point.subject} runs{note}", point.line)
+        return result
+
+    # Faults
+
+    def _take_fault(self, point: Point) -> Fault | None:
+        """Return the fault for a point, if it is the next one."""
+        is_due = self.pending and self.pending[0] in point.faults() and not self.story.is_closed
+        return self.pending.pop(0) if is_due else None
+
+    def _start(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        """Start a task in the context of the test. The rig does not settle until it has ended."""
+        task = self._context.run(asyncio.create_task, work)
+        self._injections.append(task)
+        self._rig._faults.add(task)
+        task.add_done_callback(self._rig._faults.discard)
+        return task
+
+    async def _suffer(self, fault: Fault, point: Point, activation: Activation, step: Step | None) -> None:
+        """Inject a fault from the code that it hits. Returns only if that code goes on."""
+        if fault.kind == "error":
+            self.story.add_fault(fault, point.subject, point.line)
+            raise RetryAfter(0) if step is not None else Refused(Overloaded("explore() has injected this error"))
+        await asyncio.shield(self._start(self._inject(fault, point, activation)))
+        if fault.kind == "cancel":
+            assert step is not None, "only a run is canceled"
+            run = self._drivers[activation].run
+            await _until(lambda: run.code is None or run.code.is_canceled or run.code.is_ending)
+            if not step.is_abandoned:  # the code has shielded it
+                return
+        if fault.kind not in ("move", "deploy"):
+            await asyncio.Future()  # the interruption is on its way
+
+    async def _inject(self, fault: Fault, point: Point, activation: Activation) -> None:
+        """Cause a fault, and return when it has reached the instance."""
+        self.story.add_fault(fault, point.subject, point.line)
+        rig, host = self._rig, self._rig._host_of(activation)
+        if host is None:  # the scenario has just caused a fault of its own
+            return
+        if fault.kind == "cancel":
+            self.canceled.add(self._drivers[activation].run.id)
+            await self._drivers[activation].inject(CancelRequest())
+        elif fault.kind in ("move", "deploy"):
+            workers = [worker for worker in rig.workers if fault.kind == "deploy" or worker.host is host]
+            moving = self._start(rig._replace_workers(workers))
+            await _until(lambda: activation.ending is not None or moving.done())
+        else:
+            await crash_instance(host, activation)
+
+    def _keep_attempt(self, point: Point, proceed: Proceed) -> Callable[[], asyncio.Task[None]]:
+        """Return a function that runs the code of the current attempt, after that attempt has been given up."""
+        variables, context = contextvars.copy_context(), current.get()
+        transaction = context.transaction
+
+        async def run() -> None:
+            context.transaction = transaction
+            with contextlib.suppress(Exception):  # nothing waits for its outcome
+                await self._run(point, proceed, " in the lost worker")
+
+        def start() -> asyncio.Task[None]:
+            self._attempts.append(variables.run(asyncio.create_task, run()))
+            return self._attempts[-1]
+
+        return start
+
+
+def _identify(run: RunState, step: Step) -> Hashable:
+    return run.shown, run.record.incarnation, run.record.generation, step.key
+
+
+async def _until(condition: Callable[[], bool]) -> None:
+    while not condition():
+        await asyncio.sleep(POLL_SECONDS)

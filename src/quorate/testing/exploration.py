@@ -1,0 +1,286 @@
+"""Fault testing for workflows: runs a scenario once for each fault at each point that it passes.
+
+This module chooses the trials and judges them. ``_injector.py`` injects the faults, and ``findings.py`` reports them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import inspect
+import logging
+import os
+import random
+import time
+import traceback
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from dataclasses import dataclass
+from datetime import datetime, timezone
+from typing import Any, Final, TypeAlias, final
+
+from quorate.app import App
+from quorate.app.core.durations import Duration, to_seconds
+from quorate.errors import Canceled, InvalidArgument, RunEnded
+from quorate.testing._injector import Injector, Point
+from quorate.testing.apps import AppRig, run_app
+from quorate.testing.findings import ExplorationFailed, Fault, Finding
+
+__all__ = ["Exploration", "explore"]
+
+FAULTS: Final = ("crash", "error", "overlap", "late", "cancel", "move")
+PROGRESS_SECONDS: Final = 2.0
+"""A shorter exploration shows no progress."""
+
+Plan: TypeAlias = tuple[Fault, ...]
+"""The faults of one trial. Each but the last leads to the point of the next."""
+
+
+@final
+@dataclass(frozen=True)
+class Exploration:
+    """The numbers of ``points`` and ``trials``, and of the trials that were ``skipped``.
+
+    A trial is skipped if ``max_trials`` leaves it out, or if its scenario has not reached its point.
+    """
+
+    points: int
+    trials: int
+    skipped: int = 0
+
+
+@dataclass
+class _Trial:
+    plan: Plan
+    injector: Injector
+    value: object = None
+    error: BaseException | None = None
+
+    @property
+    def points(self) -> list[Point]:
+        return list(self.injector.points.values())
+
+    def finding(self) -> Finding:
+        assert self.error is not None, "the trial has failed"
+        result = f"Result: {self.error}"
+        if frames := traceback.extract_tb(self.error.__traceback__)[1:]:
+            place = f"{os.path.basename(frames[0].filename)}:{frames[0].lineno}"
+            result = f"Result: the scenario raises {type(self.error).__name__} at {place}: {self.error}"
+        kind, moment, point = self.plan[-1] if self.plan else ("", "", "")
+        only = ", ".join(map(str, self.plan))
+        return Finding(point, kind, moment, self.error, only, f"{self.injector.story}\n{result}")
+
+
+async def explore(
+    app: App,
+    scenario: Callable[..., Awaitable[object]],
+    *,
+    provide: Callable[[], Any] | None = None,
+    faults: Iterable[str] = ("crash", "error", "overlap", "cancel", "move"),
+    before: App | None = None,
+    only: str | None = None,
+    timeout: Duration = 30.0,
+    max_trials: int | None = None,
+    seed: int = 0,
+    **options: Any,
+) -> Exploration:
+    """Run a scenario without faults, and then once for each fault at each step, call, wait and message.
+
+    * ``app``: the app under test.
+    * ``scenario``: ``async def scenario(rig, ...)``, which asserts what must hold after any fault. Its further
+      parameters get the resources with their names.
+    * ``provide``: returns fresh resources for each trial, or an async context manager that yields them.
+    * ``faults``: any of "crash", "error", "overlap", "late", "cancel" and "move".
+    * ``before``: an earlier version of the app. Each point is then also a deployment from that version to ``app``.
+    * ``only``: the one trial to run, as a report names it.
+    * ``timeout``: the time limit of the scenario in each trial, in real time.
+    * ``max_trials``, ``seed``: run a random sample of the trials. The same seed takes the same sample.
+    * ``options``: those of :func:`run_app`.
+
+    Raises ExplorationFailed if the scenario raises, takes too long, leaves a run stuck, or returns another value than
+    without faults. Raises InvalidArgument for an invalid option.
+    """
+    __tracebackhide__ = True  # pytest would print this function above the report
+    kinds = {faults} if isinstance(faults, str) else set(faults)
+    if unknown := kinds.difference(FAULTS):
+        raise InvalidArgument(f"invalid fault {unknown.pop()!r}: expected some of {', '.join(FAULTS)}")
+    if not inspect.iscoroutinefunction(scenario):
+        raise InvalidArgument(f"invalid scenario {scenario!r}: expected `async def scenario(rig)`")
+    if provide is not None and not callable(provide):
+        raise InvalidArgument("invalid provide: each trial needs fresh resources, so write provide=lambda: {...}")
+    if before is not None and not (isinstance(before, App) and before is not app and before.name == app.name):
+        raise InvalidArgument(f"invalid before={before!r}: expected another app with the name {app.name!r}")
+    if max_trials is not None and (type(max_trials) is not int or max_trials < 1):
+        raise InvalidArgument(f"invalid max_trials={max_trials!r}: expected a number of trials, at least 1")
+    # All trials begin at the same time, so that the scenario may return one.
+    options["start"] = options.get("start") or datetime.now(timezone.utc).replace(microsecond=0)
+    explorer = _Explorer(app, before, scenario, provide, to_seconds(timeout, "timeout"), options)
+    with contextlib.ExitStack() as stack:
+        if only is None:  # the warnings of all trials would bury the report
+            logging.getLogger("quorate.app").addFilter(explorer.is_logged)
+            stack.callback(logging.getLogger("quorate.app").removeFilter, explorer.is_logged)
+        stack.callback(explorer.show_progress, "")
+        result = await explorer.run(kinds, only, max_trials, seed)
+    if not explorer.failed:
+        return result
+    explorer.failed.sort(key=lambda trial: len(trial.injector.story.events))
+    summary = f"{len(explorer.failed)} of {result.trials} trials at {result.points} points have failed"
+    if not result.trials:
+        summary = "the scenario fails without any fault"
+    elif result.skipped and max_trials is not None:
+        summary += f"; they are a sample of {result.trials + result.skipped}, with seed={seed}"
+    raise ExplorationFailed(summary, [trial.finding() for trial in explorer.failed]) from explorer.failed[0].error
+
+
+@final
+class _Explorer:
+    def __init__(
+        self, app: App, before: App | None, scenario: Callable[..., Awaitable[object]],
+        provide: Callable[[], Any] | None, timeout: float, options: dict[str, Any],
+    ) -> None:  # fmt: skip
+        self.failed: Final[list[_Trial]] = []
+        self._app = app
+        self._before = before
+        self._scenario = scenario
+        self._provide = provide
+        self._timeout = timeout
+        self._options = options
+        self._plain: list[_Trial] = []
+        """The trial without faults of the app, and then that of its earlier version."""
+        self._started = time.monotonic()
+
+    async def run(self, kinds: set[str], only: str | None, max_trials: int | None, seed: int) -> Exploration:
+        """Run the trials, and add those that fail to ``failed``."""
+        self._plain = [await self._run_plain(app) for app in (self._app, self._before) if app is not None]
+        if self.failed:
+            return Exploration(0, 0)
+        names = {point.name for point in self._plain[0].points}
+        plans = _plans(self._plain[0].points, kinds) if only is None else [self._parse(only)]
+        if self._before is not None and only is None:
+            plans += _plans(self._plain[1].points, {"deploy"})
+        points, trials, missed, sample = len({plan[-1].point for plan in plans}), 0, 0, random.Random(seed)
+        while plans and trials != max_trials:
+            plan = plans.pop(0 if max_trials is None else sample.randrange(len(plans)))
+            self.show_progress(f"trial {trials + 1} of {trials + len(plans) + 1}, {len(self.failed)} failed")
+            trial = await self._run_trial(plan, self._before if _is_deployment(plan) else self._app)
+            if trial.error is None and trial.injector.pending:
+                if only is not None:
+                    raise InvalidArgument(f"invalid only={only!r}: no such fault; the points are {_names(trial)}")
+                missed += 1
+                continue
+            trials += 1
+            if trial.error is not None:
+                self.failed.append(trial)
+            elif only is None and not _is_deployment(plan):
+                new = [point for point in trial.points if point.is_compensation and point.name not in names]
+                names.update(point.name for point in new)
+                plans += [plan + behind for behind in _plans(new, kinds)]
+                points += len(new)
+        return Exploration(points, trials, len(plans) + missed)
+
+    def _parse(self, only: str) -> Plan:
+        parts = [part.split(maxsplit=2) for part in str(only).split(", ")]
+        kinds = FAULTS if self._before is None else (*FAULTS, "deploy")
+        if not all(len(words) == 3 and words[0] in kinds for words in parts):
+            raise InvalidArgument(f"invalid only={only!r}: copy it from a report, as in 'crash after Checkout.charge'")
+        return tuple(Fault(*words) for words in parts)
+
+    async def _run_plain(self, app: App) -> _Trial:
+        """Run the scenario twice without faults. Trials can be compared only if those two agree."""
+        first, second = await self._run_trial((), app), None
+        if first.error is None:
+            second = await self._run_trial((), app)
+            if second.error is None and (first.value != second.value or _names(first) != _names(second)):
+                second.error = AssertionError(
+                    "the scenario differs between two runs without faults: give each run fresh resources, and let no "
+                    f"random value decide what happens\n  first: returns {first.value!r} after {_names(first)}\n"
+                    f"  second: returns {second.value!r} after {_names(second)}"
+                )
+        self.failed.extend(trial for trial in (first, second) if trial is not None and trial.error is not None)
+        return first
+
+    async def _run_trial(self, plan: Plan, app: Any) -> _Trial:
+        """Run the scenario with some faults, in workers that begin with ``app``."""
+        trial, options = _Trial(plan, Injector(plan)), self._options
+        if app is not self._app or any(fault.kind == "move" for fault in plan):
+            options = {**options, "workers": options.get("workers") or 1}  # the test's calls outlive the worker
+        async with contextlib.AsyncExitStack() as stack:
+            resources = None if self._provide is None else self._provide()
+            if isinstance(resources, contextlib.AbstractAsyncContextManager):
+                resources = await stack.enter_async_context(resources)
+            rig = await stack.enter_async_context(run_app(app, provide=resources, **options))
+            if app is not self._app:
+                rig._outside = await stack.enter_async_context(self._app.connect(rig.client))
+                rig._app = self._app if plan else app
+            await stack.enter_async_context(trial.injector.attach(rig, {app, self._app}))
+            await self._play(trial, rig, self._arguments(resources))
+        return trial
+
+    def _arguments(self, resources: object) -> dict[str, object]:
+        """Return the resources that the scenario takes."""
+        named = resources if isinstance(resources, Mapping) else {}
+        signature = inspect.signature(self._scenario)
+        arguments = {name: named[name] for name in list(signature.parameters)[1:] if name in named}
+        try:
+            signature.bind(None, **arguments)
+        except TypeError as error:
+            raise InvalidArgument(f"invalid scenario: {error}; it gets the rig, and what provide() names") from None
+        return arguments
+
+    async def _play(self, trial: _Trial, rig: AppRig, arguments: dict[str, object]) -> None:
+        """Run the scenario, and set the value or the error of the trial."""
+        injector = trial.injector
+
+        async def play() -> None:
+            __tracebackhide__ = True
+            try:
+                try:
+                    trial.value = await self._scenario(rig, **arguments)
+                except (Canceled, RunEnded) as error:
+                    if not any(repr(id) in str(error) for id in injector.canceled):
+                        raise
+                await rig.settle(self._timeout)
+            except (asyncio.CancelledError, KeyboardInterrupt, SystemExit):
+                raise
+            except BaseException as error:  # pytest.fail() and pytest.raises() do not raise an Exception
+                trial.error = error
+
+        tasks = [playing := asyncio.create_task(play())]
+        # Do not wait for the result of a stuck run, unless the scenario is one that resumes runs.
+        if self._plain and not any(plain.injector.has_been_stuck.is_set() for plain in self._plain):
+            tasks.append(asyncio.create_task(injector.has_been_stuck.wait()))  # type: ignore[arg-type]
+        try:
+            ended, _ = await asyncio.wait(tasks, timeout=self._timeout, return_when=asyncio.FIRST_COMPLETED)
+            troubles = list(injector.troubles.values())
+        finally:
+            for task in tasks:
+                task.cancel()
+            await asyncio.wait(tasks)
+        values = [plain.value for plain in (self._plain if _is_deployment(trial.plan) else self._plain[:1])]
+        if troubles:
+            trial.error = AssertionError("; ".join(troubles))
+        elif playing not in ended:
+            trial.error = AssertionError(f"the scenario has not ended within timeout={self._timeout:g} s")
+        elif trial.error is None and trial.plan and not injector.canceled and trial.value not in values:
+            trial.error = AssertionError(f"the scenario returns {trial.value!r}, but {values[0]!r} without faults")
+
+    def is_logged(self, record: logging.LogRecord) -> bool:
+        """Return whether a line of Quorate's log passes, which it does only in the trials without faults."""
+        return not self._plain
+
+    def show_progress(self, text: str) -> None:
+        """Write a text behind the cursor of the terminal, if there is one. pytest captures the standard streams."""
+        if time.monotonic() - self._started >= PROGRESS_SECONDS and "PYTEST_XDIST_WORKER" not in os.environ:
+            with contextlib.suppress(OSError), open("/dev/tty", "w", encoding="ascii") as terminal:
+                terminal.write(f"\x1b7\x1b[K {text}\x1b8")
+
+
+def _plans(points: Iterable[Point], kinds: set[str]) -> list[Plan]:
+    return [(fault,) for point in points for fault in point.faults() if fault.kind in kinds]
+
+
+def _is_deployment(plan: Plan) -> bool:
+    return any(fault.kind == "deploy" for fault in plan)
+
+
+def _names(trial: _Trial) -> str:
+    return ", ".join(sorted(point.name for point in trial.points)) or "none"
