@@ -243,6 +243,8 @@ class Attempt(AttemptResult):
     def _prevent(self, error: QuorateError | Obstacle) -> None:
         self.entry.prevented += 1
         pause = backoff(self.entry.prevented, 1.0, PREVENTED_SECONDS_MAX)
+        if self._site.engine.probe is not None and self.entry.prevented == 1:
+            pause = 0.0  # an injected fault may be the cause, and the test does not know that it must advance its clock
         text = f"{BLOCKED}{error}" if isinstance(error, Obstacle) else f"prevented: {error}"
         self.entry.until = self._note(text) + pause
 
