@@ -267,9 +267,8 @@ async def test_scenario_that_differs_between_runs_is_reported_as_such(differs_in
     numbers = itertools.count(1)
 
     async def scenario(rig):
-        if differs_in == "value":
-            return next(numbers)
-        await Steps.at("a").execute(next(numbers))
+        await Steps.at("a").execute(next(numbers) if differs_in == "points" else 1)
+        return next(numbers) if differs_in == "value" else None
 
     assert "differs between two runs without faults" in (await findings_of(scenario))[""]
 

@@ -216,7 +216,7 @@ class Account(q.Component[str]):
 
 
 @generated.task(slots=1)
-def book(name: str, ledger: Ledger = q.resource()) -> None:  # noqa: B008
+def book(name: str, ledger: Ledger = q.resource()) -> None:
     ledger.keys[q.step_id()] = name
 
 

@@ -23,7 +23,7 @@ from quorate.app.workflows.machine.events import CancelRequest
 from quorate.app.workflows.machine.run import RunState
 from quorate.app.workflows.operations.driver import Driver
 from quorate.app.workflows.replay.replay import Step
-from quorate.errors import Overloaded
+from quorate.errors import Moved, Unreachable
 from quorate.testing._app_workers import crash_instance
 from quorate.testing.apps import AppRig
 from quorate.testing.findings import Fault, Story, describe_error
@@ -245,7 +245,7 @@ class Injector:
         """Inject a fault from the code that it hits. Returns only if that code goes on."""
         if fault.kind == "error":
             self.story.add_fault(fault, point.subject, point.line)
-            raise RetryAfter(0) if step is not None else Refused(Overloaded("explore() has injected this error"))
+            raise RetryAfter(0) if step is not None else Refused(Unreachable("explore() has injected this error"))
         await asyncio.shield(self._start(self._inject(fault, point, activation)))
         if fault.kind == "cancel":
             assert step is not None, "only a run is canceled"
@@ -264,7 +264,8 @@ class Injector:
             return
         if fault.kind == "cancel":
             self.canceled.add(self._drivers[activation].run.id)
-            await self._drivers[activation].inject(CancelRequest())
+            with contextlib.suppress(Moved):  # as above
+                await self._drivers[activation].inject(CancelRequest())
         elif fault.kind in ("move", "deploy"):
             workers = [worker for worker in rig.workers if fault.kind == "deploy" or worker.host is host]
             moving = self._start(rig._replace_workers(workers))

@@ -239,7 +239,7 @@ class _Explorer:
                     if not any(repr(id) in str(error) for id in injector.canceled):
                         raise
                 await rig.settle(self._timeout)
-            except (asyncio.CancelledError, KeyboardInterrupt, SystemExit):
+            except (KeyboardInterrupt, SystemExit):
                 raise
             except BaseException as error:  # pytest.fail() and pytest.raises() do not raise an Exception
                 trial.error = error
