@@ -60,7 +60,8 @@ class Stock(q.Component[str]):
 
     @q.call(idempotent=True)
     async def release(self, order: str) -> None:
-        if count := await self.state.map("held", int).get(order, default=0):
+        count = await self.state.map("held", int).get(order, default=0)
+        if count and not await has_shipped(order):
             shelf = await self.show()
             await self.state.put(Shelf(count=shelf.count + count, cents=shelf.cents))
             await self.state.map("held", int).delete(order)
@@ -118,6 +119,12 @@ class Order(q.Component[str]):
         return await self.state.get(Record, default=None)
 
 
+async def has_shipped(id: str) -> bool:
+    """Compensations ask this, because a cancel may reach a run after its last call has shipped the order."""
+    order = await Order.at(id).show()
+    return order is not None and order.status == "shipped"
+
+
 @app.sharded(slots=16)
 class Customer(q.Component[str]):
     @q.read
@@ -161,4 +168,5 @@ class Checkout(q.Workflow[dict[str, int], str]):
 
     @q.step(timeout=10)
     async def void(self) -> None:
-        (await self.provider.post("/voids", json={"order": self.id})).raise_for_status()
+        if not await has_shipped(self.id):
+            (await self.provider.post("/voids", json={"order": self.id})).raise_for_status()

@@ -1,8 +1,10 @@
 """Run these tests with `python -m pytest` in this directory."""
 
 from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from datetime import timedelta
+from typing import Any
 
 import httpx
 import pytest
@@ -11,7 +13,7 @@ from provider import Charge, Provider
 from web import api, connect
 
 import quorate.app as q
-from quorate.testing import AppRig, replay, run_app
+from quorate.testing import AppRig, explore, replay, run_app
 
 pytestmark = [pytest.mark.anyio, pytest.mark.parametrize("anyio_backend", ["asyncio"])]
 
@@ -37,17 +39,36 @@ class Shop:
         return order.json()["status"], shelf.count, [charge.state for charge in self.provider.ledger.values()]
 
 
+@asynccontextmanager
+async def resources() -> AsyncIterator[dict[str, Any]]:
+    mock = Provider(lambda event: http.post("/webhooks/payments", json=event))
+    async with connect(api) as http, connect(mock.api) as provider:
+        http.headers["Authorization"] = "Bearer staff"
+        yield {"provider": provider, "http": http, "mock": mock}
+
+
+async def open_shop(rig: AppRig, http: httpx.AsyncClient, mock: Provider) -> Shop:
+    await http.post("/Stock/lamp/fill", json={"shelf": {"count": 50, "cents": 4900}})
+    return Shop(rig, http, mock)
+
+
 @pytest.fixture
 async def shop() -> AsyncIterator[Shop]:
-    provider = Provider(lambda event: http.post("/webhooks/payments", json=event))
-    async with (
-        connect(api) as http,
-        connect(provider.api) as client,
-        run_app(app, provide={"provider": client}, replay=True) as rig,
-    ):
-        http.headers["Authorization"] = "Bearer staff"
-        await http.post("/Stock/lamp/fill", json={"shelf": {"count": 50, "cents": 4900}})
-        yield Shop(rig, http, provider)
+    async with resources() as named, run_app(app, provide=named, replay=True) as rig:
+        yield await open_shop(rig, named["http"], named["mock"])
+
+
+async def test_order_is_shipped_and_paid_or_neither_after_any_fault() -> None:
+    async def scenario(rig: AppRig, http: httpx.AsyncClient, mock: Provider) -> object:
+        shop = await open_shop(rig, http, mock)
+        await shop.order("o1", lamp=2)
+        if mock.ledger:
+            await mock.pay("o1")
+        outcome = await shop.outcome("o1")
+        assert outcome in (("shipped", 48, ["paid"]), ("canceled", 50, ["voided"]), ("canceled", 50, []))
+        return outcome
+
+    await explore(app, scenario, provide=resources)
 
 
 async def test_order_is_charged_once_despite_lost_answers_and_a_crash(shop: Shop) -> None:

@@ -1,6 +1,7 @@
 """Run these tests with `python -m pytest` in this directory."""
 
 from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from dataclasses import dataclass
 
 import httpx
@@ -10,7 +11,7 @@ from provider import Provider
 from web import api
 
 import quorate.app as q
-from quorate.testing import AppRig, run_app
+from quorate.testing import AppRig, explore, run_app
 
 pytestmark = [pytest.mark.anyio, pytest.mark.parametrize("anyio_backend", ["asyncio"])]
 
@@ -41,6 +42,27 @@ async def service() -> AsyncIterator[Service]:
         run_app(app, provide={"provider": provider}, workers=2) as rig,
     ):
         yield Service(rig, http, mock)
+
+
+async def test_import_is_summarized_and_returns_its_permits_after_any_fault() -> None:
+    @asynccontextmanager
+    async def resources() -> AsyncIterator[dict[str, object]]:
+        async with connect(Provider(seconds=0, now=lambda: q.now().timestamp()).api) as provider:
+            yield {"provider": provider}
+
+    async def scenario(rig: AppRig) -> object:
+        run = Import.at("acme:1")
+        await run.start(Document(chunks=["a harbor", "an icebreaker"]))
+        await run.signal(Import.approved, True)
+        await rig.clock.advance(10)
+        assert (await model.status()).running_steps == (await imports.status()).admitted_runs == 0
+        tokens: list[str] = []
+        async for _, token in run.events(Import.tokens):
+            tokens = [] if isinstance(token, q.Retried) else [*tokens, token]
+        assert await run.result() == " ".join(tokens)
+        return tokens
+
+    await explore(app, scenario, provide=resources)
 
 
 async def test_summary_is_streamed_and_waits_for_its_approval(service: Service) -> None:
