@@ -20,7 +20,7 @@ PAGES = {
 README = PAGES["README.md"]
 PLACES = {"/etc/quorate": "{machine}/etc", "/var/lib/quorate": "{machine}/var", "/backup": "{shared}/backup"}
 """Directories in the pages, and their replacements in the test."""
-LONG = {f"docs/guide/{name}.md" for name in ("components", "production", "tutorial")}
+LONG = {f"docs/guide/{name}.md" for name in ("components", "production", "test-a-workflow", "tutorial")}
 LONG |= {f"docs/reference/{name}.md" for name in ("command", "services", "testing")}
 """Pages with examples that take many seconds. Quicker tests cover the same features."""
 GUIDE_WORDS_MAX = 1550
