@@ -21,7 +21,8 @@ def run(*arguments):
 
 
 def test_excerpts_match_the_example():
-    guide = list(blocks((TREE / "docs/guide/workflows.md").read_text(encoding="utf-8")))
+    pages = (TREE / "docs/guide" / name for name in ("workflows.md", "test-a-workflow.md"))
+    guide = [block for path in pages for block in blocks(path.read_text(encoding="utf-8"))]
     for name in "checkout.py", "web.py", "test_checkout.py":
         source = " ".join((EXAMPLE / name).read_text(encoding="utf-8").split())
         excerpts = [" ".join(block.text.split()) for block in guide if block.mark == f"not run: a part of {name}"]
