@@ -317,22 +317,28 @@ class Method(BaseMethod):
         self._encode_plain: Final = self._encode_arguments
         if self._has_notes:
             self._encode_arguments = lambda arguments: self._add_notes(self._encode_plain(arguments), arguments)
-        self._has_warned = False
+        self._has_warned = self._has_passed_check = False
 
     def check_types(self) -> None:
         """Warn about each parameter or result that cannot be encoded, or is ambiguous. All codecs must be declared.
 
         The program may still work: it may never call the method, or always leave that field empty.
         """
-        for problem in self._type_problems():
+        if self._has_passed_check:  # tests start many workers, and checking is most of each start
+            return
+        problems = self._type_problems()
+        for problem in problems:
             _log.warning("%s", problem)
+        has_passed = not problems
         for part, annotation in self._annotations():
             for union in dict.fromkeys(ambiguities(annotation)):
+                has_passed = False
                 _log.warning(
                     "%s, %s: %s is ambiguous, so a value that would arrive as the other type is refused: use one of "
                     "them, or classes with a field that tells them apart, such as `kind: Literal[...]`",
                     self.shown, part, union,
                 )  # fmt: skip
+        self._has_passed_check = has_passed
 
     def _annotations(self) -> list[tuple[str, Any]]:
         parameters = [(f"the parameter {name!r}", self._types.get(name, Any)) for name in self._names]
