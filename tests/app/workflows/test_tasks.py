@@ -129,8 +129,11 @@ def test_wrong_declarations_are_refused():
     ]:  # fmt: skip
         with pytest.raises(ConfigError, match=text):
             app.task(function)
-    with pytest.raises(ConfigError, match="has no option max_retries="):
+    with pytest.raises(ConfigError, match=r"has no option max_retries=: use one of concurrency, .* retry, "):
         app.task(max_retries=3)
+    for name in "mail/send", "shop.tasks.send", "":
+        with pytest.raises(ConfigError, match="invalid name"):
+            app.task(name=name)(resize.function)
     with pytest.raises(ConfigError, match="invalid retry=3"):
         app.task(retry=3)
     with pytest.raises(InvalidArgument, match="invalid after="):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import inspect
 import itertools
+import re
 import types
 from collections.abc import Callable, Coroutine, Sequence
 from typing import (
@@ -24,7 +25,7 @@ from typing import (
 
 import msgspec
 
-from quorate.app.core._core import Step, StepContext, new_message_id
+from quorate.app.core._core import Step, StepContext, new_message, new_message_id
 from quorate.app.core.durations import CALL_TIMEOUT, Duration
 from quorate.app.core.records.call_id import fingerprint
 from quorate.app.core.records.messages import StoredMessage
@@ -81,6 +82,8 @@ class Task(Generic[P, R]):
             raise ConfigError(f"@app.task decorates a function that returns, not {function!r}: write it above `def`")
         functools.update_wrapper(self, function, updated=())
         name = function.__name__ if name is None else str(name)
+        if not re.fullmatch(r"[\w-]{1,100}", name):
+            raise ConfigError(f"a task has the invalid name {name!r}: use 1 to 100 letters, digits, '-' and '_'")
         parameters = list(inspect.signature(function).parameters.values())
         self.function: Final = function
         self._resources: Final = [parameter.name for parameter in parameters if parameter.default is RESOURCE]
@@ -267,6 +270,8 @@ class TaskHandle(Generic[P, R]):
 
     start.__quorate_message__ = _message  # type: ignore[attr-defined]
     start.__quorate_call__ = lambda self, *arguments, **named: self._call(arguments, named)  # type: ignore[attr-defined]
+    cancel.__quorate_message__ = lambda self, sender: new_message(sender, self.run.cancel, (), {})  # type: ignore[attr-defined]
+    cancel.__quorate_call__ = lambda self: (self.run.cancel, (), {})  # type: ignore[attr-defined]
 
     def __repr__(self) -> str:
         return f"<TaskHandle {self._run or self._task.method.component!r}>"
