@@ -10,7 +10,6 @@ import os
 import signal
 import socket
 from collections.abc import Callable, Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack, closing
 from typing import Any, Final, NamedTuple, Protocol, final
 
@@ -50,6 +49,7 @@ from quorate.app.model.context import Runtime
 from quorate.app.model.definition import Declarer, Definition
 from quorate.app.model.extensions import Extensions
 from quorate.app.model.resources import Lifespan, Provided, Resources
+from quorate.app.model.threads import ThreadPool
 from quorate.app.model.topics import Subscription, encode_broadcast
 from quorate.app.placement.certificates import load_encryption, uses_secret
 from quorate.app.placement.finalizer import Finalizer
@@ -78,6 +78,7 @@ from quorate.app.workflows.attempts.engine import Engine, programs_of
 from quorate.app.workflows.operations.deadlock import find_deadlocks
 from quorate.app.workflows.operations.deployment import DeploymentCheck
 from quorate.app.workflows.operations.stuck import count_stuck_runs
+from quorate.app.workflows.processes import Processes
 from quorate.errors import ConfigError
 
 __all__ = ["Running", "Target", "WorkerOptions"]
@@ -115,6 +116,8 @@ class WorkerOptions(NamedTuple):
     ttl: float | None
     stop_seconds: float
     store: str | StateStore | None
+    threads: int | None
+    processes: int | None
 
 
 @final
@@ -158,8 +161,9 @@ class Running:
         async with AsyncExitStack() as stack:
             loop = asyncio.get_running_loop()
             shares = len(self.app.definitions) + 1  # one extra share for subscriptions
-            threads = ThreadPoolExecutor(THREADS * shares, thread_name_prefix=f"{self.app.name}-handler")
-            stack.callback(threads.shutdown, wait=False)
+            count = None if self._options is None else self._options.threads
+            threads = ThreadPool(f"{self.app.name}-handler", count or THREADS * shares, max(count or 0, THREADS))
+            stack.callback(threads.close)
             self.deadlines = Deadlines(loop)
             client = await self._connect(stack)
             self.client = client.namespace(f".quorate/app/{self.app.name}/")
@@ -239,6 +243,10 @@ class Running:
         finalizer, is_external = Finalizer(guard, self.watcher, binding), not isinstance(self.store, ClusterStore)
         if is_external:
             await guard.require("store=")
+        in_children = [program for program in programs_of(definitions) if program.task and program.task._in_process]
+        if in_children:
+            processes = Processes([program.task for program in in_children], options.processes)
+            stack.push_async_callback(processes.close)
         tasks, problems = Tasks(), Problems()
         stack.push_async_callback(tasks.close)
         environment = Environment(self.runtime, tasks, self.deadlines, problems, used=self.used)
@@ -278,6 +286,8 @@ class Running:
                 self.limit_clients,
                 {} if self.databases is None else self.databases.marks,
             )
+            if in_children:
+                self.engine.threads.update(dict.fromkeys(in_children, processes))
             self.engine.app_version = options.worker.version
             self.resources.add({Engine: self.engine})
         for definition in definitions.values():
@@ -343,6 +353,8 @@ class Running:
             on_lost=on_lost,
             finish=None if self.engine is None else self.engine.finish,
         )
+        threads, prolong = self.runtime.threads, self.membership.prolong
+        watchdog.on_starved = lambda: prolong() if threads.is_busy else None
         binding.on_went_back(functools.partial(indexes.went_back, self.membership.rejoin))
         await self.membership.start()
         here = peers.here = Peer(self.name, address, self.deadlines)

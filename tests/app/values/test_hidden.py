@@ -8,6 +8,7 @@ import pydantic
 import pytest
 from pydantic import BaseModel, Field, Secret, SecretStr
 
+import quorate.app as q
 from app.support.hidden_values import VISIBLE, WORD, generate, leaks
 from quorate import InvalidArgument
 from quorate.app.admin.edits import keep_hidden
@@ -159,3 +160,70 @@ def test_edit_keeps_the_parts_that_have_masks_and_hides_their_replacements():
             keep_hidden(from_json(edit | {"guests": guests}), stored)
     with pytest.raises(InvalidArgument, match="--reveal"):
         keep_hidden(from_json(edit), None)
+
+
+@pytest.mark.parametrize(
+    "stored", [b"", b"\xc1", b"\x81\xa1a", b"\x81\xa1\xff\x01", codec.encode(User())[:-3], b"\x91" * 5000 + b"\x01"],
+    ids=lambda stored: stored[:4].hex(),
+)  # fmt: skip
+def test_edit_replaces_a_damaged_value(stored):
+    new = from_json({"name": "ben"})
+    assert keep_hidden(new, stored) == new
+
+
+def test_edit_may_move_text_that_only_looks_like_a_mask():
+    new = from_json({"cards": ["1234", MASK, MASK]})
+    assert keep_hidden(new, from_json({"cards": [MASK]})) == new
+    with pytest.raises(InvalidArgument, match="--reveal"):
+        keep_hidden(new, from_json({"cards": []}))
+
+
+def test_field_is_hidden_and_stored_if_its_condition_raises():
+    class Fragile(BaseModel):
+        codes: list[int] = Field(exclude_if=lambda codes: codes[0] > 0)
+
+    data = codec.encode(Fragile(codes=[]))
+    assert (to_json(data), show(data)) == ({"codes": []}, {"codes": MASK})
+
+
+def test_value_inside_of_bytes_is_masked_only_in_a_record_that_has_encoded_values():
+    data = codec.encode([codec.encode([codec.encode(User())]), b"\xdb\0\0 is not MessagePack"])
+    assert show(data) == to_json(data)
+    outer, other = codec.decode(from_json(show(data, has_encoded=True)))
+    assert to_json(codec.decode(outer)[0]) == {"name": VISIBLE, "password": MASK, "note": MASK}
+    assert other == b"\xdb\0\0 is not MessagePack"
+
+
+def test_generic_secret_in_a_struct_is_accepted_without_a_warning():
+    class Card(msgspec.Struct):
+        pin: Secret[int]
+
+    codec.check(Card)
+    assert codec.decode(codec.encode(Card(Secret(1234))), Card).pin.get_secret_value() == 1234
+
+
+@dataclasses.dataclass
+class Badge:
+    name: str
+    pin: Annotated[str, Field(exclude=True)]
+
+
+@dataclasses.dataclass
+class GuestBadge(Badge):
+    host: str = VISIBLE
+
+
+def test_message_hides_an_excluded_field_of_a_signal_and_of_a_subclass():
+    app = q.App("doors")
+
+    @app.workflow
+    class Visit(q.Workflow[Badge, None]):
+        arrived = q.Signal(Badge)
+
+        async def run(self, badge: Badge) -> None: ...
+
+    methods, shown = Visit.__quorate__.methods, {"name": VISIBLE, "pin": MASK}
+    signal = methods["signal"].encode_message((Visit.arrived, Badge(VISIBLE, WORD)), {})
+    start = methods["start"].encode_message((GuestBadge(VISIBLE, WORD),), {})
+    assert [show(signal)[1], show(start)[0]] == [shown, shown]
+    assert to_json(signal)[1]["pin"] == to_json(start)[0]["pin"] == WORD

@@ -37,11 +37,14 @@ from quorate.app.model.resources import RESOURCE
 from quorate.app.model.retry import Retry
 from quorate.app.values.annotations import NO_DEFAULT, Field
 from quorate.app.values.codec import Codec
+from quorate.app.values.shapes import has_default
 from quorate.app.workflows.handle import WorkflowHandle, start_message, start_options
 from quorate.app.workflows.journal.records import WorkflowStatus, name_step
+from quorate.app.workflows.processes import run_in_process
 from quorate.app.workflows.replay.replay import RunContext
 from quorate.app.workflows.workflow import Workflow
 from quorate.errors import ConfigError, InvalidArgument, Unreachable
+from quorate.mapping import models
 
 __all__ = [
     "AsyncTask", "PlainTask", "Task", "TaskDecorator", "TaskHandle", "TaskOptions", "TransactionalTaskDecorator",
@@ -75,7 +78,7 @@ class Task(Generic[P, R]):
 
     def __init__(
         self, function: Callable[..., Any], name: str | None, codec: Codec, step: Callable[[Any], Any],
-        has_connection: bool,
+        has_connection: bool, in_process: bool = False,
     ) -> None:  # fmt: skip
         code = inspect.unwrap(function)
         if not inspect.isfunction(code) or inspect.isasyncgenfunction(code) or inspect.isgeneratorfunction(code):
@@ -86,12 +89,23 @@ class Task(Generic[P, R]):
             raise ConfigError(f"a task has the invalid name {name!r}: use 1 to 100 letters, digits, '-' and '_'")
         parameters = list(inspect.signature(function).parameters.values())
         self.function: Final = function
+        self._codec: Final = codec
         self._resources: Final = [parameter.name for parameter in parameters if parameter.default is RESOURCE]
         if "self" in (parameter.name for parameter in parameters):
             raise ConfigError(f"the task {name} takes self, but no worker has that instance: write a plain function")
         if has_connection and not parameters:
             raise ConfigError(f"the task {name} has transaction=, so its first parameter must take the connection")
+        if in_process and (has_connection or self._resources):
+            raise ConfigError(
+                f"the task {name} has process=True, so it can take neither a resource nor transaction=: open what it "
+                "needs inside the function"
+            )
+        self._in_process: Final = in_process
+        self._codec: Final = codec
         unsent = [parameters[0].name, *self._resources] if has_connection else self._resources
+        self._by_position: Final = [
+            one.name for one in parameters if one.kind is one.POSITIONAL_ONLY and one.name not in unsent
+        ]
         self.method: Final = Method(name, "start", call(without_parameters(function, unsent)), codec)
         """The parameters that callers pass."""
         fields = [_field(parameter, codec) for parameter in self.method.parameters]
@@ -102,9 +116,7 @@ class Task(Generic[P, R]):
     def _create_workflow(
         self, name: str, codec: Codec, step: Callable[[Any], Any], has_connection: bool
     ) -> type[Workflow[Any, R]]:
-        function, input_type, names = self.function, self._input_type, [one.name for one in self.method.parameters]
-        parameters = inspect.signature(function).parameters
-        by_position = [one for one in names if parameters[one].kind is inspect.Parameter.POSITIONAL_ONLY]
+        task, function, input_type = self, self.function, self._input_type
 
         # The step has no arguments, so a journal fits every later signature that can read the input.
         async def run(self: Any, input: Any) -> Any:
@@ -112,20 +124,27 @@ class Task(Generic[P, R]):
             return await self.perform()
 
         def perform(self: Any, *connection: Any) -> Any:
-            named = msgspec.structs.asdict(codec.decode(self.input, input_type))
-            return function(*connection, *map(named.pop, by_position), **named, **self.resources)
+            return task._apply(self.input, connection, self.resources)
 
         async def perform_async(self: Any, *connection: Any) -> Any:
             return await resolve(perform(self, *connection))
 
+        async def perform_in_process(self: Any) -> Any:
+            return await run_in_process(task, self.input)
+
         is_async = inspect.iscoroutinefunction(inspect.unwrap(function, stop=inspect.iscoroutinefunction))
-        member: Any = perform_async if is_async else perform
+        member: Any = perform_in_process if self._in_process else perform_async if is_async else perform
         example = (lambda self, connection: None) if has_connection else (lambda self: None)
         member.__signature__ = inspect.signature(example)
         member.__name__, member.__annotations__ = name, {"return": self.method.result_type}
         members = {"run": run, "perform": step(member), "__quorate_task__": self, "__doc__": function.__doc__}
         base = Workflow[input_type, self.method.result_type]  # type: ignore[name-defined, valid-type]
         return types.new_class(name, (base,), exec_body=lambda body: body.update(members, __module__=__name__))
+
+    def _apply(self, input: bytes, connection: tuple[Any, ...], resources: dict[str, Any]) -> Any:
+        """Call the function with an encoded input."""
+        named = msgspec.structs.asdict(self._codec.decode(input, self._input_type))
+        return self.function(*connection, *map(named.pop, self._by_position), **named, **resources)
 
     def __call__(self, *arguments: Any, **named: Any) -> Any:
         """Call the function."""
@@ -198,6 +217,20 @@ def _field(parameter: Field, codec: Codec) -> tuple[Any, ...]:
     return name, annotation, msgspec.field(default_factory=lambda: default) if is_mutable and default else default
 
 
+def _same_as_of_run(method: T) -> T:
+    """Let ``send`` and ``on_failure`` take a method of a task's handle for the same one of its run."""
+    name = method.__name__  # type: ignore[attr-defined]
+
+    def as_call(handle: Any, /, *arguments: Any, **named: Any) -> tuple[Any, tuple[Any, ...], dict[str, Any]]:
+        return getattr(handle.run, name), arguments, named
+
+    def as_message(handle: Any, sender: Any, /, *arguments: Any, **named: Any) -> StoredMessage:
+        return new_message(sender, *as_call(handle, *arguments, **named))
+
+    vars(method).update(__quorate_call__=as_call, __quorate_message__=as_message)
+    return method
+
+
 @final
 class TaskHandle(Generic[P, R]):
     """One run of a task, which need not exist yet, and the options for its start. :meth:`Task.at` returns it."""
@@ -251,10 +284,12 @@ class TaskHandle(Generic[P, R]):
         """Return the state of the run. Raises NoSuchRun."""
         return self.run.status()
 
+    @_same_as_of_run
     def cancel(self) -> Coroutine[Any, Any, None]:
         """Cancel the run. Does nothing if it has ended, and raises NoSuchRun."""
         return self.run.cancel()
 
+    @_same_as_of_run
     def resume(self, *, from_step: int | None = None, deadline: Duration | None = None) -> Coroutine[Any, Any, None]:
         """See :meth:`WorkflowHandle.resume`, also for ``from_step``, ``deadline`` and what it raises."""
         return self.run.resume(from_step=from_step, deadline=deadline)
@@ -270,8 +305,6 @@ class TaskHandle(Generic[P, R]):
 
     start.__quorate_message__ = _message  # type: ignore[attr-defined]
     start.__quorate_call__ = lambda self, *arguments, **named: self._call(arguments, named)  # type: ignore[attr-defined]
-    cancel.__quorate_message__ = lambda self, sender: new_message(sender, self.run.cancel, (), {})  # type: ignore[attr-defined]
-    cancel.__quorate_call__ = lambda self: (self.run.cancel, (), {})  # type: ignore[attr-defined]
 
     def __repr__(self) -> str:
         return f"<TaskHandle {self._run or self._task.method.component!r}>"
@@ -284,7 +317,8 @@ def _new_id(context: Context | None, task: Task[Any, Any], input: Any) -> str:
         replay = context.replay
         return fingerprint(replay._record.incarnation, replay._number(Step("call", f"{name}.at", "", None)).key)
     if isinstance(context, StepContext):
-        digest = b"" if input is None else task.workflow.__quorate__.cls.__quorate_program__.describe_input(input)[0]
+        # Without defaults, because the next attempt may run in a version that has added a parameter or a field.
+        digest = b"" if input is None else task._codec.digest(input, models.is_generated, has_default)
         context.starts = context.starts or {}
         number = next(context.starts.setdefault((name, digest), itertools.count()))
         return fingerprint(name_step(*context.step), name, digest, number)
@@ -326,6 +360,7 @@ class TaskOptions(TypedDict, total=False):
     retention: Duration
     slots: int
     where: Sequence[str]
+    process: bool
     retry: Retry
     timeout: Duration
     concurrency: int | None

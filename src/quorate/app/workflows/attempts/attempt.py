@@ -109,8 +109,8 @@ class Attempt(AttemptResult):
         self._tickets = tickets
         self._is_abandoned = step.is_abandoned  # the flag of the step cannot serve, because unloading sets it too
         self._is_interruptible = False
-        self._threads: asyncio.Semaphore | None = None
-        """The semaphore for the workflow's threads, while the attempt holds it."""
+        self._threads: Any = None
+        """The workflow's threads or child processes, while the attempt holds one of them."""
         self._finishes: Sequence[Finish] = ()
         self._trial: Trial | None = None
 
@@ -289,7 +289,7 @@ class Attempt(AttemptResult):
         """Wait for a thread and for the trial, as the step needs them. Return whether its code may run."""
         site = self._site
         if self.step.method.uses_thread:
-            await site.engine.threads[site.program].acquire()
+            await site.engine.threads[site.program].acquire(self.step.name)
             self._threads = site.engine.threads[site.program]
         if site.engine.is_stopping or (self._needs_trial() and not await self._begin_trial()):
             return False
@@ -437,7 +437,9 @@ class Attempt(AttemptResult):
         proceed: Proceed = functools.partial(step.method.start_encoded, self.instance, step.arguments)
         if site.engine.probe is not None:
             proceed = functools.partial(site.engine.probe.around, site.activation, step, proceed)
-        if self._tickets:  # last, because middleware and the emitter may wait, and a rate counts from here
+        if context.transaction is not None:
+            context.transaction.tickets = self._tickets
+        elif self._tickets:  # last, because middleware and the emitter may wait, and a rate counts from here
             proceed = functools.partial(self._start_tickets, proceed)
         if program.outputs:
             emitter = Emitter(site.engine, site.stored, step, context, lambda: self.is_stopped)

@@ -14,11 +14,12 @@ from __future__ import annotations
 import asyncio
 import functools
 import inspect
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any, Final, NamedTuple, Protocol, final
 
 from quorate.app.core._core import Step
 from quorate.app.core.records.runs import JournalEntry
+from quorate.app.limits.client import Ticket
 from quorate.app.model.context import current
 from quorate.app.model.methods import call, without_parameters
 from quorate.app.model.retry import GiveUp, RetryAfter
@@ -87,7 +88,7 @@ def in_transaction(function: Callable[..., Any]) -> Any:
         context: Any = current.get()
 
         def code(connection: Any) -> Any:
-            context.starts = None  # after a conflict the code runs again, and has to make the same ids for its tasks
+            context.starts = None  # after a conflict, the code runs again, and must derive the same ids for its tasks
             return function(self, connection, *arguments, **named)
 
         try:
@@ -110,6 +111,10 @@ class StepTransaction:
         self.seconds: Final[float] = policy.timeout
         self._database: Final[str] = policy.transaction.database.name
         self._marks: Final[Marks] = site.engine.marks[self._database]
+        self.emitter: Any = None
+        """The :class:`Emitter` of the attempt, if its workflow has outputs. Its items are durable before the commit."""
+        self.tickets: Sequence[Ticket] = ()
+        """The permits of the attempt. A rate counts from the start of the code, and not from the wait for the mark."""
         self._site = site
         self._attempt = attempt
 
@@ -130,6 +135,10 @@ class StepTransaction:
         # In a task of its own, because interrupting a write would replace the instance.
         if reason := await asyncio.shield(self._site.engine.tasks.start(self._note_mark())):
             raise Obstacle(reason)
+        if self.emitter is not None:
+            await self.emitter.retract()
+        for ticket in self.tickets:
+            ticket.start()
 
     async def _note_mark(self) -> str:
         site, attempt = self._site, self._attempt
