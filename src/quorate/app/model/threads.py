@@ -1,7 +1,7 @@
 """The threads of one worker: which plain function may start, and in which thread.
 
 A function needs a *place*. Components take turns for places, and none is given while threads that compute in Python
-keep the event loop waiting for the GIL. Only the event loop changes this state.
+keep the event loop waiting for the GIL. Only the event loop changes the places.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ import time
 from collections import Counter, deque
 from collections.abc import Callable
 from contextvars import ContextVar
-from typing import Any, Final, Literal, NamedTuple, final
+from typing import Any, Final, Literal, NamedTuple, TypeAlias, final
 
 __all__ = ["LateThread", "StepThreads", "ThreadPlace", "ThreadPool", "current_place"]
 
@@ -70,6 +70,9 @@ current_place: Final[ContextVar[ThreadPlace | None]] = ContextVar("quorate.place
 """The place of the running function, or the one that an attempt has reserved for its step."""
 
 
+_Work: TypeAlias = tuple[ThreadPlace, Callable[[], None], Callable[[], object]]
+
+
 @final
 class ThreadPool:
     """Runs at most ``count`` plain functions at a time. ``name`` begins the names of its threads."""
@@ -93,15 +96,20 @@ class ThreadPool:
         """The moving average of the loop's wait for the GIL."""
         self._measure_at = 0.0
         self._timer: asyncio.TimerHandle | None = None
-        self._idle: dict[queue.SimpleQueue[Any], None] = {}
-        """The inboxes of the idle threads. A thread may remove its own, and the side that removes an inbox owns it."""
+        self._lock = threading.Lock()
+        """Guards the next four, which the threads share with the event loop."""
+        self._work: deque[_Work] = deque()
+        self._idle: dict[queue.SimpleQueue[None], None] = {}
+        """The bells of the idle threads."""
+        self._is_thread_coming = False
         self._is_closed = False
 
     def close(self) -> None:
         """End the idle threads now, and the others when their functions return."""
-        self._is_closed = True
-        while self._wake_idle(None):
-            pass
+        with self._lock:
+            self._is_closed = True
+            while self._idle:
+                self._idle.popitem()[0].put(None)
 
     @property
     def is_busy(self) -> bool:
@@ -205,38 +213,64 @@ class ThreadPool:
     def start(self, place: ThreadPlace, function: Callable[[], None], on_end: Callable[[], object]) -> None:
         """Call a function that does not raise in a thread, and then ``on_end`` in the event loop."""
         place.is_used = True
-        if not self._wake_idle((place, function, on_end)):
-            inbox: queue.SimpleQueue[Any] = queue.SimpleQueue()
-            inbox.put((place, function, on_end))
-            threading.Thread(target=self._work, args=[inbox], name=next(self._names)).start()
+        with self._lock:
+            self._work.append((place, function, on_end))
+            try:
+                self._call_thread()
+            except RuntimeError:  # the system has no more threads
+                self._work.pop()
+                raise
 
-    def _wake_idle(self, work: object) -> bool:
-        try:
-            inbox, _ = self._idle.popitem()  # the one that has worked last, so that the others can end
-        except KeyError:
-            return False
-        inbox.put(work)
-        return True
+    def _call_thread(self) -> None:
+        """Get one thread at a time for the waiting work. It calls the next, unless a quick function frees one first."""
+        if self._work and not self._is_thread_coming:
+            if self._idle:
+                self._idle.popitem()[0].put(None)  # the one that has worked last, so that the others can end
+            else:
+                threading.Thread(target=self._serve, name=next(self._names)).start()
+            self._is_thread_coming = True
 
-    def _work(self, inbox: queue.SimpleQueue[Any]) -> None:
-        while work := self._next_work(inbox):
+    def _serve(self) -> None:
+        bell: queue.SimpleQueue[None] = queue.SimpleQueue()
+        work = self._take_work(bell, was_called=True)
+        while work is not None or self._wait_for_call(bell):
+            if work is None:
+                work = self._take_work(bell, was_called=True)
+                continue
             place, function, on_end = work
             place.has_begun, used = True, time.thread_time()
             function()
             if place.name:
                 is_light = time.thread_time() - used < sys.getswitchinterval()
                 self._weights[place.component, place.name] = LIGHT_WEIGHT if is_light else 1.0
-            self._idle[inbox] = None  # before the loop hears of the end, or it would start another thread
+            work = self._take_work(bell)  # before the loop hears of the end, or it would start another thread
             with contextlib.suppress(RuntimeError):  # the loop is closed
                 self._loop.call_soon_threadsafe(on_end)
-            del work, function  # an idle thread keeps no arguments alive
+            del function, on_end  # an idle thread keeps no arguments alive
 
-    def _next_work(self, inbox: queue.SimpleQueue[Any]) -> Any:
+    def _take_work(self, bell: queue.SimpleQueue[None], *, was_called: bool = False) -> _Work | None:
+        """Return the oldest work, or else count the thread as idle."""
+        with self._lock:
+            if was_called:
+                self._is_thread_coming = False
+            if not self._work:
+                self._idle[bell] = None
+                return None
+            work = self._work.popleft()
+            with contextlib.suppress(RuntimeError):  # the other work then waits for the threads that exist
+                self._call_thread()
+            return work
+
+    def _wait_for_call(self, bell: queue.SimpleQueue[None]) -> bool:
+        """Return whether an idle thread has been called in time."""
         try:
-            return inbox.get(timeout=0 if self._is_closed else IDLE_SECONDS)
+            bell.get(timeout=0 if self._is_closed else IDLE_SECONDS)
         except queue.Empty:
-            has_left = self._idle.pop(inbox, False) is None
-            return None if has_left else inbox.get()
+            with self._lock:
+                if self._idle.pop(bell, False) is None:
+                    return False
+            bell.get()
+        return True
 
 
 @final
