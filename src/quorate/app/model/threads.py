@@ -17,7 +17,7 @@ import time
 from collections import Counter, deque
 from collections.abc import Callable
 from contextvars import ContextVar
-from typing import Any, Final, Literal, NamedTuple, TypeAlias, final
+from typing import Final, Literal, NamedTuple, TypeAlias, final
 
 __all__ = ["LateThread", "StepThreads", "ThreadPlace", "ThreadPool", "current_place"]
 
