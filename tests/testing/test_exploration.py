@@ -156,6 +156,24 @@ async def test_cancel_does_not_wait_for_a_shielded_step_and_ends_the_trial_witho
 
 
 @in_event_loop
+async def test_slow_move_does_not_use_up_the_timeout_of_its_step():
+    slow = q.App("slow")
+
+    @slow.lifespan
+    async def connect():
+        await asyncio.sleep(0.05)
+        yield {}
+
+    @slow.task(slots=1, timeout=0.02, retry=q.Retry(attempts=1))
+    async def act() -> None: ...
+
+    async def scenario(rig):
+        await act.execute()
+
+    assert await explore(slow, scenario, faults=["move"]) == Exploration(points=1, trials=1)
+
+
+@in_event_loop
 async def test_transactional_step_commits_once_under_each_fault(tmp_path):
     shop = q.App("shop")
     database, numbers = shop.database("ledger"), itertools.count()

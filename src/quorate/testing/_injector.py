@@ -246,7 +246,12 @@ class Injector:
         if fault.kind == "error":
             self.story.add_fault(fault, point.subject, point.line)
             raise RetryAfter(0) if step is not None else Refused(Unreachable("explore() has injected this error"))
-        await asyncio.shield(self._start(self._inject(fault, point, activation)))
+        injection = self._start(self._inject(fault, point, activation))
+        # The step has its outcome, so the time that a worker takes to start must not fail it by its timeout.
+        while step is not None and fault.kind in ("move", "deploy") and not injection.done():
+            with contextlib.suppress(asyncio.CancelledError):
+                await asyncio.shield(injection)
+        await asyncio.shield(injection)
         if fault.kind == "cancel":
             assert step is not None, "only a run is canceled"
             run = self._drivers[activation].run
