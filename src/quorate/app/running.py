@@ -131,6 +131,8 @@ class Running:
         self.lifespans = app.lifespans
         self.used: dict[Any, None] | None = None
         """A test may replace these three attributes before ``async with``. See :class:`Environment` for ``used``."""
+        self.on_engine: Callable[[Engine], None] | None = None
+        """Lets a test set up the engine of workflows before the worker gets its first run."""
         self.reconnect: Callable[[], Running] | None = None
         """Returns the replacement of this object in the child of a fork."""
         self._is_entered = False
@@ -290,6 +292,8 @@ class Running:
                 self.engine.threads.update(dict.fromkeys(in_children, processes))
             self.engine.app_version = options.worker.version
             self.resources.add({Engine: self.engine})
+            if self.on_engine is not None:
+                self.on_engine(self.engine)
         for definition in definitions.values():
             definition.check_types()
             self._attributes[definition] = self.resources.for_component(definition.cls)
