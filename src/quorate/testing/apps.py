@@ -27,6 +27,7 @@ from quorate.app.model.resources import Provided
 from quorate.app.runtime.activation import Activation
 from quorate.app.runtime.host import Host
 from quorate.app.state.store import StateStore
+from quorate.app.workflows.attempts.engine import Engine
 from quorate.app.workflows.operations.control import export_journal
 from quorate.app.workflows.operations.driver import Probe
 from quorate.client.urls import is_postgres
@@ -302,19 +303,20 @@ class AppRig:
     async def _start_worker(self) -> Running:
         name = "test" if (number := next(self._numbers)) == 1 else f"test-{number}"
         worker = self._run(self._app, name)
-        worker.clock, worker.used = self.clock, self._used
+        worker.clock, worker.used, worker.on_engine = self.clock, self._used, self._set_up_engine
         self.workers.append(worker)  # before it starts, because its first keys may be active by then
         try:
             await worker.__aenter__()
         except BaseException:
             self.workers.remove(worker)
             raise
-        if worker.engine is not None:
-            worker.engine.replays_always, worker.engine.probe = self._replays, self._probe
         if self._outside is not None:  # only code outside of components and jobs uses this attribute
             worker.runtime = dataclasses.replace(worker.runtime, reference=self._outside.caller.reference)
         self.running = worker
         return worker
+
+    def _set_up_engine(self, engine: Engine) -> None:
+        engine.replays_always, engine.probe = self._replays, self._probe
 
     async def _replace_workers(self, workers: list[Running]) -> None:
         """Start a successor for each of these workers, and let them hand their slots over, as a deployment does."""
