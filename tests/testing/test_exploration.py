@@ -76,6 +76,16 @@ class Mailer(q.Component[str]):
         return await self.state.get(int, default=0)
 
 
+@app.workflow(slots=1)
+class Approved(q.Workflow[None, None]):
+    approved = q.Signal()
+
+    async def run(self, _: None) -> None:
+        self.on_failure(Mailer.at("shop").order)
+        await self.approved.wait()
+        await self.sleep(60)
+
+
 def fakes():
     return {"log": []}
 
@@ -156,6 +166,19 @@ async def test_cancel_does_not_wait_for_a_shielded_step_and_ends_the_trial_witho
     assert (await explore(app, scenario, provide=lambda: {"log": ["done"]}, faults=["cancel"])).trials == 2
 
 
+async def approve(rig, log):
+    await Approved.at("a").start(None)
+    await rig.settle()
+    await Approved.at("a").signal(Approved.approved, None)
+    await rig.settle()
+    assert len(log) <= 1
+
+
+@in_event_loop
+async def test_trial_that_a_cancel_ends_before_its_assertions_is_counted():
+    assert await explore(app, approve, provide=fakes, faults=["cancel"]) == Exploration(4, 2, cut_short=1)
+
+
 @in_event_loop
 async def test_slow_move_does_not_use_up_the_timeout_of_its_step():
     slow = q.App("slow")
@@ -227,7 +250,7 @@ async def test_transactional_step_commits_once_under_each_fault(tmp_path):
 @in_event_loop
 async def test_state_may_be_in_postgresql():
     with installed(PostgresServer, {"fsync": "off"}) as server:
-        assert await explore(app, one_step, provide=fakes, store=server.url) == Exploration(points=1, trials=8)
+        assert await explore(app, one_step, provide=fakes, store=server.url) == Exploration(1, 8, cut_short=2)
 
 
 # Deployments

@@ -40,12 +40,15 @@ Plan: TypeAlias = tuple[Fault, ...]
 class Exploration:
     """The numbers of ``points`` and ``trials``, and of the trials that were ``skipped``.
 
-    A trial is skipped if ``max_trials`` leaves it out, or if its scenario has not reached its point.
+    A trial is skipped if ``max_trials`` leaves it out, or if its scenario has not reached its point. ``cut_short``
+    counts the trials in which an injected cancel has raised Canceled or RunEnded out of the scenario, so that its later
+    assertions have not run.
     """
 
     points: int
     trials: int
     skipped: int = 0
+    cut_short: int = 0
 
 
 @dataclass
@@ -54,6 +57,7 @@ class _Trial:
     injector: Injector
     value: object = None
     error: BaseException | None = None
+    is_cut_short: bool = False
 
     @property
     def points(self) -> list[Point]:
@@ -146,6 +150,8 @@ class _Explorer:
         self._options = options
         self._plain: list[_Trial] = []
         """The trial without faults of the app, and then that of its earlier version."""
+        self._further: set[str] = set()
+        """The names of the points that only a fault leads to."""
         self._started = time.monotonic()
 
     async def run(self, kinds: set[str], only: str | None, max_trials: int | None, seed: int) -> Exploration:
@@ -153,11 +159,12 @@ class _Explorer:
         self._plain = [await self._run_plain(app) for app in (self._app, self._before) if app is not None]
         if self.failed:
             return Exploration(0, 0)
-        names = {point.name for point in self._plain[0].points}
         plans = _plans(self._plain[0].points, kinds) if only is None else [self._parse(only)]
         if self._before is not None and only is None:
             plans += _plans(self._plain[1].points, {"deploy"})
-        points, trials, missed, sample = len({plan[-1].point for plan in plans}), 0, 0, random.Random(seed)
+        points, sample = len({plan[-1].point for plan in plans}), random.Random(seed)
+        trials = missed = cut_short = 0
+        postponed: list[tuple[Plan, list[Point]]] = []
         while plans and trials != max_trials:
             plan = plans.pop(0 if max_trials is None else sample.randrange(len(plans)))
             self.show_progress(f"trial {trials + 1} of {trials + len(plans) + 1}, {len(self.failed)} failed")
@@ -166,16 +173,26 @@ class _Explorer:
                 if only is not None:
                     raise InvalidArgument(f"invalid only={only!r}: no such fault; the points are {_names(trial)}")
                 missed += 1
-                continue
-            trials += 1
-            if trial.error is not None:
-                self.failed.append(trial)
-            elif only is None and not _is_deployment(plan):
-                new = [point for point in trial.points if point.is_compensation and point.name not in names]
-                names.update(point.name for point in new)
-                plans += [plan + behind for behind in _plans(new, kinds)]
-                points += len(new)
-        return Exploration(points, trials, len(plans) + missed)
+            else:
+                trials += 1
+                cut_short += trial.is_cut_short
+                if trial.error is not None:
+                    self.failed.append(trial)
+                elif only is None and not _is_deployment(plan):
+                    if trial.is_cut_short:  # a later trial may reach both its compensations and the assertions
+                        postponed.append((plan, trial.points))
+                    else:
+                        plans += self._plans_behind(plan, trial.points, kinds)
+            while postponed and not plans:
+                plans += self._plans_behind(*postponed.pop(0), kinds)
+        return Exploration(points + len(self._further), trials, len(plans) + missed, cut_short)
+
+    def _plans_behind(self, plan: Plan, points: list[Point], kinds: set[str]) -> list[Plan]:
+        """Return the trials for the compensations that a passing trial is the first to reach."""
+        known = self._further | {point.name for point in self._plain[0].points}
+        new = [point for point in points if point.is_compensation and point.name not in known]
+        self._further.update(point.name for point in new)
+        return [plan + behind for behind in _plans(new, kinds)]
 
     def _parse(self, only: str) -> Plan:
         parts = [part.split(maxsplit=2) for part in str(only).split(", ")]
@@ -238,6 +255,7 @@ class _Explorer:
                 except (Canceled, RunEnded) as error:
                     if not any(repr(id) in str(error) for id in injector.canceled):
                         raise
+                    trial.is_cut_short = True
                 await rig.settle(self._timeout)
             except (KeyboardInterrupt, SystemExit):
                 raise
