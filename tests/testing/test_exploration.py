@@ -166,6 +166,17 @@ async def test_cancel_does_not_wait_for_a_shielded_step_and_ends_the_trial_witho
     assert (await explore(app, scenario, provide=lambda: {"log": ["done"]}, faults=["cancel"])).trials == 2
 
 
+@in_event_loop
+async def test_message_that_only_a_compensation_sends_is_a_point():
+    async def scenario(rig, log):
+        await Approved.at("a").start(None)
+        await rig.settle()
+        assert len(log) <= 1
+
+    findings = await findings_of(scenario, faults=["cancel", "error"])
+    assert list(findings) == ["cancel before Approved.approved, error after Mailer.mail"]
+
+
 async def approve(rig, log):
     await Approved.at("a").start(None)
     await rig.settle()
@@ -177,6 +188,12 @@ async def approve(rig, log):
 @in_event_loop
 async def test_trial_that_a_cancel_ends_before_its_assertions_is_counted():
     assert await explore(app, approve, provide=fakes, faults=["cancel"]) == Exploration(4, 2, cut_short=1)
+
+
+@in_event_loop
+async def test_compensation_is_explored_behind_a_cancel_that_reaches_the_assertions():
+    findings = await findings_of(approve, faults=["cancel", "error"])
+    assert list(findings) == ["cancel before Approved.sleep, error after Mailer.mail"]
 
 
 @in_event_loop

@@ -188,11 +188,16 @@ class _Explorer:
         return Exploration(points + len(self._further), trials, len(plans) + missed, cut_short)
 
     def _plans_behind(self, plan: Plan, points: list[Point], kinds: set[str]) -> list[Plan]:
-        """Return the trials for the compensations that a passing trial is the first to reach."""
+        """Return the trials for the points that a passing trial is the first to reach.
+
+        Those are compensations, and all that follows a cancel, such as a clean-up or a compensation's message. They get
+        no further cancel, so the search ends.
+        """
         known = self._further | {point.name for point in self._plain[0].points}
-        new = [point for point in points if point.is_compensation and point.name not in known]
+        is_cancel = plan[-1].kind == "cancel"
+        new = [point for point in points if (is_cancel or point.is_compensation) and point.name not in known]
         self._further.update(point.name for point in new)
-        return [plan + behind for behind in _plans(new, kinds)]
+        return [plan + behind for behind in _plans(new, kinds - {"cancel"})]
 
     def _parse(self, only: str) -> Plan:
         parts = [part.split(maxsplit=2) for part in str(only).split(", ")]
