@@ -234,6 +234,24 @@ async def test_step_is_a_point_if_it_runs_while_its_worker_is_still_starting(mon
 
 
 @in_event_loop
+async def test_start_of_a_child_has_the_name_that_the_code_uses():
+    family = q.App("family")
+
+    @family.task(slots=1)
+    async def child() -> None: ...
+
+    @family.workflow(slots=1)
+    class Parent(q.Workflow[None, None]):
+        async def run(self, _: None) -> None:
+            await child.execute()
+
+    async def scenario(rig):
+        await Parent.at("a").execute(None)
+
+    assert (await explore(family, scenario, only="error after Parent.child.start")).trials == 1
+
+
+@in_event_loop
 async def test_transactional_step_commits_once_under_each_fault(tmp_path):
     shop = q.App("shop")
     database, numbers = shop.database("ledger"), itertools.count()
@@ -320,6 +338,18 @@ async def test_compensation_that_keeps_failing_is_a_finding():
     [error] = (await findings_of(scenario, only="error after Undone.undo")).values()
     assert "the compensation undo() of Undone 'a'" in error
     assert "keeps raising ValueError" in error
+
+
+@in_event_loop
+async def test_long_story_shows_each_of_its_faults():
+    async def scenario(rig, log):
+        for id in "abcdefg":
+            await Steps.at(id).execute(1)
+        return len(log)
+
+    with pytest.raises(ExplorationFailed) as caught:
+        await explore(app, scenario, provide=fakes, only="error before Steps.act, error after Steps.act#7")
+    assert str(caught.value).count("FAULT") == 2
 
 
 @in_event_loop

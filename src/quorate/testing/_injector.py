@@ -116,7 +116,8 @@ class Injector:
 
     def _note_step(self, run: RunState, step: Step) -> Point:
         if step.kind in ("call", "read"):
-            name, subject = step.method.path, f"the call {step.name}()"
+            method = step.name.rpartition(".")[2]  # the start of a child calls an internal method
+            name, subject = f"{step.method.component}.{method}", f"the call {step.name}()"
         elif step.kind == "step":
             name, subject = step.name, f"the step {step.name}()"
         else:

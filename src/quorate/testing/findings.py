@@ -11,7 +11,7 @@ __all__ = ["ExplorationFailed", "Fault", "Finding", "Story", "describe_error"]
 
 EVENTS_BEFORE: Final = 4
 EVENTS_AFTER: Final = 12
-"""How many events a story shows before its first fault, and from there on."""
+"""How many events a story shows before its first fault, and from its last one on."""
 
 _EVENTS: Final = {
     "crash before": "the worker dies before {} has had its effect",
@@ -36,8 +36,8 @@ _REPLAY: Final = (
 _ADVICE: Final = {
     "crash after": _REPEAT,
     "error after": _REPEAT,
-    "cancel before": "A compensation also runs if its action never happened. If run() catches q.Canceled, which "
-    "`except Exception` does too, raise it again.",
+    "cancel before": "Each earlier action needs a compensation, and so does a child. A compensation also runs if its "
+    "action never happened. If run() catches q.Canceled, which `except Exception` does too, raise it again.",
     "cancel after": "Call on_failure() before the action that it undoes, and let it check whether undoing is still "
     "right. If run() catches q.Canceled, which `except Exception` does too, raise it again.",
     "overlap at": "Two attempts can both pass a check before either acts. Let the other service decide in one request, "
@@ -70,7 +70,8 @@ class Story:
     def __init__(self) -> None:
         self.events: Final[list[tuple[str, int]]] = []
         self.is_closed = False
-        self._first_fault: int | None = None
+        self._faults: list[int] = []
+        """The positions of the faults among the events."""
 
     def add(self, text: str, line: str = "") -> None:
         """Add an event, with the line of code at which it has happened."""
@@ -82,8 +83,7 @@ class Story:
 
     def add_fault(self, fault: Fault, subject: str, line: str) -> None:
         """Add an injected fault."""
-        if self._first_fault is None:
-            self._first_fault = len(self.events)
+        self._faults.append(len(self.events))
         self.add("FAULT: " + _EVENTS[f"{fault.kind} {fault.moment}"].format(subject), line)
 
     def __str__(self) -> str:
@@ -91,11 +91,11 @@ class Story:
             f"{number:>3}. {text}" + f", {count} times" * (count > 1)
             for number, (text, count) in enumerate(self.events, 1)
         ]
-        fault = self._first_fault or 0
-        if len(lines) > fault + EVENTS_AFTER:
-            lines[fault + EVENTS_AFTER - 3 : -2] = ["     ..."]
-        if fault > EVENTS_BEFORE:
-            lines[: fault - EVENTS_BEFORE + 1] = ["     ..."]
+        first, last = min(self._faults, default=0), max(self._faults, default=0)
+        if len(lines) > last + EVENTS_AFTER:
+            lines[last + EVENTS_AFTER - 3 : -2] = ["     ..."]
+        if first > EVENTS_BEFORE:
+            lines[: first - EVENTS_BEFORE + 1] = ["     ..."]
         return "\n".join(lines)
 
 
