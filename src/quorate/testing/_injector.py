@@ -195,7 +195,7 @@ class Injector:
         """Return the instance that runs an invocation, or None if it belongs to another test of the same app."""
         for worker in self._rig.workers:
             owned = worker.host and worker.host.owned.get((component, invocation.call.slot))
-            activation = owned.activations.get(invocation.call.key) if owned else None
+            activation: Activation | None = owned.activations.get(invocation.call.key) if owned else None
             if activation is not None and invocation in activation.running():
                 return activation
         return None
@@ -281,8 +281,8 @@ class Injector:
 
     def _keep_attempt(self, point: Point, proceed: Proceed) -> Callable[[], asyncio.Task[None]]:
         """Return a function that runs the code of the current attempt, after that attempt has been given up."""
-        variables, context = contextvars.copy_context(), current.get()
-        transaction = context.transaction
+        context: Any = current.get()
+        variables, transaction = contextvars.copy_context(), context.transaction
 
         async def run() -> None:
             context.transaction = transaction
