@@ -16,6 +16,7 @@ import quorate.app as q
 from app.support.event_loop import in_event_loop
 from postgres.conftest import installed
 from quorate import InvalidArgument
+from quorate.app.cleanup.expiry import ExpiryScan
 from quorate.testing import Exploration, ExplorationFailed, PostgresServer, explore
 
 app = q.App("explored")
@@ -73,6 +74,16 @@ class Mailer(q.Component[str]):
     @q.read
     async def count(self) -> int:
         return await self.state.get(int, default=0)
+
+
+@app.workflow(slots=1)
+class Approved(q.Workflow[None, None]):
+    approved = q.Signal()
+
+    async def run(self, _: None) -> None:
+        self.on_failure(Mailer.at("shop").order)
+        await self.approved.wait()
+        await self.sleep(60)
 
 
 def fakes():
@@ -156,6 +167,91 @@ async def test_cancel_does_not_wait_for_a_shielded_step_and_ends_the_trial_witho
 
 
 @in_event_loop
+async def test_message_that_only_a_compensation_sends_is_a_point():
+    async def scenario(rig, log):
+        await Approved.at("a").start(None)
+        await rig.settle()
+        assert len(log) <= 1
+
+    findings = await findings_of(scenario, faults=["cancel", "error"])
+    assert list(findings) == ["cancel before Approved.approved, error after Mailer.mail"]
+
+
+async def approve(rig, log):
+    await Approved.at("a").start(None)
+    await rig.settle()
+    await Approved.at("a").signal(Approved.approved, None)
+    await rig.settle()
+    assert len(log) <= 1
+
+
+@in_event_loop
+async def test_trial_that_a_cancel_ends_before_its_assertions_is_counted():
+    assert await explore(app, approve, provide=fakes, faults=["cancel"]) == Exploration(4, 2, cut_short=1)
+
+
+@in_event_loop
+async def test_compensation_is_explored_behind_a_cancel_that_reaches_the_assertions():
+    findings = await findings_of(approve, faults=["cancel", "error"])
+    assert list(findings) == ["cancel before Approved.sleep, error after Mailer.mail"]
+
+
+@in_event_loop
+async def test_slow_move_does_not_use_up_the_timeout_of_its_step():
+    slow = q.App("slow")
+
+    @slow.lifespan
+    async def connect():
+        await asyncio.sleep(0.05)
+        yield {}
+
+    @slow.task(slots=1, timeout=0.02, retry=q.Retry(attempts=1))
+    async def act() -> None: ...
+
+    async def scenario(rig):
+        await act.execute()
+
+    assert await explore(slow, scenario, faults=["move"]) == Exploration(points=1, trials=1)
+
+
+@in_event_loop
+async def test_step_is_a_point_if_it_runs_while_its_worker_is_still_starting(monkeypatch):
+    async def scenario(rig, log):
+        async def start_late(scan):
+            while not log:
+                await asyncio.sleep(0.001)
+            await start(scan)
+
+        await Steps.at("a").start(1, after=60)
+        await rig.kill(rig.workers[0])
+        await rig.clock.advance(60)
+        with monkeypatch.context() as patch:
+            patch.setattr(ExpiryScan, "start", start_late)
+            await rig.start_worker()
+
+    start = ExpiryScan.start
+    assert (await explore(app, scenario, provide=fakes, workers=1, faults=["error"])).points == 1
+
+
+@in_event_loop
+async def test_start_of_a_child_has_the_name_that_the_code_uses():
+    family = q.App("family")
+
+    @family.task(slots=1)
+    async def child() -> None: ...
+
+    @family.workflow(slots=1)
+    class Parent(q.Workflow[None, None]):
+        async def run(self, _: None) -> None:
+            await child.execute()
+
+    async def scenario(rig):
+        await Parent.at("a").execute(None)
+
+    assert (await explore(family, scenario, only="error after Parent.child.start")).trials == 1
+
+
+@in_event_loop
 async def test_transactional_step_commits_once_under_each_fault(tmp_path):
     shop = q.App("shop")
     database, numbers = shop.database("ledger"), itertools.count()
@@ -189,7 +285,7 @@ async def test_transactional_step_commits_once_under_each_fault(tmp_path):
 @in_event_loop
 async def test_state_may_be_in_postgresql():
     with installed(PostgresServer, {"fsync": "off"}) as server:
-        assert await explore(app, one_step, provide=fakes, store=server.url) == Exploration(points=1, trials=8)
+        assert await explore(app, one_step, provide=fakes, store=server.url) == Exploration(1, 8, cut_short=2)
 
 
 # Deployments
@@ -242,6 +338,18 @@ async def test_compensation_that_keeps_failing_is_a_finding():
     [error] = (await findings_of(scenario, only="error after Undone.undo")).values()
     assert "the compensation undo() of Undone 'a'" in error
     assert "keeps raising ValueError" in error
+
+
+@in_event_loop
+async def test_long_story_shows_each_of_its_faults():
+    async def scenario(rig, log):
+        for id in "abcdefg":
+            await Steps.at(id).execute(1)
+        return len(log)
+
+    with pytest.raises(ExplorationFailed) as caught:
+        await explore(app, scenario, provide=fakes, only="error before Steps.act, error after Steps.act#7")
+    assert str(caught.value).count("FAULT") == 2
 
 
 @in_event_loop

@@ -116,7 +116,8 @@ class Injector:
 
     def _note_step(self, run: RunState, step: Step) -> Point:
         if step.kind in ("call", "read"):
-            name, subject = step.method.path, f"the call {step.name}()"
+            method = step.name.rpartition(".")[2]  # the start of a child calls an internal method
+            name, subject = f"{step.method.component}.{method}", f"the call {step.name}()"
         elif step.kind == "step":
             name, subject = step.name, f"the step {step.name}()"
         else:
@@ -194,7 +195,7 @@ class Injector:
         """Return the instance that runs an invocation, or None if it belongs to another test of the same app."""
         for worker in self._rig.workers:
             owned = worker.host and worker.host.owned.get((component, invocation.call.slot))
-            activation = owned.activations.get(invocation.call.key) if owned else None
+            activation: Activation | None = owned.activations.get(invocation.call.key) if owned else None
             if activation is not None and invocation in activation.running():
                 return activation
         return None
@@ -246,7 +247,12 @@ class Injector:
         if fault.kind == "error":
             self.story.add_fault(fault, point.subject, point.line)
             raise RetryAfter(0) if step is not None else Refused(Unreachable("explore() has injected this error"))
-        await asyncio.shield(self._start(self._inject(fault, point, activation)))
+        injection = self._start(self._inject(fault, point, activation))
+        # The step has its outcome, so the time that a worker takes to start must not fail it by its timeout.
+        while step is not None and fault.kind in ("move", "deploy") and not injection.done():
+            with contextlib.suppress(asyncio.CancelledError):
+                await asyncio.shield(injection)
+        await asyncio.shield(injection)
         if fault.kind == "cancel":
             assert step is not None, "only a run is canceled"
             run = self._drivers[activation].run
@@ -275,8 +281,8 @@ class Injector:
 
     def _keep_attempt(self, point: Point, proceed: Proceed) -> Callable[[], asyncio.Task[None]]:
         """Return a function that runs the code of the current attempt, after that attempt has been given up."""
-        variables, context = contextvars.copy_context(), current.get()
-        transaction = context.transaction
+        context: Any = current.get()
+        variables, transaction = contextvars.copy_context(), context.transaction
 
         async def run() -> None:
             context.transaction = transaction
