@@ -88,6 +88,9 @@ Target = str | aio.Client | aio.Node | threaded.Node | None
 TTL_SECONDS: Final = 5.0
 """A silent worker loses its slots after this long, unless the backend's minimum session lifetime is longer."""
 
+_thread_pools: Final[set[ThreadPool]] = set()
+"""Those of all workers of this process. They share the GIL, so the threads of one delay the others too."""
+
 
 class Blueprint(Protocol):
     """The attributes of :class:`App` that a running app uses."""
@@ -353,8 +356,10 @@ class Running:
             on_lost=on_lost,
             finish=None if self.engine is None else self.engine.finish,
         )
-        threads, prolong = self.runtime.threads, self.membership.prolong
-        watchdog.on_starved = lambda: prolong() if threads.is_busy else None
+        _thread_pools.add(self.runtime.threads)
+        stack.callback(_thread_pools.discard, self.runtime.threads)
+        prolong = self.membership.prolong
+        watchdog.on_starved = lambda: prolong() if any(pool.is_busy for pool in list(_thread_pools)) else None
         binding.on_went_back(functools.partial(indexes.went_back, self.membership.rejoin))
         await self.membership.start()
         here = peers.here = Peer(self.name, address, self.deadlines)

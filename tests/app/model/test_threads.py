@@ -13,6 +13,7 @@ from typing import Any
 
 import pytest
 
+import quorate.aio
 import quorate.app as q
 from app.support.event_loop import LONGEST_WAIT
 from app.support.scenario import play
@@ -159,8 +160,9 @@ def test_worker_starts_few_threads_while_they_compute_and_repeats_none(kind: str
 
 @needs_gil
 @pytest.mark.slow
-def test_worker_keeps_its_slots_if_many_threads_begin_to_compute_after_their_start() -> None:
-    app, began, together = q.App("late"), [], threading.Barrier(64)
+def test_workers_of_a_process_keep_their_slots_if_many_threads_begin_to_compute_after_their_start() -> None:
+    app, idle, began, together = q.App("late"), q.App("idle"), [], threading.Barrier(64)
+    declare_echo(idle)
 
     @app.task(slots=2)
     def compute() -> None:
@@ -171,9 +173,10 @@ def test_worker_keeps_its_slots_if_many_threads_begin_to_compute_after_their_sta
             sum(range(100))
 
     async def scenario() -> None:
-        session = app.running.membership._session
-        await asyncio.gather(*(compute.execute() for _ in range(64)))
-        assert app.running.membership._session is session
+        async with quorate.aio.local() as client, idle.run(client):
+            sessions = [one.running.membership._session for one in (app, idle)]
+            await asyncio.gather(*(compute.execute() for _ in range(64)))
+            assert [one.running.membership._session for one in (app, idle)] == sessions
 
     play(app, scenario, remote=False, threads=64)
     assert len(began) == 64
