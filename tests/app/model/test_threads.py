@@ -9,9 +9,11 @@ import threading
 import time
 import weakref
 from collections.abc import Awaitable, Callable
+from pathlib import Path
 from typing import Any
 
 import pytest
+import sqlalchemy
 
 import quorate.aio
 import quorate.app as q
@@ -265,6 +267,30 @@ def test_thread_that_waits_for_quorate_does_not_count() -> None:
         return depth and 1 + q.wait(descend.execute(depth - 1))
 
     assert play(app, lambda: descend.execute(3), threads=1) == 3
+
+
+def test_step_that_waits_for_its_transaction_does_not_count(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(threads, "LAPSE_SECONDS", 10 * LONGEST_WAIT)
+    app, may_end = q.App("writing"), threading.Event()
+    shop, echo = app.database("shop"), declare_echo(app)
+    engine = sqlalchemy.create_engine(f"sqlite:///{tmp_path}/shop.sqlite3")
+    shop.create_tables_sync(engine)
+
+    @app.task(slots=1, transaction=shop)
+    def book(connection: Any) -> None:
+        may_end.wait(LONGEST_WAIT)
+
+    async def scenario() -> None:
+        runs = [await book.start() for _ in range(4)]
+        try:
+            await until(lambda: sum(attempts.total for attempts in app.running.engine.step_failures.values()) > 1)
+            await echo.at(0).plain()
+        finally:
+            may_end.set()
+        await asyncio.gather(*(run.result() for run in runs))
+
+    play(app, scenario, remote=False, threads=2, provide={"shop": engine})
+    engine.dispose()
 
 
 @pytest.mark.parametrize("kind", ["step", "method"])

@@ -11,14 +11,16 @@ import contextlib
 import json
 import logging
 import math
-from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator, Sequence
 from typing import Any, Final, NamedTuple, TypeVar, final
 
 from quorate.app.core.entropy import random_fraction
 from quorate.app.database.drivers import NO_SAVEPOINT, Dialect, Script, SqlPool, sqlstate
 from quorate.app.database.tables import explaining_missing_tables
+from quorate.app.model.context import current
 from quorate.app.model.functions import call_function, resolve
 from quorate.app.model.retry import backoff
+from quorate.app.model.threads import current_place
 from quorate.app.stats.problems import first_line
 from quorate.app.workflows.attempts.transaction import Obstacle, StepMark, StepMistake, StepTransaction
 from quorate.errors import ConfigError, QuorateError
@@ -104,9 +106,10 @@ class DatabaseMarks:
         conflicts, warn_at = 0, math.inf
         while True:
             try:
-                async with self._share:
-                    if self._pool.is_async:
+                if self._pool.is_async:
+                    async with self._share:
                         return await self._run_async(transaction, code)
+                async with self._share_for_thread():
                     loop = asyncio.get_running_loop()
                     return bytes(await call_function(self._run_sync, transaction, code, loop))
             except Exception as error:
@@ -124,6 +127,17 @@ class DatabaseMarks:
                     )  # fmt: skip
             conflicts += 1
             await asyncio.sleep(backoff(conflicts, 0.005, 0.5) * (0.5 + random_fraction()))
+
+    @contextlib.asynccontextmanager
+    async def _share_for_thread(self) -> AsyncIterator[None]:
+        """Hold a share of the pool. A step that has to wait lends its thread, which the steps ahead of it may need."""
+        context: Any = current.get()
+        threads, place = context.runtime.threads, current_place.get()
+        lending = asyncio.get_running_loop().call_soon(threads.lend, place)
+        async with self._share:
+            lending.cancel()
+            threads.take_back(place)
+            yield
 
     async def _run_async(self, transaction: StepTransaction, code: Callable[[Any], Any]) -> bytes:
         async with self._pool.transaction(transaction.isolation) as connection:

@@ -261,7 +261,7 @@ class StepThreads:
         self._timers[place] = asyncio.get_running_loop().call_later(LAPSE_SECONDS, self._lapse, place)
 
     def _lapse(self, place: ThreadPlace) -> None:
-        if not place.is_used:
+        if not place.is_used and place.state == "held":
             self._threads.release(place)
 
     def release(self) -> None:
