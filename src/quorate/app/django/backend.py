@@ -120,6 +120,7 @@ class TaskApp:
         if not isinstance(self._modules, (list, tuple)) or not all(type(name) is str for name in self._modules):
             raise ConfigError(f'invalid modules={self._modules!r}: expected a list, such as ["shop.mail"]')
         self._declared: dict[str, Any] = {}
+        self.concurrency: Final[int] = options["concurrency"]
         self.app: Final = q.App(options["name"])
         self.database: Final = database(self.app, options["database"])
         self.queues: Final[dict[str, type[q.Workflow[Enqueued, str]]]] = {}
@@ -131,7 +132,7 @@ class TaskApp:
                     raise ConfigError(f"invalid queue {queue!r}: use 1 to 32 letters, digits, '-' and '_'")
                 name = f"queue-{queue}"  # also the label of the workers that take it
                 declare = self.app.workflow(name=name, retention=options["retention"], where=[name])
-                self.queues[queue] = declare(define_queue(runner, options["timeout"], options["concurrency"]))
+                self.queues[queue] = declare(define_queue(runner, options["timeout"], self.concurrency))
         except InvalidArgument as error:
             raise ConfigError(str(error)) from None
         self._connection: Final = SyncRunning(lambda: self.app.connect(url(self.database.name)))

@@ -22,7 +22,9 @@ import quorate.app as q
 from quorate.app.database import tables
 from quorate.app.delivery.outbox import Outbox
 from quorate.app.django import url
+from quorate.app.django.management.commands import quorate_worker
 from quorate.app.django.models import WaitingRow
+from quorate.app.django.project import find_own_app
 from quorate.app.django.queues import Enqueued
 from quorate.errors import ConfigError, LimitExceeded, StepFailed
 from quorate.testing import run_app_sync
@@ -411,6 +413,14 @@ class Settings(SimpleTestCase):
     def test_worker_refuses_an_unknown_queue(self):
         with self.assertRaisesMessage(CommandError, "unknown queue 'mail': TASKS has default"):
             call_command("quorate_worker", "--queue=mail")
+
+    @with_options(concurrency=20, queues=["default", "mail"])
+    def test_worker_has_a_thread_for_each_task_that_it_may_run(self):
+        parser = quorate_worker.Command().create_parser("manage.py", "quorate_worker")
+        for arguments, counts in [([], [40, 16]), (["--queue=mail"], [20, 16]), (["--threads=3"], [3, 3])]:
+            with self.subTest(arguments), override_settings(QUORATE_APP="shop.flows:app"):
+                workers = quorate_worker._create_workers(vars(parser.parse_args(arguments)))
+                self.assertEqual([worker._options.threads for worker, _ in workers], counts)
 
     def test_url_of_the_settings_comes_first(self):
         with mock.patch.dict("os.environ", QUORATE_URL="unix:/environment"):

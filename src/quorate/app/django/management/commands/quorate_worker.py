@@ -21,6 +21,8 @@ from quorate.errors import ConfigError, QuorateError
 
 __all__ = ["Command"]
 
+THREADS: Final = 16
+"""The default for the project's own app, and for a queue without a bound on its concurrency."""
 EXIT_SECONDS: Final = 5.0
 """How long the process waits for its threads after the workers have stopped."""
 
@@ -36,7 +38,7 @@ class Command(BaseCommand):  # type: ignore[misc]
         """Declare the options."""
         add = parser.add_argument
         add("--queue", action="append", default=[], help="Take only this queue. Can be repeated.")
-        add("--threads", type=int, default=16, help="How many plain functions of each app run at a time (16).")
+        add("--threads", type=int, help="How many plain functions of each app run at a time (16 for each queue).")
         add("--processes", type=int, help="Children for the tasks of QUORATE_APP with process=True (one per core).")
         add("--label", action="append", default=[], help="Label that QUORATE_APP can require. Can be repeated.")
         add("--name", default="", help="Name of the worker (host name and number).")
@@ -65,7 +67,8 @@ class Command(BaseCommand):  # type: ignore[misc]
 
 def _create_workers(options: dict[str, Any]) -> list[tuple[Running, str]]:
     """Return each worker, with the alias of the database in or beside which it keeps its state."""
-    shared = {name: options[name] for name in ("threads", "name", "advertise", "listen", "stop_seconds")}
+    shared = {name: options[name] for name in ("name", "advertise", "listen", "stop_seconds")}
+    shared |= {} if options["threads"] is None else {"threads": options["threads"]}
     task_apps, own, workers = [backend._tasks for backend in find_backends()], find_own_app(), []
     queues = {queue for tasks in task_apps for queue in tasks.queues}
     if unknown := set(options["queue"]) - queues:
@@ -74,10 +77,12 @@ def _create_workers(options: dict[str, Any]) -> list[tuple[Running, str]]:
         tasks.import_tasks()
         alias, taken = tasks.database.name, tasks.queues.keys() & (options["queue"] or queues)
         labels = [tasks.queues[queue].__quorate__.name for queue in sorted(taken)]
-        if labels:
-            workers.append((tasks.app.run(url(alias), labels=labels, **shared), alias))
+        if labels:  # with fewer threads, the long tasks of one queue would hold up the others
+            defaults = {"threads": (tasks.concurrency or THREADS) * len(labels)}
+            workers.append((tasks.app.run(url(alias), labels=labels, **(defaults | shared)), alias))
     if own is not None:
-        workers.append((own.run(url(), labels=options["label"], processes=options["processes"], **shared), "default"))
+        defaults = {"threads": THREADS, "processes": options["processes"]}
+        workers.append((own.run(url(), labels=options["label"], **(defaults | shared)), "default"))
     if not workers:
         raise ConfigError('there is nothing to run: name "quorate.app.django.Backend" in TASKS, or set QUORATE_APP')
     return workers
