@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import concurrent.futures
 import contextlib
+import importlib
 import threading
 from collections.abc import AsyncIterator, Coroutine, Iterator
 from typing import Any, Final, TypeVar, final
@@ -64,12 +65,25 @@ class SyncRig:
         self.call(self.aio.clock.advance(duration))
 
 
+def _refuse_django_test_case(app: App) -> None:
+    """Raise ConfigError in a test that never commits to one of the Django databases of an app."""
+    if aliases := [alias for alias, database in app.databases.items() if database.own_pool]:
+        for connection in importlib.import_module("django.db").connections.all(initialized_only=True):
+            if connection.alias in aliases and any(block._from_testcase for block in connection.atomic_blocks):
+                raise ConfigError(
+                    f"a worker cannot see what this test writes to the database {connection.alias}, because it never "
+                    "commits: use TransactionTestCase, or django_db(transaction=True) with pytest"
+                )
+
+
 @contextlib.contextmanager
 def run_app_sync(app: App, **options: Any) -> Iterator[SyncRig]:
     """Run an ``app`` with empty state, in a test that is not ``async``: ``with run_app_sync(app) as rig``.
 
-    ``options`` and errors are those of :func:`run_app`.
+    ``options`` and errors are those of :func:`run_app`. Raises ConfigError in Django's ``TestCase``, which never
+    commits, if the app has a database of Django.
     """
+    _refuse_django_test_case(app)
     started: concurrent.futures.Future[SyncRig] = concurrent.futures.Future()
     leaving: concurrent.futures.Future[None] = concurrent.futures.Future()
     ended: concurrent.futures.Future[None] = concurrent.futures.Future()

@@ -16,7 +16,7 @@ from django.contrib.auth.models import Group
 from django.core import checks
 from django.core.management import CommandError, call_command
 from django.db import connection, connections, transaction
-from django.test import SimpleTestCase, TransactionTestCase, override_settings
+from django.test import SimpleTestCase, TestCase, TransactionTestCase, override_settings
 
 import quorate.app as q
 from quorate.app.database import tables
@@ -334,6 +334,12 @@ class OwnApp(TransactionTestCase):
             processes = list(self.server_processes(rig, task_rig))
             self.assertEqual(len(processes), 4)
             until(lambda: not query("SELECT 1 FROM pg_stat_activity WHERE pid = ANY (%s)", processes))
+
+
+class WithoutCommits(TestCase):
+    def test_worker_is_refused_because_it_would_see_nothing(self):
+        with self.assertRaisesMessage(ConfigError, "use TransactionTestCase"), worker():
+            pass
 
 
 class Tables(TransactionTestCase):
