@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import multiprocessing
 import os
 import signal
 import subprocess
@@ -103,6 +104,12 @@ def test_killed_worker_leaves_no_child(tmp_path: Path) -> None:
             asyncio.run(asyncio.wait_for(scenario(worker), LONGEST_WAIT))
         finally:
             worker.kill()
+
+
+def test_daemon_process_can_have_children(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Hypercorn and `manage.py test --parallel` run their code in such a process."""
+    monkeypatch.setattr(multiprocessing.current_process(), "daemon", True)
+    assert play(app, lambda: double.execute(21), processes=1) == 42
 
 
 def test_command_passes_its_bounds_on(url: str) -> None:

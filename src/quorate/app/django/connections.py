@@ -18,7 +18,7 @@ from quorate.app.database.drivers import Dialect, pool_of
 from quorate.client.urls import VARIABLE
 from quorate.errors import ConfigError
 
-__all__ = ["database", "dialect_of", "node_directory", "url"]
+__all__ = ["database", "dialect_of", "manage_connections", "node_directory", "url"]
 
 _PARAMETERS: Final = {"NAME": "dbname", "USER": "user", "PASSWORD": "password", "HOST": "host", "PORT": "port"}
 _ONLY_FOR_DJANGO: Final = (
@@ -35,12 +35,16 @@ def database(app: App, alias: str = "default") -> Database:
 
     Raises ConfigError if the app has a database of that name.
     """
-    is_first = all(other.own_pool is None for other in app.databases.values())
     declared = app.database(alias)
     declared.own_pool = functools.partial(_usable_alias, alias)
-    if is_first:
-        app.thread_middleware(_as_request)
+    manage_connections(app)
     return declared
+
+
+def manage_connections(app: App) -> None:
+    """Check and close Django's connections around each plain function of an app. Repeating this does nothing."""
+    if _as_request not in app.extensions._thread_middleware:
+        app.thread_middleware(_as_request)
 
 
 def _as_request(call: CallInfo, proceed: Callable[[], Any]) -> Any:

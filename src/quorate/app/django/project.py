@@ -11,7 +11,7 @@ from django.core import checks
 from django.db import connections
 
 from quorate.app import App
-from quorate.app.django.connections import dialect_of, url
+from quorate.app.django.connections import dialect_of, manage_connections, url
 from quorate.client.urls import is_postgres
 from quorate.errors import ConfigError
 
@@ -39,6 +39,7 @@ def find_own_app() -> App | None:
         raise ConfigError(f"invalid QUORATE_APP={target!r} ({error}): {advice}") from error
     if not isinstance(app, App):
         raise ConfigError(f"invalid QUORATE_APP={target!r}: {advice}")
+    manage_connections(app)  # it may use the ORM without declaring a database
     return app
 
 

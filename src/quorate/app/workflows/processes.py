@@ -60,6 +60,13 @@ class _Request(NamedTuple):
     headers: dict[str, str]
 
 
+class _Django(NamedTuple):
+    """What Django's test runner changes in a process. A child that only read the settings would use the real data."""
+
+    database_names: dict[str, Any]
+    is_test: bool
+
+
 class _Outcome(NamedTuple):
     kind: Literal["result", "mistake", "retry_after", "give_up", "error"]
     value: Any
@@ -130,8 +137,9 @@ class Processes:
         """Call a function in a child. A cancellation kills the child. Raises ProcessDied."""
         if self._pool is None:
             levels = {logger.name: logger.level for logger in _loggers()}
-            has_django = "django.apps" in sys.modules and sys.modules["django.apps"].apps.ready
-            setup = (os.getpid(), self._modules, self._children_records, levels, has_django)
+            setup = (os.getpid(), self._modules, self._children_records, levels, _describe_django())
+            # Python forbids a daemon to have children because they would outlive it, but these do not.
+            multiprocessing.current_process().daemon = False
             context = multiprocessing.get_context("spawn")  # a fork would inherit the locks of the native threads
             self._pool = self._pebble.ProcessPool(self._count, initializer=_prepare, initargs=setup, context=context)
         pool = self._pool
@@ -191,6 +199,18 @@ def _describe_exit(code: int) -> str:
     return f"the child process was ended by signal {-code} ({signal.strsignal(-code)}){advice}"
 
 
+def _has_django() -> bool:
+    return "django.apps" in sys.modules and bool(sys.modules["django.apps"].apps.ready)
+
+
+def _describe_django() -> _Django | None:
+    if not (_has_django() and "DJANGO_SETTINGS_MODULE" in os.environ):
+        return None
+    databases = importlib.import_module("django.db").connections.settings
+    test_state = getattr(sys.modules.get("django.test.utils"), "_TestState", None)  # there is no public name for this
+    return _Django({alias: entry["NAME"] for alias, entry in databases.items()}, hasattr(test_state, "saved_data"))
+
+
 def _loggers() -> list[logging.Logger]:
     named = list(logging.root.manager.loggerDict.values())
     return [logging.root, *(logger for logger in named if isinstance(logger, logging.Logger))]
@@ -212,11 +232,11 @@ class _RecordSender(logging.handlers.QueueHandler):
         self.queue.send(data)
 
 
-def _prepare(worker: int, modules: list[str], records: Any, levels: dict[str, int], has_django: bool) -> None:
+def _prepare(worker: int, modules: list[str], records: Any, levels: dict[str, int], django: _Django | None) -> None:
     die_with_parent(worker)
     threading.Thread(target=_exit_with_worker, daemon=True).start()  # for other systems than Linux
-    if has_django and "DJANGO_SETTINGS_MODULE" in os.environ:  # models cannot be imported before this
-        importlib.import_module("django").setup()
+    if django is not None:  # models cannot be imported before this
+        _set_up_django(django)
     for module in modules:
         with contextlib.suppress(Exception):  # the attempt imports it again, and reports the error
             importlib.import_module(module)
@@ -226,6 +246,15 @@ def _prepare(worker: int, modules: list[str], records: Any, levels: dict[str, in
     for logger in _loggers():  # the worker has the same handlers
         logger.handlers, logger.propagate = [], True
     logging.root.addHandler(_RecordSender(records))
+
+
+def _set_up_django(django: _Django) -> None:
+    databases = importlib.import_module("django.db").connections.settings
+    for alias in databases.keys() & django.database_names.keys():
+        databases[alias]["NAME"] = django.database_names[alias]
+    importlib.import_module("django").setup()
+    if django.is_test:
+        importlib.import_module("django.test.utils").setup_test_environment()  # mail stays in memory
 
 
 def _exit_with_worker() -> None:
@@ -271,6 +300,8 @@ def _attempt(request: _Request) -> _Outcome:
         return _Outcome("error", declared, error_name, exceptions.text_of(error), traceback.format_exc())
     finally:
         sys.stdout.flush()  # a child never exits by itself
+        if _has_django():  # the app may lack the middleware, which only a worker adds
+            importlib.import_module("django.db").close_old_connections()
     try:
         task.method.decode_result(value := task.method.encode_result(result))
     except (CallFailed, *ENCODING_ERRORS) as error:

@@ -1,6 +1,7 @@
 """The project's own app."""
 
 from django.contrib.auth.models import Group
+from django.core import mail
 
 import quorate.app as q
 import quorate.app.django
@@ -35,6 +36,13 @@ def in_task() -> int:
 @app.task(process=True, retry=q.Retry(attempts=1))
 def store_in_child(name: str) -> None:
     Group.objects.create(name=name)
+
+
+@app.task(process=True, retry=q.Retry(attempts=1))
+def look_around_in_child() -> tuple[list[str], bool]:
+    """Return the names of the groups, and whether mail stays in memory."""
+    tasks.store.enqueue("from the child")
+    return [group.name for group in Group.objects.filter(name="from the test")], hasattr(mail, "outbox")
 
 
 @app.singleton

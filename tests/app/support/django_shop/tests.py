@@ -29,11 +29,12 @@ from quorate.app.django.queues import Enqueued
 from quorate.errors import ConfigError, LimitExceeded, StepFailed
 from quorate.testing import run_app_sync
 
-from . import extra, flows, tasks
+from . import bare, extra, flows, tasks
 from .api import InvalidTask, default_task_backend, exceptions, signals
 
 logging.disable(logging.ERROR)
 BACKEND = "quorate.app.django.Backend"
+with_one_child = mock.patch("quorate.app.workflows.processes.count_cores", mock.Mock(return_value=1))
 only_on_postgres = unittest.skipUnless(connection.vendor == "postgresql", "needs PostgreSQL")
 
 
@@ -310,6 +311,21 @@ class OwnApp(TransactionTestCase):
             self.assertEqual(rig.call(slow.result(timeout=60)), 1)
             self.assertRaises(StepFailed, rig.call, refused.result(timeout=60))
         self.assertEqual(sorted(group.name for group in Group.objects.all()), ["receipt for slow", "slow"])
+
+    @with_one_child
+    def test_child_process_uses_the_database_of_the_test_and_sends_no_mail(self):
+        Group.objects.create(name="from the test")
+        with run_app_sync(flows.app) as rig, worker() as task_rig:
+            self.assertEqual(rig.call(flows.look_around_in_child.execute()), (["from the test"], True))
+            task_rig.settle()
+        self.assertTrue(Group.objects.filter(name="from the child").exists())
+
+    @with_one_child
+    @override_settings(QUORATE_APP="shop.bare:app")
+    def test_connections_are_closed_although_the_app_declares_no_database(self):
+        with run_app_sync(find_own_app()) as rig:
+            for task in 2 * [bare.in_thread, bare.in_child]:
+                self.assertFalse(rig.call(task.execute()), task)
 
     def server_processes(self, rig, task_rig):
         """Return the processes of the server that a task, a method, a job and a task of Django have used."""
