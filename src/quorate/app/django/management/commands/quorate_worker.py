@@ -78,7 +78,7 @@ def _create_workers(options: dict[str, Any]) -> list[tuple[Running, str]]:
         alias, taken = tasks.database.name, tasks.queues.keys() & (options["queue"] or queues)
         labels = [tasks.queues[queue].__quorate__.name for queue in sorted(taken)]
         if labels:  # with fewer threads, the long tasks of one queue would hold up the others
-            defaults = {"threads": (tasks.concurrency or THREADS) * len(labels)}
+            defaults: dict[str, Any] = {"threads": (tasks.concurrency or THREADS) * len(labels)}
             workers.append((tasks.app.run(url(alias), labels=labels, **(defaults | shared)), alias))
     if own is not None:
         defaults = {"threads": THREADS, "processes": options["processes"]}
