@@ -9,10 +9,13 @@ import threading
 import time
 import weakref
 from collections.abc import Awaitable, Callable
+from pathlib import Path
 from typing import Any
 
 import pytest
+import sqlalchemy
 
+import quorate.aio
 import quorate.app as q
 from app.support.event_loop import LONGEST_WAIT
 from app.support.scenario import play
@@ -159,8 +162,9 @@ def test_worker_starts_few_threads_while_they_compute_and_repeats_none(kind: str
 
 @needs_gil
 @pytest.mark.slow
-def test_worker_keeps_its_slots_if_many_threads_begin_to_compute_after_their_start() -> None:
-    app, began, together = q.App("late"), [], threading.Barrier(64)
+def test_workers_of_a_process_keep_their_slots_if_many_threads_begin_to_compute_after_their_start() -> None:
+    app, idle, began, together = q.App("late"), q.App("idle"), [], threading.Barrier(64)
+    declare_echo(idle)
 
     @app.task(slots=2)
     def compute() -> None:
@@ -171,9 +175,10 @@ def test_worker_keeps_its_slots_if_many_threads_begin_to_compute_after_their_sta
             sum(range(100))
 
     async def scenario() -> None:
-        session = app.running.membership._session
-        await asyncio.gather(*(compute.execute() for _ in range(64)))
-        assert app.running.membership._session is session
+        async with quorate.aio.local() as client, idle.run(client):
+            sessions = [one.running.membership._session for one in (app, idle)]
+            await asyncio.gather(*(compute.execute() for _ in range(64)))
+            assert [one.running.membership._session for one in (app, idle)] == sessions
 
     play(app, scenario, remote=False, threads=64)
     assert len(began) == 64
@@ -262,6 +267,30 @@ def test_thread_that_waits_for_quorate_does_not_count() -> None:
         return depth and 1 + q.wait(descend.execute(depth - 1))
 
     assert play(app, lambda: descend.execute(3), threads=1) == 3
+
+
+def test_step_that_waits_for_its_transaction_does_not_count(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(threads, "LAPSE_SECONDS", 10 * LONGEST_WAIT)
+    app, may_end = q.App("writing"), threading.Event()
+    shop, echo = app.database("shop"), declare_echo(app)
+    engine = sqlalchemy.create_engine(f"sqlite:///{tmp_path}/shop.sqlite3")
+    shop.create_tables_sync(engine)
+
+    @app.task(slots=1, transaction=shop)
+    def book(connection: Any) -> None:
+        may_end.wait(LONGEST_WAIT)
+
+    async def scenario() -> None:
+        runs = [await book.start() for _ in range(4)]
+        try:
+            await until(lambda: sum(attempts.total for attempts in app.running.engine.step_failures.values()) > 1)
+            await echo.at(0).plain()
+        finally:
+            may_end.set()
+        await asyncio.gather(*(run.result() for run in runs))
+
+    play(app, scenario, remote=False, threads=2, provide={"shop": engine})
+    engine.dispose()
 
 
 @pytest.mark.parametrize("kind", ["step", "method"])

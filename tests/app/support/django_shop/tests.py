@@ -16,22 +16,25 @@ from django.contrib.auth.models import Group
 from django.core import checks
 from django.core.management import CommandError, call_command
 from django.db import connection, connections, transaction
-from django.test import SimpleTestCase, TransactionTestCase, override_settings
+from django.test import SimpleTestCase, TestCase, TransactionTestCase, override_settings
 
 import quorate.app as q
 from quorate.app.database import tables
 from quorate.app.delivery.outbox import Outbox
 from quorate.app.django import url
+from quorate.app.django.management.commands import quorate_worker
 from quorate.app.django.models import WaitingRow
+from quorate.app.django.project import find_own_app
 from quorate.app.django.queues import Enqueued
 from quorate.errors import ConfigError, LimitExceeded, StepFailed
 from quorate.testing import run_app_sync
 
-from . import extra, flows, tasks
+from . import bare, extra, flows, tasks
 from .api import InvalidTask, default_task_backend, exceptions, signals
 
 logging.disable(logging.ERROR)
 BACKEND = "quorate.app.django.Backend"
+with_one_child = mock.patch("quorate.app.workflows.processes.count_cores", mock.Mock(return_value=1))
 only_on_postgres = unittest.skipUnless(connection.vendor == "postgresql", "needs PostgreSQL")
 
 
@@ -309,6 +312,21 @@ class OwnApp(TransactionTestCase):
             self.assertRaises(StepFailed, rig.call, refused.result(timeout=60))
         self.assertEqual(sorted(group.name for group in Group.objects.all()), ["receipt for slow", "slow"])
 
+    @with_one_child
+    def test_child_process_uses_the_database_of_the_test_and_sends_no_mail(self):
+        Group.objects.create(name="from the test")
+        with run_app_sync(flows.app) as rig, worker() as task_rig:
+            self.assertEqual(rig.call(flows.look_around_in_child.execute()), (["from the test"], True))
+            task_rig.settle()
+        self.assertTrue(Group.objects.filter(name="from the child").exists())
+
+    @with_one_child
+    @override_settings(QUORATE_APP="shop.bare:app")
+    def test_connections_are_closed_although_the_app_declares_no_database(self):
+        with run_app_sync(find_own_app()) as rig:
+            for task in 2 * [bare.in_thread, bare.in_child]:
+                self.assertFalse(rig.call(task.execute()), task)
+
     def server_processes(self, rig, task_rig):
         """Return the processes of the server that a task, a method, a job and a task of Django have used."""
         rig.call(flows.app.trigger("in_job"))
@@ -332,6 +350,12 @@ class OwnApp(TransactionTestCase):
             processes = list(self.server_processes(rig, task_rig))
             self.assertEqual(len(processes), 4)
             until(lambda: not query("SELECT 1 FROM pg_stat_activity WHERE pid = ANY (%s)", processes))
+
+
+class WithoutCommits(TestCase):
+    def test_worker_is_refused_because_it_would_see_nothing(self):
+        with self.assertRaisesMessage(ConfigError, "use TransactionTestCase"), worker():
+            pass
 
 
 class Tables(TransactionTestCase):
@@ -411,6 +435,14 @@ class Settings(SimpleTestCase):
     def test_worker_refuses_an_unknown_queue(self):
         with self.assertRaisesMessage(CommandError, "unknown queue 'mail': TASKS has default"):
             call_command("quorate_worker", "--queue=mail")
+
+    @with_options(concurrency=20, queues=["default", "mail"])
+    def test_worker_has_a_thread_for_each_task_that_it_may_run(self):
+        parser = quorate_worker.Command().create_parser("manage.py", "quorate_worker")
+        for arguments, counts in [([], [40, 16]), (["--queue=mail"], [20, 16]), (["--threads=3"], [3, 3])]:
+            with self.subTest(arguments), override_settings(QUORATE_APP="shop.flows:app"):
+                workers = quorate_worker._create_workers(vars(parser.parse_args(arguments)))
+                self.assertEqual([worker._options.threads for worker, _ in workers], counts)
 
     def test_url_of_the_settings_comes_first(self):
         with mock.patch.dict("os.environ", QUORATE_URL="unix:/environment"):
