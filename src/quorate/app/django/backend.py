@@ -9,7 +9,6 @@ import importlib
 import json
 import os
 import re
-import secrets
 from collections.abc import Coroutine
 from datetime import timedelta
 from typing import Any, Final, TypeVar, final
@@ -21,6 +20,7 @@ from django.utils.module_loading import module_has_submodule
 
 import quorate.app as q
 from quorate.app.core.durations import CALL_TIMEOUT
+from quorate.app.core.entropy import random_id
 from quorate.app.core.records.runs import END, INPUT
 from quorate.app.database.drivers import connection_of
 from quorate.app.database.rows import first_message, owner_of
@@ -154,7 +154,7 @@ class TaskApp:
     def send(self, enqueued: Enqueued) -> str:
         """Insert the row of a task, and return its id. With an empty ``QUEUES``, all names share one queue."""
         queue = enqueued.queue if enqueued.queue in self.queues else "default"
-        definition, key = self.queues[queue].__quorate__, f"{queue}-{secrets.token_hex(15)}".encode()
+        definition, key = self.queues[queue].__quorate__, f"{queue}-{random_id(15)}".encode()
         # After a fork, at() would connect again if the parent had a connection, and that needs a worker.
         run: Any = q.WorkflowHandle(definition, self.app._detached, key, definition.slot_of(key), CALL_TIMEOUT, None)
         after = None if enqueued.run_after is None else enqueued.run_after - enqueued.enqueued_at

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import contextvars
-import random
 import signal
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Iterator
 from typing import Any, Final, Literal, TypeVar, final
@@ -14,6 +13,7 @@ from fastapi import Response
 from starlette.requests import ClientDisconnect
 from starlette.types import Receive, Scope, Send
 
+from quorate.app.core.entropy import random_fraction
 from quorate.app.http.problems import HttpProblem, problem_of
 from quorate.app.model.extensions import Extensions
 from quorate.app.transport.waiting import wait_for
@@ -115,7 +115,8 @@ def format_event(data: bytes, *, name: str = "", number: int | None = None, retr
 
 def format_problem(problem: HttpProblem, extensions: Extensions) -> bytes:
     """Return the event that ends a stream with an error."""
-    retry_ms = random.randint(*RETRY_MILLISECONDS) if problem.is_temporary else 0
+    shortest, longest = RETRY_MILLISECONDS
+    retry_ms = round(shortest + random_fraction() * (longest - shortest)) if problem.is_temporary else 0
     return format_event(problem.encode(extensions), name="problem", retry_ms=retry_ms)
 
 
