@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import asyncio
 import time
+from collections.abc import Awaitable, Callable
 
 import quorate.aio
 import quorate.app as q
@@ -83,7 +84,7 @@ async def latency(options: argparse.Namespace) -> None:
 async def overhead(options: argparse.Namespace) -> None:
     """Processor time for each plain function that does nothing."""
 
-    async def repeat(call: object, count: int) -> None:
+    async def repeat(call: Callable[[], Awaitable[object]], count: int) -> None:
         for _ in range(count):
             await call()
 

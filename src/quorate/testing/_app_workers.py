@@ -141,6 +141,7 @@ async def crash_instance(host: Host, activation: Activation) -> None:
     host._deactivate(activation, "lost")
     activation._needs_hook, activation.state.refusal = False, activation.moved()
     activation.interrupt(activation.moved())
+    assert activation.ending is not None, "the deactivation has begun"
     await asyncio.wait([activation.ending])
     if activation.owned.definition.is_always_active:
         host._keep_active(activation.owned)

@@ -101,7 +101,6 @@ class Task(Generic[P, R]):
                 "needs inside the function"
             )
         self._in_process: Final = in_process
-        self._codec: Final = codec
         unsent = [parameters[0].name, *self._resources] if has_connection else self._resources
         self._by_position: Final = [
             one.name for one in parameters if one.kind is one.POSITIONAL_ONLY and one.name not in unsent
