@@ -269,7 +269,9 @@ class DatabaseMarks:
             try:
                 await self._write(self._delete(step_ids))
             except Exception as error:
-                _log.info("%d marks stay in the database %s for now: %r", len(step_ids), self._database, error)
+                _log.info(
+                    "%d marks stay in the database %s until the next sweep: %r", len(step_ids), self._database, error
+                )
 
     async def sweep(self, is_needed: Callable[[StepMark], Awaitable[bool]], earlier: set[str]) -> set[str]:
         """Remove the marks that their runs do not need, and return those that stay.

@@ -120,7 +120,8 @@ async def use_tasks(connection: object) -> str:
     shop.send_sync(connection, Checkout.at("o1").start, "5")  # wrong: the input is a number
     size: int = await resize.execute("a.png")  # wrong: the result is text
     sent = await shop.send(connection, resize.at(priority=size).start, "a.png")
-    return await sent.result() + await (await resize.start("b.png")).result()
+    text: str = await sent.result()  # pyright knows the type of this handle, but mypy takes it for Any
+    return text + await (await resize.start("b.png")).result()
 
 
 async def follow() -> int:
