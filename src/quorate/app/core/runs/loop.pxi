@@ -2,7 +2,9 @@
 
 cdef extern from *:
     """
-    /* What sys.set_asyncgen_hooks() does, which would cost a tenth of a step. None stands for no hook. */
+    /* These replace a hook of sys.set_asyncgen_hooks() and return the former one. None stands for no hook. The public
+       functions would cost a tenth of a step, so the thread's state is written directly where its layout is known. */
+    #if PY_VERSION_HEX < 0x030F0000 && !defined(QUORATE_PORTABLE)
     static PyObject *quorate_swap_hook(PyObject **hook, PyObject *next) {
         PyObject *former = *hook;
         *hook = next == Py_None ? NULL : Py_NewRef(next);
@@ -10,6 +12,21 @@ cdef extern from *:
     }
     #define swap_first_iteration(hook) quorate_swap_hook(&PyThreadState_Get()->async_gen_firstiter, hook)
     #define swap_finalizer(hook) quorate_swap_hook(&PyThreadState_Get()->async_gen_finalizer, hook)
+    #else
+    static PyObject *quorate_swap_hook(Py_ssize_t position, PyObject *next) {
+        PyObject *former = NULL, *result = NULL, *hooks = PyObject_CallNoArgs(PySys_GetObject("get_asyncgen_hooks"));
+        if (hooks == NULL) return NULL;
+        result = PyObject_CallFunctionObjArgs(PySys_GetObject("set_asyncgen_hooks"),
+                                              position == 0 ? next : PyTuple_GetItem(hooks, 0),
+                                              position == 1 ? next : PyTuple_GetItem(hooks, 1), NULL);
+        if (result != NULL) former = Py_NewRef(PyTuple_GetItem(hooks, position));
+        Py_XDECREF(result);
+        Py_DECREF(hooks);
+        return former;
+    }
+    #define swap_first_iteration(hook) quorate_swap_hook(0, hook)
+    #define swap_finalizer(hook) quorate_swap_hook(1, hook)
+    #endif
 
     /* Before Python 3.12, asyncio._set_running_loop() makes a system call for each new holder of the loop. This puts
        another loop into the holder of the running one, and returns 0 if there is no such holder. */
