@@ -12,7 +12,8 @@ from typing import NamedTuple
 
 import pytest
 
-DEFAULT = ("test", "oldest", "newest", "portable")
+PYTHONS = ("py310", "py312", "py313", "py314", "py314t", "py315")
+DEFAULT = ("test", *PYTHONS, "portable")
 """The stages that run the README's command, in an environment with nothing but the extra ``test``."""
 RING = (*DEFAULT, "sanitize", "coverage", "platforms")
 """The stages that run tests/ring."""
@@ -37,14 +38,14 @@ ALLOWED = [
     Allowed("not in release builds", (*DEFAULT, "slow"), "`sanitize` runs them"),
     Allowed("a release build cannot put bugs back", DEFAULT, "`debug` runs them"),
     Allowed("the sanitizer has an allocator of its own", ("sanitize",), "`test` runs them"),
-    Allowed("Python code can export a buffer since 3.12", ANY, "`newest` runs it"),
+    Allowed("Python code can export a buffer since 3.12", ANY, "`py312` runs it"),
     Allowed("needs Python 3.11|TaskGroup is new in Python 3.11", ANY, "only Python 3.10 skips them"),
-    Allowed("could not import '_testcapi'", ("oldest", "newest"), "`test` runs them; some builds of Python lack it"),
-    Allowed("this system does not .* the end of a process", ("oldest", "newest", "portable"), "`test` runs them"),
+    Allowed("could not import '_testcapi'", PYTHONS, "`test` runs them; some builds of Python lack it"),
+    Allowed("this system does not .* the end of a process", (*PYTHONS, "portable"), "`test` runs them"),
     Allowed("this system does not tell processes apart", ("portable",), "`test` runs them"),
     Allowed("other builds (have no such timers|do not name threads)", ("portable",), "`test` runs them"),
+    Allowed("this Python always has a GIL", DEFAULT, "`py314t` runs it"),
     # No stage runs these tests.
-    Allowed("this Python always has a GIL", DEFAULT, "`nox -s free_threaded` runs it"),
     Allowed("root writes everywhere", DEFAULT, "`nox -s unprivileged` runs it"),
     Allowed("zookeeper-3.9 is not prepared", ("slow",), "tests/nightly/backends runs them"),
     Allowed("no package has this version", ("slow",), "tests/nightly/backends runs it if QUORATE_ETCD is set"),
