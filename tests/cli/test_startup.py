@@ -61,6 +61,7 @@ def test_every_command_loads_and_has_help(name: str) -> None:
     shown = CliRunner().invoke(cli.main, [name, "--help"])
     assert shown.exit_code == 0
     assert f"quorate {name}" in shown.output or f"main {name}" in shown.output
+    assert "None" not in shown.output
 
 
 def test_unknown_command_is_a_usage_error() -> None:

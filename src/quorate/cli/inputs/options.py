@@ -73,6 +73,10 @@ class Seconds(click.FloatRange):
             value = float(number) * self.UNITS[unit]
         return super().convert(value, param, ctx)
 
+    def _describe_range(self) -> str:
+        """Return the range for the help text. For one without bounds, click would print ``x<=None``."""
+        return "" if self.min is None and self.max is None else super()._describe_range()
+
 
 def combine(*options: Callable[[Any], Any]) -> Callable[[F], F]:
     """Return one decorator that adds all these options, in this order."""
