@@ -116,17 +116,21 @@ async def test_calls_are_refused_on_arrival_once_the_queue_is_longer_than_their_
 async def test_call_that_finds_its_key_idle_runs_and_corrects_a_wrong_estimate(rig, monkeypatch):
     monkeypatch.setattr(_core, "LATE_SECONDS", PATIENCE)
     monkeypatch.setattr(_core, "TICK_SECONDS", PATIENCE)
-    desk, gate, _ = declare(rig)
+    desk, gate, started = declare(rig)
     await rig.start()
     await desk.at("a").work("warm")
     pretend_duration(rig, "work", 1000)
+    durations = rig.worker.host._methods["Desk.work"][1].durations
+    assert (durations.busy, durations.total) == (1000, 1000)
     for _ in range(_core.SETTLING_SAMPLES):
         await desk.at("a").work("idle")
+    assert durations.busy <= durations.total < PATIENCE
     first = await occupy(desk, gate)
     second = asyncio.ensure_future(desk.at("a").work("second"))
     await until(lambda: activation_of(rig).has_waiting)
     gate.open()
     await asyncio.gather(first, second)
+    assert started == ["warm", *["idle"] * _core.SETTLING_SAMPLES, "first", "second"]
 
 
 @rigged
@@ -402,12 +406,15 @@ async def test_message_gets_its_share_of_a_key_with_a_deep_queue(rig, monkeypatc
 
 @rigged
 async def test_time_that_an_invocation_has_claimed_and_not_used_is_given_back(rig):
-    desk, _, _ = declare(rig)
+    desk, _, started = declare(rig)
     await rig.start()
-    durations = rig.worker.host._methods["Desk.receive"][1].durations
+    line = rig.worker.host._methods["Desk.receive"][1]
     for _ in range(_core.SETTLING_SAMPLES):
-        durations.add(0.0, 0.0, 1000, time.monotonic())
+        line.durations.add(0.0, 0.0, 1000, time.monotonic())
+    await desk.at("first").receive("first")  # reserves 1,000 seconds of the event loop
+    assert line.has_room()
     await asyncio.gather(*(desk.at(str(key)).receive("quick") for key in range(20)))
+    assert started == ["first", *["quick"] * 20]
 
 
 @rigged
