@@ -281,7 +281,8 @@ class Peers:
                 raise
             why = str(error) or f"no answer within {CONNECT_SECONDS:g} s"
             raise Unreachable(
-                f"cannot reach the worker {name} at {address}: {why}. If it runs in a container, set advertise="
+                f"cannot reach the worker {name} at {address}: {why}. If it has died, its keys move when its lease "
+                "ends; if it runs in a container, set advertise="
             ) from None
         connection.peer = f"{name} at {address}"
         if challenge.version != VERSION:
