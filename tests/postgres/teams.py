@@ -9,8 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import asyncpg
 import django
-import psycopg.rows
-import psycopg_pool
+import pytest
 import sqlalchemy
 import sqlalchemy.ext.asyncio as alchemy
 import sqlalchemy.orm
@@ -20,6 +19,9 @@ from django.db.transaction import atomic
 
 from quorate.app.database import tables
 from quorate.app.database.drivers import connection_of, pool_of
+
+psycopg = pytest.importorskip("psycopg", reason="psycopg needs libpq", exc_type=ImportError)
+psycopg_pool = pytest.importorskip("psycopg_pool")
 
 _numbers = itertools.count(1)
 
