@@ -70,16 +70,11 @@ WRITE_THEIR_FILE = {"peers", "peers-delayed", "gil", "growth", "ring-peers"}
 
 TABLE = re.compile(r"(?:^\|.*\n)+", re.M)
 COPY = re.compile(r"^(<!-- table (\d+) of bench/results/(\S+) -->\n)(?:\|.*\n)*", re.M)
-README_COLUMNS = ["Quorate, over sockets", "etcd", "ZooKeeper", "Redis, one server", "PySyncObj, tuned for one"]
-README_ROWS = {
-    "durable put": "one put at a time, p50 / p99",
+README_TIMES = {
     "acquire and release a lock": "acquire + release, p50 / p99",
-    "hand a lock to the next of 8 waiters": "hand-over, 8",
-    "leader killed → next put": "leader killed → next put",
-    "lock holder killed → next holder": "lock holder killed → next holder",
+    "leader killed → next write": "leader killed → next put",
 }
-"""The rows of the README's table, and their columns in peers.md. BACKGROUND is a row in both."""
-BACKGROUND = "background_release"
+"""The rows of the README's table that compare Quorate with etcd, and their columns in peers.md."""
 TIME = re.compile(r"\d[\d,.]* (?:µs|ms|s)\b")
 
 
@@ -113,46 +108,28 @@ def with_current_tables(page: str) -> str:
     return COPY.sub(lambda match: match[1] + tables(match[3])[int(match[2]) - 1], page)
 
 
-def with_current_times(readme: str) -> str:
-    """Replace the times in the README's comparison with those of peers.md."""
-    measured: dict[tuple[str, str], str] = {}
+def time_in_peers(system: str, column: str) -> str:
+    """Return the median time of a system in a column of peers.md."""
     for table in tables("peers.md"):
         head, _, *rows = map(cells, table.splitlines())
-        system = ""
         for row in rows:
-            is_variant = BACKGROUND in row[0]
-            system = system if is_variant else row[0]
-            for column, cell in zip(head, row, strict=True):
-                if match := TIME.match(cell):
-                    measured[system, BACKGROUND if is_variant else column] = match[0]
-    lines = readme.split("\n")
-    for number, line in enumerate(lines):
-        label, *old = cells(line)
-        source = BACKGROUND if BACKGROUND in label else README_ROWS.get(label)
-        if source and line.startswith("|"):
-            new = [
-                TIME.sub(measured.get((system, source), "not measured"), cell, count=1)
-                for system, cell in zip(README_COLUMNS, old, strict=True)
-            ]
-            lines[number] = f"| {' | '.join([label, *new])} |"
-    return "\n".join(lines)
-
-
-def with_current_rates(readme: str) -> str:
-    """Replace the rate of stored calls, and that of workflows in production, in the README."""
-    calls = {row[0]: row[1] for row in map(cells, tables("stored-state.md")[0].splitlines())}
-    systems, _, three_steps, *_ = map(cells, tables("workflows.md")[7].splitlines())
-    runs = {system.partition(" ")[0]: rate for system, rate in zip(systems[:-1], three_steps, strict=False)}
-    for label, ours, theirs in (
-        ("stored calls a second", calls["64 keys"], calls.get("Restate, 64 keys")),
-        ("workflows of three steps a second", runs["Quorate"], runs.get("Restate")),
-    ):
-        readme = re.sub(rf"^\| {label} \|.*", f"| {label} | {ours} | {theirs or 'not measured'} |", readme, flags=re.M)
-    return readme
+            if column in head and row[0] == system and (match := TIME.match(row[head.index(column)])):
+                return match[0]
+    return "not measured"
 
 
 def with_current_figures(readme: str) -> str:
-    return with_current_rates(with_current_times(readme))
+    """Replace the three figures of the README. The workflows are those that run with metrics and erasure."""
+    systems, _, three_steps, *_ = map(cells, tables("workflows.md")[7].splitlines())
+    rates = {system.partition(" ")[0]: rate for system, rate in zip(systems[:-1], three_steps, strict=False)}
+    rows = {
+        "workflows of three steps a second": f"{rates['Quorate']} | Restate: {rates.get('Restate', 'not measured')}"
+    }
+    for label, column in README_TIMES.items():
+        rows[label] = f"{time_in_peers('Quorate, over sockets', column)} | etcd: {time_in_peers('etcd', column)}"
+    for label, figures in rows.items():
+        readme = re.sub(rf"^\| {label} \|.*", f"| {label} | {figures} |", readme, flags=re.M)
+    return readme
 
 
 PAGES = {

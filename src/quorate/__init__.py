@@ -1,7 +1,10 @@
-"""Locks, elections, shared configuration and consistent hashing for distributed Python services.
+"""Tasks, workflows, stateful objects and locks that survive the crash of a process or a machine.
 
-The public names and nothing else. Nodes and clients are imported when they are used, because a program that needs only
-the ring, or only the errors, should not wait for them.
+:mod:`quorate.app` has tasks, workflows and components. :func:`connect` returns a client for locks, elections and shared
+settings, :class:`Node` runs a member of the Raft cluster, and :mod:`quorate.ring` is consistent hashing.
+
+This module only exports the public names. Nodes and clients are imported when they are used, because a program that
+needs only the ring, or only the errors, should not wait for them.
 """
 
 from __future__ import annotations

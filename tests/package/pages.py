@@ -8,7 +8,8 @@ A fenced block is run according to its language:
     Each line after ``$`` is a shell command, and the lines below it are its output. ``...`` stands for any text, and
     widths of columns do not matter. A command must succeed, unless the next one is ``echo $?``. A name before the ``$``
     is a machine with directories of its own; ``each$`` stands for `a`, `b` and `c`. ``^C`` in the output interrupts
-    the command. ``sudo`` is left out, and ``systemctl`` starts and stops a node with the machine's configuration.
+    the command, and a last line ``Killed`` says that it ends by SIGKILL. ``sudo`` is left out, and ``systemctl`` starts
+    and stops a node with the machine's configuration.
 ``sh``
     Shell commands whose output does not matter.
 
@@ -18,6 +19,8 @@ A comment on the line before the block says otherwise:
     The block is written to this file, and not run.
 ``<!-- figures vary -->``
     Numbers in the output are examples, and so is the node that leads.
+``<!-- replaces the workers -->``
+    Each ``quorate app run`` that is still running is interrupted first.
 ``<!-- not run: REASON -->``
     The block is not run.
 ``<!-- command: NAME -->``
@@ -162,6 +165,9 @@ class Page:
         if block.mark.startswith(("not run:", "command:")):
             return
         self.varies = block.mark == "figures vary"
+        if block.mark == "replaces the workers":
+            for machine, command in [key for key in self.servers if key[1].startswith("quorate app run")]:
+                assert self.end(machine, command, signal.SIGINT) == 0, command
         if block.mark.startswith("file: "):
             for machine in ("", *EACH):
                 path = self.machine(machine) / self.to_test_names(block.mark.removeprefix("file: "), machine)
@@ -220,7 +226,10 @@ class Page:
             raise AssertionError(f"$ {step.command}\ndoes not end: {process.communicate()[0].decode()}") from None
         self.status = process.returncode
         printed = self.to_page_names(printed, step.machine)
-        assert not checked or not self.status, f"$ {step.command}\nended with {self.status}:\n{printed}"
+        expected = 128 + signal.SIGKILL if step.output[-1:] == ["Killed"] else 0
+        if expected:  # a shell without a terminal also prints the process id and the command
+            printed = re.sub(r"^bash: .* Killed .*", "Killed", printed, flags=re.M)
+        assert not checked or self.status == expected, f"$ {step.command}\nended with {self.status}:\n{printed}"
         if step.output:
             assert self.same(step.output, printed), self.difference(step, printed)
 

@@ -6,7 +6,7 @@ import asyncio
 import json
 import sys
 from collections.abc import Callable
-from datetime import datetime, timedelta, timezone
+from datetime import timedelta
 from pathlib import Path
 from types import ModuleType
 
@@ -80,17 +80,17 @@ def test_outside_api_is_retried_under_one_key(load: Load) -> None:
     assert requests == 3 * [("o1", {"cents": 500})]
 
 
-def test_rate_is_limited_for_each_user(load: Load) -> None:
+def test_tasks_wait_for_the_rate(load: Load, capsys: pytest.CaptureFixture[str]) -> None:
     recipe = load("rate")
-
-    async def allowed(user: str) -> int:
-        return sum([await recipe.Limit.at(user, timeout=60).allow() for _ in range(15)])
 
     async def main() -> None:
         async with run_app(recipe.app) as rig:
-            assert [await allowed("anna"), await allowed("anna"), await allowed("ben")] == [10, 0, 10]
+            for number in range(15):
+                await recipe.send_text.start(str(number))
+            await rig.settle()
+            assert capsys.readouterr().out.count("texting") == 10
             await rig.clock.advance(timedelta(seconds=2))
-            assert await allowed("anna") == 4
+            assert capsys.readouterr().out.count("texting") == 5
 
     asyncio.run(main())
 
@@ -156,15 +156,6 @@ def test_report_is_written_under_the_lock(load: Load) -> None:
         assert not client.lock("report").holders()
 
 
-def test_job_runs_once_a_day(load: Load, capsys: pytest.CaptureFixture[str]) -> None:
-    async def main() -> None:
-        async with run_app(load("beat").app, start=datetime(2030, 1, 1, 12, tzinfo=timezone.utc)) as rig:
-            await rig.clock.advance(timedelta(days=2))
-
-    asyncio.run(main())
-    assert capsys.readouterr().out == "cleaning up for 2030-01-02\ncleaning up for 2030-01-03\n"
-
-
 def test_counter_survives_a_restart(
     load: Load, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -173,17 +164,3 @@ def test_counter_survives_a_restart(
         for _ in range(2):
             asyncio.run(load("syncobj").serve("a", {"a": f"127.0.0.1:{port}"}))
     assert capsys.readouterr().out == "1\n2\n"
-
-
-def test_celery_task_is_a_workflow_with_a_limit(load: Load, capsys: pytest.CaptureFixture[str]) -> None:
-    recipe = load("tasks")
-
-    async def main() -> None:
-        async with run_app(recipe.app) as rig:
-            await recipe.publish("may", [f"reader{number}" for number in range(120)])
-            await rig.clock.advance(3600)
-            assert capsys.readouterr().out.count("sending to") == 100
-            await rig.clock.advance(60)
-            assert await recipe.Newsletter.at("may").result(timeout=0) == 120
-
-    asyncio.run(main())

@@ -75,9 +75,19 @@ def test_page_of_the_guide_stays_below_its_word_limit(page: str) -> None:
     assert words < GUIDE_WORDS_MAX, f"{page} has {words:,} words: split it by topic"
 
 
-def test_readme_links_to_every_page() -> None:
-    linked = set(re.findall(r"\]\((docs/[^)#]+\.md)", README))
-    assert linked == PAGES.keys() - {"README.md", "docs/index.md"}
+def test_index_lists_every_page_for_a_repository_browser_and_for_sphinx() -> None:
+    index = PAGES["docs/index.md"]
+    pages = {page.removeprefix("docs/").removesuffix(".md") for page in PAGES.keys() - {"README.md", "docs/index.md"}}
+    assert set(re.findall(r"\]\(([^)#]+)\.md", index)) == pages
+    trees = "".join(re.findall(r"^:hidden:\n\n(.*?)^```", index, re.M | re.S))
+    assert sorted(re.findall(r"([\w/-]+)>?$", trees, re.M)) == sorted(pages)
+    assert "](docs/index.md)" in README
+
+
+def test_only_the_pages_on_upgrades_and_formats_speak_of_earlier_releases() -> None:
+    exempt = {"docs/guide/upgrading.md", "docs/internals/formats.md", "docs/internals/state.md", "docs/benchmarks.md"}
+    earlier = re.compile(r"\b(?:Quorate|[Rr]eleases?|[Ww]orkers of|[Nn]odes of)\s0\.[1-4]\b")
+    assert [page for page in PAGES.keys() - exempt if earlier.search(PAGES[page])] == []
 
 
 def test_readme_marks_the_commands_that_the_gate_runs() -> None:
@@ -88,18 +98,13 @@ def test_readme_marks_the_commands_that_the_gate_runs() -> None:
 def test_figures_are_those_of_bench_results() -> None:
     for page, update in runpy.run_path(str(TREE / "bench/common/figures.py"))["PAGES"].items():
         assert update(PAGES[page]) == PAGES[page], "run `python bench/figures.py --only`"
-    measured = "".join(path.read_text(encoding="utf-8") for path in (TREE / "bench/results").glob("*.md"))
-    table = re.search(r"<!-- figures: .*? -->\n(.*?)\n\n", README, re.S)
-    assert table
-    for figure in re.findall(r"\d[\d,.]* (?:µs|ms|s)\b", table[1]):
-        assert figure in measured, f"{figure} is not in bench/results"
 
 
 def test_stale_figures_are_replaced() -> None:
     updates = runpy.run_path(str(TREE / "bench/common/figures.py"))["PAGES"]
     for page, row in (
-        ("README.md", "durable put"),
-        ("README.md", "stored calls a second"),
+        ("README.md", "acquire and release a lock"),
+        ("README.md", "leader killed → next write"),
         ("README.md", "workflows of three steps a second"),
         ("docs/benchmarks.md", "Quorate, over sockets"),
     ):

@@ -1,10 +1,13 @@
-"""A framework for distributed services: components that are placed on workers, activated by key, moved and called.
+"""Tasks, workflows and components, which are spread over workers and continue on another one after a crash.
 
 ::
 
     import quorate.app as q
 
     app = q.App("shop")
+
+    @app.task
+    def send_receipt(cents: int) -> None: ...
 
     @app.sharded(slots=1024)
     class Cart(q.Component[str]):
@@ -13,6 +16,7 @@
 
     async with app.run("quorate://h1:7400"):
         total = await Cart.at("anna").add(1290)
+        await send_receipt.start(total)
 
 docs/internals/architecture.md describes the folders, and follows a call, a message and a run through them.
 """
