@@ -88,7 +88,9 @@ class Workflow(Generic[In, Out]):
         raise NotImplementedError
 
     def sleep(self, duration: Duration) -> Coroutine[Any, Any, None]:
-        """Wait until ``duration`` after ``q.now()``, in seconds or as a timedelta. The run uses no memory meanwhile.
+        """Wait until ``duration`` after ``q.now()``, in seconds or as a timedelta.
+
+        A run that only waits is removed from its worker's memory. Its journal stays in the store.
 
         Raises InvalidArgument for an invalid duration, and ConfigError outside of :meth:`run`.
         """
