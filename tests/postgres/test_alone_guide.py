@@ -39,8 +39,9 @@ def page(postgres, address, tmp_path):
 
 
 def run(page, *endings):
+    examples = blocks_of("docs/guide/postgresql.md") + blocks_of("docs/reference/postgresql.md")
     for ending in endings:
-        [block] = [block for block in blocks_of("docs/guide/postgresql-alone.md") if block.mark.endswith(ending)]
+        [block] = [block for block in examples if "test_alone_guide" in block.mark and block.mark.endswith(ending)]
         page.run(dataclasses.replace(block, mark=""), f"line {block.line}")
 
 

@@ -14,8 +14,13 @@ from quorate.testing.processes import reserve_port
 
 pytestmark = pytest.mark.slow
 TREE = Path(__file__).parents[2]
-PAGES = [TREE / "docs/guide" / name for name in ("postgresql.md", "postgresql-recovery.md", "moving-state.md")]
-EXAMPLES = [block for page in PAGES for block in blocks(page.read_text(encoding="utf-8"))]
+PAGES = [TREE / "docs" / name for name in ("guide/postgresql.md", "reference/postgresql.md", "guide/backup.md")]
+EXAMPLES = [
+    block
+    for page in PAGES
+    for block in blocks(page.read_text(encoding="utf-8"))
+    if "test_guide" in block.mark or not block.mark.startswith("not run:")  # other tests run the rest
+]
 
 
 @pytest.fixture
