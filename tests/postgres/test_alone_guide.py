@@ -39,8 +39,9 @@ def page(postgres, address, tmp_path):
 
 
 def run(page, *endings):
+    examples = blocks_of("docs/guide/postgresql.md") + blocks_of("docs/reference/postgresql.md")
     for ending in endings:
-        [block] = [block for block in blocks_of("docs/guide/postgresql-alone.md") if block.mark.endswith(ending)]
+        [block] = [block for block in examples if "test_alone_guide" in block.mark and block.mark.endswith(ending)]
         page.run(dataclasses.replace(block, mark=""), f"line {block.line}")
 
 
@@ -60,16 +61,16 @@ def test_app_moves_from_nodes_and_back(page):
 
 
 def test_readme_and_commands(page):
-    shop = next(block for block in blocks_of("README.md") if 'q.App("shop")' in block.text)
-    page.run(dataclasses.replace(shop, mark="file: shop.py"), "")
-    shell(page, "python shop.py", "1290...")
-    shell(page, 'test "$(python shop.py | sed -n 1p)" -gt 1290')  # the cart was stored
+    cart = next(block for block in blocks_of("README.md") if 'q.App("carts")' in block.text)
+    page.run(dataclasses.replace(cart, mark="file: cart.py"), "")
+    shell(page, "python cart.py", "receipt for 1290 cents")
+    shell(page, "python cart.py", "receipt for 2580 cents")  # the cart was stored
     shell(page, "quorate elect primary -- echo leading", "...leading...")
     with Command("console", "--json", cwd=page.folder, QUORATE_URL=page.environment["QUORATE_URL"]) as console:
         link = json.loads(console.line("url"))["url"]
         browser = urllib.request.build_opener(urllib.request.ProxyHandler({}), urllib.request.HTTPCookieProcessor())
         with browser.open(link, timeout=PATIENCE) as response:
-            assert "shop" in response.read().decode()
+            assert "carts" in response.read().decode()
 
 
 def test_tutorial_from_its_workers_on(page):
@@ -81,7 +82,7 @@ def test_tutorial_from_its_workers_on(page):
     workers = subprocess.run(
         ["ps", "-ww", "-o", "args", "--ppid", str(supervisor.pid)], stdout=subprocess.PIPE, text=True
     )
-    assert "tickets:app" in workers.stdout
+    assert "sales:app" in workers.stdout
     assert "secret" not in workers.stdout
     assert page.end(*next(iter(page.servers)), signal.SIGINT) == 0
 
