@@ -10,6 +10,7 @@ import pytest
 
 import quorate.app as q
 from app.support.machine_story import Story, encode
+from app.support.request_table import read_request_table
 from quorate.app.core.records.runs import Status
 from quorate.app.workflows import machine
 from quorate.app.workflows.machine import events, run
@@ -20,7 +21,6 @@ from quorate.errors import QuorateError
 ROOMS = ["journal", "replay", "machine", "attempts", "operations"]
 """Each one uses only those before it."""
 WORKFLOWS = Path(machine.__file__).parents[1]
-MANUAL = Path(__file__).parents[3] / "docs/reference/workflows.md"
 PHASES = get_args(run.Phase)
 EVENTS = [one for one in vars(events).values() if isinstance(one, type) and issubclass(one, events.RunEvent)]
 
@@ -99,24 +99,16 @@ REQUESTS = {
     "signal as a message": events.SignalRequest("go", encode(None), is_message=True),
     "cancel": events.CancelRequest(),
     "resume": events.Resume(None, 0),
+    "resume from a step": events.Resume(1, 0),
     "end": events.Terminate(),
 }
 
 
-def read_table():
-    """Return the first words of each cell of the manual's table, by status and request."""
-    text = MANUAL.read_text(encoding="utf-8").partition("\n| status | start |")[2].partition("\n\n")[0]
-    head, _, *rows = (line.strip("| ").split(" | ") for line in f"status | start |{text}".splitlines())
-    return {
-        (row[0].strip("`"), request): cell.replace("`", "").partition(",")[0]
-        for row in rows
-        for request, cell in zip(head[1:], row[1:], strict=True)
-    }
-
-
 async def observe(status, request):
     story = story_in(status)
-    event = events.Resume(None, 1) if (status, request) == ("failed", "resume") else REQUESTS[request]
+    event = REQUESTS[request]
+    if isinstance(event, events.Resume) and (status == "failed" or (status == "stuck" and event.from_step)):
+        event = events.Resume(event.from_step, 1)  # the component finds the position of a repair in the journal
     before, code = story.run.record, story.run.code
     try:
         decision = step(story.run, event, story.now)
@@ -127,10 +119,11 @@ async def observe(status, request):
             code.unload()
     if story.run.record == before:
         return "dropped" if any(isinstance(action, CountDropped) for action in decision.actions) else "nothing"
-    return "kept" if status_of(story) == status else f"becomes {status_of(story)}"
+    return "stored" if status_of(story) == status else f"becomes {status_of(story)}"
 
 
 def test_manual_says_what_each_request_does_in_each_status():
     statuses = ("none", *get_args(Status))
     observed = {(status, request): asyncio.run(observe(status, request)) for status in statuses for request in REQUESTS}
-    assert read_table() == observed
+    table = read_request_table()
+    assert {cell: text for cell, text in table.items() if cell[1] not in ("erase", "result")} == observed
