@@ -23,6 +23,8 @@ html_theme = "furo"
 html_title = f"Quorate {release}"
 html_show_sphinx = False
 
+# This default overrides a list of names after :members: on a page. To hide a member, name it in :exclude-members:, or
+# put :meta private: into its docstring.
 autodoc_default_options = {"members": True}
 autodoc_member_order = "bysource"
 autodoc_typehints = "none"  # the signatures say them; compiled modules have them in their stubs
