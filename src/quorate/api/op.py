@@ -81,24 +81,36 @@ class Operation(Generic[T]):
         self._part_outcome = part_outcome
 
     def command(self, prefix: bytes, **head: Any) -> bytes:
-        """Return the operation as a command of its own. ``head`` has the fence, the session and ``owned``."""
+        """Return the operation as a command of its own. ``head`` has the fence, the session and ``owned``.
+
+        :meta private:
+        """
         if self._command is None:
             raise InvalidArgument(f"{self!r} works only in a transaction; outside one, call client.{self._name}()")
         return self._command(prefix, **head)
 
     def outcome(self, result: Result) -> T:
-        """Return the result of the operation from a successful answer of the store."""
+        """Return the result of the operation from a successful answer of the store.
+
+        :meta private:
+        """
         assert self._outcome is not None, "only an operation with a command has an outcome"
         return self._outcome(result)
 
     def part(self, prefix: bytes) -> bytes:
-        """Return the operation as a part of a transaction."""
+        """Return the operation as a part of a transaction.
+
+        :meta private:
+        """
         if self._part is None:
             raise InvalidArgument(f"{self!r} cannot be part of a transaction; use when() and then()")
         return self._part(prefix)
 
     def part_outcome(self, found: Any) -> Any:
-        """Return the result of this part from the answer to its transaction."""
+        """Return the result of this part from the answer to its transaction.
+
+        :meta private:
+        """
         return found if self._part_outcome is None else self._part_outcome(found)
 
     def __repr__(self) -> str:
@@ -261,7 +273,10 @@ class Condition:
         self._operand = operand
 
     def encoded(self, prefix: bytes) -> bytes:
-        """Return the condition as the store reads it."""
+        """Return the condition as the store reads it.
+
+        :meta private:
+        """
         return commands.compare(key_of(self._key, prefix), self._target, self._relation, self._operand)
 
     def __bool__(self) -> bool:

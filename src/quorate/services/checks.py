@@ -52,7 +52,10 @@ class Check:
                 raise InvalidArgument(f"invalid {name} {value!r}: expected a number of consecutive checks, at least 1")
 
     def probe(self, address: str, port: int) -> Callable[[], Any]:
-        """Return a function that raises an exception if the instance is unhealthy."""
+        """Return a function that raises an exception if the instance is unhealthy.
+
+        :meta private:
+        """
         raise NotImplementedError
 
 

@@ -64,6 +64,8 @@ class Retry:
 
         * ``failures``: how many attempts have failed in a row, at least 1.
         * ``clock``: the clock of the app. Under a test's clock the pause is not shortened at random.
+
+        :meta private:
         """
         seconds = backoff(failures, self.pause, self.pause_max)
         return seconds if clock.is_manual else seconds * (1 - JITTER * random_fraction())

@@ -252,7 +252,7 @@ class TaskHandle(Generic[P, R]):
 
     @property
     def run(self) -> WorkflowHandle[Any, R]:
-        """The same run as that of a workflow."""
+        """The :class:`WorkflowHandle` of this run."""
         return self._find_run()
 
     @property

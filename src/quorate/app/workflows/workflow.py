@@ -140,7 +140,10 @@ class Workflow(Generic[In, Out]):
 
         @property
         def state(self) -> NoReturn:
-            """Refuse ``self.state``."""
+            """Refuse ``self.state``.
+
+            :meta private:
+            """
             reason = "a workflow has no self.state: keep values in variables of run(), or call a component"
             if isinstance(context := current.get(), RunContext):
                 context.replay.stop(reason)

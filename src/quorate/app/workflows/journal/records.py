@@ -212,14 +212,20 @@ class WorkflowStatus(msgspec.Struct, frozen=True):
             msgspec.structs.force_setattr(self, "status", "queued")
 
     def for_any_caller(self) -> WorkflowStatus:
-        """Return a copy that says "running" for "queued", which Quorate 0.3 cannot read. Decoding undoes that."""
+        """Return a copy that says "running" for "queued", which Quorate 0.3 cannot read. Decoding undoes that.
+
+        :meta private:
+        """
         copy = msgspec.structs.replace(self)
         msgspec.structs.force_setattr(copy, "status", "running" if self.status == "queued" else self.status)
         return copy
 
     @classmethod
     def of(cls, workflow: str, id: str, record: RunRecord) -> WorkflowStatus:
-        """Return the status that the ``record`` of the run ``id`` of a ``workflow`` shows."""
+        """Return the status that the ``record`` of the run ``id`` of a ``workflow`` shows.
+
+        :meta private:
+        """
         ended = None if record.ended is None else to_datetime(record.ended)
         waits = tuple(entry.name for entry in record.waits)
         if record.is_queued:
