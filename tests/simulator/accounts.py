@@ -1,6 +1,7 @@
-"""The components of every story. Their value is the list of their effects, each a *mark* with a token.
+"""The components that stories call. The stored value of each is the list of its *effects*, one for each write.
 
-A mark says who has asked for the effect, and the token which execution of the method has stored it.
+An effect is a pair of texts. Its *mark* identifies the request, and its *token* the execution of the method that stored
+it. So a request that takes effect twice shows up as a repeated mark.
 """
 
 import asyncio
@@ -20,7 +21,9 @@ def declare_accounts(
 ):  # fmt: skip
     """Declare ``Account``, and with ``has_others`` a singleton and a daemon. ``names`` are the program's globals."""
 
-    class Book:
+    class AccountMethods:
+        """The methods that all three components share."""
+
         schema = 1
 
         async def on_activate(self):
@@ -38,7 +41,7 @@ def declare_accounts(
             pass
 
         @contextlib.contextmanager
-        def turn(self, mark):
+        def detect_overlap(self, mark):
             if self.running:
                 witness.overlaps.append(mark)
             self.running += 1
@@ -48,19 +51,23 @@ def declare_accounts(
                 self.running -= 1
 
         async def store(self, mark, seconds=0.0, plan=()):
-            """Add an effect. The attribute changes first, so a dropped write has to replace the instance."""
-            token, word = witness.token("c"), witness.next_word(plan, mark)
+            """Store an effect.
+
+            The attribute changes before the write. So if Quorate drops the write but keeps the instance, a later commit
+            reveals it.
+            """
+            token, behavior = witness.token("c"), witness.next_behavior(plan, mark)
             witness.world.on_cue("call", f"Account/{self.key}", witness.world.current)
-            with self.turn(mark):
+            with self.detect_overlap(mark):
                 if seconds:
                     await asyncio.sleep(seconds)
-                if word == "crash":
+                if behavior == "crash":
                     await witness.crash()
-                if word == "decline":
+                if behavior == "decline":
                     raise Declined(mark)
                 self.effects = [*self.effects, (mark, token)]
                 await self.state.put(self.effects)
-                if word == "fail":
+                if behavior == "fail":
                     raise Broken(mark)
             return token
 
@@ -141,7 +148,7 @@ def declare_accounts(
             return await self.store(mark)
 
         async def on_reminder(self, name):
-            if witness.next_word(["fail"] if name.endswith("3]") else [], "reminder", name) == "fail":
+            if witness.next_behavior(["fail"] if name.endswith("3]") else [], "reminder", name) == "fail":
                 raise Broken(name)
             witness.reminded.append((name, witness.world.now, q.now().timestamp()))
 
@@ -172,12 +179,12 @@ def declare_accounts(
 
     @app.sharded(name="Account", slots=slots, pipeline=pipeline, passivate=passivate, expire=expire,
                  max_active=max_active)  # fmt: skip
-    class Account(Book, q.Component[str]):
+    class Account(AccountMethods, q.Component[str]):
         by_size = q.Index(Effects, len, version=1)
 
     if has_others:
-        names["Bank"] = app.singleton(name="Bank")(type("Bank", (Book, *_keyless()), {}))
-        names["Branch"] = app.daemon(per="worker", name="Branch")(type("Branch", (Book, *_keyless()), {}))
+        names["Bank"] = app.singleton(name="Bank")(type("Bank", (AccountMethods, *_keyless()), {}))
+        names["Branch"] = app.daemon(per="worker", name="Branch")(type("Branch", (AccountMethods, *_keyless()), {}))
     return Account
 
 

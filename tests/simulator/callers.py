@@ -1,6 +1,7 @@
-"""What callers and operators ask of an app. Each public coroutine is the action of an event.
+"""The requests that callers and operators make. Each public method of ``Caller`` is the action of an event.
 
-A ``run`` or a key is named like ``A/r1``. A request is made in the caller's process, or with ``via`` in a worker.
+Runs and keys are named like ``A/r1``. A request is made in the caller's process, or with the option ``via`` in a
+worker.
 """
 
 import asyncio
@@ -24,7 +25,11 @@ OPERATOR_ACTIONS = ("end", "check", "erase", "settle", "drop_for_limits", "look_
 
 @dataclasses.dataclass(eq=False)
 class Request:
-    """``token`` is its input, its signal or its mark. ``items`` are what a reader or a stream has received."""
+    """One request and its outcome.
+
+    ``token`` is the unique text that it sends: the run's input, the signal's value or the effect's mark. ``items``
+    holds what a reader of an output has received.
+    """
 
     action: str
     options: dict
@@ -73,10 +78,12 @@ async def _perform(stage, request):
     outcome = repr(request.result) if request.error is None else f"{type(request.error).__name__}: {request.error}"
     world.note(f"gets for {request.action}: {outcome[:200]}")
     if isinstance(request.result, str):
-        stage.witness.show(f"the reply to {request}", request.result)
+        stage.witness.record_exposed(f"the reply to {request}", request.result)
 
 
 class Caller:
+    """Makes one request through Quorate's API."""
+
     def __init__(self, stage, request):
         self._stage, self._request = stage, request
         self._names = stage.names(request.process.version)
@@ -94,7 +101,7 @@ class Caller:
         return with_options(self._class(run), run.partition("/")[2], options, timeout=5.0)[0] if is_task else None
 
     def _order(self, run, input):
-        """Requests with the same number as their ``input`` repeat each other."""
+        """Return the input for a start. Starts with the same number in ``input`` get equal inputs."""
         if run.endswith(f"/{SHARED_ID}"):
             self._request.token = SHARED_INPUT
         elif input is not None:
@@ -142,7 +149,7 @@ class Caller:
                 item = item.numbers if isinstance(item, q.Retried) else item
                 self._request.items.append((self._stage.world.now, number, item))
                 self._stage.world.note(f"reads item {number} of {run}: {item!r:.60}")
-                self._stage.witness.show(f"item {number} of {run}", "" if isinstance(item, tuple) else item)
+                self._stage.witness.record_exposed(f"item {number} of {run}", "" if isinstance(item, tuple) else item)
                 await asyncio.sleep(pace)
             return True
         return False
@@ -162,7 +169,7 @@ class Caller:
     async def check(self, run):
         """Replay a run against this process's code, as ``quorate app runs check`` does."""
         journal = await control_runs(self._stage.admin).journal(*run.split("/", 1))
-        with contextlib.suppress(AssertionError):  # this version may not fit
+        with contextlib.suppress(AssertionError):  # this version of the program may not match the journal
             await quorate.testing.replay(self._class(run), journal)
 
     async def erase(self, run):
@@ -184,9 +191,9 @@ class Caller:
                 await admin.change(Settle(address_of(admin, component, key or None), name, "drop"))
 
     async def look_at_limit(self, limit):
-        """Return the names of the holders."""
-        own = self._names.get(limit)
-        status = await (own.status() if own else read_limit(self._stage.admin, limit))
+        """Return the names of a limit's holders, and the number of its queued runs."""
+        declared_limit = self._names.get(limit)
+        status = await (declared_limit.status() if declared_limit else read_limit(self._stage.admin, limit))
         return [holder.name for holder in status.holders], status.queued_runs
 
     async def pause_limit(self, limit, seconds=2.0):
@@ -209,7 +216,10 @@ class Caller:
         return self._names["Account"].at(account, timeout=5.0, idempotency_key=key)
 
     async def call(self, account="a", method="add", key=None, arguments=()):
-        """Call a method of ``accounts.py``. Its first argument is the mark, which a ``key`` makes repeatable."""
+        """Call a method of ``accounts.py`` with the request's token as its mark.
+
+        Calls of ``add`` with the same ``key`` have the same idempotency key and mark.
+        """
         if "Account" not in self._names:
             return None
         if key is not None and method == "add" and account != "Branch":
@@ -242,14 +252,14 @@ class Caller:
     async def follow(self, account="a", seconds=3.0):
         async def receive():
             async for token in self._account(account).follow():
-                self._stage.witness.show(f"a value of the stream of {account}", token)
+                self._stage.witness.record_exposed(f"a value of the stream of {account}", token)
 
         if "Account" in self._names:
             with contextlib.suppress(asyncio.TimeoutError):
                 await asyncio.wait_for(receive(), seconds)
 
     async def search(self):
-        """Return the sizes of all accounts by the index, their number, their keys, and their maps."""
+        """Return each account's number of effects by the index, the index's count, all keys, and their maps."""
         if "Account" not in self._names:
             return None
         cls, app = self._names["Account"], self._names["app"]

@@ -1,7 +1,8 @@
-"""The coordination service: the real store of a node, behind sessions whose commands and answers take time.
+"""The simulated coordination service: a node's real store, reached through sessions with simulated delays.
 
-A session applies its commands in order, so a fence waits for an earlier commit of the same session. A read overtakes
-both. If the client has given the session up, the fence is sent in another one, and overtakes the commit too.
+After a commit with an unknown outcome, Quorate sends a *fence*: a write that makes the store refuse the commit if it
+arrives later. A session applies its commands in order, so the fence waits for the commit, while a read can overtake
+both. If the client has lost its session, the fence is sent in a new session, and can overtake the commit too.
 """
 
 import asyncio
@@ -20,15 +21,15 @@ from quorate.testing._flow_sessions import RigSession, Sent
 
 STORE_VERSION = 4
 RETRY_SECONDS = 0.1
-"""How often a request looks again whether its process has a connection."""
-ROOM_BYTES = 1 << 32
+"""How often a waiting request checks whether its process is connected again."""
+NORMAL_STORE_BYTES = 1 << 32
 
 
 class Cluster:
-    """The store, and what the sessions of ``quorate.testing`` expect of their rig.
+    """The store, with the interface that ``RigSession`` of ``quorate.testing`` expects of its ``rig``.
 
-    ``on_rows`` gets the changed rows of components, and the process that has sent them. ``fate_of`` returns what goes
-    wrong with a commit, or None.
+    ``on_rows`` is called with the changed rows of components, and the process that sent them. ``fate_of`` returns the
+    fault to inject into a commit, or None.
     """
 
     def __init__(self, world, latency, commit_latency, on_rows, fate_of):
@@ -39,10 +40,10 @@ class Cluster:
         self.store = Store(known_version=STORE_VERSION)
         self.index = self._sessions = 0
         self.sender = None
-        """The process whose command is being applied, and when it has sent it."""
+        """The process that sent the command that is being applied, and the time at which it did so."""
         self.watchers = []
         self.on_placement = lambda event: None
-        """Gets each change of the app's table, which is all that workers watch."""
+        """Called for each change of the app's table of workers, plans and claims. Workers watch no other keys."""
         self.clients = []
         self._on_rows = on_rows
         self._changes = self.store.watch(b"", b"", after=0)
@@ -68,12 +69,12 @@ class Cluster:
         events = self._changes.collect(1 << 20)
         if rows := [row for event in events if (row := _decode_row(event))]:
             self._on_rows(rows, *self.sender)
-        if placed := [event for event in events if b"/live/" in event.name]:
-            for event in placed:
+        if placement_events := [event for event in events if b"/live/" in event.name]:
+            for event in placement_events:
                 self.on_placement(event)
             watchers, self.watchers = self.watchers, []
-            for look_again in watchers:
-                look_again()
+            for recheck in watchers:
+                recheck()
         return result
 
     def end_session(self, session, reason=SessionEnd.FORCED):
@@ -82,7 +83,7 @@ class Cluster:
             self.apply(commands.session_end(session.session, reason))
 
     def set_full(self, is_full):
-        size = max(self.store.figures()["bytes"] - 2000, 1) if is_full else ROOM_BYTES
+        size = max(self.store.figures()["bytes"] - 2000, 1) if is_full else NORMAL_STORE_BYTES
         self.apply(commands.set_limits({Limit.STORE_BYTES: size}))
 
 
@@ -107,7 +108,7 @@ def _decode_row(event):
 
 
 class Connection:
-    """What the native threads of one client do: they keep its sessions, also while its event loop is blocked."""
+    """Simulates a client's native threads, which renew its sessions even while its event loop is blocked."""
 
     def __init__(self, cluster, process):
         self.rig = cluster
@@ -134,8 +135,8 @@ class Connection:
         return session
 
     def lane_says(self, session, state):
-        for listened, callback in list(self.listeners):
-            if listened is session:
+        for watched_session, callback in list(self.listeners):
+            if watched_session is session:
                 callback(state)
 
     def _end_sessions(self, is_noticed):
@@ -144,7 +145,7 @@ class Connection:
 
 
 class Command(Sent):
-    """A command that tells a function when it has its answer."""
+    """A command that calls ``on_answer`` when its answer arrives."""
 
     on_answer = None
     is_answer_lost = False
@@ -157,13 +158,13 @@ class Command(Sent):
 
 
 class Session(RigSession):
-    """A session that the world's queue drives."""
+    """A session that is renewed, and whose commands are delivered, in simulated time."""
 
     def __init__(self, connection, ttl, label):
         super().__init__(connection, ttl, label)
-        self.is_of_worker = label.startswith("worker")
+        self.is_worker_session = label.startswith("worker")
         self.is_forced = False
-        """Whether it was ended before its lease, so that its worker may take itself for alive."""
+        """Whether the session was ended before its lease expired, so that its worker may still believe it is valid."""
         self.opened_at = self.rig.now
         self.ended_at = self.lost_at = math.inf
         self._world = self.rig.world
@@ -186,7 +187,7 @@ class Session(RigSession):
         super().lose(why)
 
     def skip(self, seconds):
-        """Stay as it is while the clock jumps ahead."""
+        """Extend the session's deadlines by a jump of the clock, so that the jump does not end the session."""
         self.deadline, self.expires, self.most = self.deadline + seconds, self.expires + seconds, self.most + seconds
 
     def submit(self, command, timeout):
@@ -304,9 +305,11 @@ class Runner:
         elif isinstance(step, Command):
             step.on_answer = lambda: self.loop.call_soon(*callback)
         else:
-            self._world.after(self._connection.process.latency(self._cluster.latency), self._ask, step, callback)
+            self._world.after(
+                self._connection.process.latency(self._cluster.latency), self._answer_query, step, callback
+            )
 
-    def _ask(self, query, callback):
+    def _answer_query(self, query, callback):
         """Answer a read, or let a watch wait for the next change."""
         world, process = self._world, self._connection.process
         if query.told or process.is_dead:
@@ -314,11 +317,11 @@ class Runner:
         if not self._connection.cut_off:
             is_answered, value = query.look()
             if not is_answered and world.now < query.until:
-                self._cluster.watchers.append(lambda: self._ask(query, callback))
+                self._cluster.watchers.append(lambda: self._answer_query(query, callback))
                 return
             query.tell(value)
         elif world.now < query.until:
-            world.after(RETRY_SECONDS, self._ask, query, callback)
+            world.after(RETRY_SECONDS, self._answer_query, query, callback)
             return
         else:
             query.tell(error=ConnectionLost("the connection was lost before the answer arrived"))

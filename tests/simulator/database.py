@@ -1,8 +1,8 @@
 """A ``StateStore`` that behaves as the PostgreSQL store does, without its SQL. It passes ``StateStoreSuite``.
 
-A commit that waits for a standby has been checked and holds its locks, but nobody sees it yet. Reads overtake it, while
-later commits of its key and the next owner of its slot wait for it. A commit that hangs in a proxy holds nothing, so a
-fence overtakes it too.
+It models two kinds of late commits. A commit that waits for a standby has been checked and holds its locks, but is not
+visible yet. Reads overtake it, while later commits of its key and the next owner of its slot wait for it. A commit that
+hangs in a proxy holds no locks, so later writes overtake it too.
 """
 
 import itertools
@@ -28,7 +28,7 @@ class Database:
         self.value_max = value_max
         self.entries_max = 1000 if value_max > 10_000 else 12
         self.heads = SortedDict()
-        """The version and the bytes of each head. A deleted one keeps its version."""
+        """The version and the bytes of each key's head. A deleted head keeps its version."""
         self.entries = SortedDict()
         """The entries by component, kind, key, slot and name."""
         self.epochs = {}
@@ -60,21 +60,21 @@ class Database:
             self.heads[address.component, address.key] = version, commit.head
             rows.append((address.component, address.key, "head", b"", commit.head or None))
         for entry in commit.entries:
-            place = (*_prefix(address, entry.kind), entry.name)
+            sort_key = (*_prefix(address, entry.kind), entry.name)
             if entry.value is None:
-                self.entries.pop(place, None)
+                self.entries.pop(sort_key, None)
             else:
-                self.entries[place] = entry, address.slot
+                self.entries[sort_key] = entry, address.slot
             rows.append((address.component, address.key, entry.kind, entry.name, entry.value))
         self.on_rows(rows, process, sent_at)
         return version
 
     def select(self, *prefix, start=()):
-        """Yield the place, the entry and the slot of the entries below a prefix."""
-        for place in self.entries.irange((*prefix, *start)):
-            if place[: len(prefix)] != prefix:
+        """Yield the sort key, the entry and the slot of each entry whose sort key begins with ``prefix``."""
+        for sort_key in self.entries.irange((*prefix, *start)):
+            if sort_key[: len(prefix)] != prefix:
                 return
-            yield place, *self.entries[place]
+            yield sort_key, *self.entries[sort_key]
 
 
 def _prefix(address, kind):
@@ -92,13 +92,13 @@ class Store:
         self._world = database.world
         self._process = process
 
-    def _ask(self, function, is_blocked=lambda: False):
-        """Return a future for what a function returns in the server."""
+    def _query(self, function, is_blocked=lambda: False):
+        """Call a function in the simulated server, and return a future for its result."""
 
         def arrive():
             if self._world.now < self._database.down_until:
                 self._answer(future, Unreachable("the database does not accept connections"))
-            elif self._world.now < self._database.flaky_until and self._process.dice.random() < 0.4:
+            elif self._world.now < self._database.flaky_until and self._process.rng.random() < 0.4:
                 self._answer(future, Unreachable("the connection was lost during a read"))
             elif is_blocked():
                 self._world.after(LOCK_POLL_SECONDS, arrive)
@@ -126,7 +126,7 @@ class Store:
             database.epochs[slot_id] = epoch
 
         database = self._database
-        await self._ask(take, lambda: any((one.component, one.slot) == slot_id for one in database.locked))
+        await self._query(take, lambda: any((locked.component, locked.slot) == slot_id for locked in database.locked))
 
     def commit(self, commit):
         database, process, world, address = self._database, self._process, self._world, commit.address
@@ -164,32 +164,36 @@ class Store:
 
     # Reading
 
-    def _give_cue(self, address):
+    def _report_read(self, address):
         self._world.on_cue("read", f"{address.component}/{address.key.decode('latin-1')}", self._process)
 
     def load(self, address):
-        self._give_cue(address)
-        return self._ask(lambda: self._database.heads.get((address.component, address.key), (0, b"")))
+        self._report_read(address)
+        return self._query(lambda: self._database.heads.get((address.component, address.key), (0, b"")))
 
     async def get(self, address, kind, name):
-        return await self._ask(lambda: self._database.entries.get((*_prefix(address, kind), name), (None,))[0])
+        return await self._query(lambda: self._database.entries.get((*_prefix(address, kind), name), (None,))[0])
 
     async def scan(self, address, kind, start, end, limit):
         def scan():
             entries = (entry for _, entry, _ in self._database.select(*_prefix(address, kind), start=(start,)))
             return [entry for entry in itertools.islice(entries, limit) if entry.name < end]
 
-        self._give_cue(address)
-        return await self._ask(scan)
+        self._report_read(address)
+        return await self._query(scan)
 
     async def due(self, slot_id, until):
         def find():
             rows = (row for kind in sorted(TIMED) for row in self._database.select(slot_id[0], kind))
-            found = [Due(place[2], one.kind, one.name, one.due) for place, one, slot in rows if slot == slot_id[1]]
-            later = sorted((one for one in found if one.due > until), key=lambda one: one.due)
-            return [one for one in found if one.due <= until] + later[:1]
+            due_entries = [
+                Due(sort_key[2], timed.kind, timed.name, timed.due)
+                for sort_key, timed, slot in rows
+                if slot == slot_id[1]
+            ]
+            later = sorted((timed for timed in due_entries if timed.due > until), key=lambda timed: timed.due)
+            return [timed for timed in due_entries if timed.due <= until] + later[:1]
 
-        for entry in await self._ask(find):
+        for entry in await self._query(find):
             yield entry
 
     async def keys(self, component, start, limit):
@@ -197,24 +201,24 @@ class Store:
             heads = self._database.heads
             return [key for name, key in heads.irange((component, start)) if name == component and heads[name, key][1]]
 
-        return (await self._ask(find))[:limit]
+        return (await self._query(find))[:limit]
 
     async def entries(self, component, kind, of, after, limit):
         def find():
             prefix = (component, kind) if of is None else _prefix(of, kind)
             last = () if after is None else (*_prefix(after, kind), after.name)
             return [
-                Row(component, place[2], kind, slot if kind in TIMED else None, entry.name, entry.value, entry.due)
-                for place, entry, slot in self._database.select(*prefix)
-                if place > last
+                Row(component, sort_key[2], kind, slot if kind in TIMED else None, entry.name, entry.value, entry.due)
+                for sort_key, entry, slot in self._database.select(*prefix)
+                if sort_key > last
             ]
 
-        return (await self._ask(find))[:limit]
+        return (await self._query(find))[:limit]
 
     # Indexes
 
     def _matches(self, range):
-        rows = sorted((entry.name + place[2], entry.name, place[2]) for place, entry, _ in self._index(range))
+        rows = sorted((entry.name + sort_key[2], entry.name, sort_key[2]) for sort_key, entry, _ in self._index(range))
         heads, seal = self._database.heads, self._database.seals.get((range.component, range.index), b"")
         matches = [
             Match(name, key, heads.get((range.component, key), (0, b""))[1])
@@ -227,15 +231,15 @@ class Store:
         return self._database.select(range.component, "index")
 
     async def search(self, range, limit, reverse):
-        matches, seal = await self._ask(lambda: self._matches(range))
+        matches, seal = await self._query(lambda: self._matches(range))
         return (matches[::-1] if reverse else matches)[:limit], seal
 
     async def count(self, range):
-        matches, seal = await self._ask(lambda: self._matches(range))
+        matches, seal = await self._query(lambda: self._matches(range))
         return len(matches), seal
 
     async def seal(self, component, index, seal):
-        await self._ask(lambda: self._database.seals.update({(component, index): seal}))
+        await self._query(lambda: self._database.seals.update({(component, index): seal}))
 
 
 def _outcome_of(function):

@@ -1,4 +1,4 @@
-"""What happens to workers, stores, networks and clocks. Each public method is the action of an event."""
+"""The faults of workers, stores, networks and clocks. Each public method of ``Faults`` is the action of an event."""
 
 import asyncio
 import collections
@@ -17,35 +17,38 @@ FATES = {
     "unanswered": "has an unknown outcome; reads overtake it, and fences wait for it",
     "overtaken": "has an unknown outcome; reads and fences overtake it",
 }
-AFTERMATH_SECONDS = 6.0
+"""The ways in which a commit can go wrong, with their descriptions for the transcript."""
+RECOVERY_SECONDS = 6.0
 """How long a worker may need to notice that a fault is over, or that it has lost its session."""
-REMOVALS_MAX = 20
-"""How often an operator tries. No worker starts while a removal has not finished."""
+REMOVAL_ATTEMPTS_MAX = 20
+"""How often the operator tries to remove a component. No worker can start until a removal has finished."""
 
 
 class Faults:
-    """``cued`` is the process whose cue has set the present event off, if there is one."""
+    """Injects faults. ``cued`` is the process in which the current event's cue occurred, or None."""
 
     def __init__(self, stage):
         self._stage, self._world = stage, stage.world
         self.cued = None
-        self.over_at = 0.0
-        """When all that has been begun will have ended."""
+        self.all_ended_at = 0.0
+        """The time at which all faults injected so far will have ended."""
         self._deployments = 0
 
-    def _choose(self, number):
+    def _choose_worker(self, number):
         workers = self._stage.live_workers()
         if number == "stopping":
-            return next((one for one in self._stage.workers if not one.is_dead and one not in workers), None)
+            return next(
+                (worker for worker in self._stage.workers if not worker.is_dead and worker not in workers), None
+            )
         if number is None and self.cued in workers:
             return self.cued
         return workers[(number or 0) % len(workers)] if workers else None
 
-    def _begin(self, text, process, seconds):
-        """Note a trouble, and return its end."""
+    def _record_fault(self, text, process, seconds):
+        """Record a fault that lasts for ``seconds``, and return the time of its end."""
         self._world.note(text, process)
-        self._stage.note_trouble(text, process, seconds + AFTERMATH_SECONDS)
-        self.over_at = max(self.over_at, self._world.now + seconds)
+        self._stage.note_trouble(text, process, seconds + RECOVERY_SECONDS)
+        self.all_ended_at = max(self.all_ended_at, self._world.now + seconds)
         return self._world.now + seconds
 
     # Planned changes
@@ -55,26 +58,26 @@ class Faults:
 
     def stop(self, worker=None, down=None):
         """Stop a worker as SIGTERM does. After ``down`` seconds another one starts."""
-        if process := self._choose(worker):
+        if process := self._choose_worker(worker):
             self._world.note("is told to stop", process)
             process.stop()
-            self._world.after(down or 0.0, self._stage.fill)
+            self._world.after(down or 0.0, self._stage.start_missing_worker)
 
     def drain(self, worker=None, seconds=3.0):
-        async def mark(undo):
+        async def set_drained(undo):
             try:
                 await operations.drain(admin.client, admin.table, process.name, undo=undo)
             except QuorateError:
                 if undo:
-                    self._world.after(1.0, lambda: caller.spawn(mark(True)))
+                    self._world.after(1.0, lambda: caller.spawn(set_drained(True)))
 
         admin, caller = self._stage.admin, self._stage.caller
-        if process := self._choose(worker):
+        if process := self._choose_worker(worker):
             self._world.note(f"is drained for {seconds} s", process)
-            self.over_at = max(self.over_at, self._world.now + seconds)
+            self.all_ended_at = max(self.all_ended_at, self._world.now + seconds)
             self._stage.note_move(seconds)
-            caller.spawn(mark(False))
-            self._world.after(seconds, lambda: caller.spawn(mark(True)))
+            caller.spawn(set_drained(False))
+            self._world.after(seconds, lambda: caller.spawn(set_drained(True)))
 
     def remove(self, component):
         """Stop all workers, remove a component as ``quorate app remove`` does, and start them again."""
@@ -84,7 +87,7 @@ class Faults:
                 for worker in stage.live_workers():
                     worker.stop()
                 await asyncio.sleep(0.2)
-            for _ in range(REMOVALS_MAX):
+            for _ in range(REMOVAL_ATTEMPTS_MAX):
                 try:
                     async with open_removal(stage.admin, "", component, None) as removal:
                         await removal.run()
@@ -96,10 +99,10 @@ class Faults:
                         break
                 await asyncio.sleep(2.0)
             for _ in range(stage.story.workers):
-                stage.fill()
+                stage.start_missing_worker()
 
         if (stage := self._stage).database is None:
-            self._begin("all workers are told to stop", None, stage.story.stop_seconds + 1)
+            self._record_fault("all workers are told to stop", None, stage.story.stop_seconds + 1)
             stage.caller.spawn(remove())
 
     def deploy(self, version=2, gap=0.5, is_canary=False):
@@ -110,9 +113,9 @@ class Faults:
         if is_canary:
             self._stage.start_worker()
         else:
-            self._roll(self._deployments, gap)
+            self._replace_next_worker(self._deployments, gap)
 
-    def _roll(self, deployment, gap):
+    def _replace_next_worker(self, deployment, gap):
         stage = self._stage
         new = [worker for worker in stage.live_workers() if worker.version == stage.version]
         old = [worker for worker in stage.live_workers() if worker not in new]
@@ -124,98 +127,98 @@ class Faults:
             else:
                 self._world.note("is told to stop", old[0])
                 old[0].stop()
-        self._world.after(gap, self._roll, deployment, gap)
+        self._world.after(gap, self._replace_next_worker, deployment, gap)
 
     def finish_deployment(self):
         self._deployments += 1
-        self._roll(self._deployments, 0.5)
+        self._replace_next_worker(self._deployments, 0.5)
 
     # Processes
 
     def kill(self, worker=None, down=1.0, is_noticed=True):
-        """Kill a worker, or without ``is_noticed`` its machine."""
-        if process := self._choose(worker):
+        """Kill a worker. With ``is_noticed=False`` its machine dies too, so its sockets and session are not closed."""
+        if process := self._choose_worker(worker):
             process.restart_seconds = down
-            self._begin(f"is killed{'' if is_noticed else ' with its machine'}", process, down)
+            self._record_fault(f"is killed{'' if is_noticed else ' with its machine'}", process, down)
             process.kill(is_noticed=is_noticed)
 
     def pause(self, worker=None, seconds=1.0):
-        if process := self._choose(worker):
+        if process := self._choose_worker(worker):
             process.paused_until = max(
-                process.paused_until, self._begin(f"is paused for {seconds} s", process, seconds)
+                process.paused_until, self._record_fault(f"is paused for {seconds} s", process, seconds)
             )
 
     def block(self, worker=None, seconds=1.0):
-        if process := self._choose(worker):
-            until = self._begin(f"has its event loop blocked for {seconds} s", process, seconds)
+        if process := self._choose_worker(worker):
+            until = self._record_fault(f"has its event loop blocked for {seconds} s", process, seconds)
             process.blocked_until = max(process.blocked_until, until)
 
     def end_session(self, worker=None):
-        """End a worker's session as an operator can. The worker goes on until it hears of that."""
-        if process := self._choose(worker):
-            self._begin("has its session ended", process, 0.0)
-            for session in [session for session in process.connection.sessions if session.is_of_worker]:
+        """End a worker's session, as an operator can. The worker keeps running until it notices."""
+        if process := self._choose_worker(worker):
+            self._record_fault("has its session ended", process, 0.0)
+            for session in [session for session in process.connection.sessions if session.is_worker_session]:
                 session.is_forced = True
                 self._stage.cluster.end_session(session)
 
     def jump(self, worker=None, seconds=1.0):
         """Move the wall clock of a worker. Clocks stay within the minute that the manual asks for."""
-        if process := self._choose(worker):
+        if process := self._choose_worker(worker):
             process.clock_error = min(max(process.clock_error + seconds, -25.0), 25.0)
             self._stage.clock_errors.append(process.clock_error)
             self._world.note(f"has its wall clock moved by {seconds} s", process)
 
     def pass_hours(self, hours=2):
-        """Let all machines sleep for a long time, and keep their sessions. This event takes no cue."""
+        """Advance all clocks by some hours at once, without ending any session. This event takes no cue."""
         self._stage.skip(hours * 3600)
 
     # The network
 
     def cut_off(self, worker=None, seconds=1.0):
-        if process := self._choose(worker):
-            until = self._begin(f"is cut off from the cluster for {seconds} s", process, seconds)
+        if process := self._choose_worker(worker):
+            until = self._record_fault(f"is cut off from the cluster for {seconds} s", process, seconds)
             process.cut_off_until = max(process.cut_off_until, until)
 
     def isolate(self, worker=None, seconds=1.0):
-        if process := self._choose(worker):
-            self._stage.note_trouble("network", None, seconds + AFTERMATH_SECONDS)
-            until = self._begin(f"reaches no other process for {seconds} s", process, seconds)
+        if process := self._choose_worker(worker):
+            self._stage.note_trouble("network", None, seconds + RECOVERY_SECONDS)
+            until = self._record_fault(f"reaches no other process for {seconds} s", process, seconds)
             process.isolated_until = max(process.isolated_until, until)
 
     def reset(self, worker=None):
-        if process := self._choose(worker):
-            self._stage.note_trouble("network", None, AFTERMATH_SECONDS)
-            self._begin("loses its connections, and the frames in them", process, 0.0)
+        if process := self._choose_worker(worker):
+            self._stage.note_trouble("network", None, RECOVERY_SECONDS)
+            self._record_fault("loses its connections, and the frames in them", process, 0.0)
             self._stage.network.reset(process)
 
     def lag(self, worker=None, seconds=3.0, most=0.5):
-        if process := self._choose(worker):
-            self._stage.note_trouble("network", None, seconds + most + AFTERMATH_SECONDS)
+        if process := self._choose_worker(worker):
+            self._stage.note_trouble("network", None, seconds + most + RECOVERY_SECONDS)
             process.delay = most
-            process.slow_until = self._begin(f"gets up to {most} s of delay for {seconds} s", process, seconds)
+            process.slow_until = self._record_fault(f"gets up to {most} s of delay for {seconds} s", process, seconds)
 
     # The store
 
     def spoil(self, fate="unanswered", seconds=1.0):
-        """Let something go wrong with the commit that is this event's cue."""
+        """Inject a fault from ``FATES`` into the commit that is this event's cue."""
         if self.cued is not None:
             self._stage.fate = Fate(fate, seconds)
-            self._begin(f"sends a commit that {FATES[fate]} ({seconds} s)", self.cued, seconds)
-            if fate != "refused":  # its locks and its session hold up others
-                self._stage.note_trouble("store", None, seconds + AFTERMATH_SECONDS)
+            self._record_fault(f"sends a commit that {FATES[fate]} ({seconds} s)", self.cued, seconds)
+            if fate != "refused":  # the commit's locks and its session delay other commits
+                self._stage.note_trouble("store", None, seconds + RECOVERY_SECONDS)
 
     def fill_store(self, seconds=2.0):
         store = self._stage.database or self._stage.cluster
-        self._begin(f"the store is full for {seconds} s", None, seconds)
+        self._record_fault(f"the store is full for {seconds} s", None, seconds)
         store.set_full(True)
         self._world.after(seconds, store.set_full, False)
 
     def fail_reads(self, seconds=2.0):
         if self._stage.database is not None:
-            self._stage.database.flaky_until = self._begin(f"some reads fail for {seconds} s", None, seconds)
+            self._stage.database.flaky_until = self._record_fault(f"some reads fail for {seconds} s", None, seconds)
 
     def take_store_down(self, seconds=2.0):
-        until = self._begin(f"the store is down for {seconds} s", None, seconds)
+        until = self._record_fault(f"the store is down for {seconds} s", None, seconds)
         if self._stage.database is not None:
             self._stage.database.down_until = max(self._stage.database.down_until, until)
         for process in self._stage.workers if self._stage.database is None else ():
@@ -224,15 +227,21 @@ class Faults:
     # The team's database
 
     def spoil_commit(self, fate="unanswered", seconds=0.0):
-        """Let the next commit of a step in the cued worker fail. The server keeps it open for ``seconds``."""
+        """Inject a fault into the cued worker's next commit of a transactional step.
+
+        The database keeps that transaction open for ``seconds``.
+        """
         if (database := self._stage.team_database) is not None and self.cued is not None:
             self._world.note(f"will have a commit that {COMMIT_FATES[fate]} ({seconds} s)", self.cued)
             database.fates[self.cued] = fate, seconds
 
     def spoil_sql(self, seconds=2.0, is_down=False):
-        """Let all requests fail, or some. A commit may then take effect although it has failed, also later."""
+        """Make some requests to the team's database fail, or all of them with ``is_down``.
+
+        A commit that reports an error may still take effect, at once or later.
+        """
         if (database := self._stage.team_database) is not None:
             self._world.note(f"the team's database {'is down' if is_down else 'drops connections'} for {seconds} s")
             name, until = "down_until" if is_down else "flaky_until", self._world.now + seconds
             setattr(database, name, max(getattr(database, name), until))
-            self.over_at = max(self.over_at, until + LATE_SECONDS)
+            self.all_ended_at = max(self.all_ended_at, until + LATE_SECONDS)

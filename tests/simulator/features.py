@@ -1,6 +1,6 @@
-"""All that a story may have, and the part of it that one seed keeps.
+"""The features that stories can have, and the random subset of them that one seed enables.
 
-A story with few features uses each of them several times, so that rare pairs meet (swarm testing).
+A story with few features uses each of them several times, so rare pairs of features occur together (swarm testing).
 """
 
 import asyncio
@@ -10,6 +10,7 @@ LEAVES = {
     "step": 6, "call": 2, "read": 0.5, "sleep": 2, "signal": 2, "child": 4, "undo": 2, "emit": 2, "log": 1.5,
     "now": 0.5, "decline": 0.4, "bug": 1, "restart": 1,
 }  # fmt: skip
+"""The statements that contain no others, with their weights."""
 BLOCKS = {
     "repeat": 1, "patch": 3, "try": 2, "finally": 3, "locked": 0.5, "wait_for": 1, "gather": 3, "race": 1,
     "background": 1, "map": 2, **({"timeout": 1.5, "group": 1.5} if hasattr(asyncio, "TaskGroup") else {}),
@@ -42,7 +43,7 @@ THEMES = {
     "moves": "join, stop, drain, kill, pause, cut_off, end_session, gather, log, failures, result, timeouts, crashes",
     "requests": "start, signal, result, end, short retention, spoil, isolate, lag, padding, knobs, small store",
 }
-"""Features that belong together. A seed takes most of those of one or two themes, and a few of all others."""
+"""Groups of related features. A seed enables most features of one or two themes, and a few of the others."""
 NEEDED_BY = {
     "accounts": (["call", "read"], ["call", "send", "look", "settle"]),
     "outputs": (["emit"], ["read"]),
@@ -50,20 +51,23 @@ NEEDED_BY = {
     "pool": ([], ["look_at_limit"]),
     "gate": ([], ["drop_for_limits"]),
 }
-"""The statements and the requests that make no sense without an option."""
+"""For each option, the statements and the requests that are disabled without it."""
 LONG_SECONDS = 3000
 
 
 class Features:
-    """The choices of one seed. ``statements``, ``requests`` and ``faults`` have a weight for each kind."""
+    """The features that one seed enables, and its random choices.
+
+    ``statements``, ``requests`` and ``faults`` map each enabled kind to its weight.
+    """
 
     def __init__(self, seed, theme_weights):
-        self.dice = random.Random(seed)
+        self.rng = random.Random(seed)
         self.themes = [self.pick(theme_weights) for _ in range(2)]
         self._favored = {name for theme in self.themes for name in THEMES[theme].split(", ")}
-        self.options = set(self._some(dict.fromkeys(OPTIONS)))
-        self.statements = self._some(LEAVES | BLOCKS) | {"step": LEAVES["step"]}
-        self.requests, self.faults = self._some(REQUESTS), self._some(FAULTS)
+        self.options = set(self._random_subset(dict.fromkeys(OPTIONS)))
+        self.statements = self._random_subset(LEAVES | BLOCKS) | {"step": LEAVES["step"]}
+        self.requests, self.faults = self._random_subset(REQUESTS), self._random_subset(FAULTS)
         for option in NEEDED_BY.keys() - self.options:
             for kinds, names in zip((self.statements, self.requests), NEEDED_BY[option], strict=True):
                 for name in names:
@@ -71,32 +75,33 @@ class Features:
         if not self.options & {"pool", "gate"}:
             self.requests.pop("pause_limit", None)
 
-    def _some(self, weights):
-        share = self.dice.choice([0.1, 0.2, 0.4])
+    def _random_subset(self, weights):
+        share = self.rng.choice([0.1, 0.2, 0.4])
         return {
             name: weight
             for name, weight in weights.items()
-            if self.dice.random() < (0.75 if name in self._favored else share)
+            if self.rng.random() < (0.75 if name in self._favored else share)
         }
 
     def has(self, option, chance=1.0):
+        """Return True with the probability ``chance`` if the option is enabled, and otherwise False."""
         return option in self.options and self.happens(chance)
 
     def happens(self, chance):
-        return self.dice.random() < chance
+        return self.rng.random() < chance
 
     def one_of(self, *values):
-        return self.dice.choice(values)
+        return self.rng.choice(values)
 
     def pick(self, weights):
-        return self.dice.choices(list(weights), list(weights.values()))[0]
+        return self.rng.choices(list(weights), list(weights.values()))[0]
 
     def maybe(self, chance, **choices):
-        """Return some options, each with one of its values."""
-        return {name: self.dice.choice(values) for name, values in choices.items() if self.happens(chance)}
+        """Include each option with the probability ``chance``, and choose one of its listed values."""
+        return {name: self.rng.choice(values) for name, values in choices.items() if self.happens(chance)}
 
     def between(self, least, most):
-        return round(self.dice.uniform(least, most), 2)
+        return round(self.rng.uniform(least, most), 2)
 
     def duration(self):
         return LONG_SECONDS if self.has("long waits", 0.2) else self.one_of(0.05, 0.3, 1, 1, 2, 4)

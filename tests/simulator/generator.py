@@ -1,4 +1,4 @@
-"""Draws a story from a seed.
+"""Generates a story from a seed.
 
 ::
 
@@ -25,8 +25,9 @@ KNOBS = {
     "stores.cluster.BUSY_LOADS": 0,
     "delivery.receipts.RELEASE_SECONDS": 2.0,
 }
+"""Constants of ``quorate.app`` that a story may override, with values at which a small story reaches rare paths."""
 IDIOM_SHARE = 0.75
-"""Of the workflows. The others are drawn statement by statement."""
+"""The share of workflows that are built around an idiom. The others are generated statement by statement."""
 
 
 def generate(seed):
@@ -49,10 +50,10 @@ def _draw_story(seed):
         events += draft.events + [plot.start(features.between(*draft.starts), run) for run in runs]
         plot.runs += runs
     events += _draw_events(features, plot)
-    _complete(settings, features, workflows, events)
+    _make_consistent(settings, features, workflows, events)
     for workflow in workflows.values():
         if workflow.options.get("limit") and features.happens(0.3):
-            workflow.blocks[0].insert(features.dice.randrange(len(workflow.blocks[0]) + 1), Node("leave"))
+            workflow.blocks[0].insert(features.rng.randrange(len(workflow.blocks[0]) + 1), Node("leave"))
     for event in events:
         if event.action == "resume" and features.has("deadline", 0.3):
             event.options["deadline"] = features.duration()
@@ -78,10 +79,14 @@ def _draw_workflow(draft):
     draft.options |= features.maybe(0.6, slots=[2, 4]) | features.maybe(0.03, has_enum_name=[True])
     if features.happens(IDIOM_SHARE):
         middle = features.one_of(*IDIOMS[features.one_of(*features.themes)])(draft)
-        block = statements.some(features.one_of(0, 0, 0, 1)) + middle + statements.some(features.one_of(0, 0, 1, 2))
+        block = (
+            statements.random_block(features.one_of(0, 0, 0, 1))
+            + middle
+            + statements.random_block(features.one_of(0, 0, 1, 2))
+        )
     else:
         draft.starts = 0.0, features.one_of(0.5, 4.0)
-        block = statements.some(features.one_of(2, 4, 7))
+        block = statements.random_block(features.one_of(2, 4, 7))
     return Node("workflow", block, **draft.options)
 
 
@@ -96,8 +101,8 @@ def _draw_events(features, plot):
     return events + (plot.deployments() if features.has("deployments", 0.7) else [])
 
 
-def _complete(settings, features, workflows, events):
-    """Add the settings that the program needs, and take back the choices that the manual does not allow together."""
+def _make_consistent(settings, features, workflows, events):
+    """Add the settings that the program needs, and remove combinations of options that the manual does not allow."""
     for name in ("pool", "gate"):
         if features.has(name) and name not in settings:
             settings[name] = _draw_bounds(features)
@@ -109,7 +114,8 @@ def _complete(settings, features, workflows, events):
     has_large_values = features.has("accounts") or any("padding" in node.options for node in nodes)
     if features.has("small store") and not has_large_values:
         settings |= {"store": "database", "value_max": 2048}
-    # A flag hides a patch from all but a worker that hands its steps over, and a call is not handed over.
+    # If a patch is behind a flag, only a hand-over tells the next owner that the old code has passed that point.
+    # So keep the flag only if every move is planned, and the workflow makes no call, because calls are not handed over.
     is_planned = not any(event.action in FAULTS.keys() - {"join", "stop", "drain"} for event in events)
     is_planned &= "stop_seconds" not in settings and "crash" not in repr((nodes, events))
     for workflow in workflows.values():

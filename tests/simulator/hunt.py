@@ -1,7 +1,7 @@
-"""Finds the seeds that catch old bugs.
+"""Finds the seeds that catch the bugs of ``old_bugs.py``.
 
-Most seeds catch none of the rare ones. So all that are left are put back together, and only a seed that fails with them
-is played again, with fewer and fewer. A bug counts as caught if its seed fails with it alone, and passes without it.
+Most seeds catch none of the rare bugs. So a seed is first played with all remaining mutations at once, and the set is
+bisected only if that fails. A bug counts as caught if the seed fails with that mutation alone, and passes without it.
 """
 
 import functools
@@ -12,45 +12,45 @@ from simulator.mutations import Mutation, MutationError, applied
 
 
 def caught_by(mutations, seed):
-    """Return the name of each mutation that a seed catches, with the first violation."""
+    """Return the first violation for each mutation that a seed catches, by the mutation's name."""
     story = generate(seed)
     caught = {}
     for group in _groups(tuple(mutations)):
-        caught |= _culprits(group, story)
+        caught |= _bisect(group, story)
     return {} if caught and search.violations_of(story) else caught
 
 
-def _culprits(mutations, story):
-    with applied(_together(mutations)):
+def _bisect(mutations, story):
+    with applied(_combine(mutations)):
         violations = search.violations_of(story)
     if not violations:
         return {}
     if len(mutations) == 1:
         return {mutations[0].name: violations[0]}
     middle = len(mutations) // 2
-    return _culprits(mutations[:middle], story) | _culprits(mutations[middle:], story)
+    return _bisect(mutations[:middle], story) | _bisect(mutations[middle:], story)
 
 
-def _together(mutations):
+def _combine(mutations):
     edits = dict.fromkeys(edit for mutation in mutations for edit in mutation.edits)
     return Mutation(" and ".join(mutation.name for mutation in mutations), "", "", tuple(edits))
 
 
 @functools.lru_cache(maxsize=1)
 def _groups(mutations):
-    """Divide mutations so that no two of a group edit the same text."""
+    """Divide mutations into groups in which no two edit the same text."""
     groups = []
     for mutation in mutations:
-        if group := next((group for group in groups if _fit([*group, mutation])), None):
+        if group := next((group for group in groups if _can_combine([*group, mutation])), None):
             group.append(mutation)
         else:
             groups.append([mutation])
     return groups
 
 
-def _fit(mutations):
+def _can_combine(mutations):
     try:
-        with applied(_together(mutations)):
+        with applied(_combine(mutations)):
             return True
     except MutationError:
         return False

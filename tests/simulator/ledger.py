@@ -1,11 +1,11 @@
-"""The rows of the store over time, read by the formats in docs/internals/state.md, and not by Quorate's own code.
+"""The history of the store's rows. It decodes them as docs/internals/state.md says, without Quorate's own code.
 
 ::
 
-    Life       one run, from its start to its erasure
-    └ Chapter  its journal between two restarts or repairs
+    RunHistory        one run, from its start to its erasure
+    └ JournalSegment  its journal between two restarts or repairs
 
-Each generated value contains a *token* such as ``[s3.17]``. A value is durable once its token has been in a row.
+Each generated value contains a *token* such as ``[s3.17]``. A value is durable once its token has appeared in a row.
 """
 
 import collections
@@ -21,12 +21,12 @@ from simulator import schedules
 TOKEN = re.compile(r"\[[a-z]\w*\.\d+\]")
 _TOKEN_BYTES = re.compile(TOKEN.pattern.encode())
 _decode = msgspec.msgpack.decode
-_RECORD = {
+_RECORD_DEFAULTS = {
     "ended": None, "patches": (), "cancel": "", "signals": {}, "reason": "", "line": "", "repairs": (), "group": "",
     "is_repairing": False, "deadline": None, "begins": None, "is_queued": False, "limit": "", "admitted": 0.0,
     "has_ignored_cancel": False, "passed": -1,
 }  # fmt: skip
-_ENTRY = {
+_ENTRY_DEFAULTS = {
     "line": "", "position": 0, "ended": None, "error": None, "until": None, "resumed": 0.0, "shares_commit": False,
     "is_compensation": False, "failures": (),
 }  # fmt: skip
@@ -34,7 +34,7 @@ _ENTRY = {
 
 @dataclasses.dataclass
 class Write:
-    """The record of a run after a commit. ``sent_at`` is by the wall clock of the process."""
+    """The record of a run after one commit. ``sent_at`` is when the commit was sent, by the sender's wall clock."""
 
     at: float
     record: types.SimpleNamespace
@@ -49,17 +49,20 @@ class Write:
 
 
 @dataclasses.dataclass(eq=False)
-class Chapter:
-    """``entries`` also have ``key``, ``stored_at`` and the ``write`` that has stored them."""
+class JournalSegment:
+    """A run's journal from its start, a restart or a repair until the next of these.
 
-    life: "Life"
+    Besides its stored fields, each of the ``entries`` has ``key``, ``stored_at``, and the ``write`` that stored it.
+    """
+
+    history: "RunHistory"
     since: float
     repair: dict | None
     until: float = math.inf
     entries: dict = dataclasses.field(default_factory=dict)
     writes: list = dataclasses.field(default_factory=list)
     items: dict = dataclasses.field(default_factory=dict)
-    """The items of its output by number. A tuple stands for a ``Retried``."""
+    """The items of the run's output by number. A ``q.Retried`` is represented by the tuple of its numbers."""
     has_restarted: bool = False
     rewritten: list = dataclasses.field(default_factory=list)
     """The outcomes that a commit has replaced outside of a repair."""
@@ -73,14 +76,16 @@ class Chapter:
 
 
 @dataclasses.dataclass(eq=False)
-class Life:
+class RunHistory:
+    """One run, from its start to its erasure. A later run with the same id has a history of its own."""
+
     workflow: str
     id: str
     since: float
     until: float = math.inf
-    chapters: list = dataclasses.field(default_factory=list)
+    segments: list = dataclasses.field(default_factory=list)
     signals: dict = dataclasses.field(default_factory=dict)
-    """When the value of each of its signals was first stored."""
+    """For the value of each signal, the time at which it was first stored."""
 
     @property
     def name(self):
@@ -88,21 +93,21 @@ class Life:
 
     @property
     def writes(self):
-        return [write for chapter in self.chapters for write in chapter.writes]
+        return [write for segment in self.segments for write in segment.writes]
 
     @property
     def last(self):
-        return self.chapters[-1].writes[-1]
+        return self.segments[-1].writes[-1]
 
     @property
     def input(self):
-        return self.chapters[0].entries["input"].value["token"]
+        return self.segments[0].entries["input"].value["token"]
 
-    def chapter_at(self, time):
-        return next(chapter for chapter in reversed(self.chapters) if chapter.since <= time)
+    def segment_at(self, time):
+        return next(segment for segment in reversed(self.segments) if segment.since <= time)
 
     def statuses(self, begin, end):
-        """Return the statuses that it had within an interval."""
+        """Return the statuses that the run had between ``begin`` and ``end``."""
         writes = self.writes
         ends = [*(write.at for write in writes[1:]), self.until]
         return {write.status for write, until in zip(writes, ends, strict=True) if write.at <= end and until >= begin}
@@ -112,14 +117,14 @@ Effect = collections.namedtuple("Effect", "at key mark token")
 
 
 class Ledger:
-    """Follows the commits of a world. ``workflows`` are the nodes of the components whose keys are runs."""
+    """Records every commit of a story. ``workflows`` maps the name of each workflow to its node."""
 
     def __init__(self, world, workflows):
         self.rows = collections.defaultdict(dict)
         """For each component and key, the values by kind and name."""
         self.durable = {}
         """When each token was first stored."""
-        self.lives = []
+        self.histories = []
         self.effects = []
         """What calls and messages have added to the values of components, in order."""
         self.removed_at = {}
@@ -129,24 +134,28 @@ class Ledger:
         self.failed_messages = []
         """The time, the receiver and the method of each stored failure of a message."""
         self.values = {}
-        self.schedules = schedules.Rows(world)
+        self.schedules = schedules.ScheduleHistory(world)
         self._world = world
         self._workflows = workflows
         self._open = {}
 
-    def life(self, workflow, id):
+    def history(self, workflow, id):
         return self._open.get((workflow, id))
 
     def find_rows(self, wanted):
         """Return the component, the key and the name of each row of a kind."""
         return [(*address, name) for address, rows in self.rows.items() for kind, name in rows if kind == wanted]
 
-    def lives_of(self, name, begin=0.0, end=math.inf):
+    def histories_of(self, name, begin=0.0, end=math.inf):
         """Return the runs with a name such as ``A/r1`` that have existed within an interval."""
-        return [life for life in self.lives if life.name == name and life.since <= end and life.until >= begin]
+        return [
+            history
+            for history in self.histories
+            if history.name == name and history.since <= end and history.until >= begin
+        ]
 
     def note(self, changes, process, sent_at):
-        """Take the changed rows of one transaction."""
+        """Record the rows that one transaction has changed."""
         world, keys = self._world, {}
         for component, key, kind, name, value in changes:
             keys[component, key] = rows = self.rows[component, key]
@@ -190,70 +199,70 @@ class Ledger:
         return _read_map(rows, _read_head(rows), map)
 
     def _follow_run(self, workflow, id, rows, process, sent_at):
-        world, head, life = self._world, _read_head(rows), self.life(workflow, id)
-        record = head.value and types.SimpleNamespace(**_RECORD | head.value)
-        if life is not None and (not record or record.started != life.last.record.started):
-            life.until = life.chapters[-1].until = world.now
+        world, head, history = self._world, _read_head(rows), self.history(workflow, id)
+        record = head.value and types.SimpleNamespace(**_RECORD_DEFAULTS | head.value)
+        if history is not None and (not record or record.started != history.last.record.started):
+            history.until = history.segments[-1].until = world.now
             del self._open[workflow, id]
-            world.note(f"erases {life.name}", process)
-            world.on_cue("erased", life.name, process)
-            life = None
+            world.note(f"erases {history.name}", process)
+            world.on_cue("erased", history.name, process)
+            history = None
         if not record:
             return
         write = Write(world.now, record, process, sent_at, {})
-        if life is None:
-            self.lives.append(life := Life(workflow, id, world.now))
-            self._open[workflow, id] = life
-        former = life.last if life.chapters else None
-        chapter = _continue_chapter(life, write)
+        if history is None:
+            self.histories.append(history := RunHistory(workflow, id, world.now))
+            self._open[workflow, id] = history
+        previous = history.last if history.segments else None
+        segment = _segment_for_write(history, write)
         entries = _read_journal(rows, head, record)
         if self._workflows[workflow].kind == "task":
             _read_as_workflow(workflow, entries)
-        self._follow_journal(chapter, entries, write)
+        self._follow_journal(segment, entries, write)
         for signal in _read_map(rows, head, "signals").values():
             write.unread.setdefault(signal["name"], []).append(value := _decode(signal["value"]))
-            life.signals.setdefault(value, world.now)
+            history.signals.setdefault(value, world.now)
         for name, batch in _read_map(rows, head, "outputs").items():
             for number, item in enumerate(batch[1], batch[0]) if name != "." else ():
-                chapter.items.setdefault(number, tuple(item) if isinstance(item, list) else _decode(item))
-        if former is None or former.status != write.status:
+                segment.items.setdefault(number, tuple(item) if isinstance(item, list) else _decode(item))
+        if previous is None or previous.status != write.status:
             reason = f" at {record.line}" * bool(record.line) + f": {record.reason[:200]}" * bool(record.reason)
-            world.note(f"stores {life.name} as {write.status}{reason}", process)
-            world.on_cue(write.status, life.name, process)
+            world.note(f"stores {history.name} as {write.status}{reason}", process)
+            world.on_cue(write.status, history.name, process)
 
-    def _follow_journal(self, chapter, entries, write):
+    def _follow_journal(self, segment, entries, write):
         for key, entry in entries.items():
-            known = chapter.entries.get(key)
+            known = segment.entries.get(key)
             if known is not None and (known.position, known.ended) == (entry.position, entry.ended):
                 entry.stored_at, entry.write = known.stored_at, known.write
                 continue
             entry.stored_at, entry.write = write.at, write
             if known is not None and known.position and not write.record.is_repairing:
-                chapter.rewritten.append(known)
+                segment.rewritten.append(known)
             if entry.position:
                 outcome = entry.error["message"] if entry.error else repr(entry.value)
-                text = f"stores outcome {entry.position} of {chapter.life.name}, {entry.name}: {outcome[:120]}"
+                text = f"stores outcome {entry.position} of {segment.history.name}, {entry.name}: {outcome[:120]}"
                 self._world.note(text, write.process)
-        chapter.entries = entries
+        segment.entries = entries
 
 
-def _continue_chapter(life, write):
-    """Return the chapter to which a write belongs. A restart or a repair that forgets outcomes begins one."""
-    record, former = write.record, life.chapters[-1] if life.chapters else None
-    if former is None:
-        life.chapters.append(Chapter(life, write.at, None))
-    elif record.incarnation != former.record.incarnation:
-        former.until, former.has_restarted = write.at, True
-        life.chapters.append(Chapter(life, write.at, None))
-    elif record.is_repairing and (not former.record.is_repairing or record.repairs != former.record.repairs):
-        former.until = write.at
-        life.chapters.append(Chapter(life, write.at, record.repairs[-1], entries=former.entries))
-    life.chapters[-1].writes.append(write)
-    return life.chapters[-1]
+def _segment_for_write(history, write):
+    """Return the segment to which a write belongs. A restart, or a repair that forgets outcomes, begins a new one."""
+    record, previous = write.record, history.segments[-1] if history.segments else None
+    if previous is None:
+        history.segments.append(JournalSegment(history, write.at, None))
+    elif record.incarnation != previous.record.incarnation:
+        previous.until, previous.has_restarted = write.at, True
+        history.segments.append(JournalSegment(history, write.at, None))
+    elif record.is_repairing and (not previous.record.is_repairing or record.repairs != previous.record.repairs):
+        previous.until = write.at
+        history.segments.append(JournalSegment(history, write.at, record.repairs[-1], entries=previous.entries))
+    history.segments[-1].writes.append(write)
+    return history.segments[-1]
 
 
 def _read_as_workflow(task, entries):
-    """Give the journal of a task the form that a workflow of one step has. Its input is the list of its arguments."""
+    """Convert a task's journal to that of a workflow with one step. A task stores its input as a list of arguments."""
     (order,) = entries["input"].value
     entries["input"].value = order
     for entry in entries.values():
@@ -294,5 +303,5 @@ def _read_journal(rows, head, record):
     entries |= _read_map(rows, head, "journal")
     for key, entry in entries.items():
         decoded = {name: _decode(entry[name]) if entry.get(name) else None for name in ("arguments", "value")}
-        entries[key] = types.SimpleNamespace(**_ENTRY | entry | decoded, key=key)
+        entries[key] = types.SimpleNamespace(**_ENTRY_DEFAULTS | entry | decoded, key=key)
     return entries

@@ -26,17 +26,21 @@ class Bug(Exception):
 
 
 def each(at, count):
+    """Return the ``at`` values for ``count`` rounds of a loop or items of a map."""
     return [f"{at}.{number}" for number in range(count)]
 
 
 def join(results, reraises=False):
-    """Return the end of some results as one text. An error stands for its kind, or the first failure is raised."""
-    if reraises and (failures := [one for one in results if isinstance(one, (q.StepFailed, Declined))]):
+    """Join results into a string, and return its last 100 characters. An error is represented by its class name.
+
+    With ``reraises``, raise the first ``StepFailed`` or ``Declined`` instead.
+    """
+    if reraises and (failures := [result for result in results if isinstance(result, (q.StepFailed, Declined))]):
         raise failures[0]
     kinds = (asyncio.CancelledError, q.Canceled, q.StepFailed, q.WaitTimeout, Declined, Bug, BaseException)
     texts = (
-        one if isinstance(one, str) else next(kind for kind in kinds if isinstance(one, kind)).__name__
-        for one in results
+        result if isinstance(result, str) else next(kind for kind in kinds if isinstance(result, kind)).__name__
+        for result in results
     )
     return "".join(texts)[-100:]
 
@@ -52,7 +56,7 @@ async def race(*coroutines):
 
 
 def with_options(target, id, options, **at):
-    """Return the handle of a run, and the options for its ``start``. A task takes those in ``at``."""
+    """Return the handle of a run, and the options for its ``start()``. A task gets the options in ``at()`` instead."""
     if not isinstance(target, q.Task):
         return target.at(id, **at), options
     group, priority, after, deadline = map(options.get, ("group", "priority", "after", "deadline"))
@@ -68,7 +72,7 @@ def random_text():
 
 
 def set_precision():
-    """Give the running task a decimal context that is not the default."""
+    """Give the running task a decimal context that differs from the default, so that losing it changes results."""
     decimal.setcontext(decimal.Context(prec=5))
 
 
@@ -85,3 +89,4 @@ NAMES = {
     "join": join, "q": q, "race": race, "suppress": contextlib.suppress, "traced": traced, "Decimal": decimal.Decimal,
     "BaseModel": pydantic.BaseModel, "Field": pydantic.Field, "random_text": random_text, "enum_member": enum_member,
 }  # fmt: skip
+"""The globals of every generated program."""

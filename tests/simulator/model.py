@@ -1,7 +1,8 @@
-"""The reference model of the law *same story*: a program on plain asyncio, with the outcomes of a journal in order.
+"""The reference model for the law *same story*: a program on plain asyncio, fed a journal's outcomes in order.
 
-It adds to asyncio only what the contract of runs does: a cancel reaches every task as ``q.Canceled``, timers fire when
-the journal says so, clean-up is ordinary code, and compensations follow it. It shares no code with the engine.
+It adds to asyncio only what the manual promises for runs. A cancel reaches every task as ``q.Canceled``. Timers fire
+when the journal says so. ``except`` and ``finally`` blocks run to their end, and compensations run after them. The
+model shares no code with the engine.
 """
 
 import asyncio
@@ -27,16 +28,19 @@ class Canceled(q.Canceled, asyncio.CancelledError):
 
 
 class Mismatch(Exception):
-    """The journal has something that the model does not ask for."""
+    """The journal has an outcome that does not match what the model awaits."""
 
 
 @dataclasses.dataclass(eq=False)
-class Ask:
-    """Something that the program awaits. ``position`` and ``since`` are those of the last outcome before it."""
+class Operation:
+    """A step, call or wait that the program awaits.
+
+    ``position`` and ``since`` are the position and the time of the last outcome before the program began to await it.
+    """
 
     kind: str
     name: str
-    """A step, a signal, or a method of the ``target``."""
+    """The name of the step or signal, or of the method of ``target``."""
     line: int
     arguments: tuple = ()
     target: str = ""
@@ -47,22 +51,22 @@ class Ask:
     task: object = None
     resolve: object = None
     abandoned_at: int | None = None
-    """The position behind which the program has given it up."""
+    """The position of the last outcome before the program stopped awaiting this operation."""
     is_compensation: bool = False
     is_transaction: bool = False
-    is_held: bool = False
-    """Whether the run's cancel waits for its outcome."""
-    start: "Ask | None" = None
+    delays_cancel: bool = False
+    """Whether the run's cancel is delayed until this transactional step has an outcome."""
+    start: "Operation | None" = None
     """For a child's result: the start of that child in this journal."""
     options: dict = dataclasses.field(default_factory=dict)
-    """Those of a start."""
+    """For the start of a child: its options."""
     future: object = None
     """For a timer: the future that it resolves."""
     entry: object = None
     error: Exception | None = None
-    """What it has raised in the program."""
-    handles: BaseException | None = None
-    """The error in whose ``except`` or ``finally`` block it is awaited."""
+    """The error that this operation has raised in the program."""
+    handled_error: BaseException | None = None
+    """The error that was being handled, if the operation is awaited in an ``except`` or ``finally`` block."""
 
     @property
     def is_abandoned(self):
@@ -74,13 +78,13 @@ class Ask:
 
 
 class Task(asyncio.Task):
-    """A task that has the same place in a set each time, and counts its cancels."""
+    """A task that counts its cancels. Its hash is its number, so that sets of tasks have a repeatable order."""
 
     def __init__(self, coroutine, loop, number):
-        self.number, self.cancels, self.gets_canceled_run = number, 0, False
-        self.is_told_of_end = self.is_canceled_by_end = self.is_spared = False
-        self.has_cancel_ahead = self.is_in_handler = False
-        super().__init__(_Converting(coroutine, self), loop=loop)
+        self.number, self.cancels, self.has_pending_run_cancel = number, 0, False
+        self.was_canceled_by_run = self.has_had_final_cancel = self.ignores_cancels = False
+        self.has_pending_cancel = self.is_in_handler = False
+        super().__init__(_CancelConverter(coroutine, self), loop=loop)
         self._log_destroy_pending = False
 
     def __hash__(self):
@@ -88,12 +92,12 @@ class Task(asyncio.Task):
 
     @property
     def is_cleaning_up(self):
-        return self.cancels > 0 and (self.has_cancel_ahead or self.is_in_handler)
+        return self.cancels > 0 and (self.has_pending_cancel or self.is_in_handler)
 
     def cancel(self, msg=None):
-        if self.is_spared:
+        if self.ignores_cancels:
             return False
-        self.cancels, self.has_cancel_ahead = self.cancels + 1, True
+        self.cancels, self.has_pending_cancel = self.cancels + 1, True
         return super().cancel(msg)
 
     def uncancel(self):
@@ -101,19 +105,19 @@ class Task(asyncio.Task):
         return super().uncancel()
 
 
-class _Converting(collections.abc.Coroutine):
-    """Lets the cancel of the run arrive as ``q.Canceled``, whatever the task awaits."""
+class _CancelConverter(collections.abc.Coroutine):
+    """Wraps a task's coroutine, so that the run's cancel arrives as ``q.Canceled`` whatever the task awaits."""
 
     def __init__(self, coroutine, task):
         self._coroutine, self._task = coroutine, task
 
     def send(self, value):
-        self._task.gets_canceled_run = self._task.has_cancel_ahead = self._task.is_in_handler = False
+        self._task.has_pending_run_cancel = self._task.has_pending_cancel = self._task.is_in_handler = False
         return self._coroutine.send(value)
 
     def throw(self, error, *_):
-        is_canceled, self._task.gets_canceled_run = self._task.gets_canceled_run, False
-        self._task.has_cancel_ahead = self._task.is_in_handler = False
+        is_canceled, self._task.has_pending_run_cancel = self._task.has_pending_run_cancel, False
+        self._task.has_pending_cancel = self._task.is_in_handler = False
         is_cancel = isinstance(error, (asyncio.CancelledError, q.Canceled))
         return self._coroutine.throw(Canceled() if is_canceled and is_cancel else error)
 
@@ -122,7 +126,7 @@ class _Converting(collections.abc.Coroutine):
 
 
 class TaskGroup(getattr(asyncio, "TaskGroup", object)):
-    """Before Python 3.13, a group does not take a subclass of CancelledError for a cancel."""
+    """Treats ``Canceled`` as a cancellation. Before Python 3.13, asyncio ignores subclasses of CancelledError here."""
 
     async def __aexit__(self, kind, error, traceback):
         if not isinstance(error, Canceled):
@@ -145,17 +149,17 @@ class Loop(asyncio.AbstractEventLoop):
 
     def call_at(self, when, callback, *arguments, context=None):
         model, handle = self.model, asyncio.Handle(callback, arguments, self, context)
-        ask = model.create("timer", f"@{model.position}", seconds=when - self.time())
-        ask.future = next(iter(arguments), None)
-        model.open(ask, lambda entry: self.ready.append(handle))
-        return types.SimpleNamespace(cancel=lambda: (handle.cancel(), model.abandon(ask)))
+        operation = model.create("timer", f"@{model.position}", seconds=when - self.time())
+        operation.future = next(iter(arguments), None)
+        model.open(operation, lambda entry: self.ready.append(handle))
+        return types.SimpleNamespace(cancel=lambda: (handle.cancel(), model.abandon(operation)))
 
     def create_task(self, coroutine, **_):
         self.tasks.append(Task(coroutine, self, len(self.tasks)))
         return self.tasks[-1]
 
     def create_future(self):
-        if (task := asyncio.current_task(self)) is not None:  # it is about to wait
+        if (task := asyncio.current_task(self)) is not None:  # a task creates a future when it is about to wait
             task.is_in_handler = sys.exc_info()[1] is not None
         return asyncio.Future(loop=self)
 
@@ -175,36 +179,38 @@ class Loop(asyncio.AbstractEventLoop):
 
 
 class Model:
-    """One version of a program, after the outcomes of one chapter.
+    """The state of one version of a program after it has received the outcomes of one journal segment.
 
-    ``ending`` is None, or "returns", "raises" or "restarts" with a value. ``bug_at`` is the position behind which
-    ``run`` has raised a bug. ``mismatch`` says why the journal does not fit.
+    ``ending`` is None while the run is open, and then a pair of "returns", "raises" or "restarts" and a value.
+    ``bug_at`` is the position of the last outcome before ``run`` raised a bug. ``mismatch`` says why the journal does
+    not match the program, or is None.
     """
 
-    def __init__(self, program, version, chapter):
-        self.version, self.chapter = version, chapter
-        self.asks, self.waiting, self.emitted, self.logged, self.patches = [], [], [], [], {}
+    def __init__(self, program, version, segment):
+        self.version, self.segment = version, segment
+        self.operations, self.waiting, self.emitted, self.logged, self.patches = [], [], [], [], {}
         self.position, self.ending, self.bug_at, self.mismatch = 0, None, None, None
         self.is_canceled = self.is_ending = False
         self.bugs = []
-        """The positions at which the program has raised a bug, whether or not that has left ``run``."""
+        """The positions at which the program has raised a bug, even if the exception never propagated out of ``run``.
+        """
         self._compensations, self._starts, self._restart = [], {}, None
-        self._late_ending = None
-        self._is_task = chapter.life.workflow == program.task
-        self._cancel_due_in = set()
-        """The tasks that have got the result of a committed step in place of the run's cancel."""
+        self._ending_after_late_cancel = None
+        self._is_task = segment.history.workflow == program.task
+        self._tasks_with_delayed_cancel = set()
+        """The tasks that received a committed step's result first, and get the run's cancel at their next await."""
         self._numbers = collections.defaultdict(lambda: itertools.count(1))
         self._loop = Loop(self)
-        begin = chapter.entries["input"]
-        self.now = max(begin.resumed or begin.started, chapter.record.admitted)
-        names = program.execute(version, library.NAMES | _Interface(self).names())
-        run = names[chapter.life.workflow](chapter.life.id)
+        begin = segment.entries["input"]
+        self.now = max(begin.resumed or begin.started, segment.record.admitted)
+        names = program.execute(version, library.NAMES | _FakeQuorate(self).names())
+        run = names[segment.history.workflow](segment.history.id)
         order = names["Order"](token=begin.value["token"], round=begin.value.get("round", 0))
         asyncio._set_running_loop(self._loop)
         try:
             self._main = self._loop.create_task(self._run(run, order))
             self._advance()
-            for entry in chapter.outcomes():
+            for entry in segment.outcomes():
                 self._deliver(entry)
         except Mismatch as mismatch:
             self.mismatch = str(mismatch)
@@ -217,83 +223,99 @@ class Model:
         self.position, self.now = entry.position, max(self.now, entry.resumed or entry.ended)
         if entry.kind == "cancel":
             self._cancel(entry)
-        elif (ask := self._find(entry)) is not None:
+        elif (operation := self._find(entry)) is not None:
             if entry.name.endswith(".follow") and entry.error is None:
-                ask.position, ask.since = self.position, self.now
+                operation.position, operation.since = self.position, self.now
                 return
-            self.waiting.remove(ask)
-            ask.entry = entry
-            if entry.error and entry.error["kind"] == "Canceled" and ask.kind != "child" and not ask.is_abandoned:
-                raise Mismatch(f"outcome {entry.position} has canceled {ask}, which the model still awaits")
-            if ask.kind == "step" and list(ask.arguments) != [*entry.arguments, ""][:2]:
-                raise Mismatch(f"outcome {entry.position} has the arguments {entry.arguments}, not {ask.arguments}")
-            if (ask.is_held or not ask.is_abandoned) and (self.bug_at is None or self.is_ending):
-                ask.resolve(entry)
+            self.waiting.remove(operation)
+            operation.entry = entry
+            if (
+                entry.error
+                and entry.error["kind"] == "Canceled"
+                and operation.kind != "child"
+                and not operation.is_abandoned
+            ):
+                raise Mismatch(f"outcome {entry.position} has canceled {operation}, which the model still awaits")
+            if operation.kind == "step" and list(operation.arguments) != [*entry.arguments, ""][:2]:
+                raise Mismatch(
+                    f"outcome {entry.position} has the arguments {entry.arguments}, not {operation.arguments}"
+                )
+            if (operation.delays_cancel or not operation.is_abandoned) and (self.bug_at is None or self.is_ending):
+                operation.resolve(entry)
         self._advance()
 
     def _find(self, entry):
         number = int(entry.key.rpartition("#")[2])
-        fitting = [ask for ask in self.waiting if _fits(ask, entry)]
-        if ask := next((ask for ask in fitting if ask.number == number), next(iter(fitting), None)):
-            return ask
+        candidates = [operation for operation in self.waiting if _may_be_outcome_of(operation, entry)]
+        if operation := next(
+            (operation for operation in candidates if operation.number == number), next(iter(candidates), None)
+        ):
+            return operation
         if entry.name.endswith(".follow") or (entry.shares_commit and entry.kind in ("sleep", "child")):
-            return None  # the program has given it up
+            return None  # the program no longer awaits this outcome
         awaited = "; ".join(map(str, self.waiting)) or "nothing"
         shown = f"{entry.name}({str(entry.arguments or '')[:60]})"
         raise Mismatch(f"outcome {entry.position} is {shown}, but the model awaits {awaited}")
 
     def _cancel(self, entry):
-        if entry.value and self.ending is not None and self.ending[0] == "returns":  # it has found no await
+        if entry.value and self.ending is not None and self.ending[0] == "returns":  # the cancel met no await
             self.ending, self.is_ending, self.bug_at = None, False, self.position
-        if self.is_ending:  # it was pending when run() returned, and the other tasks still clean up
-            self._late_ending, self.is_canceled = ("raises", "Canceled"), True
+        if self.is_ending:  # the cancel was pending when run() returned, and the other tasks are still cleaning up
+            self._ending_after_late_cancel, self.is_canceled = ("raises", "Canceled"), True
             return
         if (self.bug_at is None) == bool(entry.value):
             raise Mismatch(f"the cancel at {entry.position} {'has' if entry.value else 'has not'} ended a bug")
         self.is_canceled, self._restart = True, None
         if self.bug_at is not None:  # the other tasks end without any effect
-            for ask in list(self.waiting):
-                self.abandon(ask)
+            for operation in list(self.waiting):
+                self.abandon(operation)
             self._loop.tasks.clear()
             self._main = self._loop.create_task(self._end(("raises", "Canceled")))
             return
-        for task in self._others(None):
-            task.gets_canceled_run = task.is_told_of_end = True
+        for task in self._open_tasks_except(None):
+            task.has_pending_run_cancel = task.was_canceled_by_run = True
             task.cancel()
 
     def _advance(self):
         self._loop.drain()
-        while self.is_ending and (tasks := list(filter(self._outlasts_run, self._others(self._main)))):
-            self._cancel_for_end(tasks)
+        while self.is_ending and (tasks := list(filter(self._needs_final_cancel, self._open_tasks_except(self._main)))):
+            self._cancel_exactly_once(tasks)
             self._loop.drain()
-        if self.is_ending and not self._settled.done() and not self._others(self._main):
-            self.waiting = [ask for ask in self.waiting if ask.kind not in WAITS]
+        if self.is_ending and not self._settled.done() and not self._open_tasks_except(self._main):
+            self.waiting = [operation for operation in self.waiting if operation.kind not in WAITS]
             if not self.waiting:
                 self._settled.set_result(None)
                 self._loop.drain()
 
-    def _outlasts_run(self, task):
-        """Return whether a task lacks its cancel, waits again after it, or waits without an end in its clean-up."""
-        waits = [ask for ask in self.waiting if ask.task is task and ask.kind in WAITS]
+    def _needs_final_cancel(self, task):
+        """Return whether a task needs a cancel now that ``run`` has ended.
+
+        It does if it has not had one yet, if it has begun a new wait after it, or if its clean-up waits without a
+        timeout.
+        """
+        waits = [operation for operation in self.waiting if operation.task is task and operation.kind in WAITS]
         if task.is_cleaning_up:
-            return bool(waits) and all(ask.seconds is None for ask in waits)
-        return not task.is_canceled_by_end or any(
-            ask.kind != "timer" or ask.future is task._fut_waiter for ask in waits
+            return bool(waits) and all(operation.seconds is None for operation in waits)
+        return not task.has_had_final_cancel or any(
+            operation.kind != "timer" or operation.future is task._fut_waiter for operation in waits
         )
 
-    def _cancel_for_end(self, tasks):
-        """Cancel each of some tasks once, and no other task, although asyncio passes a cancel on to what is awaited."""
-        others, cancels = self._others(self._main), {task: task.cancels for task in tasks}
+    def _cancel_exactly_once(self, tasks):
+        """Cancel each of ``tasks`` exactly once.
+
+        asyncio passes a cancel on to the task that is being awaited, so all other tasks ignore cancels meanwhile.
+        """
+        others, cancels = self._open_tasks_except(self._main), {task: task.cancels for task in tasks}
         for task in others:
-            task.is_spared = task not in cancels
+            task.ignores_cancels = task not in cancels
         for task in tasks:
-            task.is_told_of_end = task.is_canceled_by_end = True
+            task.was_canceled_by_run = task.has_had_final_cancel = True
             if task.cancels == cancels[task]:
                 task.cancel()
         for task in others:
-            task.is_spared = False
+            task.ignores_cancels = False
 
-    def _others(self, main):
+    def _open_tasks_except(self, main):
         return [task for task in self._loop.tasks if task is not main and not task.done()]
 
     # The run
@@ -313,7 +335,7 @@ class Model:
         await self._end(ending if self._restart is None else ("restarts", self._restart))
 
     def _kind_of(self, error):
-        """Return the kinds of stored errors that an exception may end a run with, or None for a bug."""
+        """Return the kinds of error that a run may store if it ends with this exception, or None if it is a bug."""
         if members := getattr(error, "exceptions", None):
             kinds = list(map(self._kind_of, members))
             return None if None in kinds else " ".join(kinds)
@@ -329,24 +351,25 @@ class Model:
         with contextlib.suppress(asyncio.CancelledError):  # a TaskGroup may have repeated a cancel
             if self._main._must_cancel:
                 await asyncio.sleep(0)
-        self._cancel_for_end([task for task in self._others(self._main) if not task.is_cleaning_up])
+        self._cancel_exactly_once([task for task in self._open_tasks_except(self._main) if not task.is_cleaning_up])
         await self._settled
-        ending = self._late_ending if self._late_ending and ending[0] != "raises" else ending
+        ending = self._ending_after_late_cancel if self._ending_after_late_cancel and ending[0] != "raises" else ending
         for compensate in reversed(self._compensations) if ending[0] == "raises" else ():
             await compensate()
         self.ending = ending
 
     def handled_failures(self):
-        """Return the steps whose failure a task has caught and then gone on from, up to its regular end."""
+        """Return the failed steps whose error a task has caught and handled, after which that task ended normally."""
         ended = {task for task in self._loop.tasks if task.done() and not task.cancelled() and not task.exception()}
         return [
-            ask
-            for ask in self.asks
-            if ask.kind == "step" and ask.error and not ask.handles and ask.task in ended - {self._main}
-            and any(other.handles is ask.error and other.entry for other in self.asks)
+            operation
+            for operation in self.operations
+            if operation.kind == "step" and operation.error and not operation.handled_error
+            and operation.task in ended - {self._main}
+            and any(other.handled_error is operation.error and other.entry for other in self.operations)
         ]  # fmt: skip
 
-    # For the program
+    # Called by the program, through _FakeQuorate
 
     def create(self, kind, name, *arguments, target="", seconds=None, is_transaction=False, **options):
         frame = sys._getframe()
@@ -354,50 +377,61 @@ class Model:
             frame = frame.f_back
         number = next(self._numbers[kind, name, target])
         line = frame.f_lineno if frame else 0
-        return Ask(kind, name, line, arguments, target, seconds, number, is_transaction=is_transaction, options=options)
+        return Operation(
+            kind, name, line, arguments, target, seconds, number, is_transaction=is_transaction, options=options
+        )
 
-    def open(self, ask, resolve):
-        ask.position, ask.since, ask.resolve, ask.task = self.position, self.now, resolve, asyncio.current_task()
-        ask.handles = sys.exc_info()[1]
-        ask.is_compensation = self.is_ending and ask.task is self._main
-        self.asks.append(ask)
-        self.waiting.append(ask)
+    def open(self, operation, resolve):
+        operation.position, operation.since, operation.resolve, operation.task = (
+            self.position,
+            self.now,
+            resolve,
+            asyncio.current_task(),
+        )
+        operation.handled_error = sys.exc_info()[1]
+        operation.is_compensation = self.is_ending and operation.task is self._main
+        self.operations.append(operation)
+        self.waiting.append(operation)
 
-    def abandon(self, ask):
-        if ask.entry is None and not ask.is_abandoned:
-            ask.abandoned_at = self.position
-        if ask.kind in WAITS and ask in self.waiting:
-            self.waiting.remove(ask)
+    def abandon(self, operation):
+        if operation.entry is None and not operation.is_abandoned:
+            operation.abandoned_at = self.position
+        if operation.kind in WAITS and operation in self.waiting:
+            self.waiting.remove(operation)
 
-    async def ask(self, ask):
-        if ask.kind == "child":
-            ask.start = self._starts.get(ask.target)
+    async def perform(self, operation):
+        if operation.kind == "child":
+            operation.start = self._starts.get(operation.target)
         future = self._loop.create_future()
-        self.open(ask, lambda entry: future.done() or future.set_result(entry))
+        self.open(operation, lambda entry: future.done() or future.set_result(entry))
         try:
             entry = await future
         except asyncio.CancelledError as cancel:
-            self.abandon(ask)
-            if ask.is_transaction and isinstance(cancel, Canceled) and ask in self.waiting:
-                return await self._hold_cancel(ask, cancel)
+            self.abandon(operation)
+            if operation.is_transaction and isinstance(cancel, Canceled) and operation in self.waiting:
+                return await self._delay_cancel(operation, cancel)
             raise
         if entry.error is not None:
             kinds = {"declared": library.Declined, "WaitTimeout": q.WaitTimeout, "Canceled": q.Canceled}
-            ask.error = kinds.get(entry.error["kind"], q.StepFailed)(entry.error["message"])
-            raise ask.error
-        if ask.name == "start":
-            self._starts[ask.target] = ask
+            operation.error = kinds.get(entry.error["kind"], q.StepFailed)(entry.error["message"])
+            raise operation.error
+        if operation.name == "start":
+            self._starts[operation.target] = operation
         return entry.value
 
-    async def _hold_cancel(self, ask, cancel):
-        """Return the result of a step that has committed, and leave the cancel for the next await. A task has none."""
+    async def _delay_cancel(self, operation, cancel):
+        """Wait for the outcome of a canceled transactional step.
+
+        If the step has committed, return its result, and deliver the cancel at the next await. The run of an
+        ``@app.task`` has no further await, so it completes.
+        """
         future, task = self._loop.create_future(), asyncio.current_task()
-        ask.is_held, ask.resolve = True, lambda entry: future.done() or future.set_result(entry)
+        operation.delays_cancel, operation.resolve = True, lambda entry: future.done() or future.set_result(entry)
         if (entry := await future).error is not None:
             raise cancel
         if not self._is_task:
-            self._cancel_due_in.add(task)
-            task.gets_canceled_run = True
+            self._tasks_with_delayed_cancel.add(task)
+            task.has_pending_run_cancel = True
             if hasattr(asyncio.Task, "uncancel"):
                 task.uncancel()
             task.cancel()
@@ -405,17 +439,17 @@ class Model:
 
     def _is_cancel_due(self):
         task = asyncio.current_task()
-        return task in self._cancel_due_in and task._must_cancel
+        return task in self._tasks_with_delayed_cancel and task._must_cancel
 
     def id_of_child(self, task, token):
-        """Return the id that the journal has for a task which the program starts without one."""
-        for entry in self.chapter.entries.values():
+        """Return the id under which the journal has a child task that the program started without an id."""
+        for entry in self.segment.entries.values():
             if entry.name.startswith(f"{task} '") and token in repr(entry.arguments):
                 return entry.name.split("'")[1]
         return token
 
     async def map(self, function, items, *, window, return_exceptions=False):
-        """However it ends, it cancels each open item once, and waits for all of them."""
+        """The model of ``q.map``. However the map ends, it cancels each open item once, and waits for all of them."""
         tasks, pending = [], collections.deque(items)
 
         async def begin(item):
@@ -443,7 +477,7 @@ class Model:
         ended = []
         for task in tasks:
             task.add_done_callback(ended.append)
-            if not task.is_told_of_end:
+            if not task.was_canceled_by_run:
                 task.cancel()
         while open_tasks := [task for task in tasks if not task.done()]:
             try:
@@ -455,17 +489,17 @@ class Model:
             return error
         # As in any finally block, the error of a clean-up takes the place of the cancel.
         errors = (task.exception() for task in ended if not task.cancelled())
-        return next((one for one in errors if one and not isinstance(one, q.Canceled)), error)
+        return next((exception for exception in errors if exception and not isinstance(exception, q.Canceled)), error)
 
     def on_failure(self, method, *arguments, **named):
         self._compensations.append(functools.partial(method, *arguments, **named))
 
     def patched(self, name):
         self.patches.setdefault(name, self.position)
-        return name in self.chapter.record.patches
+        return name in self.segment.record.patches
 
     async def leave_limit(self):
-        """It takes no position, and does not wait."""
+        """Do nothing, because ``leave_limit()`` has no position in the journal, and does not wait."""
 
     def restart(self, order):
         if not self._is_cancel_due():
@@ -482,24 +516,28 @@ async def _call(function, item):
     return await function(item)
 
 
-def _fits(ask, entry):
+def _may_be_outcome_of(operation, entry):
     """Return whether an entry of the journal may be the outcome of what the program awaits."""
-    is_at_line = entry.line.endswith(f":{ask.line}")
-    if ask.kind == "step":
-        return entry.name == ask.name and entry.arguments[0] == ask.arguments[0]
-    if ask.kind == "timer":
-        return entry.key.startswith(f"timer{ask.name}#") and (is_at_line or not ask.line)
-    if not ask.target:
-        return entry.name == f"{ask.kind} {ask.name}".strip() and is_at_line
-    component, _, key = ask.target.partition("/")
-    methods = ("result", "follow") if ask.kind == "child" else [ask.name]
+    is_at_line = entry.line.endswith(f":{operation.line}")
+    if operation.kind == "step":
+        return entry.name == operation.name and entry.arguments[0] == operation.arguments[0]
+    if operation.kind == "timer":
+        return entry.key.startswith(f"timer{operation.name}#") and (is_at_line or not operation.line)
+    if not operation.target:
+        return entry.name == f"{operation.kind} {operation.name}".strip() and is_at_line
+    component, _, key = operation.target.partition("/")
+    methods = ("result", "follow") if operation.kind == "child" else [operation.name]
     if entry.name not in [f"{component} {key!r}.{method}" for method in methods]:
         return False
-    return entry.arguments[0] == ask.arguments[0] if ask.name == "add" else is_at_line or ask.is_compensation
+    return (
+        entry.arguments[0] == operation.arguments[0]
+        if operation.name == "add"
+        else is_at_line or operation.is_compensation
+    )
 
 
-class _Interface:
-    """What a program finds in place of Quorate."""
+class _FakeQuorate:
+    """The stand-ins for Quorate's API that a program uses when the model runs it."""
 
     def __init__(self, model):
         self._model = model
@@ -523,14 +561,14 @@ class _Interface:
             "log": types.SimpleNamespace(info=lambda text, *parts: model.logged.append((model.position, text % parts))),
         }
 
-    def _asking(self, kind, name, *arguments, **details):
-        return self._model.ask(self._model.create(kind, name, *arguments, **details))
+    def _perform(self, kind, name, *arguments, **details):
+        return self._model.perform(self._model.create(kind, name, *arguments, **details))
 
     def _step(self, function=None, transaction=False, **_):
         if function is None:
             return functools.partial(self._step, transaction=transaction)
-        asking = functools.partial(self._asking, "step", function.__name__, is_transaction=transaction)
-        return lambda run, at, last="", order=None: asking(at, last)
+        perform = functools.partial(self._perform, "step", function.__name__, is_transaction=transaction)
+        return lambda run, at, last="", order=None: perform(at, last)
 
     def _task(self, function=None, transaction=False, **_):
         if function is None:
@@ -556,7 +594,7 @@ class _Interface:
         self._model.emitted.append(item)
 
     def _signal(self):
-        asking = self._asking
+        perform = self._perform
 
         class Signal:
             def __init__(self, type):
@@ -566,25 +604,25 @@ class _Interface:
                 self.name = name
 
             def wait(self, timeout=None):
-                return asking("signal", self.name, seconds=timeout)
+                return perform("signal", self.name, seconds=timeout)
 
         return Signal
 
     def _account(self, key):
         return types.SimpleNamespace(
-            add=lambda mark, **_: self._asking("call", "add", mark, target=f"Account/{key}"),
-            newest=lambda: self._asking("read", "newest", target=f"Account/{key}"),
+            add=lambda mark, **_: self._perform("call", "add", mark, target=f"Account/{key}"),
+            newest=lambda: self._perform("read", "newest", target=f"Account/{key}"),
         )
 
     def _handle(self, target):
-        asking = functools.partial(self._asking, target=target)
+        perform = functools.partial(self._perform, target=target)
 
         def start(order, **options):
-            inherited = {"group": self._model.chapter.record.group}
-            return asking("call", "start", order.token, **inherited | options)
+            inherited = {"group": self._model.segment.record.group}
+            return perform("call", "start", order.token, **inherited | options)
 
         def result(timeout=None):
-            return asking("child", "result", seconds=timeout)
+            return perform("child", "result", seconds=timeout)
 
         async def one_after_another(first, second):
             with contextlib.closing(second):
@@ -595,9 +633,9 @@ class _Interface:
             start=start,
             result=result,
             execute=lambda order, timeout=None, **options: one_after_another(start(order, **options), result(timeout)),
-            signal=lambda signal, value: asking("call", "signal", value, signal.name),
-            cancel=lambda: asking("call", "cancel"),
-            status=lambda: asking("read", "status"),
+            signal=lambda signal, value: perform("call", "signal", value, signal.name),
+            cancel=lambda: perform("call", "cancel"),
+            status=lambda: perform("read", "status"),
         )
 
     def _workflow(self):
@@ -618,6 +656,6 @@ class _Interface:
                 return interface._handle(f"{cls.__name__}/{id}")
 
             def sleep(self, seconds):
-                return interface._asking("sleep", "", seconds=seconds)
+                return interface._perform("sleep", "", seconds=seconds)
 
         return Workflow

@@ -1,9 +1,9 @@
-"""Puts a bug back into the running process, to show that a test finds it. ``old_bugs.py`` has the catalog.
+"""Reintroduces a bug in the running process, to show that a test finds it. ``old_bugs.py`` has the catalog.
 
-A mutation edits the text of a module in memory, and gives the edited functions their new code. Each reference to such a
-function sees the change, also in a decorator or in the compiled core. A call that is under way keeps its code, and so
-does a nested function that exists already. So apply a mutation before the app is declared.
-The machine of runs is interpreted meanwhile.
+A mutation edits the source of a module in memory, and replaces the code objects of the edited functions. Every
+reference to such a function sees the change, even one that a decorator or the compiled core holds. A call in progress
+keeps its old code, and so does a nested function that already exists. So apply a mutation before the app is declared.
+While it is applied, the compiled modules of ``workflows/`` run from their Python source.
 """
 
 import ast
@@ -27,7 +27,7 @@ class Edit(NamedTuple):
 
 
 class Mutation(NamedTuple):
-    """A bug that ``commit`` has fixed. If it has no ``edits``, then ``needs`` says why it cannot be put back."""
+    """A bug that ``commit`` has fixed. If it has no ``edits``, then ``needs`` says why it cannot be reintroduced."""
 
     name: str
     symptom: str
@@ -37,7 +37,7 @@ class Mutation(NamedTuple):
     test: str = ""
     """The node id of a plain test that fails with the bug."""
     needs: str = ""
-    """What it takes to see the bug, if the simulated behavior of runs, messages and limits cannot show it."""
+    """What is needed to observe the bug, if the simulator cannot show it."""
 
 
 class MutationError(Exception):
@@ -46,7 +46,7 @@ class MutationError(Exception):
 
 @contextlib.contextmanager
 def applied(mutation):
-    """Put a bug back during a block. Raises MutationError, and then changes nothing."""
+    """Apply a mutation during a ``with`` block. If its edits do not fit, raise MutationError and change nothing."""
     if not mutation.edits:
         raise MutationError(f"{mutation.name} has no edits: {mutation.needs}")
     with interpreted(), contextlib.ExitStack() as stack:
@@ -106,7 +106,7 @@ def _first_line(node):
 
 
 def _find_function(module, path, line):
-    """Return the function behind an attribute and its decorators. The line tells a setter from its getter."""
+    """Return the undecorated function at ``path``. ``line`` distinguishes a property's setter from its getter."""
     member = inspect.getattr_static(functools.reduce(getattr, path[:-1], module), path[-1], None)
     for candidate in (member, *(getattr(member, name, None) for name in ("fget", "fset", "func"))):
         function = inspect.unwrap(candidate)

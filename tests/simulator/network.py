@@ -1,4 +1,4 @@
-"""TCP between simulated processes. Bytes arrive in order, or their connection breaks and loses the rest."""
+"""TCP between simulated processes. Bytes arrive in order, unless the connection breaks and loses those in transit."""
 
 import asyncio
 import collections
@@ -17,7 +17,7 @@ class Network:
         self.sockets = {}
 
     def attach(self, process):
-        """Give a process the methods of an event loop that open connections."""
+        """Add the methods that open connections to a process's event loop."""
         process.loop.network = self
         process.loop.create_connection = functools.partial(self._connect, process)
         process.loop.connect_accepted_socket = _accept
@@ -49,7 +49,7 @@ async def _accept(new_protocol, socket, ssl=None):
 
 
 class Socket(asyncio.Transport):
-    """One end of a connection. It is also what the server's listener calls a visitor."""
+    """One end of a connection. It also serves as the ``Visitor`` that Quorate's listener passes to the server."""
 
     is_stranger = True
 
@@ -61,7 +61,7 @@ class Socket(asyncio.Transport):
         self._network = network
         self._protocol = None
         self._incoming = collections.deque()
-        """The bytes on their way here, each with its time of arrival. None stands for the end."""
+        """The chunks in transit to this end, each with its time of arrival. None means that the peer has closed."""
         self._is_open = self._is_reading = True
         network.sockets[self] = None
 

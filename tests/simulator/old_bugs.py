@@ -1,6 +1,6 @@
 """The bugs of runs, messages and limits that were fixed between 735118fa and 825cc110, as mutations of today's code.
 
-Each one brings back the original behavior, and no cruder one. Where a later fix would hide a bug, its mutation undoes
+Each mutation reproduces exactly the original misbehavior. If a later fix would hide the bug, the mutation undoes
 that fix too. A fix that lives in the compiled core is undone in the Python code around it.
 """
 

@@ -1,4 +1,4 @@
-"""Transactions of the team that send rows, and how a generated story gets them. ``laws/rows.py`` judges them."""
+"""The outbox in stories: transactions that send rows, and their generation. ``laws/rows.py`` checks the rows."""
 
 import asyncio
 import contextlib
@@ -10,7 +10,7 @@ from simulator.story import Event, Story
 from simulator.team_database import Transaction
 
 SEEDS = range(401, 481, 4)
-"""The gate plays these. Each fourth seed from the first on has an outbox, so that lower ones keep their stories."""
+"""The seeds with an outbox that the default tests play. Every fourth seed from 401 on has one."""
 NAME = "shop"
 RELAY = f"outbox:{NAME}"
 KNOBS = {
@@ -24,7 +24,11 @@ KNOBS = {
 
 @dataclasses.dataclass(eq=False)
 class SentRow:
-    """``mark`` is the effect that it asks for, or the input of its run. ``at`` is when ``send`` was called."""
+    """One row that a story has sent.
+
+    ``mark`` is the mark of the effect that it requests, or the input of the run that it starts. ``at`` is the time of
+    the ``send`` call.
+    """
 
     transaction: Transaction
     receiver: str
@@ -40,7 +44,10 @@ def declare(app):
 
 
 async def transact(stage, names, request, accounts, plan, starts, signals, after, deadline, pause, commits):
-    """Send a row to each letter of ``accounts``, and one that ``starts`` a run. Then pause, and commit or not."""
+    """Send rows in one transaction, wait for ``pause`` seconds, and commit if ``commits`` is true.
+
+    Each letter of ``accounts`` names an account that gets a row. ``starts`` names a run that a further row starts.
+    """
     transaction, world = Transaction(stage.team_database, request.process), stage.world
 
     def note(receiver, mark, **options):
@@ -63,43 +70,43 @@ async def transact(stage, names, request, accounts, plan, starts, signals, after
         if commits:
             await transaction.commit()
             if starts is not None and request.process is stage.caller:
-                with contextlib.suppress(Exception):  # other requests judge results
+                with contextlib.suppress(Exception):  # the laws check results through other requests
                     await run.result(timeout=1.0, missing="wait")
 
 
 def add_to(story):
-    """Return a story with an outbox beside its other features."""
-    dice = random.Random(f"{story.seed}/outbox")
+    """Return the story with an outbox, transactions and their faults added."""
+    rng = random.Random(f"{story.seed}/outbox")
 
     def maybe(chance, **choices):
-        return {name: dice.choice(values) for name, values in choices.items() if dice.random() < chance}
+        return {name: rng.choice(values) for name, values in choices.items() if rng.random() < chance}
 
     def time():
-        return round(story.seconds * 0.8 * dice.random() ** 1.5, 2)
+        return round(story.seconds * 0.8 * rng.random() ** 1.5, 2)
 
     events, runs = [], [event.options["run"] for event in story.events if event.action in ("start", "execute")]
-    for number in range(dice.choice([3, 6, 12])):
-        options = {"accounts": "".join(dice.choices("aabc", k=dice.choice([0, 1, 2, 5])))}
+    for number in range(rng.choice([3, 6, 12])):
+        options = {"accounts": "".join(rng.choices("aabc", k=rng.choice([0, 1, 2, 5])))}
         options |= maybe(0.25, pause=[0.1, 1.0, 3.0], commits=[False], via=[0, 1], plan=[("fail",), ("fail",) * 3])
-        if dice.random() < 0.4:
-            options["starts"] = dice.choice(runs) if runs and dice.random() < 0.2 else f"{dice.choice('ABC')}/o{number}"
+        if rng.random() < 0.4:
+            options["starts"] = rng.choice(runs) if runs and rng.random() < 0.2 else f"{rng.choice('ABC')}/o{number}"
             options |= maybe(0.25, signals=[True], after=[0.3, 2], deadline=[0.3, 4])
         events.append(Event(time(), "transact", **options))
-    for _ in range(dice.choice([0, 1, 2, 4])):
-        seconds, action = dice.choice([0.3, 2.0, 7.0]), dice.choice(["kill", "pause", "stop", "spoil", "spoil_sql"])
-        cue = {"cue": "commit" if action == "spoil" else dice.choice(["commit", "landed"]), "of": f"{RELAY}/"}
+    for _ in range(rng.choice([0, 1, 2, 4])):
+        seconds, action = rng.choice([0.3, 2.0, 7.0]), rng.choice(["kill", "pause", "stop", "spoil", "spoil_sql"])
+        cue = {"cue": "commit" if action == "spoil" else rng.choice(["commit", "landed"]), "of": f"{RELAY}/"}
         options = {
             "pause": {"seconds": seconds},
-            "spoil": {"seconds": seconds, "fate": dice.choice(["refused", "lost", "unanswered", "overtaken"])},
+            "spoil": {"seconds": seconds, "fate": rng.choice(["refused", "lost", "unanswered", "overtaken"])},
             "spoil_sql": {"seconds": seconds, **maybe(0.4, is_down=[True])},
         }.get(action, {})
-        events.append(Event(time() * dice.choice([0, 1]), action, **options, **cue, **maybe(0.5, skip=[1, 2, 4])))
-    if dice.random() < 0.4:
-        events.append(Event(time(), "spoil_sql", seconds=dice.choice([2.0, 5.0])))
-    for node in story.nodes():  # the generator allows this only where all moves are planned
+        events.append(Event(time() * rng.choice([0, 1]), action, **options, **cue, **maybe(0.5, skip=[1, 2, 4])))
+    if rng.random() < 0.4:
+        events.append(Event(time(), "spoil_sql", seconds=rng.choice([2.0, 5.0])))
+    for node in story.nodes():  # is_behind_flag is valid only if all moves are planned
         node.options.pop("is_behind_flag", None)
     knobs = story.knobs | {"database.relay.IDLE_SECONDS": 0.5} | maybe(0.35, **{k: [v] for k, v in KNOBS.items()})
     settings = {"outbox": maybe(0.5, reuses_numbers=[True]), "accounts": story.accounts or {}, "knobs": knobs}
     events = sorted(story.events + events, key=lambda event: event.at)
-    kept = {name: value for name, value in story.settings.items() if name != "value_max"}  # accounts need more
+    kept = {name: value for name, value in story.settings.items() if name != "value_max"}  # accounts exceed it
     return Story(story.workflows, events, **kept | settings)

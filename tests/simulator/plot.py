@@ -1,24 +1,24 @@
-"""Draws requests and faults, in any mixture of a seed's features. ``callers.py`` and ``faults.py`` carry them out."""
+"""Generates random requests and faults from a seed's features. ``callers.py`` and ``faults.py`` carry them out."""
 
 from simulator.faults import FATES
 from simulator.features import LONG_SECONDS
 from simulator.story import Event
 
-ANYWHERE = ("commit", "landed", "read", "attempt", "attempt ends", "returns", "stuck", "failed", "queued")
-"""The cues of a run at which a request may come."""
+REQUEST_CUES = ("commit", "landed", "read", "attempt", "attempt ends", "returns", "stuck", "failed", "queued")
+"""The cues for which a request may wait."""
 
 
 class Plot:
-    """The events of one story, which end after ``seconds``. ``runs`` are the names that they may concern."""
+    """Generates the events of one story within its first ``seconds``. ``runs`` lists the runs that they may target."""
 
     def __init__(self, features, seconds):
         self._features, self.seconds, self.runs = features, seconds, []
 
     def time(self):
-        return round(self.seconds * 0.8 * self._features.dice.random() ** 1.5, 2)
+        return round(self.seconds * 0.8 * self._features.rng.random() ** 1.5, 2)
 
     def cue(self, *cues, chance=0.6):
-        """Return the options that let an event wait for one of some cues, or none."""
+        """With the probability ``chance``, return options that make an event wait for one of ``cues``."""
         features = self._features
         if not features.happens(chance):
             return {}
@@ -30,7 +30,7 @@ class Plot:
     def deployments(self):
         features, events, at = self._features, [], 0.0
         for version in features.one_of([2], [2], [2, 3], [3]):
-            at += round(features.dice.random() ** 2 * self.seconds / 3, 2)
+            at += round(features.rng.random() ** 2 * self.seconds / 3, 2)
             events.append(Event(at, "deploy", version=version, **features.maybe(0.3, gap=[0.1, 2.0], is_canary=[True])))
         if features.has("rollbacks"):
             events.append(Event(round(at + features.between(0.5, 3), 2), "deploy", version=1))
@@ -60,7 +60,7 @@ class Plot:
         return events
 
     def requests(self, kind, run):
-        """Return a request. Now and then, something goes wrong with the commit that it causes."""
+        """Return the events for one request. They sometimes include a fault for the commit that the request causes."""
         features = self._features
         if kind in ("resume", "repair") and features.happens(0.7):
             return self.repairs(run) if kind == "repair" else self.repairs(run, [None])
@@ -72,11 +72,11 @@ class Plot:
 
     def _request(self, kind, run):
         features, maybe, one_of = self._features, self._features.maybe, self._features.one_of
-        anywhere = self.cue(*ANYWHERE)
-        at = 0.0 if anywhere and features.happens(0.6) else self.time()
+        cue_options = self.cue(*REQUEST_CUES)
+        at = 0.0 if cue_options and features.happens(0.6) else self.time()
         if kind in ("resume", "repair"):
             position = {"from_step": one_of(1, 1, 2, 2, 3, 4)} if kind == "repair" else {}
-            return Event(at, "resume", run=run, **position, **anywhere)
+            return Event(at, "resume", run=run, **position, **cue_options)
         if kind == "start":
             return self.start(at, run, **self.cue("erased", "erased", "completed", "commit", chance=0.5))
         if kind == "call":
@@ -90,17 +90,17 @@ class Plot:
             others = ["Account/a", "Account/b"] * features.has("accounts") + ["limit:gate/"] * features.has("gate")
             return Event(self.time(), kind, run=one_of(run, *others))
         events = {
-            "signal": lambda: Event(at, kind, run=run, **maybe(0.35, key=[1], via=[0], name=["stop"]), **anywhere),
+            "signal": lambda: Event(at, kind, run=run, **maybe(0.35, key=[1], via=[0], name=["stop"]), **cue_options),
             "look_at_limit": lambda: Event(0.0, kind, limit="pool", cue="stuck", delay=one_of(2.0, 3.5)),
             "drop_for_limits": lambda: Event(at, kind, cue=one_of("queued", "completed")),
-            "send": lambda: Event(at, kind, run=run, how=one_of("signal", "signal", "cancel"), **anywhere),
+            "send": lambda: Event(at, kind, run=run, how=one_of("signal", "signal", "cancel"), **cue_options),
             "result": lambda: Event(at, kind, run=run, **maybe(0.3, timeout=[0.5, 3.0], via=[0])),
             "read": lambda: Event(at, kind, run=run, **maybe(0.3, after=[0, 1], pace=[0.5])),
             "list_runs": lambda: Event(at, kind, workflow="A", **maybe(0.5, status=["running"], group=["x"])),
             "look": lambda: Event(at, one_of("look", "follow"), account=one_of("a", "b")),
             "settle": lambda: Event(self.time(), kind, how=one_of("retry", "retry", "drop")),
         }
-        return events.get(kind, lambda: Event(at, kind, run=run, **anywhere))()
+        return events.get(kind, lambda: Event(at, kind, run=run, **cue_options))()
 
     def _account_call(self, at):
         features, one_of = self._features, self._features.one_of
@@ -133,7 +133,7 @@ class Plot:
 
     def fault(self, kind):
         features, maybe, at = self._features, self._features.maybe, self.time()
-        subjects = [*features.dice.sample(self.runs, 3), *(run[:2] for run in features.dice.sample(self.runs, 3) * 2)]
+        subjects = [*features.rng.sample(self.runs, 3), *(run[:2] for run in features.rng.sample(self.runs, 3) * 2)]
         subjects += [f"limit:{name}/" for name in ("pool", "gate") if features.has(name)] * 2
         subject = features.one_of(*subjects, *["Account/"] * 3 * features.has("accounts"))
         if kind == "pass_hours":
@@ -142,10 +142,10 @@ class Plot:
             return self.spoil(at * features.happens(0.4), subject, **maybe(0.8, skip=[1, 1, 2, 3, 4, 6]))
         if cue := self.cue("commit", "commit", "landed", "read", "attempt", "attempt ends", "returns", "call"):
             cue["of"] = "Account/" if cue["cue"] == "call" else subject
-        is_for_all = kind in ("join", "fill_store", "fail_reads", "take_store_down")
+        needs_no_worker = kind in ("join", "fill_store", "fail_reads", "take_store_down")
         options = (
             {}
-            if cue or is_for_all
+            if cue or needs_no_worker
             else {"worker": features.one_of(0, 1, 2, *["stopping"] * (kind not in ("stop", "drain")))}
         )
         options |= {

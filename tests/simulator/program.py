@@ -1,8 +1,8 @@
 """Turns the workflows of a story into the Python source that workers and the reference model execute.
 
-In that source, ``last`` is the latest value that a task has received, and ``at`` tells apart the rounds of loops and
-the items of maps. Every step gets both. So each outcome shows in what follows from it, and a step is identified by its
-name and its ``at``. All versions of a program have the same line numbers.
+Every generated step gets two arguments. ``at`` identifies the round of a loop or the item of a map, so a step's name
+and its ``at`` identify one call of it. ``last`` is the latest value that the calling asyncio task has received, so a
+wrong outcome is visible in all later steps. All versions of a program have the same line numbers.
 """
 
 import itertools
@@ -13,23 +13,26 @@ FILE = "story.py"
 SHARED_ID = "daily"
 """The id of a child that all parents and the callers share. It always has the same input."""
 SHARED_INPUT = "[daily.0]"
-_CAUGHT = {"failures": "(Declined, q.StepFailed, q.WaitTimeout)", "cancel": "q.Canceled", "all": "Exception"}
-_POLICY = ("timeout", "concurrency", "on_exhausted")
-_SCRIPT = ("seconds", "plan", "emits", "acquires", "calls", "padding", "is_stubborn", "is_selective")
+_CAUGHT_ERRORS = {"failures": "(Declined, q.StepFailed, q.WaitTimeout)", "cancel": "q.Canceled", "all": "Exception"}
+_DECORATOR_OPTIONS = ("timeout", "concurrency", "on_exhausted")
+_BODY_OPTIONS = ("seconds", "plan", "emits", "acquires", "calls", "padding", "is_stubborn", "is_selective")
 _BOUNDS = {"concurrency", "per_group"}
-_START = ("group", "priority", "after", "deadline")
+_START_OPTIONS = ("group", "priority", "after", "deadline")
 
 
 def _keywords(options, names):
     return "".join(f", {name}={options[name]!r}" for name in names if name in options)
 
 
-def _order(options):
+def _order_argument(options):
     return ", order=Order(token=last[:50])" if options.get("takes_order") else ""
 
 
 class Program:
-    """The source of a story. ``steps`` has the options of each step, and ``patches`` the version that adds each."""
+    """The source code of a story.
+
+    ``steps`` maps each step to its options, and ``patches`` maps each patch to the version that adds it.
+    """
 
     def __init__(self, story):
         self.story = story
@@ -39,21 +42,21 @@ class Program:
         self.transactional = set()
         """The names of the steps that have ``transaction=``."""
         self.steps_behind_bugs = set()
-        """The steps in a ``finally`` to which a bug leads, until a version corrects it."""
+        """The steps in a ``finally`` block whose ``try`` block has a bug that a later version fixes."""
         self._lines = []
-        """Each with the versions that have it, and with what the other versions have in its place."""
+        """For each line: its text, the versions that have it, its replacement in other versions, and a comment."""
         self._numbers = itertools.count(1)
         self._code = {}
         self._write_module()
 
     def source(self, version=None):
-        """Return the source of a version, or by default one that shows all versions."""
+        """Return the source of one version, or by default all lines with comments that name their versions."""
         if version is None:
             return "\n".join(f"{line}  # {note}" if note else line for line, _, _, note in self._lines) + "\n"
         return "\n".join(line if version in versions else other for line, versions, other, _ in self._lines) + "\n"
 
     def execute(self, version, names):
-        """Execute a version with some global names, and return all its names."""
+        """Execute a version of the program with ``names`` as globals, and return the resulting globals."""
         if version not in self._code:
             self._code[version] = compile(self.source(version), FILE, "exec")
             linecache.cache[FILE] = 0, None, self.source().splitlines(keepends=True), FILE
@@ -127,33 +130,33 @@ class Program:
 
     def _write_task(self, name, task):
         options = self.steps[name] = next((node.options for node in task.blocks[0]), {})
-        policy, connection, script = self._describe_step(name, options)
+        policy, connection, body_options = self._describe_step(name, options)
         self._add(0, "")
         self._add(0, f"@app.task(slots={task.options.get('slots', 1)}{_keywords(task.options, ['retention'])}{policy})")
         self._add(0, f"async def {name}({connection}order: Order) -> str:")
-        self._add(1, f"return await work(None, {name!r}, '0', order.token{script})")
+        self._add(1, f"return await work(None, {name!r}, '0', order.token{body_options})")
 
     def _write_method(self, name, options):
-        policy, connection, script = self._describe_step(name, options)
+        policy, connection, body_options = self._describe_step(name, options)
         self._add(0, "")
         self._add(1, f"@q.step({policy[2:]})" if policy else "@q.step")
         self._add(1, f"async def {name}(self, {connection}at: str, last: str = '', order: Order | None = None) -> str:")
-        self._add(2, f"return await work(self, {name!r}, at, last{script})")
+        self._add(2, f"return await work(self, {name!r}, at, last{body_options})")
 
     def _describe_step(self, name, options):
-        """Return the options of its decorator, its parameter for a connection, and the options of its body."""
-        policy = _keywords(options, _POLICY)
+        """Return three pieces of a step's source: decorator options, connection parameter, and options for ``work``."""
+        policy = _keywords(options, _DECORATOR_OPTIONS)
         if "attempts" in options:
             policy += f", retry=q.Retry(attempts={options['attempts']}, pause=0.3, pause_max=2)"
         if options.get("limit") and self.story.pool is not None:
             policy += ", limit=pool"
-        script = _keywords(options, _SCRIPT)
+        body_options = _keywords(options, _BODY_OPTIONS)
         if options.get("starts") and self.task:
-            script += f", starts=[{self.task}] * {options['starts']}"
+            body_options += f", starts=[{self.task}] * {options['starts']}"
         if not options.get("transaction") or self.story.outbox is None:
-            return policy, "", script
+            return policy, "", body_options
         self.transactional.add(name)
-        return f"{policy}, transaction=shop, isolation='read committed'", "sql, ", f"{script}, sql=sql"
+        return f"{policy}, transaction=shop, isolation='read committed'", "sql, ", f"{body_options}, sql=sql"
 
     # Statements
 
@@ -170,7 +173,7 @@ class Program:
         return f"self.s{number}"
 
     def _define_branches(self, depth, number, blocks):
-        """Define a function for each block, and return the calls of those."""
+        """Define a function for each block, and return the expressions that call these functions."""
         names = [f"branch{number}{letter}" for letter in "abcdef"[: len(blocks)]]
         for name, block in zip(names, blocks, strict=True):
             self._add(depth, f"async def {name}(at, last=last):")
@@ -179,14 +182,14 @@ class Program:
         return [f"{name}(at)" for name in names]
 
     def _account_call(self, number, options):
-        """Return the method and the arguments of a call, whose mark names the run and the place."""
+        """Return the source of the method and arguments of a call. Its mark names the run and the statement."""
         mark = f'f"{self._name}/{{self.id}} c{number} {{at}}"'
         return f"Account.at({options.get('account', 'a')!r}).add", mark + _keywords(
             options, ("seconds", "plan")
-        ) + _order(options)
+        ) + _order_argument(options)
 
     def _child(self, options):
-        """Return the handle and the input of a child, or None if there is no further workflow."""
+        """Return a child's workflow name and the source of its handle and input, or None in the last workflow."""
         names = list(self.story.workflows)
         if (name := next(iter(names[names.index(self._name) + 1 :]), None)) is None:
             return None
@@ -195,7 +198,7 @@ class Program:
         return name, f'{name}.at(f"{{self.id}}.{options.get("child", 1)}")', "Order(token=last[:50])"
 
     def _write_step(self, depth, number, options):
-        self._add(depth, f"last = await {self._define_step(number, options)}(at, last{_order(options)})")
+        self._add(depth, f"last = await {self._define_step(number, options)}(at, last{_order_argument(options)})")
 
     def _write_call(self, depth, number, options):
         if self.story.accounts is not None:
@@ -218,8 +221,8 @@ class Program:
         (name, handle, order), timeout = child, _keywords(options, ["timeout"])
         value = f'f"{{self.id}} g{number} {{at}} {{last}}"'
         line = {
-            "execute": f"last = await {handle}.execute({order}{timeout}{_keywords(options, _START)})",
-            "start": f"await {handle}.start({order}{_keywords(options, _START)})",
+            "execute": f"last = await {handle}.execute({order}{timeout}{_keywords(options, _START_OPTIONS)})",
+            "start": f"await {handle}.start({order}{_keywords(options, _START_OPTIONS)})",
             "result": f"last = await {handle}.result({timeout[2:]})",
             "signal": f"await {handle}.signal({name}.{options.get('name', 'go')}, {value})",
             "cancel": f"await {handle}.cancel()",
@@ -230,8 +233,8 @@ class Program:
         self._add(depth, line[options.get("how", "execute")])
 
     def _calls_of_task(self, number, options, handle, order):
-        """A task takes the options of its start in ``at``, and has no signals."""
-        start = _keywords(options, _START)
+        """Return the lines that differ for a child task, which takes its options in ``at()`` and has no signals."""
+        start = _keywords(options, _START_OPTIONS)
         handle = f"{handle[:-1]}{start})"
         if options.get("is_unnamed"):
             handle = f"{self.task}.at({start[2:]})" if start else self.task
@@ -287,7 +290,7 @@ class Program:
     def _write_patch(self, depth, number, options, new, old):
         since = self.patches[f"p{number}"] = options.get("since", 2)
         condition = f"self.patched('p{number}')"
-        if options.get("is_behind_flag"):  # the older code has the name, but does not ask for it
+        if options.get("is_behind_flag"):  # the older code contains the patched() call, but never executes it
             self._add(depth, f"if bool(1) and {condition}:", since=since, other=f"if bool(0) and {condition}:")
         else:
             self._add(depth, f"if {condition}:", since=since, other="if False:")
@@ -299,7 +302,7 @@ class Program:
     def _write_try(self, depth, number, options, block, handler):
         self._add(depth, "try:")
         self._write_block(depth + 1, block)
-        self._add(depth, f"except {_CAUGHT[options.get('catches', 'failures')]}:")
+        self._add(depth, f"except {_CAUGHT_ERRORS[options.get('catches', 'failures')]}:")
         self._write_block(depth + 1, handler)
         if options.get("raises"):
             self._add(depth + 1, "raise")

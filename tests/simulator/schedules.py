@@ -1,6 +1,7 @@
-"""Schedules in a story: their part of the program, their requests, and how a seed draws them.
+"""Schedules in stories: their declarations, their requests, and their generation from a seed.
 
-Every schedule starts the workflow or task ``Tick``, which only takes time. ``laws/due_times.py`` judges its runs.
+Every schedule starts the workflow or task ``Tick``, which sleeps and may then fail. ``laws/due_times.py`` checks its
+runs.
 """
 
 import asyncio
@@ -13,7 +14,7 @@ from simulator.library import Declined
 from simulator.story import Event, Story
 
 SEEDS = range(400, 450, 5)
-"""The seeds of the default tests that have schedules. From the first of them on, every fifth seed has some."""
+"""The seeds with schedules that the default tests play. Every fifth seed from 400 on has schedules."""
 COMPONENTS = ("schedules", "Tick")
 ACTIONS = {"set": 3, "delete": 2, "pause": 1, "resume": 2, "trigger": 2, "get": 0.5, "list": 0.5}
 
@@ -27,7 +28,10 @@ class Work:
 
 
 def declare(app, retention=0.5, is_task=False):
-    """Return the names that the program gains. The retention is short, so that a second start makes a second run."""
+    """Declare the schedules and ``Tick``, and return them as globals for the program.
+
+    The retention is short, so that a duplicate start creates a second run, which the laws can detect.
+    """
 
     async def tick(work: Work) -> None:
         await asyncio.sleep(work.seconds)
@@ -50,10 +54,10 @@ def declare(app, retention=0.5, is_task=False):
 async def request(
     names, how="set", name="s", every=2, is_cron=False, missed="once", overlap="skip", jitter=0, seconds=0, fails=False
 ):
-    """Call the method ``how`` of the schedules. A run takes ``seconds``."""
+    """Call the method of ``app.schedules()`` that ``how`` names. Each run of the schedule takes ``seconds``."""
     schedules = names["schedules"]
     if how == "list":
-        return [one.name async for one in schedules.list(prefix=name)]
+        return [schedule.name async for schedule in schedules.list(prefix=name)]
     if how == "get":
         return (status := await schedules.get(name)) and status.active
     if how != "set":
@@ -68,8 +72,8 @@ async def request(
 
 
 @dataclasses.dataclass
-class Tick:
-    """One run, with the times at which its start and its end were stored."""
+class ScheduledRun:
+    """One run of a schedule. ``since`` and ``until`` are the times at which its start and its end were stored."""
 
     id: str
     started: float
@@ -81,15 +85,15 @@ class Tick:
         return self.id.rpartition("@")[0]
 
 
-class Rows:
+class ScheduleHistory:
     """Follows the stored schedules and their runs."""
 
     def __init__(self, world):
         self.runs = {}
         self.names = set()
-        """Of the schedules that exist."""
+        """The names of the schedules that exist."""
         self.due_until = math.inf
-        """The beginning of the calm. The due times before it are awaited, and then all schedules are deleted."""
+        """When the faults ended. The story waits for the runs of earlier due times, and then deletes the schedules."""
         self._world = world
 
     def follow(self, component, key, value, process):
@@ -97,7 +101,7 @@ class Rows:
             (self.names.add if value else self.names.discard)(key)
         elif value:
             if (run := self.runs.get((key, value["started"]))) is None:
-                run = self.runs[key, value["started"]] = Tick(key, value["started"], self._world.now)
+                run = self.runs[key, value["started"]] = ScheduledRun(key, value["started"], self._world.now)
                 self._world.note(f"starts {key}", process)
             if value.get("ended") and run.until == math.inf:
                 run.until = self._world.now
@@ -108,30 +112,30 @@ class Rows:
 
 
 def add_to(story):
-    """Return a story with schedules beside all that it has. Their dice are their own."""
-    dice, events = random.Random(f"schedules {story.seed}"), list(story.events)
-    sleeps = any(event.action == "pass_hours" for event in events)  # catching up would take thousands of runs
+    """Return the story with schedules added. They have their own random numbers, so the rest stays the same."""
+    rng, events = random.Random(f"schedules {story.seed}"), list(story.events)
+    skips_hours = any(event.action == "pass_hours" for event in events)  # missed="all" would start too many
 
     def draw(at, how, name):
-        options = {"via": dice.randrange(3)} if dice.random() < 0.2 else {}
+        options = {"via": rng.randrange(3)} if rng.random() < 0.2 else {}
         if how == "set":
             options |= {
-                "every": dice.choice([1, 2, 3]), "is_cron": dice.random() < 0.3, "jitter": dice.choice([0, 0, 0.7]),
-                "missed": dice.choice(["once", "skip", *["all"] * 2 * (not sleeps)]),
-                "overlap": dice.choice(["skip", "queue", "allow"]), "seconds": dice.choice([0, 0, 0.4, 2.5]),
-                "fails": dice.random() < 0.2,
+                "every": rng.choice([1, 2, 3]), "is_cron": rng.random() < 0.3, "jitter": rng.choice([0, 0, 0.7]),
+                "missed": rng.choice(["once", "skip", *["all"] * 2 * (not skips_hours)]),
+                "overlap": rng.choice(["skip", "queue", "allow"]), "seconds": rng.choice([0, 0, 0.4, 2.5]),
+                "fails": rng.random() < 0.2,
             }  # fmt: skip
         return Event(round(at, 2), "schedule", how=how, name=name, **options)
 
-    for name in ("s", "t")[: dice.choice([1, 2])]:
-        events.append(draw(dice.uniform(0, 1), "set", name))
-        hows = dice.choices(list(ACTIONS), list(ACTIONS.values()), k=dice.choice([0, 1, 3, 6]))
-        events += [draw(dice.uniform(1, story.seconds), how, name) for how in hows]
-        for _ in range(dice.choice([0, 1, 3])):
-            at, key = round(dice.uniform(0, story.seconds), 2), dice.choice([f"schedules/{name}", f"Tick/{name}"])
-            fate = dice.choice(["refused", "failed", "lost", "unanswered", "overtaken"])
+    for name in ("s", "t")[: rng.choice([1, 2])]:
+        events.append(draw(rng.uniform(0, 1), "set", name))
+        actions = rng.choices(list(ACTIONS), list(ACTIONS.values()), k=rng.choice([0, 1, 3, 6]))
+        events += [draw(rng.uniform(1, story.seconds), how, name) for how in actions]
+        for _ in range(rng.choice([0, 1, 3])):
+            at, key = round(rng.uniform(0, story.seconds), 2), rng.choice([f"schedules/{name}", f"Tick/{name}"])
+            fate = rng.choice(["refused", "failed", "lost", "unanswered", "overtaken"])
             spoil, kill = Event(at, "spoil", cue="commit", of=key, fate=fate), Event(at, "kill", cue="landed", of=key)
-            events.append(dice.choice([spoil, spoil, kill]))
-    settings = {"schedules": {"retention": dice.choice([0.01, 0.5, 3000])}}
+            events.append(rng.choice([spoil, spoil, kill]))
+    settings = {"schedules": {"retention": rng.choice([0.01, 0.5, 3000])}}
     settings["knobs"] = story.knobs | {"schedules.component.SLOTS": 2, "schedules.component.IDLE_SECONDS": 0.5}
     return Story(story.workflows, sorted(events, key=lambda event: event.at), **story.settings | settings)

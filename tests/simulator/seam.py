@@ -1,10 +1,11 @@
-"""The seam between Quorate and the machine, and the child process in which a world replaces the machine.
+"""Replaces the clocks, randomness and sockets that Quorate uses with simulated ones, in a child process.
 
 The app layer takes all its times from ``time.monotonic``, ``time.time`` and ``time.perf_counter``, and all its random
-numbers and ids from ``os.urandom``. It looks them up at each use, so production pays nothing for this seam, and
-``test_seam.py`` keeps other sources out. Sockets and the watchdog's thread are replaced as whole parts.
+numbers and ids from ``os.urandom``. It looks these functions up at each use, so they can be patched at no cost in
+production. ``test_seam.py`` checks that it uses no other sources. The listener and the watchdog's thread are replaced
+entirely.
 
-Each story runs in a child process of its own. So nothing has to be undone, no story sees the caches of another, and a
+Each story runs in a child process of its own. So no patch has to be undone, no story sees the caches of another, and a
 killed worker never runs a ``finally`` block.
 """
 
@@ -22,15 +23,15 @@ from simulator.network import Listener
 from simulator.world import EPOCH
 
 PROCESSOR_SECONDS_MAX = 120
-"""Ends a story whose code never yields. Most take less than a second."""
+"""The processor time after which a story is aborted as hanging. Most stories take less than a second."""
 
 
 def install(world):
-    """Let a world take the place of the machine, for the rest of this process."""
-    outside = world.dice("entropy")
+    """Make the rest of this process use the world's clocks, random numbers and network."""
+    default_entropy = world.rng("entropy")
     time.monotonic = time.perf_counter = lambda: world.now
     time.time = lambda: world.now + EPOCH if world.current is None else world.current.wall_time()
-    os.urandom = lambda count: (outside if world.current is None else world.current.entropy).randbytes(count)
+    os.urandom = lambda count: (default_entropy if world.current is None else world.current.entropy).randbytes(count)
     server.Listener = Listener
     idle_thread = types.SimpleNamespace(start=lambda: None, join=lambda: None)
     watchdog.threading = types.SimpleNamespace(**vars(watchdog.threading) | {"Thread": lambda **_: idle_thread})

@@ -1,4 +1,4 @@
-"""Plays seeds, and tells the story of one that breaks a law."""
+"""Plays seeds, and writes a readable report for a seed that breaks a law."""
 
 import contextlib
 
@@ -15,7 +15,7 @@ LINES_MAX = 80
 
 
 def violations_of(story):
-    """Return all violations of a story. A story that hangs or kills its process has one too."""
+    """Return all violations of a story. A hang or a crash of its process counts as a violation."""
     try:
         return judge(story).violations
     except ChildProcessError as error:
@@ -34,13 +34,13 @@ def shorten(story, violation):
     """Return a short story that breaks the same rule."""
 
     def still_fails(candidate):
-        return any(one.rule == violation.rule for one in violations_of(candidate))
+        return any(broken.rule == violation.rule for broken in violations_of(candidate))
 
     return shrink(story, still_fails)
 
 
 def tell(story, command=""):
-    """Return a story for a person: its program, its events, what has happened, and the laws that it breaks."""
+    """Return a readable report of a story: its program, its events, what happened, and the laws that it breaks."""
     transcript, missed = [], []
     with contextlib.suppress(ChildProcessError):
         verdict = judge(story)

@@ -1,6 +1,6 @@
-"""Spares each story the analysis of types that a worker does once at its start. It would take half of the time.
+"""Caches the analysis of types that a worker does at its start, which would otherwise take half of a story's time.
 
-None of this changes what a worker does. The parent process fills the caches, and its children inherit them.
+The caches do not change what a worker does. The parent process fills them, and its child processes inherit them.
 """
 
 import contextlib
@@ -19,53 +19,55 @@ from quorate.errors import ConfigError
 from simulator.accounts import declare_accounts
 
 
-def _remembering(function, key_of, keep=lambda result: result):
+def _memoize(function, key_of, keep=lambda result: result):
     results = {}
 
-    def remember(*arguments, **options):
+    def memoized(*arguments, **options):
         key = key_of(*arguments), *options.items()
         if key not in results:
             results[key] = keep(function(*arguments, **options))
         return results[key]
 
-    return remember
+    return memoized
 
 
-def _annotation(annotation):
-    return (
-        annotation if isinstance(annotation, type) else (annotation, repr(annotation))
-    )  # unions are equal in any order
+def _annotation_key(annotation):
+    # Unions with the same members in another order are equal, so the key also has their repr.
+    return annotation if isinstance(annotation, type) else (annotation, repr(annotation))
 
 
-def _parameters(parameters, codec):
-    return tuple((one.name, _annotation(one.annotation), repr(one.default)) for one in parameters)
+def _parameters_key(parameters, codec):
+    return tuple(
+        (parameter.name, _annotation_key(parameter.annotation), repr(parameter.default)) for parameter in parameters
+    )
 
 
-_OF_ANNOTATIONS = (
+_FUNCTIONS_OF_AN_ANNOTATION = (
     fidelity.may_change, fidelity.has_untyped_parts, shapes.is_stored_by_name, tuples._is_named_tuple,
 )  # fmt: skip
-_REMEMBERING = {
-    **{function: _remembering(function, _annotation) for function in _OF_ANNOTATIONS},
-    annotations.parts: _remembering(annotations.parts, _annotation, list),
-    signatures.signature_of: _remembering(signatures.signature_of, _parameters),
-    methods._type_hints: _remembering(methods._type_hints, lambda function, names: (function, *names)),
+_MEMOIZED = {
+    **{function: _memoize(function, _annotation_key) for function in _FUNCTIONS_OF_AN_ANNOTATION},
+    annotations.parts: _memoize(annotations.parts, _annotation_key, list),
+    signatures.signature_of: _memoize(signatures.signature_of, _parameters_key),
+    methods._type_hints: _memoize(methods._type_hints, lambda function, names: (function, *names)),
 }
 
 
 def take():
-    """Take the shortcuts, and return the stack that undoes them."""
+    """Install the caching functions, and return an ExitStack that restores the originals."""
     stack = contextlib.ExitStack()
     stack.enter_context(unittest.mock.patch.object(Method, "check_types", return_value=None))  # it only warns
     for module in [module for name, module in sys.modules.items() if name.startswith("quorate.app.")]:
-        for function, remembering in _REMEMBERING.items():
+        for function, memoized in _MEMOIZED.items():
             if vars(module).get(function.__name__) is function:
                 stack.callback(setattr, module, function.__name__, function)
-                setattr(module, function.__name__, remembering)
+                setattr(module, function.__name__, memoized)
     return stack
 
 
 @functools.cache
 def warm_up():
+    """Fill the caches in the parent process, by declaring a small app."""
     pydantic.create_model("Warm", token=(str, ...))  # the first model looks for plugins in all installed packages
     app = q.App("warm")
     declare_accounts(None, {}, app, str)

@@ -4,13 +4,13 @@ from simulator.story import Event, Node, Story
 
 
 def shrink(story, still_fails):
-    """Return a story from which nothing more can be taken. ``still_fails`` plays a candidate."""
+    """Return a failing story from which nothing more can be removed. ``still_fails`` tests a candidate."""
     is_smaller = True
     while is_smaller:
         is_smaller, tried = False, 0
         while (candidate := _nth(_smaller_stories(story), tried)) is not None:
             if still_fails(candidate):
-                story, is_smaller = candidate, True  # the next candidate now has the same number
+                story, is_smaller = candidate, True  # the next untried candidate moves up to the same index
             else:
                 tried += 1
     return story
@@ -66,7 +66,7 @@ def _smaller_nodes(node):
         for smaller in _smaller_blocks(block):
             yield Node(node.kind, *node.blocks[:index], smaller, *node.blocks[index + 1 :], **node.options)
     for name in node.options:
-        if name not in ("raises", "name"):  # a story without these would be a mistake of the program
+        if name not in ("raises", "name"):  # removing these could make the program itself incorrect
             yield Node(node.kind, *node.blocks, **_without(node.options, name))
 
 
@@ -76,7 +76,7 @@ def _smaller_blocks(block):
         if not (after and after[0].kind == "restart"):  # a run must await something before it restarts
             yield before + after
         for inner in node.blocks:
-            if inner and not any(one.options.get("name") == "extra" for one in inner):
+            if inner and not any(statement.options.get("name") == "extra" for statement in inner):
                 yield before + inner + after
         for smaller in _smaller_nodes(node):
             yield [*before, smaller, *after]

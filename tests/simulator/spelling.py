@@ -1,4 +1,4 @@
-"""Refuses a story with a name that means nothing. Such a story would pass without testing what its author meant."""
+"""Rejects a story that has a misspelled name. Such a story would pass without testing what its author meant."""
 
 import inspect
 
@@ -8,15 +8,15 @@ from simulator.callers import Caller
 from simulator.faults import FATES, Faults
 from simulator.team_database import COMMIT_FATES
 
-_STEP = (
-    "attempts timeout concurrency on_exhausted limit transaction "  # of @q.step
-    "seconds plan is_selective is_stubborn emits acquires calls starts padding takes_order"  # of what its body does
+_STEP_OPTIONS = (
+    "attempts timeout concurrency on_exhausted limit transaction "  # of its decorator
+    "seconds plan is_selective is_stubborn emits acquires calls starts padding takes_order"  # of its body
 )
 OPTIONS = {
     "workflow": "slots retention limit is_decorated has_enum_name sets_tenant cancels_itself",
     "task": "slots retention",
-    "step": _STEP,
-    "undo": f"how account child is_shared {_STEP}",
+    "step": _STEP_OPTIONS,
+    "undo": f"how account child is_shared {_STEP_OPTIONS}",
     "call": "account seconds plan takes_order",
     "read": "account",
     "child": "how child is_shared is_unnamed name timeout group priority after deadline",
@@ -35,19 +35,21 @@ OPTIONS = {
         ("emit", "log", "now", "leave", "decline", "rounds", "finally", "locked", "group", "race", "background"), ""
     ),
 }
-"""For each kind of node."""
+"""The allowed options for each kind of node."""
 PLAN_WORDS = (
     "succeed", "fail", "decline", "give up", "retry later", "pause the pool", "linger", "crash",
     "return a huge result", "decline with a huge error", "decline with half an emoji",
 )  # fmt: skip
-"""What an attempt does. The ``plan`` of a step has a word for each of its first attempts."""
+"""The possible behaviors of an attempt. A step's ``plan`` lists one for each attempt; later attempts succeed."""
 CUES = (
     "commit", "landed", "read", "attempt", "attempt ends", "call", "returns", "erased",
     "sql begin", "marked", "sql commit", "sql committed",
     "queued", "running", "stuck", "completed", "failed", "canceled",
 )  # fmt: skip
+"""The moments for which an event can wait."""
 BOUNDS = ("concurrency", "per_group", "rate", "since", "until", "rate_since")
-TIMING = ("cue", "of", "skip", "delay")
+"""The options of a limit. The last three are the program versions that add it, remove it, and add its rate."""
+TIMING_OPTIONS = ("cue", "of", "skip", "delay")
 
 
 def check(story):
@@ -64,13 +66,15 @@ def check(story):
 
 
 def _check_event(story, event):
-    actions = {name: one for cls in (Caller, Faults) for name, one in vars(cls).items() if not name.startswith("_")}
+    actions = {
+        name: method for cls in (Caller, Faults) for name, method in vars(cls).items() if not name.startswith("_")
+    }
     _expect("action", [event.action], actions)
     options, names = event.options, inspect.getfullargspec(actions[event.action]).args[1:]
     if event.action == "schedule":
         names = inspect.getfullargspec(schedules.request).args[1:]
         _expect("method of schedules", [options.get("how", "set")], schedules.ACTIONS)
-    _expect(f"option of {event.action}", options, [*names, *TIMING, *["via"] * hasattr(Caller, event.action)])
+    _expect(f"option of {event.action}", options, [*names, *TIMING_OPTIONS, *["via"] * hasattr(Caller, event.action)])
     if "cue" in options:
         _expect("cue", [options["cue"]], CUES)
     if event.action == "spoil":
@@ -86,7 +90,7 @@ def _check_event(story, event):
         )
 
 
-def _expect(what, names, known):
+def _expect(description, names, known):
     for name in names:
         if name not in known:
-            raise ValueError(f"unknown {what}: {name!r}; use one of: {', '.join(known) or 'none'}")
+            raise ValueError(f"unknown {description}: {name!r}; use one of: {', '.join(known) or 'none'}")

@@ -1,4 +1,4 @@
-"""Puts a world together for a story: the stores, the workers as ``app.run()`` makes them, and a caller's process."""
+"""Sets up a story's world: the stores, workers that run the real ``app.run()``, and a process for callers."""
 
 import asyncio
 import dataclasses
@@ -25,14 +25,14 @@ from simulator.world import Process, World
 
 APP = "story"
 RESTART_SECONDS = 1.0
-"""After which a supervisor replaces a worker that has died, unless the story says otherwise."""
+"""The delay before a dead worker is replaced, unless the story sets another."""
 MOVE_SECONDS = 8.0
 """The longest time that a planned move takes."""
 
 
 @dataclasses.dataclass(eq=False)
 class Trouble:
-    """Something unplanned. Without a ``process``, it concerns all of them."""
+    """An interval in which a fault may affect ``process``, or all processes if that is None."""
 
     kind: str
     process: object
@@ -64,7 +64,7 @@ class Worker(Process):
 
 
 class Stage:
-    """All parts of one story while it runs. It replaces the machine, so it needs a process of its own."""
+    """All parts of one story while it runs. It patches the clocks, so it needs a process of its own."""
 
     def __init__(self, story):
         self.story, self.program = story, Program(story)
@@ -80,14 +80,14 @@ class Stage:
         self.witness = Witness(world, self.ledger)
         _capture_logs(self.witness)
         self.fate = None
-        """What goes wrong with the commit whose cue is being given."""
+        """The fault for the commit that is being sent. A ``spoil`` event sets it when that commit is its cue."""
         timing = story.latency, story.commit_latency, self._note_rows, self._fate_of
         self.network, self.cluster = Network(world, story.latency), Cluster(world, *timing)
         self.database = Database(world, *timing, story.value_max) if story.store == "database" else None
         self.team_database = None if story.outbox is None else TeamDatabase(world, story.latency, **story.outbox)
         self.sent_rows = []
         self.version = story.version
-        """Of the workers that start from now on."""
+        """The version of the program that workers run if they start from now on."""
         self.workers, self.troubles, self.moves, self.requests = [], [], [], []
         self.clock_errors = [0.0]
         self._names = {}
@@ -98,7 +98,7 @@ class Stage:
 
     def _note_rows(self, rows, process, sent_at):
         for component, key, kind, _, _ in rows if self.database is None else ():
-            if kind == "head" and process is not self.caller:  # an operator removes a component
+            if kind == "head" and process is not self.caller:  # the caller writes only to remove a component
                 self.placement.check_writer(component, key, process)
         self.ledger.note(rows, process, sent_at)
 
@@ -108,7 +108,7 @@ class Stage:
         return self.fate
 
     def names(self, version):
-        """Return the globals of a version of the program. Its processes share them, as they share its classes."""
+        """Return the globals of one version of the program. All processes with that version share them."""
         if version not in self._names:
             app, witness = q.App(APP, version=str(version)), self.witness
             app.error(library.Declined)
@@ -118,12 +118,12 @@ class Stage:
             names = self._names[version] = {}
             if self.team_database is not None:
                 names |= outbox.declare(app)
-            given = {
+            helpers = {
                 "app": app, "log": q.logger("story"), "watch": witness.watch,
                 "work": functools.partial(witness.work, names),
                 "declare_accounts": functools.partial(declare_accounts, witness, names),
             }  # fmt: skip
-            names |= self.program.execute(version, library.NAMES | names | given)
+            names |= self.program.execute(version, library.NAMES | names | helpers)
             if self.story.schedules is not None:
                 names |= schedules.declare(app, **self.story.schedules)
         return self._names[version]
@@ -131,7 +131,7 @@ class Stage:
     # Processes
 
     def _boot(self, process):
-        process.clock_error = self.story.skew * process.dice.uniform(-1, 1)
+        process.clock_error = self.story.skew * process.rng.uniform(-1, 1)
         self.clock_errors.append(process.clock_error)
         self.network.attach(process)
         return self.cluster.connect(process)
@@ -169,10 +169,10 @@ class Stage:
         if not worker.has_left:
             self.note_trouble("death", worker, 6.0)
         if worker.stop_began == math.inf:
-            self.world.after(worker.restart_seconds, self.fill)
+            self.world.after(worker.restart_seconds, self.start_missing_worker)
 
-    def fill(self):
-        """Start a worker if there are fewer than the story has begun with."""
+    def start_missing_worker(self):
+        """Start a worker if fewer are running than the story began with."""
         if len(self.live_workers()) < self.story.workers:
             self.start_worker()
 
@@ -196,7 +196,7 @@ class Stage:
         self.troubles.append(Trouble(kind, process, self.world.now, self.world.now + seconds))
 
     def had_trouble(self, begin, end, process=None):
-        """Return whether something unplanned has touched a process, or any process, within an interval."""
+        """Return whether a fault has affected ``process``, or by default any process, between ``begin`` and ``end``."""
         return any(
             trouble.since <= end and trouble.until >= begin and (None in (process, trouble.process) or
             trouble.process is process)
@@ -204,22 +204,22 @@ class Stage:
         )  # fmt: skip
 
     def had_moves(self, begin, end):
-        """Return whether slots may have moved as planned within an interval."""
+        """Return whether a planned move of slots may have happened between ``begin`` and ``end``."""
         return any(since <= end and until >= begin for since, until in self.moves)
 
     def note_move(self, seconds):
         self.moves.append((self.world.now, self.world.now + seconds + MOVE_SECONDS))
 
-    def was_served(self, time):
+    def had_serving_worker(self, time):
         return any(worker.ready_at < time < min(worker.stop_began, worker.died_at) for worker in self.workers)
 
     @property
     def clock_spread(self):
-        """The most by which any two readings of wall clocks disagree."""
+        """The largest difference between any two wall clocks during the story, in seconds."""
         return max(self.clock_errors) - min(self.clock_errors) + 1e-3
 
     def skip(self, seconds):
-        """Let a long time pass at once. All timers within it are late, but no session is lost."""
+        """Advance the clock in one jump. Timers that were due meanwhile fire late, but no session is lost."""
         self.world.note(f"{seconds:,} s pass")
         self.note_trouble("skip", None, seconds + 1)
         for connection in self.cluster.clients:

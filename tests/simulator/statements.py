@@ -1,27 +1,27 @@
-"""Draws the statements of a workflow, in any mixture of a seed's features. ``program.py`` turns them into Python."""
+"""Generates random statements for a workflow from a seed's features. ``program.py`` turns them into Python."""
 
 from simulator.features import BLOCKS
 from simulator.story import Node
 
 CLEAN_UP = {"step": 4, "call": 1, "sleep": 1, "emit": 2, "log": 1}
-WORDS = {
+BEHAVIORS_BY_OPTION = {
     "declines": ["decline"],
     "decisions": ["retry later", "give up", "pause the pool"],
     "crashes": ["crash"],
     "bad values": ["return a huge result", "decline with a huge error", "decline with half an emoji"],
     "lingering": ["linger"],
 }
-"""What an option may add to the plan of a step."""
+"""For each option, the behaviors that it may add to a step's plan; see ``spelling.PLAN_WORDS``."""
 
 
 class Statements:
-    """The statements of one workflow. The last workflow of a story has no children."""
+    """Generates the statements of one workflow. The last workflow of a story starts no children."""
 
     def __init__(self, features, is_last):
         self._features, self.is_last, self._budget = features, is_last, 0
 
-    def some(self, count):
-        """Return statements for the task of ``run``. With the inner ones, they are about ``count``."""
+    def random_block(self, count):
+        """Return a block for the body of ``run``, with about ``count`` statements including the nested ones."""
         self._budget, block = count, []
         while self._budget > 0:
             block += self._block(0, frozenset())
@@ -31,7 +31,11 @@ class Statements:
         return [node for _ in range(self._features.one_of(1, 2)) for node in self._statement(depth, within)]
 
     def _statement(self, depth, within):
-        """``within`` has "branch" outside of the task of run(), and "lock" while the lock is held."""
+        """Return the nodes of one statement.
+
+        ``within`` contains "branch" inside an asyncio task other than that of ``run``, and "lock" while the lock is
+        held.
+        """
         features = self._features
         self._budget -= 1
         excluded = {"restart"} if "branch" in within else set()
@@ -49,7 +53,9 @@ class Statements:
         def branches(count):
             blocks = [self._block(depth, within | {"branch"}) for _ in range(count)]
             chance = 0.4 * ("finally" in features.statements)
-            return [[Node("finally", one, self.clean_up())] if features.happens(chance) else one for one in blocks]
+            return [
+                [Node("finally", branch, self.clean_up())] if features.happens(chance) else branch for branch in blocks
+            ]
 
         features, maybe = self._features, self._features.maybe
         errors = {"return_exceptions": True} | maybe(0.4, reraises=[True]) if features.happens(0.3) else {}
@@ -104,7 +110,7 @@ class Statements:
             options["attempts"] = attempts = features.one_of(1, 1, 2, 3)
             plan += ["fail"] * features.one_of(1, attempts, attempts)
             options |= {"on_exhausted": "stuck"} if features.has("stuck steps", 0.5) else {}
-        plan += [features.one_of(*words) for option, words in WORDS.items() if features.has(option, 0.15)]
+        plan += [features.one_of(*words) for option, words in BEHAVIORS_BY_OPTION.items() if features.has(option, 0.15)]
         if plan:
             options |= {"plan": tuple(plan)} | features.maybe(0.4, is_selective=[True])
         if features.has("timeouts", 0.3):
@@ -132,7 +138,7 @@ class Statements:
         features, one_of = self._features, self._features.one_of
         child = {"is_shared": True} if features.has("shared child", 0.7) else features.maybe(0.3, child=[2])
         timeout = features.maybe(0.2, timeout=[features.duration()])
-        if (choice := features.dice.random()) < 0.45:
+        if (choice := features.rng.random()) < 0.45:
             return [Node("child", **child, **timeout, **features.start_options())]
         if choice < 0.55 and "restart" in features.statements and "branch" not in within:
             first = [Node("child", how="start", **child), Node("step"), Node("restart")]
@@ -142,6 +148,6 @@ class Statements:
         between = [Node("child", how=one_of("signal", "cancel", "status"), **child), self.leaf("sleep")]
         return [
             Node("child", how="start", **child, **features.start_options()),
-            *features.dice.sample(between, one_of(0, 1, 1)),
+            *features.rng.sample(between, one_of(0, 1, 1)),
             *[Node("child", how="result", **child, **timeout)] * one_of(0, 1, 1),
         ]

@@ -1,29 +1,29 @@
-"""A story as plain data: the workflows of a program, the events that meet it, and the settings of its world.
+"""A story is one test case as plain data: the workflows of a program, timed requests and faults, and settings.
 
-Every option has a default, so a story stays valid if a statement, an event or an option is taken away. ``repr`` gives
-the Python expression of a story, which a test can keep.
+Every option has a default, so a story stays valid if a statement, an event or an option is removed. ``repr`` returns
+the story as a Python expression, which can be pasted into a test. docs/internals/simulator.md is the introduction.
 """
 
 SETTINGS = {
-    "seed": 0,  # of the delays and of the random numbers that Quorate draws
+    "seed": 0,  # seeds the simulated delays and Quorate's own random numbers
     "store": "cluster",  # or "database"
     "workers": 1,
-    "version": 1,  # of the first workers
-    "latency": 0.001,  # the usual seconds of one trip
+    "version": 1,  # the version of the program that the first workers run
+    "latency": 0.001,  # the typical one-way delay of the network, in seconds
     "commit_latency": 0.002,
-    "pass_seconds": 20e-6,  # of each pass of an event loop; in slow ones, more things happen at once
-    "skew": 0.0,  # the most by which the wall clock of a new process is wrong
+    "pass_seconds": 20e-6,  # how long one pass of an event loop takes; a longer pass handles more events together
+    "skew": 0.0,  # the largest error of a new process's wall clock, in seconds
     "stop_seconds": 30.0,
-    "seconds": 10.0,  # after which faults and requests end
-    "pool": None,  # the bounds of the limit for steps, and the versions "since", "until" and "rate_since"
-    "gate": None,  # the same for runs
+    "seconds": 10.0,  # no fault or request begins after this time
+    "pool": None,  # the limit for steps: its bounds, and the program versions that have it (see spelling.BOUNDS)
+    "gate": None,  # the limit for runs, in the same form
     "accounts": None,  # the options of the components; None leaves them out
     "schedules": None,  # the options of schedules.declare(); None leaves them out
     "uses_pydantic": False,  # whether the input is a pydantic model with a generated field
-    "value_max": 1 << 20,  # of the database
+    "value_max": 1 << 20,  # the largest value that the "database" store accepts, in bytes
     "outbox": None,  # the options of the team's database; None leaves it out
     "is_observed": False,  # whether the app has middleware and metrics
-    "knobs": {},  # constants of Quorate that get other values, so that a small story reaches rare paths
+    "knobs": {},  # overrides for constants of Quorate, so that a small story reaches rare paths
 }
 VERSIONS = (1, 2, 3)
 
@@ -33,7 +33,7 @@ def _arguments(positional, options):
 
 
 class Node:
-    """A workflow or one of its statements, with the blocks of statements inside it. ``program.py`` has the kinds."""
+    """A workflow or a statement, with its nested blocks of statements. ``spelling.OPTIONS`` lists the kinds."""
 
     def __init__(self, kind, *blocks, **options):
         self.kind, self.blocks, self.options = kind, blocks, options
@@ -49,10 +49,11 @@ class Node:
 
 
 class Event:
-    """A request of ``callers.py`` or a fault of ``faults.py``, some seconds after the workers have started.
+    """A request (``callers.py``) or a fault (``faults.py``), ``at`` seconds after the workers have started.
 
-    With ``cue``, it waits from then on for such a moment of its ``run`` (or of the key ``of``), and lets ``skip`` of
-    them pass. It then happens after ``delay``. A fault without a ``worker`` hits the worker of its cue.
+    With the option ``cue``, the event then waits for a certain moment, such as a commit, in its ``run`` or in the key
+    that ``of`` names. It ignores the first ``skip`` such moments, and happens ``delay`` seconds after the next one. A
+    fault without the option ``worker`` hits the worker in which the cue occurred.
     """
 
     def __init__(self, at, action, **options):
@@ -70,9 +71,10 @@ class Event:
 
 
 class Story:
-    """``workflows`` maps a name to a node of the kind "workflow". A workflow starts only those behind it.
+    """One test case. ``workflows`` maps each name to a node of the kind "workflow".
 
-    The last one may be of the kind "task", whose only statement is a step.
+    A workflow can start only the next one in that dict. The last node may instead be a "task", whose only statement is
+    a step.
     """
 
     def __init__(self, workflows, events, **settings):

@@ -1,6 +1,7 @@
-"""How a generated story gets a task and transactional steps. ``laws/tasks.py`` and ``laws/transactions.py`` judge them.
+"""Adds a task and transactional steps to a story. ``laws/tasks.py`` and ``laws/transactions.py`` check them.
 
-The last workflow becomes a task, so it keeps its callers, parents, messages, rows, cancels and repairs.
+The story's last workflow is turned into the task. So the requests, parents, messages and outbox rows that were
+generated for that workflow now exercise the task.
 """
 
 import random
@@ -9,7 +10,7 @@ from simulator.story import Event, Node, Story
 from simulator.team_database import COMMIT_FATES
 
 SEEDS = range(500, 560, 3)
-"""The gate plays these. Each third seed from the first on has tasks, so that lower ones keep their stories."""
+"""The seeds with tasks that the default tests play. Every third seed from 500 on has a task."""
 _PLANS = [("fail",), ("fail",) * 2, ("decline",), ("retry later",), ("give up",), ("crash",)]
 _CUES = ["sql begin", "sql begin", "marked", "attempt", *["sql commit"] * 3, "sql committed"]
 _FAULTS = {
@@ -18,7 +19,7 @@ _FAULTS = {
 }  # fmt: skip
 
 
-class _Dice(random.Random):
+class _Random(random.Random):
     def maybe(self, chance, **choices):
         return {name: self.choice(values) for name, values in choices.items() if self.random() < chance}
 
@@ -29,28 +30,28 @@ class _Dice(random.Random):
 
 
 def add_to(story):
-    """Return a story with a task and transactions beside its other features."""
-    dice, (*parents, task) = _Dice(f"{story.seed}/tasks"), story.workflows
+    """Return the story with a task, transactional steps and their faults added."""
+    rng, (*parents, task) = _Random(f"{story.seed}/tasks"), story.workflows
     workflows = dict(story.workflows)
     kept = {name: value for name, value in workflows[task].options.items() if name in ("slots", "retention")}
-    step = dice.step(**dice.maybe(0.7, transaction=[True]), **dice.maybe(0.4, limit=[True]))
+    step = rng.step(**rng.maybe(0.7, transaction=[True]), **rng.maybe(0.4, limit=[True]))
     step.options.pop("starts", None)
     workflows[task] = Node("task", [step], **kept)
     for name in parents:
-        workflows[name].blocks[0][:0] = _draw_beginning(dice, name == parents[-1])
+        workflows[name].blocks[0][:0] = _draw_first_statements(rng, name == parents[-1])
     steps = [node for name in parents for node in workflows[name].walk() if _is_step(node)]
     for node in steps:
-        node.options |= dice.maybe(0.6, transaction=[True]) | dice.maybe(0.1, starts=[1, 2])
-    for node in story.nodes():  # the generator allows this only where all moves are planned
+        node.options |= rng.maybe(0.6, transaction=[True]) | rng.maybe(0.1, starts=[1, 2])
+    for node in story.nodes():  # is_behind_flag is valid only if all moves are planned
         node.options.pop("is_behind_flag", None)
-    events = [event for event in story.events if not _signals(event, task)]
+    events = [event for event in story.events if not _is_signal_for(event, task)]
     runs = sorted({event.options["run"] for event in events if event.action in ("start", "execute")})
-    for _ in range(dice.choice([2, 4, 8]) if runs else 0):
-        events += _draw_trouble(dice, dice.choice(runs))
-    # With one writer, a step that lingers, or waits for a permit, would hold up all others.
-    may_take_turns = not any(word in repr(workflows) for word in ("linger", "acquires", "timeout="))
-    dialect = "sqlite" if may_take_turns and dice.random() < 0.4 else "postgresql"
-    knobs = {"database.relay.IDLE_SECONDS": 0.5} | dice.maybe(0.7, **{"database.relay.SWEEP_SECONDS": [1.0]})
+    for _ in range(rng.choice([2, 4, 8]) if runs else 0):
+        events += _draw_trouble(rng, rng.choice(runs))
+    # SQLite has one writer, so a step that runs long or waits for a permit would block all other transactions.
+    can_use_one_writer = not any(word in repr(workflows) for word in ("linger", "acquires", "timeout="))
+    dialect = "sqlite" if can_use_one_writer and rng.random() < 0.4 else "postgresql"
+    knobs = {"database.relay.IDLE_SECONDS": 0.5} | rng.maybe(0.7, **{"database.relay.SWEEP_SECONDS": [1.0]})
     settings = {"outbox": (story.outbox or {}) | {"dialect": dialect}, "knobs": story.knobs | knobs}
     settings |= {"pool": story.pool or {"concurrency": 2}} if step.options.get("limit") else {}
     settings |= {} if story.schedules is None else {"schedules": story.schedules | {"is_task": True}}
@@ -61,41 +62,41 @@ def _is_step(node):
     return node.kind == "step" or (node.kind == "undo" and node.options.get("how", "step") == "step")
 
 
-def _signals(event, task):
+def _is_signal_for(event, task):
     is_signal = "signal" in (event.action, event.options.get("how"))
     if is_signal or event.options.get("signals"):
         return event.options.get("run", event.options.get("starts")).startswith(f"{task}/")
     return False
 
 
-def _draw_beginning(dice, is_parent_of_task):
-    saga = [dice.step(transaction=True), dice.step("undo", transaction=True)]
+def _draw_first_statements(rng, is_parent_of_task):
+    saga = [rng.step(transaction=True), rng.step("undo", transaction=True)]
     saga[1].options.pop("plan", None)
-    nodes = dice.choice([[], saga[:1], saga, saga, [Node("gather", saga, [dice.step(transaction=True)])]])
+    nodes = rng.choice([[], saga[:1], saga, saga, [Node("gather", saga, [rng.step(transaction=True)])]])
     if is_parent_of_task:
-        options = dice.maybe(0.7, is_unnamed=[True]) | dice.maybe(0.25, how=["start"], deadline=[0.3, 2], after=[0.3])
-        nodes.insert(dice.choice([0, len(nodes)]), Node("child", child=9, **options))
+        options = rng.maybe(0.7, is_unnamed=[True]) | rng.maybe(0.25, how=["start"], deadline=[0.3, 2], after=[0.3])
+        nodes.insert(rng.choice([0, len(nodes)]), Node("child", child=9, **options))
     return nodes
 
 
-def _draw_trouble(dice, run):
-    """Return a few events at the same moment of a transaction, or shortly after it."""
-    cue = {"cue": dice.choice(_CUES)} | dice.maybe(0.3, skip=[1, 2])
+def _draw_trouble(rng, run):
+    """Return a few faults and requests that share one cue in a transaction."""
+    cue = {"cue": rng.choice(_CUES)} | rng.maybe(0.3, skip=[1, 2])
     events = []
-    if dice.random() < 0.2:  # it wakes up behind its successor, and still takes itself for the owner
-        seconds = dice.choice([1.0, 2.5])
+    if rng.random() < 0.2:  # the worker wakes after another has taken over, and still believes it owns the run
+        seconds = rng.choice([1.0, 2.5])
         events += [Event(0.0, "end_session", of=run, **cue), Event(0.0, "pause", of=run, seconds=seconds, **cue)]
-    for action in dict.fromkeys(dice.choices(list(_FAULTS), list(_FAULTS.values()), k=dice.choice([1, 2, 3]))):
+    for action in dict.fromkeys(rng.choices(list(_FAULTS), list(_FAULTS.values()), k=rng.choice([1, 2, 3]))):
         options = {"of": run} | cue
         if action in ("cancel", "end", "resume"):
-            options |= {"run": run} | dice.maybe(0.4, delay=[0.02, 0.3, 6.0])
-            options |= {"from_step": dice.choice([1, 2])} if action == "resume" else {}
+            options |= {"run": run} | rng.maybe(0.4, delay=[0.02, 0.3, 6.0])
+            options |= {"from_step": rng.choice([1, 2])} if action == "resume" else {}
         elif action == "spoil_commit":
-            options |= {"fate": dice.choice([*COMMIT_FATES, *["unanswered"] * 3]), "seconds": dice.choice([0, 0, 2.0])}
+            options |= {"fate": rng.choice([*COMMIT_FATES, *["unanswered"] * 3]), "seconds": rng.choice([0, 0, 2.0])}
         elif action in ("pause", "cut_off", "spoil_sql"):
-            options |= {"seconds": dice.choice([0.3, 2.0, 7.0, 7.0])}
-            options |= dice.maybe(0.6 * (action == "spoil_sql"), is_down=[True], delay=[0.01])
+            options |= {"seconds": rng.choice([0.3, 2.0, 7.0, 7.0])}
+            options |= rng.maybe(0.6 * (action == "spoil_sql"), is_down=[True], delay=[0.01])
         events.append(Event(0.0, action, **options))
-    if dice.random() < 0.3:
-        events.append(Event(0.0, "resume", run=run, cue=dice.choice(["failed", "stuck"]), delay=dice.choice([0.1, 3])))
+    if rng.random() < 0.3:
+        events.append(Event(0.0, "resume", run=run, cue=rng.choice(["failed", "stuck"]), delay=rng.choice([0.1, 3])))
     return events

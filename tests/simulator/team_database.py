@@ -1,12 +1,12 @@
-"""The team's own database: SQLite in memory, behind an async driver whose requests take simulated time and can fail.
+"""Simulates the application's own database: SQLite in memory, behind an async driver with delays and faults.
 
-A transaction sees what is committed, and its own writes. It keeps those as statements, and runs them again at its
+A transaction sees what is committed, and its own writes. It keeps its writes as statements, and runs them again at its
 commit. As in PostgreSQL, a row of the outbox gets its number at the insert, so numbers are not in the order of commits.
-A commit that has been sent arrives, whatever happens to its sender. The server ends a transaction that is idle for too
-long, or whose process is dead.
+A commit that has been sent reaches the server even if its sender dies. The server ends a transaction that is idle for
+too long, or whose process is dead.
 
-With the dialect "sqlite", the transactions in which workers write take turns. With "postgresql", they run side by side
-at the level "read committed", and only the marks have locks: one for each key that a transaction inserts or deletes.
+With the dialect "sqlite", the writing transactions of workers run one at a time. With "postgresql", they run
+concurrently at the level "read committed". The only locks are then those on the step marks that they insert or delete.
 """
 
 import asyncio
@@ -21,10 +21,10 @@ from quorate.app.database.drivers import SqlConnection, SqlPool
 from quorate.app.model.context import current
 
 IDLE_SECONDS = 10.0
-"""Only for SQLite. PostgreSQL has the limit that a transaction sets."""
-LOCK_SECONDS = 0.05
+"""The idle time after which "sqlite" ends a transaction. With "postgresql", each transaction sets its own timeout."""
+LOCK_POLL_SECONDS = 0.05
 LATE_SECONDS = 3.0
-"""The longest time after its error at which a commit still takes effect, unless the story says otherwise."""
+"""How long after reporting an error a commit may still take effect, unless the story sets another delay."""
 FAILING_SHARE = 0.3
 COMMIT_FATES = {
     "unanswered": "takes effect, but its answer is lost",
@@ -32,7 +32,7 @@ COMMIT_FATES = {
     "conflict": "fails to serialize",
 }
 _INSERT = "INSERT INTO quorate_outbox ("
-_WHOLE = "the whole database"
+_DATABASE_LOCK = "the whole database"
 
 
 class SqlError(ConnectionError):
@@ -42,19 +42,19 @@ class SqlError(ConnectionError):
 
 
 class TeamDatabase:
-    """With ``reuses_numbers``, a row gets the lowest number above those that exist, as it may after a restore."""
+    """The server. With ``reuses_numbers``, the numbers of deleted outbox rows are used again, as after a restore."""
 
     def __init__(self, world, latency, *, reuses_numbers=False, dialect="sqlite"):
         self.world, self.latency, self.dialect = world, latency, dialect
         self.down_until = self.flaky_until = 0.0
-        self.dice = world.dice("the team's database")
+        self.rng = world.rng("the team's database")
         self.sqlite = sqlite3.connect(":memory:", isolation_level=None)
         self.locks = {}
         """The transaction that has last locked each mark, or the whole database."""
         self.fates = {}
-        """For a process, what goes wrong with its next commit of a step, and how late that commit is."""
+        """For each process, the fault for its next commit of a step, and the delay of that commit."""
         self.failures = []
-        """When requests have failed."""
+        """The times at which requests have failed."""
         self.running = None
         """The transaction whose statement SQLite executes."""
         self.ids = itertools.count(1)
@@ -75,7 +75,7 @@ class TeamDatabase:
     def draw_number(self, transaction):
         if self._reuses_numbers:
             stored = [number for (number,) in self.rows("SELECT number FROM quorate_outbox")]
-            pending = [number for number, one in self._numbered.items() if one.committed_at == math.inf]
+            pending = [number for number, transaction in self._numbered.items() if transaction.committed_at == math.inf]
             self._last_number = max([0, *stored, *pending])
         self._last_number += 1
         self._numbered[self._last_number] = transaction
@@ -83,11 +83,11 @@ class TeamDatabase:
 
     def is_failing(self):
         now = self.world.now
-        return now < self.down_until or (now < self.flaky_until and self.dice.random() < FAILING_SHARE)
+        return now < self.down_until or (now < self.flaky_until and self.rng.random() < FAILING_SHARE)
 
 
 class Transaction(SqlConnection):
-    """``committed_at`` says what has really happened, whatever its process has been told."""
+    """One transaction. ``committed_at`` is when it really committed, even if its process got an error."""
 
     is_async = True
 
@@ -96,7 +96,7 @@ class Transaction(SqlConnection):
         self.id, self.settings = next(database.ids), {}
         self.began, self.committed_at = database.world.now, math.inf
         self.left_at = math.inf
-        """When its process has stopped waiting for it."""
+        """When the process stopped waiting for this transaction."""
         self.has_failed = self.has_conflict = False
         self.run_name = ""
         """The run whose step has executed its code in this transaction."""
@@ -107,12 +107,12 @@ class Transaction(SqlConnection):
     def dialect(self):
         return self._database.dialect
 
-    def _limit(self, setting):
+    def _timeout_seconds(self, setting):
         return int(self.settings.get(setting, "0").replace("s", "000")) / 1000 or math.inf
 
     @property
     def _is_alive(self):
-        if self.dialect == "postgresql" and self._world.now > self._used_at + self._limit(
+        if self.dialect == "postgresql" and self._world.now > self._used_at + self._timeout_seconds(
             "idle_in_transaction_session_timeout"
         ):
             self.end()
@@ -123,11 +123,11 @@ class Transaction(SqlConnection):
         self._database.failures.append(self._world.now)
         return SqlError(text, sqlstate)
 
-    async def _travel(self):
+    async def _network_delay(self):
         await asyncio.sleep(self._process.latency(self._database.latency))
 
     async def _arrive(self):
-        await self._travel()
+        await self._network_delay()
         if not self._is_alive or self._database.is_failing():
             self.end()
             raise self._failure("the connection to the database is lost")
@@ -135,17 +135,17 @@ class Transaction(SqlConnection):
 
     async def lock_database(self):
         await self._arrive()
-        await self._lock(_WHOLE)
+        await self._lock(_DATABASE_LOCK)
 
     async def _lock(self, name):
-        locks, until = self._database.locks, self._world.now + self._limit("lock_timeout")
+        locks, until = self._database.locks, self._world.now + self._timeout_seconds("lock_timeout")
         while (holder := locks.get(name, self)) is not self and holder._is_alive:
-            if holder._process.is_dead or (name == _WHOLE and self._world.now > holder._used_at + IDLE_SECONDS):
+            if holder._process.is_dead or (name == _DATABASE_LOCK and self._world.now > holder._used_at + IDLE_SECONDS):
                 holder.end()
             elif self._world.now >= until:
                 raise SqlError("canceling statement due to lock timeout", "55P03")
             else:
-                await asyncio.sleep(LOCK_SECONDS)
+                await asyncio.sleep(LOCK_POLL_SECONDS)
                 self._used_at = self._world.now
         if not self._is_open:
             raise self._failure("the connection to the database is lost")
@@ -172,11 +172,11 @@ class Transaction(SqlConnection):
             self._writes.append((text, parameters))
         if is_mark:
             self._world.on_cue("marked", f"{parameters[2]}/{parameters[3].decode()}", self._process)
-        await self._travel()
+        await self._network_delay()
         return result
 
     async def _lock_visible(self, step_ids):
-        """A deletion neither sees nor waits for a mark that another transaction has only inserted."""
+        """Lock and return the marks that this transaction sees. Uncommitted inserts of others are skipped."""
         stored = self._run([*self._writes, ("SELECT step FROM quorate_marks", ())], "ROLLBACK")
         visible = sorted(step_id for step_id in step_ids if (step_id,) in stored)
         for step_id in visible:
@@ -205,7 +205,7 @@ class Transaction(SqlConnection):
         if not self._is_alive or database.is_failing():
             fate = "lost"
         elif not fate and self._writes and database.is_failing():
-            fate, seconds = "unanswered", database.dice.choice([0.0, 0.0, 0.1, LATE_SECONDS])
+            fate, seconds = "unanswered", database.rng.choice([0.0, 0.0, 0.1, LATE_SECONDS])
         if fate:
             error = self._failure("the commit has failed, or its answer is lost", "40001" * (fate == "conflict"))
         if fate and self._writes:
@@ -228,7 +228,7 @@ class Transaction(SqlConnection):
 
 
 class Pool(SqlPool):
-    """The resource of one worker."""
+    """One worker's connection pool for the team's database."""
 
     is_async = True
 

@@ -11,8 +11,8 @@ from simulator import callers, faults, outbox, schedules, search, tasks
 from simulator.generator import generate
 from simulator.program import Program
 
-WRITTEN_ONCE = ("accounts.py", "callers.py", "library.py", "outbox.py", "schedules.py", "stage.py", "witness.py")
-"""The parts of every program that are not generated text."""
+FIXED_PROGRAM_FILES = ("accounts.py", "callers.py", "library.py", "outbox.py", "schedules.py", "stage.py", "witness.py")
+"""The files with the fixed, not generated, parts of every program."""
 NOT_GENERATED = {
     "needs a thread": "wait App.connect_sync App.thread_middleware App.run(threads)",
     "needs a child process": "App.task(process) App.run(processes)",
@@ -20,7 +20,7 @@ NOT_GENERATED = {
         "App(encrypt) App.replace_certificate App.run(advertise) Running.wait_for_signal"
     ),
     "is about HTTP, which has its own tests over sockets": "Allow HttpCall App.error(status)",
-    "is a job or a broadcast, which no law speaks of; tests/app/jobs has their faults": (
+    "is a job or a broadcast, which no law covers; tests/app/jobs tests them under faults": (
         "App.cron App.every App.trigger App.record App.pause App.resume App.on App.broadcast Running.broadcast"
     ),
     "only decides or says where a slot is": (
@@ -28,7 +28,7 @@ NOT_GENERATED = {
         "App.run(dedicated) App.task(where) Component.at(node)"
     ),
     "only supplies or converts values": "App.codec App.settings App.lifespan Component.upgrade Task.input resource",
-    "exports to another library what statistics() and middleware, which are generated, also get": (
+    "only exports the data that statistics() and middleware also get, and both are generated": (
         "App.enable_metrics App.enable_tracing"
     ),
     "only goes to find(), which tests/app/indexes tests": "App.runs(reverse) App.runs(limit) App.runs(cursor)",
@@ -48,9 +48,9 @@ SAME_NAME_AS_ANOTHER = (
     "Running.health",
     "wait",
 )
-"""Stories use these names, but for a method of another class."""
+"""Stories call a method with the same name on another class, so finding the name proves nothing."""
 INTERNAL = {"WorkflowStatus": ("of", "for_any_caller"), "Retry": ("pause_after",), "Running": ("provide",)}
-"""Quorate calls these itself."""
+"""Methods without an underscore that only Quorate itself calls."""
 
 
 def public_api():
@@ -74,12 +74,12 @@ def public_api():
 
 def options_of(function):
     parameters = inspect.signature(function).parameters.values()
-    return [one.name for one in parameters if one.kind is one.KEYWORD_ONLY]
+    return [parameter.name for parameter in parameters if parameter.kind is parameter.KEYWORD_ONLY]
 
 
 def used_features():
     """Return the names that stories call or define, and each pair of such a name and a keyword."""
-    sources = [(Path(__file__).parent / name).read_text(encoding="utf-8") for name in WRITTEN_ONCE]
+    sources = [(Path(__file__).parent / name).read_text(encoding="utf-8") for name in FIXED_PROGRAM_FILES]
     sources += [Program(generate(seed)).source() for seed in (*search.GATE_SEEDS, *tasks.SEEDS)]
     used = set()
     for node in (node for source in sources for node in ast.walk(ast.parse(source))):

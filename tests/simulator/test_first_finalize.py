@@ -1,4 +1,4 @@
-"""A story can start with an app that Quorate 0.4 has finalized, and that lacks the newest forms."""
+"""A story can start with an app in format 4, which can still roll back to Quorate 0.4."""
 
 import pytest
 
@@ -14,7 +14,7 @@ def play(story):
 
 
 @pytest.mark.parametrize(("knobs", "release"), [({}, None), ({"placement.membership.NEW_APP_FORMAT": 4}, "0.4")])
-def test_story_with_a_limit_keeps_the_laws_and_its_way_back(knobs, release):
+def test_story_with_a_limit_keeps_the_laws_and_the_release_for_a_rollback(knobs, release):
     workflows = {"A": Node("workflow", [Node("step", seconds=1)], limit=True)}
     story = Story(workflows, [Event(0, "start", run="A/r1")], gate={"concurrency": 1}, knobs=knobs)
     assert seam.isolated(play, story) == ([], release)

@@ -1,4 +1,4 @@
-"""The shrunk story of each fault that the simulator has found, and that is mended."""
+"""Regression tests: the shrunk story of each bug that the simulator has found. Each name describes the fixed bug."""
 
 import shlex
 
@@ -9,7 +9,7 @@ from simulator.play import judge
 from simulator.story import Event, Node, Story
 
 FAILS = Node("step", plan=("fail",), attempts=1)
-RELEASE = [Node("step", seconds=0.3)]
+CLEAN_UP = [Node("step", seconds=0.3)]
 START = Event(0, "start", run="A/r1")
 SLOW_CLEAN_UP = Node("finally", [Node("step", seconds=100)], [Node("step", seconds=4)])
 
@@ -109,7 +109,7 @@ STORIES = {
         {
             "A": Node(
                 "workflow",
-                [Node("wait_for", [Node("map", [Node("finally", [Node("step", seconds=3)], RELEASE)], count=4)])],
+                [Node("wait_for", [Node("map", [Node("finally", [Node("step", seconds=3)], CLEAN_UP)], count=4)])],
             )
         },
         [START],
@@ -118,7 +118,7 @@ STORIES = {
         {
             "A": Node(
                 "workflow",
-                [Node("gather", [Node("finally", [Node("signal")], [Node("sleep"), *RELEASE])], [Node("signal")])],
+                [Node("gather", [Node("finally", [Node("signal")], [Node("sleep"), *CLEAN_UP])], [Node("signal")])],
             )
         },
         [START, Event(1, "cancel", run="A/r1")],
@@ -176,7 +176,7 @@ STORIES = {
         {
             "A": Node(
                 "workflow",
-                [Node("map", [Node("finally", [FAILS], RELEASE)], count=5)],
+                [Node("map", [Node("finally", [FAILS], CLEAN_UP)], count=5)],
             )
         },
         [START, Event(3, "resume", run="A/r1")],
@@ -194,7 +194,7 @@ STORIES = {
         workflow(FAILS, Node("signal")), [START, Event(1, "send", run="A/r1", how="signal")], accounts={}
     ),
     "a failure overtakes a cancel in a move": Story(
-        workflow(Node("gather", [FAILS], RELEASE, return_exceptions=True, reraises=True)),
+        workflow(Node("gather", [FAILS], CLEAN_UP, return_exceptions=True, reraises=True)),
         [START, Event(0, "cancel", run="A/r1", cue="attempt"), Event(0, "stop", cue="attempt", delay=0.2)],
         store="database", commit_latency=0.15,
     ),

@@ -1,4 +1,4 @@
-"""Each law's judge sees a bug that is put in, and a failure is told as a short story."""
+"""Each law detects a bug that is introduced on purpose, and a failure is reported as a short story."""
 
 import pytest
 
@@ -143,7 +143,7 @@ def test_old_bug_can_be_put_back(name):
 
 
 @pytest.mark.timeout(1800)
-def test_failure_is_found_and_told_as_a_short_story():
+def test_failure_is_found_shrunk_and_reported():
     mutations = [MUTATIONS["map-fails-with-eager-tasks"], MUTATIONS["run-rounds-unlike-step"]]
     seeds = (seed for seed in search.GATE_SEEDS if any(node.kind == "now" for node in generate(seed).nodes()))
     seed, caught = next((seed, caught) for seed in seeds if (caught := hunt.caught_by(mutations, seed)))
@@ -153,7 +153,7 @@ def test_failure_is_found_and_told_as_a_short_story():
         parts = dict(part.split("\n\n", 1) for part in text.split("## ")[1:])
         short = eval(parts["To keep it in test_found_faults.py"])
         assert broken_laws(short) == {"same story"}
-    assert (len(short.events), sum(len(one.blocks[0]) for one in short.workflows.values())) <= (1, 2)
+    assert (len(short.events), sum(len(workflow.blocks[0]) for workflow in short.workflows.values())) <= (1, 2)
     assert "Decimal(1) / 3" in parts["The program"]
     assert parts["To repeat it"].strip() == f"{search.COMMAND} tell {seed} --mutation run-rounds-unlike-step"
 

@@ -1,4 +1,4 @@
-"""Stories with an outbox, and the bugs that their law sees."""
+"""Stories with an outbox keep all laws, and the laws detect bugs that are introduced into the relay."""
 
 import pytest
 

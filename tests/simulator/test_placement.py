@@ -1,4 +1,4 @@
-"""Workers join and hand slots over while something goes wrong at each moment of it."""
+"""Workers join and hand slots over, with a fault injected at different moments of the hand-over."""
 
 import collections
 import gc
@@ -23,7 +23,7 @@ TROUBLES = [
 
 
 def disturb_join(trouble, milliseconds):
-    """A join and its hand-over take about 60 ms."""
+    """Inject a fault some milliseconds after a worker starts to join. A join and its hand-over take about 60 ms."""
     calls = [Event(1 + number / 200, "call", account="abcd"[number % 4]) for number in range(20)]
     events = [Event(1, "join"), Event(1 + milliseconds / 1000, **trouble), *calls]
     verdict = judge(Story(IDLE, events, accounts={"slots": 8}, seconds=2.0, seed=milliseconds))
@@ -47,7 +47,7 @@ def test_join_may_be_disturbed_at_any_moment(trouble):
 
 def count_slots_in_memory():
     gc.collect()
-    return sum(isinstance(one, OwnedSlot) and one.slot_id[0] == "Account" for one in gc.get_objects())
+    return sum(isinstance(value, OwnedSlot) and value.slot_id[0] == "Account" for value in gc.get_objects())
 
 
 def count_slots_of_two_workers(slots):
@@ -65,26 +65,28 @@ def test_worker_frees_the_slots_that_it_has_released():
 def replace_dead_workers(count, slots):
     stage = Stage(Story({}, [], accounts={"slots": slots}))
 
-    def share():
+    def wait_until_balanced():
         names, plans = {worker.name for worker in stage.live_workers()}, stage.placement.plans["Account"]
 
-        def is_shared():
+        def is_balanced():
             owners = stage.placement.owners
             is_planned = plans and {member.name for member in plans[-1].members} == names
             return is_planned and owners == {("Account", slot): plans[-1].owner(slot) for slot in range(slots)}
 
-        assert stage.world.run_until(is_shared, 60.0)
+        assert stage.world.run_until(is_balanced, 60.0)
         return dict(stage.placement.owners)
 
     for _ in range(count):
         stage.start_worker()
-    before = share()
+    before = wait_until_balanced()
     assert max(collections.Counter(before.values()).values()) <= -(-slots // count)
     dead = stage.workers[7 : 8 + count // 50]
     for worker in dead:
         worker.kill(is_noticed=True)
-    after, names = share(), {worker.name for worker in dead}
-    assert {slot for slot in before if before[slot] != after[slot]} == {one for one in before if before[one] in names}
+    after, names = wait_until_balanced(), {worker.name for worker in dead}
+    assert {slot for slot in before if before[slot] != after[slot]} == {
+        slot for slot in before if before[slot] in names
+    }
     assert not stage.placement.violations
 
 

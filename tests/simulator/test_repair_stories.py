@@ -1,4 +1,4 @@
-"""Stories of repairs that seeds rarely draw: families, and steps that a repair displaces."""
+"""Repairs that seeds rarely generate: of parents with children, and of steps whose position a repair changes."""
 
 import pytest
 
@@ -12,14 +12,19 @@ CHAIN = {
     "B": Node("workflow", [Node("step"), Node("child")]),
     "C": Node("workflow", [Node("step"), FAILS]),
 }
-ITEM = Node("locked", [Node("finally", [FAILS], [Node("step", seconds=0.1)])])
-BEHIND = Node("locked", [Node("step", seconds=0.1), Node("call"), Node("child")])
+FAILS_UNDER_THE_LOCK = Node("locked", [Node("finally", [FAILS], [Node("step", seconds=0.1)])])
+WAITS_FOR_THE_LOCK = Node("locked", [Node("step", seconds=0.1), Node("call"), Node("child")])
 STORIES = {
     "a chain is resumed from its top": Story(CHAIN, [START, Event(3, "resume", run="A/r1")]),
     "a failed child begins again": Story(CHAIN, [START, Event(3, "resume", run="A/r1", from_step=1)]),
     "only the result is forgotten": Story(CHAIN, [START, Event(3, "resume", run="A/r1", from_step=2)]),
     "steps behind a lock keep their outcomes": Story(
-        {"A": Node("workflow", [Node("gather", [ITEM], [BEHIND], return_exceptions=True, reraises=True)])}
+        {
+            "A": Node(
+                "workflow",
+                [Node("gather", [FAILS_UNDER_THE_LOCK], [WAITS_FOR_THE_LOCK], return_exceptions=True, reraises=True)],
+            )
+        }
         | {"B": Node("workflow", [])},
         [START, Event(3, "resume", run="A/r1")],
         accounts={},

@@ -1,4 +1,4 @@
-"""Stories with schedules keep all laws, and the judge of due times sees bugs that are put in."""
+"""Stories with schedules keep all laws, and the law *due times* detects bugs that are introduced on purpose."""
 
 import pytest
 

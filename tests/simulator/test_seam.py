@@ -15,7 +15,7 @@ HARMLESS = {
 
 
 def find_sources(tree):
-    """Yield the clocks and random sources that a module uses without looking them up in the seam."""
+    """Yield the clocks and random sources in a module that ``seam.install`` would not replace."""
     for node in ast.walk(tree):
         if isinstance(node, ast.Import):
             yield from (alias.name for alias in node.names if alias.name in UNREPLACED_MODULES)

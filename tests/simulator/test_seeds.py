@@ -1,4 +1,4 @@
-"""The seeds of the gate keep all laws. ``tests/nightly/app_stories`` plays many more."""
+"""The seeds of the default tests keep all laws. ``tests/nightly/app_stories`` plays many more."""
 
 import collections
 import os
@@ -23,7 +23,7 @@ def test_stories_keep_the_laws(first):
         pytest.fail(search.tell_failure(*failure), pytrace=False)
 
 
-def test_stories_come_to_every_end():
+def test_stories_include_completed_failed_and_canceled_runs():
     counts = collections.Counter()
     for seed in range(10):
         counts.update(judge(generate(seed)).counts)

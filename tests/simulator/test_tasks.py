@@ -1,4 +1,4 @@
-"""Stories with tasks and transactional steps keep all laws, and their judges see bugs that are put in."""
+"""Stories with tasks and transactional steps keep all laws, and the laws detect bugs introduced on purpose."""
 
 import pytest
 

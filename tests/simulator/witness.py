@@ -1,4 +1,4 @@
-"""What the user's code sees: the bodies of generated steps, and notes on each attempt, replay and line of the log."""
+"""Records what user code sees: each attempt, execution of ``run`` and log line. It also has the body of all steps."""
 
 import asyncio
 import collections
@@ -19,12 +19,12 @@ LONG_SECONDS = 400
 """An attempt that takes this long is still running when the laws are checked."""
 HUGE_BYTES = 1_500_000
 RETRY_AFTER_SECONDS = 1.5
-_OWN_ERRORS = (Broken, Bug, Declined, q.GiveUp, SqlError, TimeoutError)
+_INJECTED_ERRORS = (Broken, Bug, Declined, q.GiveUp, SqlError, TimeoutError)
 
 
 @dataclasses.dataclass(eq=False)
 class Work:
-    """Code that has run in a process. ``session`` is the one that its worker had when it began."""
+    """An interval in which user code ran in a process. ``session`` is the worker's session at its beginning."""
 
     process: object
     session: object
@@ -41,9 +41,13 @@ class Work:
 
 @dataclasses.dataclass(eq=False)
 class Attempt(Work):
-    """``how`` is the word of the step's plan that it has followed to its end, or "canceled"."""
+    """One attempt at a step.
 
-    life: object = None
+    ``how`` says how it ended: with a behavior from the step's plan, with "canceled", or with "error" if Quorate or the
+    database raised one.
+    """
+
+    history: object = None
     step: str = ""
     at: str = ""
     last: str = ""
@@ -54,7 +58,7 @@ class Attempt(Work):
     is_long: bool = False
     items: list = dataclasses.field(default_factory=list)
     has_acquired: bool = False
-    lost_tenant: bool = False
+    saw_tenant_reset: bool = False
     transaction: object = None
     started_tasks: int = 0
 
@@ -63,42 +67,42 @@ class Attempt(Work):
         return f"{self.step_id} from a step"
 
     def __str__(self):
-        return f"attempt {self.token} at {self.step}({self.at!r}) of {self.life.name}"
+        return f"attempt {self.token} at {self.step}({self.at!r}) of {self.history.name}"
 
 
 @dataclasses.dataclass(eq=False)
 class Execution(Work):
-    """One execution of ``run``, live or replayed. ``how`` is empty unless it has ended by itself."""
+    """One execution of ``run``, live or replayed. ``how`` stays empty unless it reached its end outside a replay."""
 
-    life: object = None
+    history: object = None
     is_replay: bool = False
     wall_time: float = 0.0
-    """When it has ended, by the clock of its process."""
+    """When the execution ended, by the wall clock of its process."""
     how: str = ""
 
 
 @dataclasses.dataclass(eq=False)
-class Block(Work):
-    """A block of ``acquire()``."""
+class AcquireBlock(Work):
+    """One execution of an ``async with limit.acquire()`` block."""
 
     group: str = ""
 
 
 class Witness(logging.Handler):
-    """The notes of one story. As a handler of the log, it takes the lines of ``run`` and Quorate's own errors."""
+    """The observations of one story. It is also the log handler for the lines of ``run`` and Quorate's errors."""
 
     def __init__(self, world, ledger):
         super().__init__()
         self.world, self.ledger = world, ledger
         self.attempts, self.executions, self.blocks = [], [], []
         self.shown = []
-        """The time, the place and the text of each value that has left Quorate, and must be durable."""
+        """The time, description and text of each value that Quorate has exposed, and that must be durable by then."""
         self.reminders, self.reminded = {}, []
-        """The due time of each reminder by name, and the name, time and wall time of each one that was handled."""
+        """The due time of each reminder by name, and the name, time and wall time of each delivered reminder."""
         self.lines = []
         """The time, the process, the run and the text of each line that ``run`` has logged."""
         self.overlaps = []
-        self._visits = collections.Counter()
+        self._execution_counts = collections.Counter()
         self._tokens = itertools.count(1)
 
     def token(self, label):
@@ -106,17 +110,17 @@ class Witness(logging.Handler):
 
     def begin(self, kind, **fields):
         process = self.world.current
-        sessions = [session for session in process.connection.sessions if session.is_of_worker]
+        sessions = [session for session in process.connection.sessions if session.is_worker_session]
         return kind(process, sessions[-1] if sessions else None, self.world.now, **fields)
 
-    def show(self, place, text):
+    def record_exposed(self, place, text):
         if not self.world.current.is_dead:
             self.shown.append((self.world.now, place, text))
 
-    def next_word(self, plan, *subject):
-        """Return what a step or method does this time. Its plan has a word for each of its first visits."""
-        self._visits[subject] += 1
-        return plan[self._visits[subject] - 1] if self._visits[subject] <= len(plan) else "succeed"
+    def next_behavior(self, plan, *subject):
+        """Return what ``plan`` says for this execution of a step or method, or "succeed" after the plan's end."""
+        self._execution_counts[subject] += 1
+        return plan[self._execution_counts[subject] - 1] if self._execution_counts[subject] <= len(plan) else "succeed"
 
     async def crash(self):
         self.world.note("is killed by its own code")
@@ -126,18 +130,18 @@ class Witness(logging.Handler):
     def emit(self, record):
         error = record.exc_info and record.exc_info[1]
         if record.name == "story":
-            self.show("a line of the log", record.getMessage())
+            self.record_exposed("a line of the log", record.getMessage())
             self.lines.append(
                 (self.world.now, self.world.current, f"{record.workflow}/{record.run_id}", record.getMessage())
             )
-        elif error and not (isinstance(error, _OWN_ERRORS) or self.world.current.is_dead):
+        elif error and not (isinstance(error, _INJECTED_ERRORS) or self.world.current.is_dead):
             self.world.crashes.append((self.world.now, record.getMessage()[:200], error))
 
     @contextlib.contextmanager
     def watch(self, run, sets_tenant=False, cancels_itself=False):
-        """Note an execution of ``run``."""
-        world, life = self.world, self.ledger.life(type(run).__name__, run.id)
-        execution = self.begin(Execution, life=life, is_replay=q.is_replaying())
+        """Record an execution of ``run``."""
+        world, history = self.world, self.ledger.history(type(run).__name__, run.id)
+        execution = self.begin(Execution, history=history, is_replay=q.is_replaying())
         self.executions.append(execution)
         run.tenant, how = "set", "returns"
         try:
@@ -159,11 +163,11 @@ class Witness(logging.Handler):
 
     @contextlib.asynccontextmanager
     async def hold(self, limit, group=None, priority=0, timeout=None):
-        """Hold a place of a limit, if this version of the program has it."""
+        """Hold a permit of a limit, if this version of the program declares the limit."""
         async with (
             limit.acquire(group=group, priority=priority, timeout=timeout) if limit else contextlib.nullcontext()
         ):
-            block = self.begin(Block, group=group or "")
+            block = self.begin(AcquireBlock, group=group or "")
             self.blocks += [block] if limit else []
             try:
                 yield
@@ -171,28 +175,28 @@ class Witness(logging.Handler):
                 block.ended = self.world.now
 
     async def work(self, names, run, step, at, last, *, seconds=0, plan=(), emits=0, padding=0, sql=None, **extras):
-        """The body of every step. ``names`` are the globals of the program. A task has no ``run``.
+        """The body of every step. ``names`` are the globals of the program, and ``run`` is None in a task.
 
-        With ``is_selective``, only half of the runs and items follow the ``plan``.
+        With ``is_selective``, only about half of the runs and items follow the ``plan``. The others succeed.
         """
         world, process = self.world, self.world.current
         name = f"{step}/{current.get().run_id}" if run is None else f"{type(run).__name__}/{run.id}"
-        lives = self.ledger.lives_of(name)
-        if process.is_dead or not lives:
-            self.show(f"the step {step} of {name}, whose start", "[unstored.0]")
+        histories = self.ledger.histories_of(name)
+        if process.is_dead or not histories:
+            self.record_exposed(f"the step {step} of {name}, whose start", "[unstored.0]")
             await asyncio.Future()
         attempt = self.begin(
-            Attempt, life=lives[-1], step=step, at=at, last=last, step_id=q.step_id(), number=q.attempt(),
+            Attempt, history=histories[-1], step=step, at=at, last=last, step_id=q.step_id(), number=q.attempt(),
             token=self.token("task" if run is None else step), transaction=sql,
         )  # fmt: skip
         if extras.pop("is_selective", False) and zlib.crc32(f"{name} {step} {at}".encode()) % 7 < 3:
             plan = ()
-        word, attempt.how = self.next_word(plan, name, step, at), "canceled"
+        behavior, attempt.how = self.next_behavior(plan, name, step, at), "canceled"
         # The items of a map take different times.
-        seconds = LONG_SECONDS if word == "linger" else seconds * (1 + 0.3 * (int(at[-1]) % 3))
+        seconds = LONG_SECONDS if behavior == "linger" else seconds * (1 + 0.3 * (int(at[-1]) % 3))
         attempt.is_long = seconds == LONG_SECONDS
         self.attempts.append(attempt)
-        self.show(f"the {attempt}", last)
+        self.record_exposed(f"the {attempt}", last)
         world.note(f"begins the {attempt}")
         world.on_cue("attempt", name, process)
         try:
@@ -202,10 +206,10 @@ class Witness(logging.Handler):
             for number in range(emits):
                 attempt.items.append(f"{attempt.token} {number}")
                 await run.progress.emit(attempt.items[-1])
-            await self._spend(names, attempt, seconds, **extras)
-            attempt.lost_tenant = run is not None and run.tenant is None
-            attempt.how = word
-            return await self._end(names, attempt.token, word) + " " * padding
+            await self._do_work(names, attempt, seconds, **extras)
+            attempt.saw_tenant_reset = run is not None and run.tenant is None
+            attempt.how = behavior
+            return await self._finish_attempt(names, attempt.token, behavior) + " " * padding
         except (QuorateError, SqlError):
             attempt.how = "error"
             raise
@@ -215,7 +219,7 @@ class Witness(logging.Handler):
                 world.note(f"ends the {attempt}: {attempt.how}")
                 world.on_cue("attempt ends", name, process)
 
-    async def _spend(self, names, attempt, seconds, *, acquires=False, calls=False, starts=(), is_stubborn=False):
+    async def _do_work(self, names, attempt, seconds, *, acquires=False, calls=False, starts=(), is_stubborn=False):
         for task in starts:
             await task.start(names["Order"](token=attempt.task_input))
             attempt.started_tasks += 1
@@ -231,18 +235,18 @@ class Witness(logging.Handler):
                     raise
                 await asyncio.sleep(1.0)
 
-    async def _end(self, names, token, word):
-        if word == "crash":
+    async def _finish_attempt(self, names, token, behavior):
+        if behavior == "crash":
             await self.crash()
-        if word == "pause the pool" and names.get("pool"):
+        if behavior == "pause the pool" and names.get("pool"):
             await names["pool"].pause(RETRY_AFTER_SECONDS)
         errors = {
             "fail": Broken(token), "decline": Declined(token), "give up": q.GiveUp(token),
             "retry later": q.RetryAfter(RETRY_AFTER_SECONDS), "pause the pool": q.RetryAfter(RETRY_AFTER_SECONDS),
             "decline with half an emoji": Declined(token + "\ud83d"),
         }  # fmt: skip
-        if word in errors:
-            raise errors[word]
-        if word == "decline with a huge error":
+        if behavior in errors:
+            raise errors[behavior]
+        if behavior == "decline with a huge error":
             raise Declined(token + " " * HUGE_BYTES)
-        return token + " " * HUGE_BYTES if word == "return a huge result" else token
+        return token + " " * HUGE_BYTES if behavior == "return a huge result" else token

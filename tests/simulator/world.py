@@ -1,6 +1,6 @@
 """Simulated time, and processes that each run an asyncio event loop in it.
 
-All that happens is an entry in one queue, ordered by time. So only the seed decides what comes first. This file knows
+Every event is an entry in one queue that is ordered by time, so only the seed decides the order. This file knows
 nothing about Quorate: ``network.py``, ``cluster.py`` and ``database.py`` connect the processes.
 """
 
@@ -13,12 +13,12 @@ import math
 import random
 import sys
 
-BOOT = 1000.0
+BOOT_TIME = 1000.0
 """The monotonic time at which each world begins."""
 EPOCH = 1_800_000_000.0
 """What a correct wall clock shows at the monotonic time 0."""
 PASSES_MAX = 300_000
-"""Ends a story whose processes never come to rest. Most need a few thousand."""
+"""The number of event loop passes after which a story is aborted as never idle. Most need a few thousand."""
 
 
 class World:
@@ -30,7 +30,7 @@ class World:
     def __init__(self, seed, pass_seconds=20e-6):
         self.seed = seed
         self.pass_seconds = pass_seconds
-        self.now = BOOT
+        self.now = BOOT_TIME
         self.current = None
         """The process whose code is running."""
         self.processes = []
@@ -39,12 +39,15 @@ class World:
         """The exceptions that reached the handler of an event loop."""
         self.passes = 0
         self.on_cue = lambda cue, subject, process: None
-        """Is told of the moments at which a story may place its events, such as a commit or the start of an attempt."""
+        """Called at each *cue*: a moment for which an event can wait, such as a commit or the start of an attempt."""
         self._queue = []
         self._order = itertools.count()
 
-    def dice(self, purpose):
-        """Return random numbers for one purpose. A story that loses an event keeps those of its other parts."""
+    def rng(self, purpose):
+        """Return a random number generator for one purpose.
+
+        Each purpose has its own, so removing an event from a story does not change the random numbers of other parts.
+        """
         return random.Random(f"{self.seed}/{purpose}")
 
     def note(self, text, process=None):
@@ -79,40 +82,40 @@ class World:
 
 
 class Process:
-    """An operating system's process on a machine of its own. Each fault lasts until a time."""
+    """A simulated process on a machine of its own. Each ``*_until`` attribute is the time at which a fault ends."""
 
     def __init__(self, world, name):
         self.world = world
         self.name = name
-        self.dice = world.dice(f"delays of {name}")
-        self.entropy = world.dice(f"entropy of {name}")
+        self.rng = world.rng(f"delays of {name}")
+        self.entropy = world.rng(f"entropy of {name}")
         self.loop = Loop(self)
         self.clock_error = 0.0
         self.died_at = math.inf
         self.is_dead = False
         self.paused_until = 0.0
-        """No thread runs, as after SIGSTOP."""
+        """Until then no thread runs, as after SIGSTOP."""
         self.blocked_until = 0.0
-        """The event loop does not run, but native threads do."""
+        """Until then the event loop does not run, but native threads do."""
         self.cut_off_until = 0.0
-        """It does not reach the coordination service."""
+        """Until then the process cannot reach the coordination service."""
         self.isolated_until = 0.0
-        """It does not reach other processes."""
+        """Until then the process cannot reach other processes."""
         self.slow_until = self.delay = 0.0
-        """Its frames are late by up to ``delay``."""
+        """Until ``slow_until``, the process's frames are late by up to ``delay`` seconds."""
         self.on_death = []
-        """Functions that are told whether the machine has closed the sockets of the process."""
+        """Called when the process dies, with whether its machine survived to close its sockets."""
         world.processes.append(self)
 
     def wall_time(self):
         return self.world.now + EPOCH + self.clock_error
 
     def latency(self, usual):
-        """Return the seconds of one trip. A few take much longer than usual."""
-        seconds = usual * (0.5 + self.dice.random())
-        if self.dice.random() < 0.03:
+        """Return a random one-way delay around ``usual`` seconds. A few delays are much longer."""
+        seconds = usual * (0.5 + self.rng.random())
+        if self.rng.random() < 0.03:
             seconds *= 6
-        return seconds + self.dice.random() * self.delay if self.world.now < self.slow_until else seconds
+        return seconds + self.rng.random() * self.delay if self.world.now < self.slow_until else seconds
 
     def kill(self, *, is_noticed):
         """End the process. None of its code runs again, not even a ``finally`` block."""

@@ -1,17 +1,17 @@
-"""A judge for each law of docs/internals/simulator.md. They know the public API, what user code has seen, and the rows.
+"""The checks for the laws of docs/internals/simulator.md. They use only the API, what user code saw, and the rows.
 
 ::
 
     once.py   durable_first.py   same_story.py   cancel.py   time.py   permits.py   readers.py   truth.py
-                   judge the whole history, when the story is over
-    progress.py    finds the work that is due while it is calm, and the runs that are stuck without a reason
-    audit.py       sets status, listings, health and limits against the rows, for *truth* and *permits*
+                   check the whole history when the story is over
+    progress.py    finds overdue work after the faults have ended, and runs that are stuck without a valid reason
+    audit.py       compares status, listings, health and limits with the rows, for *truth* and *permits*
     due_times.py   judges the runs of schedules
-    leftovers.py   looks for what stays after the last erasure
+    leftovers.py   looks for anything that remains after the last erasure
     rows.py        judges the rows of the outbox, for *once* and *progress*
     tasks.py       judges the ids that Quorate derives for tasks, for *once*
     transactions.py judges the SQL of steps, for *once*, *truth* and *nothing stays*
-    placement.py   follows the claims and plans on which all of this rests
+    placement.py   checks the claims and plans of slots, on which all other laws depend
 """
 
 from simulator.laws import (

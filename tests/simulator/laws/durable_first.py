@@ -13,9 +13,13 @@ def check(judge):
         for token in TOKEN.findall(text):
             if judge.ledger.durable.get(token, math.inf) > time and not (token[1] == "c" and judge.may_hide_effects):
                 yield Violation(LAW, "what leaves a worker is durable", f"{place} shows {token} before it is durable")
-    for model in judge.fitting_models():
-        begins = {(ask.name, ask.arguments[0]): judge.began_at(model, ask) for ask in model.asks if ask.kind == "step"}
-        for attempt in judge.attempts_in(model.chapter):
+    for model in judge.matching_models():
+        begins = {
+            (operation.name, operation.arguments[0]): judge.began_at(model, operation)
+            for operation in model.operations
+            if operation.kind == "step"
+        }
+        for attempt in judge.attempts_in(model.segment):
             if attempt.began < begins[attempt.step, attempt.at]:
                 text = f"the {attempt} has begun before the outcome that leads to it was durable"
                 yield Violation(LAW, "a step follows durable outcomes", text)

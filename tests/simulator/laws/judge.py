@@ -1,4 +1,4 @@
-"""What all laws share: the facts of a story, and the reference model of each journal."""
+"""What all laws share: the history of a story, and the reference model of each journal."""
 
 from typing import NamedTuple
 
@@ -6,7 +6,7 @@ from simulator.model import Model
 
 
 class Violation(NamedTuple):
-    """``rule`` is the part of the law that is broken."""
+    """A broken law. ``rule`` names the part of the law that is broken."""
 
     law: str
     rule: str
@@ -17,94 +17,101 @@ class Violation(NamedTuple):
 
 
 class Judge:
+    """Answers the laws' questions about one story's history."""
+
     def __init__(self, stage):
         self.stage, self.story, self.world, self.program = stage, stage.story, stage.world, stage.program
         self.ledger, self.witness, self.requests = stage.ledger, stage.witness, stage.requests
         self.calm_at = None
-        """When the world first had nothing more to do."""
+        """The first time after the end of the faults at which no work was due."""
         self._models = {}
 
     @property
     def may_hide_effects(self):
-        """Whether a commit may merge an effect with the deletion of the value, so that no row ever shows it."""
+        """Whether an effect may never appear in a row, because a pipelined commit also deleted the value."""
         is_closed = any(request.options.get("method") == "close" for request in self.requests)
         return is_closed and self.story.accounts is not None and self.story.accounts.get("pipeline", False)
 
-    def chapters(self):
-        return [chapter for life in self.ledger.lives for chapter in life.chapters]
+    def segments(self):
+        return [segment for history in self.ledger.histories for segment in history.segments]
 
-    def attempts_in(self, chapter):
-        """Return the attempts that workers with a session have begun during a chapter."""
+    def attempts_in(self, segment):
+        """Return the attempts that began during a segment, in workers that still had their session."""
         return [
             attempt
             for attempt in self.witness.attempts
-            if attempt.life is chapter.life
-            and chapter.since <= attempt.began < chapter.until
+            if attempt.history is segment.history
+            and segment.since <= attempt.began < segment.until
             and attempt.has_session(attempt.began)
         ]
 
-    def model_of(self, chapter, version):
-        key = chapter, version, len(chapter.writes)
+    def model_of(self, segment, version):
+        key = segment, version, len(segment.writes)
         if key not in self._models:
-            self._models[key] = Model(self.program, version, chapter)
+            self._models[key] = Model(self.program, version, segment)
         return self._models[key]
 
-    def model(self, chapter):
-        """Return the model of a version that fits the journal, or else that of the last worker.
+    def model(self, segment):
+        """Return the model of a program version that matches the segment, or else of the last worker's version.
 
-        There is none during a repair, and after a deployment that is not compatible.
+        Return None during a repair, and after an incompatible deployment.
         """
-        if chapter.record.is_repairing or self.has_changed_past(chapter):
+        if segment.record.is_repairing or self.has_incompatible_deployment(segment):
             return None
-        oldest = max((self.program.patches[name] for name in chapter.record.patches), default=1)
-        versions = [version for version in self._versions(chapter) if version >= oldest] or [oldest]
-        models = (self.model_of(chapter, version) for version in versions)
-        fitting = (model for model in models if self.difference(model) is None)
-        return next(fitting, None) or self.model_of(chapter, versions[0])
+        oldest = max((self.program.patches[name] for name in segment.record.patches), default=1)
+        versions = [version for version in self._versions(segment) if version >= oldest] or [oldest]
+        models = (self.model_of(segment, version) for version in versions)
+        matching = (model for model in models if self.difference(model) is None)
+        return next(matching, None) or self.model_of(segment, versions[0])
 
-    def _versions(self, chapter):
-        """Return the versions of the workers that have stored the end of a chapter, or anything of its run."""
-        ends = [chapter.entries["end"].write] if "end" in chapter.entries else []
-        return dict.fromkeys(write.process.version for write in (*ends, *reversed(chapter.life.writes)))
+    def _versions(self, segment):
+        """Return the program versions that have written to a segment's run, beginning with the one that ended it."""
+        ends = [segment.entries["end"].write] if "end" in segment.entries else []
+        return dict.fromkeys(write.process.version for write in (*ends, *reversed(segment.history.writes)))
 
-    def has_changed_past(self, chapter):
-        """Return whether a deployment is not compatible.
+    def has_incompatible_deployment(self, segment):
+        """Return whether a deployment has made the code incompatible with this segment.
 
-        It fixes a bug that the program has gone on from, brings a fixed one back, or lacks a patch of the journal that
-        it has to repair.
+        That happens in three cases. The new version fixes a bug after which the run had continued. A rollback restores
+        a fixed bug. Or a version repairs a journal with a patch that it does not know.
         """
-        versions, former = self._versions(chapter), chapter.repair and chapter.life.chapter_at(chapter.since - 1e-9)
-        oldest = min(write.process.version for write in chapter.writes)
-        if former and any(self.program.patches[name] > oldest for name in former.record.patches):
+        versions, previous = (
+            self._versions(segment),
+            segment.repair and segment.history.segment_at(segment.since - 1e-9),
+        )
+        oldest = min(write.process.version for write in segment.writes)
+        if previous and any(self.program.patches[name] > oldest for name in previous.record.patches):
             return True
         if not any(min(versions) < node.options.get("until", 0) <= max(versions) for node in self.story.nodes()):
             return False
-        model = self.model_of(chapter, min(versions))
-        used = [write.process.version for write in chapter.writes]
-        return bool(model.bugs) and (model.bugs[0] != model.bug_at or used != sorted(used))
+        model = self.model_of(segment, min(versions))
+        versions_in_order = [write.process.version for write in segment.writes]
+        return bool(model.bugs) and (model.bugs[0] != model.bug_at or versions_in_order != sorted(versions_in_order))
 
-    def fitting_models(self):
-        return [model for model in map(self.model, self.chapters()) if model and self.difference(model) is None]
+    def matching_models(self):
+        return [model for model in map(self.model, self.segments()) if model and self.difference(model) is None]
 
     def difference(self, model):
         """Return how a journal and its attempts differ from a model, or None."""
-        chapter = model.chapter
+        segment = model.segment
         if model.mismatch is not None:
             return model.mismatch
-        asked = {(ask.name, ask.arguments[0]) for ask in model.asks if ask.kind == "step"}
-        for attempt in self.attempts_in(chapter):
-            if (attempt.step, attempt.at) not in asked:
+        awaited_steps = {
+            (operation.name, operation.arguments[0]) for operation in model.operations if operation.kind == "step"
+        }
+        for attempt in self.attempts_in(segment):
+            if (attempt.step, attempt.at) not in awaited_steps:
                 return f"the model does not ask for the {attempt}"
-        end = chapter.entries.get("end")
-        if chapter.has_restarted:
+        end = segment.entries.get("end")
+        if segment.has_restarted:
             ending = "restarts", model.ending and model.ending[1]
-        elif end is None or self.was_cut_short(chapter):
+        elif end is None or self.was_ended_without_code(segment):
             return None
         elif end.error is None:
             ending = "returns", end.value
         else:
-            is_among = model.ending and end.error["kind"] in str(model.ending[1]).split()
-            ending = "raises", model.ending[1] if is_among else end.error["kind"]
+            has_expected_error = model.ending and end.error["kind"] in str(model.ending[1]).split()
+            ending = "raises", model.ending[1] if has_expected_error else end.error["kind"]
         if ending != model.ending:
             awaited = "; ".join(map(str, model.waiting)) or "nothing"
             return f"the run {' '.join(map(str, ending))}, but the model " + (
@@ -112,37 +119,37 @@ class Judge:
             )
         return None
 
-    def was_cut_short(self, chapter):
-        """Return whether a run has ended without its code: by an operator, or while it was queued."""
-        end = chapter.entries.get("end")
+    def was_ended_without_code(self, segment):
+        """Return whether the run was ended without running its code: by an operator, or while it was queued."""
+        end = segment.entries.get("end")
         if end is None or end.write.status != "canceled":
             return False
-        before = [write for write in chapter.life.writes if write.at < end.stored_at]
+        before = [write for write in segment.history.writes if write.at < end.stored_at]
         return bool(before and before[-1].status == "queued") or any(
-            request.action == "end" and request.run == chapter.life.name and request.began <= end.stored_at
+            request.action == "end" and request.run == segment.history.name and request.began <= end.stored_at
             and "operator" in end.error["message"]
             for request in self.requests
         )  # fmt: skip
 
-    def began_at(self, model, ask):
-        """Return when the outcome behind which the program has begun to await something became durable."""
-        chapter = model.chapter
-        stored = [entry.stored_at for entry in chapter.outcomes() if entry.position == ask.position]
-        return stored[0] if stored else chapter.entries["input"].stored_at
+    def began_at(self, model, operation):
+        """Return when the last outcome before an operation became durable. The operation must not begin earlier."""
+        segment = model.segment
+        stored = [entry.stored_at for entry in segment.outcomes() if entry.position == operation.position]
+        return stored[0] if stored else segment.entries["input"].stored_at
 
-    def starts_of(self, life):
+    def starts_of(self, history):
         """Return the time and the options of each start that may have created a run, by a caller or by a parent."""
         starts = [
-            (one.began, one.options)
-            for one in self.requests
-            if one.run == life.name and getattr(one, "value", one.token) == life.input
+            (request.began, request.options)
+            for request in self.requests
+            if request.run == history.name and getattr(request, "value", request.token) == history.input
         ]
-        models = (self.model_of(chapter, version) for chapter in self.chapters() for version in self._versions(chapter))
+        models = (self.model_of(segment, version) for segment in self.segments() for version in self._versions(segment))
         return starts + [
-            (self.began_at(model, ask), ask.options)
-            for model in (models if life.workflow != next(iter(self.story.workflows)) else ())
-            for ask in model.asks
-            if (ask.target, ask.name, *ask.arguments) == (life.name, "start", life.input)
+            (self.began_at(model, operation), operation.options)
+            for model in (models if history.workflow != next(iter(self.story.workflows)) else ())
+            for operation in model.operations
+            if (operation.target, operation.name, *operation.arguments) == (history.name, "start", history.input)
         ]
 
     def declares(self, process, limit):
@@ -153,7 +160,7 @@ class Judge:
         return any(self.declares(worker, limit) for worker in self.stage.workers if not worker.is_dead)
 
     def is_paused(self, limit):
-        """Return whether a limit may have been paused for so long that the story does not wait for that."""
+        """Return whether a limit may be in a pause that lasts too long for the story to wait for its end."""
         return self.is_declared(limit) and any(
             request.action == "pause_limit" and request.options["limit"] == limit
             and self.world.now < request.began + request.options.get("seconds", 0.0) - 100
@@ -164,20 +171,31 @@ class Judge:
         return bool(self.program.steps[attempt.step].get("limit")) and self.declares(attempt.process, "pool")
 
     def count_unseen_failures(self, step, begin, end):
-        """Return how many attempts may have failed in Quorate's statements around the code of a transactional step."""
+        """Return how many attempts at a transactional step may have failed outside its code, unseen by the witness."""
         if step not in self.program.transactional:
             return 0
-        sessions = [one for worker in self.stage.workers for one in worker.connection.sessions if one.is_of_worker]
+        sessions = [
+            session
+            for worker in self.stage.workers
+            for session in worker.connection.sessions
+            if session.is_worker_session
+        ]
         losses = [
-            min(one.ended_at, one.lost_at) for one in sessions if not one.client.process.has_left or one.is_forced
+            min(session.ended_at, session.lost_at)
+            for session in sessions
+            if not session.client.process.has_left or session.is_forced
         ]
         failures = sum(begin <= time <= end for time in (*self.stage.team_database.failures, *losses))
         return failures + (end - begin) // self.program.steps[step].get("timeout", 600)
 
     def has_timed_out(self, attempt, until):
-        """The time limit of an attempt includes the commits that retract earlier items, and that store its own."""
+        """Return whether an attempt may have reached its time limit before ``until``.
+
+        The limit also covers the commits that retract the items of earlier attempts, and that store this attempt's
+        items.
+        """
         options, seconds = self.program.steps[attempt.step], min(attempt.until, until) - attempt.began
-        if attempt.transaction is not None:  # the limit is that of the whole transaction
+        if attempt.transaction is not None:  # the time limit covers the whole transaction
             seconds = min(attempt.transaction.left_at, attempt.process.died_at, until) - attempt.transaction.began
         if "emits" in options and "timeout" in options:
             if attempt.how == "canceled":

@@ -1,4 +1,4 @@
-"""After the last erasure and all stated periods, nothing of a run is left in the store or in any worker."""
+"""After the last erasure and all retention periods, nothing of a run is left in the store or in any worker."""
 
 import asyncio
 import gc
@@ -8,10 +8,10 @@ from simulator.laws.judge import Violation
 from simulator.laws.transactions import find_marks
 
 LAW = "nothing stays"
-_OUTSIDE = (type, types.ModuleType, types.FunctionType, types.BuiltinFunctionType, types.FrameType, BaseException)
-"""Through these, everything in the process can be reached."""
-_DECLARATIONS = ("App", "Definition", "Extensions", "Limit", "Method", "Program")
-"""The workers of a version share these."""
+_SKIPPED_TYPES = (type, types.ModuleType, types.FunctionType, types.BuiltinFunctionType, types.FrameType, BaseException)
+"""The search does not follow objects of these types, because they lead to everything in the process."""
+_SHARED_CLASSES = ("App", "Definition", "Extensions", "Limit", "Method", "Program")
+"""The search also skips these classes, because all workers of a version share their instances."""
 
 
 def in_store(judge):
@@ -26,17 +26,17 @@ def in_store(judge):
 
 
 def in_workers(judge):
-    """Search all that a worker and its tasks can reach for the id of a run, in any form in which it is a key."""
-    ids = {life.id for life in judge.ledger.lives}
+    """Search the objects that each worker and its tasks can reach for the id of a run, as str or bytes."""
+    ids = {history.id for history in judge.ledger.histories}
     ids |= {id.encode() for id in ids}
     for worker in judge.stage.live_workers() if ids else ():
-        if path := _find(ids, [worker.running, *asyncio.all_tasks(worker.loop)]):
+        if path := _find_reference_chain(ids, [worker.running, *asyncio.all_tasks(worker.loop)]):
             return [Violation(LAW, "no task, timer, ticket or problem stays", f"a worker still has {' > '.join(path)}")]
     return []
 
 
-def _find(wanted, roots):
-    """Return the names of the classes on a path from the roots to one of the wanted texts, or None."""
+def _find_reference_chain(wanted, roots):
+    """Return the class names along a chain of references from ``roots`` to a string in ``wanted``, or None."""
     parents, queue = dict.fromkeys(map(id, roots)), list(roots)
     for holder in queue:
         for held in gc.get_referents(holder):
@@ -47,13 +47,14 @@ def _find(wanted, roots):
                     while holder is not None:
                         path, holder = [type(holder).__name__, *path], parents[id(holder)]
                     return path
-            elif id(held) not in parents and not isinstance(held, _OUTSIDE) and _is_inside(kind):
+            elif id(held) not in parents and not isinstance(held, _SKIPPED_TYPES) and _belongs_to_worker(kind):
                 parents[id(held)] = holder
                 queue.append(held)
     return None
 
 
-def _is_inside(kind):
+def _belongs_to_worker(kind):
     return (
-        not kind.__module__.startswith(("simulator", "logging", "_contextvars")) and kind.__name__ not in _DECLARATIONS
+        not kind.__module__.startswith(("simulator", "logging", "_contextvars"))
+        and kind.__name__ not in _SHARED_CLASSES
     )

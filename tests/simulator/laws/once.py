@@ -22,12 +22,12 @@ def check(judge):
 
 
 def _check_stored_outcomes(judge):
-    for chapter in judge.chapters():
-        for entry in chapter.rewritten:
+    for segment in judge.segments():
+        for entry in segment.rewritten:
             yield Violation(
-                LAW, "a stored outcome stays", f"outcome {entry.position} of {chapter.life.name} is replaced"
+                LAW, "a stored outcome stays", f"outcome {entry.position} of {segment.history.name} is replaced"
             )
-        for attempt, entry in itertools.product(judge.attempts_in(chapter), chapter.outcomes()):
+        for attempt, entry in itertools.product(judge.attempts_in(segment), segment.outcomes()):
             is_same = entry.kind == "step" and (entry.name, entry.arguments[0]) == (attempt.step, attempt.at)
             if is_same and entry.stored_at < attempt.began:
                 yield Violation(LAW, "a stored outcome is not produced again", f"the {attempt} began after its outcome")
@@ -36,13 +36,13 @@ def _check_stored_outcomes(judge):
 def _check_repeated_attempts(judge):
     by_step = collections.defaultdict(list)
     for attempt in judge.witness.attempts:
-        by_step[attempt.life.chapter_at(attempt.began), attempt.step, attempt.at].append(attempt)
+        by_step[attempt.history.segment_at(attempt.began), attempt.step, attempt.at].append(attempt)
     for attempts in by_step.values():
         for first, second in itertools.pairwise(attempts):
             if not (first.has_session(first.began) and second.has_session(second.began)):
                 continue
-            # The corrected code reaches that line by another way, so its step is a new one.
-            is_new = first.step in judge.stage.program.steps_behind_bugs and _has_other_code(first, second)
+            # Once the bug is fixed, the code reaches the finally block without an error, so the step there is new.
+            is_new = first.step in judge.stage.program.steps_behind_bugs and _versions_differ(first, second)
             if first.step_id != second.step_id and not is_new:
                 yield Violation(LAW, "a step keeps its id", f"the {second} has another id than the one before it")
             if not _has_cause(judge, first, second):
@@ -50,14 +50,14 @@ def _check_repeated_attempts(judge):
                 yield Violation(LAW, "a repeated attempt has a cause", text)
 
 
-def _has_other_code(first, second):
+def _versions_differ(first, second):
     return first.process.version != second.process.version
 
 
 def _has_cause(judge, first, second):
     process = first.process
     # If all workers stop together, none may be left to store the outcome of an attempt that has ended in time.
-    is_outage = process.has_left and first.how != "canceled" and not judge.stage.was_served(process.died_at)
+    is_outage = process.has_left and first.how != "canceled" and not judge.stage.had_serving_worker(process.died_at)
     return (
         first.how in FAILURES
         or (first.transaction is not None and _may_be_rolled_back(judge, first, second))
@@ -67,41 +67,53 @@ def _has_cause(judge, first, second):
         or not (first.has_session(second.began) or process.has_left)
         or judge.stage.had_trouble(first.began, second.began, process)
         or min(process.died_at, second.began) >= process.stop_began + judge.story.stop_seconds
-        or "stuck" in first.life.statuses(first.began, second.began)
+        or "stuck" in first.history.statuses(first.began, second.began)
     )  # fmt: skip
 
 
 def _may_be_rolled_back(judge, first, second):
-    """An error counts only after a look at the mark, and a move gives that only a moment."""
+    """Return whether the first attempt's transaction may have been rolled back without a stored outcome.
+
+    The error of a transactional step is stored only after its mark has been checked, and a move leaves little time for
+    that check.
+    """
     has_raised = first.how not in ("succeed", "linger", "canceled")
     return first.transaction.has_failed or (has_raised and judge.stage.had_moves(first.until, second.began))
 
 
 def _check_effects(judge):
-    """A call from a run may take effect again after a repair, and in each further run with the same id."""
+    """Each effect is stored once. A run's call may repeat after a repair, and in each new run with the same id."""
     for mark, count in collections.Counter(effect.mark for effect in judge.ledger.effects).items():
-        lives = judge.ledger.lives_of(mark.partition(" ")[0])
-        allowed = sum(1 + sum(chapter.repair is not None for chapter in life.chapters) for life in lives) or 1
+        histories = judge.ledger.histories_of(mark.partition(" ")[0])
+        allowed = sum(1 + sum(segment.repair is not None for segment in history.segments) for history in histories) or 1
         if count > allowed:
             yield Violation(LAW, "an effect is stored once", f"{mark!r} has taken effect {count} times")
     for mark in judge.witness.overlaps:
         yield Violation(LAW, "calls of a key do not overlap", f"{mark!r} has run beside another call")
-    for model in judge.fitting_models():
-        for ask in model.asks:
-            if ask.name == "add" and ask.entry is not None and ask.entry.stored_at >= model.chapter.since:
-                yield from _check_call(judge, model, ask)
+    for model in judge.matching_models():
+        for operation in model.operations:
+            if (
+                operation.name == "add"
+                and operation.entry is not None
+                and operation.entry.stored_at >= model.segment.since
+            ):
+                yield from _check_call(judge, model, operation)
 
 
-def _check_call(judge, model, ask):
-    """The outcome of a call says whether it has taken effect, so no compensation overtakes it."""
-    chapter, entry = model.chapter, ask.entry
-    effects = [effect for effect in judge.ledger.effects if effect.mark == ask.arguments[0]]
+def _check_call(judge, model, operation):
+    """A call's outcome says whether it took effect. Otherwise a compensation could run before the effect."""
+    segment, entry = model.segment, operation.entry
+    effects = [effect for effect in judge.ledger.effects if effect.mark == operation.arguments[0]]
     is_stored = judge.may_hide_effects or any(effect.token == entry.value for effect in effects)
     if entry.error is None and entry.value and not is_stored:
-        yield Violation(LAW, "a call's result is that of its effect", f"{chapter.life.name}: {ask} has no effect")
-    since = next((write.at for write in chapter.writes if not write.record.is_repairing), math.inf)
-    if entry.error is not None and any(since < effect.at < chapter.until for effect in effects):
-        yield Violation(LAW, "a call that has failed has no effect", f"{chapter.life.name}: {ask} has taken effect")
+        yield Violation(
+            LAW, "a call's result is that of its effect", f"{segment.history.name}: {operation} has no effect"
+        )
+    since = next((write.at for write in segment.writes if not write.record.is_repairing), math.inf)
+    if entry.error is not None and any(since < effect.at < segment.until for effect in effects):
+        yield Violation(
+            LAW, "a call that has failed has no effect", f"{segment.history.name}: {operation} has taken effect"
+        )
 
 
 def _check_messages(judge):
@@ -133,31 +145,33 @@ def _check_messages(judge):
 
 
 def _check_message_to_run(judge, request, sent_at, set_aside):
-    how, lives = request.options.get("how", "start"), judge.ledger.lives_of(request.run, sent_at)
-    if how == "start" and not lives and request.value.encode() not in set_aside:
+    how, histories = request.options.get("how", "start"), judge.ledger.histories_of(request.run, sent_at)
+    if how == "start" and not histories and request.value.encode() not in set_aside:
         yield Violation(LAW, "a message takes effect", f"{request} has started no run")
-    for life in lives if how == "signal" else ():
-        statuses = life.statuses(sent_at, judge.calm_at)
-        is_open = life.since < sent_at and life.until > judge.calm_at and not statuses & {"completed", "canceled"}
-        # The messages of a pair keep their order, so it waits behind a start that the run keeps refusing.
+    for history in histories if how == "signal" else ():
+        statuses = history.statuses(sent_at, judge.calm_at)
+        is_open = history.since < sent_at and history.until > judge.calm_at and not statuses & {"completed", "canceled"}
+        # Messages between two keys keep their order, so the signal waits behind a start that the run keeps refusing.
         is_held_up = any(run == request.run and "start" in method for _, run, method in judge.ledger.failed_messages)
-        if is_open and not is_held_up and request.value not in life.signals:
-            text = f"{life.name} has not kept the signal of {request}"
+        if is_open and not is_held_up and request.value not in history.signals:
+            text = f"{history.name} has not kept the signal of {request}"
             yield Violation(LAW, "a signal that is sent as a message is kept", text)
 
 
 def _check_signals(judge):
     """Each signal that a run has stored is either unread or has been read once."""
     for time, receiver, method in judge.ledger.failed_messages:
-        has_existed = any(life.since < time - 1.0 and life.until > time for life in judge.ledger.lives_of(receiver))
+        has_existed = any(
+            history.since < time - 1.0 and history.until > time for history in judge.ledger.histories_of(receiver)
+        )
         if method == "signal" and has_existed and not judge.stage.had_trouble(time - 1.0, time):
             yield Violation(LAW, "a message to a run is taken or dropped", f"a signal for {receiver} is retried")
-    for life in judge.ledger.lives:
-        read = collections.Counter(value for values in life.last.unread.values() for value in values)
-        for chapter in life.chapters:
-            if chapter.has_restarted or chapter is life.chapters[-1]:
-                read.update(entry.value for entry in chapter.outcomes() if entry.kind == "signal" and not entry.error)
-        for value in life.signals:
-            is_from_run = not value.startswith("[")  # which a repair or a reused id lets send it again
+    for history in judge.ledger.histories:
+        read = collections.Counter(value for values in history.last.unread.values() for value in values)
+        for segment in history.segments:
+            if segment.has_restarted or segment is history.segments[-1]:
+                read.update(entry.value for entry in segment.outcomes() if entry.kind == "signal" and not entry.error)
+        for value in history.signals:
+            is_from_run = not value.startswith("[")  # a parent may send it again after a repair or a new start
             if not 1 <= read[value] <= (math.inf if is_from_run else 1):
-                yield Violation(LAW, "a signal is read once", f"{life.name} has {value!r} {read[value]} times")
+                yield Violation(LAW, "a signal is read once", f"{history.name} has {value!r} {read[value]} times")

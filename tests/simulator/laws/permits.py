@@ -1,5 +1,6 @@
-"""A bound holds for the workers that declare it and have their session, and for the runs that began under it.
+"""A limit's bounds are never exceeded.
 
+The law covers attempts in workers that declare the limit and have their session, and runs that began under the limit.
 ``audit.py`` checks that every holder is alive, and ``progress.py`` that no work waits while its permits are free.
 """
 
@@ -13,13 +14,13 @@ LAW = "permits"
 
 
 class Holder(NamedTuple):
-    """``asked`` is a time before which it cannot have asked for its permit."""
+    """One holder of a permit. ``requested_at`` is the earliest time at which it can have requested the permit."""
 
     name: str
     group: str
     since: float
     until: float
-    asked: float
+    requested_at: float
 
 
 def check(judge):
@@ -27,69 +28,74 @@ def check(judge):
         if holders:
             yield from _check_bounds(judge, limit, holders)
             yield from _check_pauses(judge, limit, holders)
-    yield from _check_named_holders(judge)
+    yield from _check_reported_holders(judge)
     for attempt in judge.witness.attempts:
-        beside = [
+        concurrent = [
             other
             for other in judge.witness.attempts
             if (other.process, other.step) == (attempt.process, attempt.step)
             and other.began <= attempt.began < other.until
         ]
-        if len(beside) > judge.program.steps[attempt.step].get("concurrency", math.inf):
-            yield Violation(LAW, "concurrency= holds in each worker", f"the {attempt} is one of {len(beside)}")
+        if len(concurrent) > judge.program.steps[attempt.step].get("concurrency", math.inf):
+            yield Violation(LAW, "concurrency= holds in each worker", f"the {attempt} is one of {len(concurrent)}")
 
 
-def _check_named_holders(judge):
-    """A run that has been stuck for a while holds no place for a step."""
+def _check_reported_holders(judge):
+    """A limit's status does not list a step of a run that has been stuck for a while."""
     for request in judge.requests:
         if request.action == "look_at_limit" and request.options["limit"] == "pool" and request.has_succeeded:
             begin = request.began - 1.5 - 10 * judge.story.commit_latency
             if judge.stage.had_trouble(begin, request.ended) or judge.stage.had_moves(begin, request.ended):
                 continue
-            for life in judge.ledger.lives:
-                is_named = any(name.startswith(f"{life.workflow} {life.id!r}:") for name in request.result[0])
-                if is_named and life.statuses(begin, request.ended) == {"stuck"}:
-                    yield Violation(LAW, "every holder is alive", f"the stuck run {life.name} holds a place")
+            for history in judge.ledger.histories:
+                is_named = any(name.startswith(f"{history.workflow} {history.id!r}:") for name in request.result[0])
+                if is_named and history.statuses(begin, request.ended) == {"stuck"}:
+                    yield Violation(LAW, "every holder is alive", f"the stuck run {history.name} holds a place")
 
 
 def holders_of_pool(judge):
     def until(work):
         return min(work.until, work.session.ended_at, work.session.lost_at)
 
-    def asked(attempt):
-        """After a conflict, the code of a transaction runs again under the same permit."""
-        earlier = [one for one in attempts if one.step_id == attempt.step_id and one.began < attempt.began]
+    def requested_at(attempt):
+        """Return the earliest time of the request for the permit. A retry after a conflict keeps its permit."""
+        earlier = [other for other in attempts if other.step_id == attempt.step_id and other.began < attempt.began]
         is_repeated = earlier and earlier[-1].transaction and earlier[-1].transaction.has_conflict
         return -math.inf if is_repeated else judge.ledger.durable.get(attempt.last, 0.0)
 
     attempts = [attempt for attempt in judge.witness.attempts if judge.uses_pool(attempt)]
     holders = [
-        Holder(f"the {one}", one.life.last.record.group, one.began, until(one), asked(one))
-        for one in attempts
-        if one.has_session(one.began)
+        Holder(
+            f"the {attempt}", attempt.history.last.record.group, attempt.began, until(attempt), requested_at(attempt)
+        )
+        for attempt in attempts
+        if attempt.has_session(attempt.began)
     ]
     blocks = (block for block in judge.witness.blocks if block.has_session(block.began))
-    return holders + [Holder("a block of acquire()", one.group, one.began, until(one), 0.0) for one in blocks]
+    return holders + [Holder("a block of acquire()", block.group, block.began, until(block), 0.0) for block in blocks]
 
 
 def holders_of_gate(judge):
     holders = []
-    for life in judge.ledger.lives:
-        asked, since = life.since, None
-        for write in life.writes:
+    for history in judge.ledger.histories:
+        requested_at, since = history.since, None
+        for write in history.writes:
             holds = bool(write.record.limit) and write.status in ("running", "stuck")
             if holds and since is None:
                 since = write.at
             elif not holds and since is not None:
-                holders.append(Holder(life.name, write.record.group, since, write.at, asked))
-                asked, since = write.at, None
+                holders.append(Holder(history.name, write.record.group, since, write.at, requested_at))
+                requested_at, since = write.at, None
         if since is not None:
-            holders.append(Holder(life.name, life.last.record.group, since, life.until, asked))
+            holders.append(Holder(history.name, history.last.record.group, since, history.until, requested_at))
     return holders
 
 
 def _was_always_declared(judge, limit):
-    """Return whether a worker has declared the limit at all times since its first one. Otherwise it lets runs go."""
+    """Return whether some worker has declared the limit ever since it was introduced.
+
+    A limit that no worker declares admits all queued runs.
+    """
     declaring = [worker for worker in judge.stage.workers if judge.declares(worker, limit)]
     others = [worker for worker in judge.stage.workers if worker not in declaring]
     return (
@@ -104,22 +110,24 @@ def _check_bounds(judge, limit, holders):
     if limit == "gate" and not _was_always_declared(judge, limit):
         return
     for holder in holders:
-        beside = [other for other in holders if other.since <= holder.since < other.until]
-        in_group = [other for other in beside if other.group == holder.group]
-        for bound, others in (("concurrency", beside), ("per_group", in_group)):
+        concurrent = [other for other in holders if other.since <= holder.since < other.until]
+        in_group = [other for other in concurrent if other.group == holder.group]
+        for bound, others in (("concurrency", concurrent), ("per_group", in_group)):
             if len(others) > bounds.get(bound, math.inf):
                 text = f"{limit} is held by {' and '.join(other.name for other in others)}"
                 yield Violation(LAW, f"{bound} holds", text)
     if "rate" in bounds:
-        # A rate that a deployment adds holds for the work that asks once a worker has declared it.
-        declaring = [one for one in judge.stage.workers if one.version >= bounds.get("rate_since", 1)]
-        since = 0.0 if "rate_since" not in bounds else min((one.ready_at for one in declaring), default=math.inf) + 2
+        # If a deployment adds the rate, it applies only to permits requested after the first new worker is ready.
+        declaring = [worker for worker in judge.stage.workers if worker.version >= bounds.get("rate_since", 1)]
+        since = (
+            0.0 if "rate_since" not in bounds else min((worker.ready_at for worker in declaring), default=math.inf) + 2
+        )
         if "rate_since" in bounds and (
             any(trouble.kind != "skip" for trouble in judge.stage.troubles) or judge.stage.version == 1
         ):
             return
         count, per = bounds["rate"]
-        starts = sorted((holder for holder in holders if holder.asked >= since), key=lambda holder: holder.since)
+        starts = sorted((holder for holder in holders if holder.requested_at >= since), key=lambda holder: holder.since)
         for first, last in zip(starts, starts[count:], strict=False):
             if last.since - first.since < per - judge.stage.clock_spread:
                 text = f"{last.name} has begun {last.since - first.since:.3f} s after {first.name}"
@@ -132,5 +140,10 @@ def _check_pauses(judge, limit, holders):
         return
     for request, holder in itertools.product(requests, holders):
         until = request.began + request.options.get("seconds", 2.0) - judge.stage.clock_spread
-        if request.action == "pause_limit" and request.result and request.ended < holder.asked and holder.since < until:
+        if (
+            request.action == "pause_limit"
+            and request.result
+            and request.ended < holder.requested_at
+            and holder.since < until
+        ):
             yield Violation(LAW, "an acknowledged pause holds", f"{holder.name} has begun during {request}")

@@ -1,4 +1,4 @@
-"""The promises of placement, on which the laws of runs rest. They are checked as the claims and plans change."""
+"""The guarantees of placement, on which the other laws depend. They are checked at each change of a claim or plan."""
 
 import collections
 
@@ -10,7 +10,7 @@ from simulator.laws.judge import Violation
 
 LAW = "placement"
 FREE_SECONDS_MAX = 10.0
-"""How long a slot may have no owner while a worker runs undisturbed: sessions expire, and a write is tried again."""
+"""How long a slot may be without an owner when there is no fault. It allows for a session's expiry and a retry."""
 PLANS_KEPT = 3
 """A worker may follow a plan that was replaced a moment ago."""
 
@@ -24,8 +24,8 @@ class Placement:
         self.plans = collections.defaultdict(lambda: collections.deque(maxlen=PLANS_KEPT))
         self._stage = stage
         self._free_since = {}
-        self._unwanted = set()
-        """The claimed slots that some plan has given to another worker since."""
+        self._reassigned = set()
+        """The claimed slots that a recent plan has assigned to a worker other than their owner."""
         self._leaving = set()
 
     def note(self, event):
@@ -39,7 +39,7 @@ class Placement:
             (self._leaving.add if is_leaving else self._leaving.discard)(names[0])
 
     def check_writer(self, component, key, process):
-        """In the cluster, the claim is the fence of each commit."""
+        """Check that the writer of a key owns its slot. In the cluster, each commit is conditional on the claim."""
         if (definition := self._stage.names(1)["app"].definitions.get(component)) and not definition.is_daemon:
             owner = self.owners.get((component, definition.slot_of(key)))
             if owner != process.name:
@@ -48,7 +48,7 @@ class Placement:
     def check_sessions(self):
         for worker in self._stage.workers:
             since = max(worker.stop_noticed_at, worker.ready_at) + 1
-            if any(one.is_of_worker and one.opened_at > since for one in worker.connection.sessions):
+            if any(session.is_worker_session and session.opened_at > since for session in worker.connection.sessions):
                 self._report("a stopping worker does not join again", f"{worker.name} has opened a new session")
 
     def _report(self, rule, text):
@@ -59,8 +59,10 @@ class Placement:
         for worker in stage.workers:
             host = None if worker.is_dead or worker.running is None else worker.running.host
             is_served = host and slot_id in host.owned and not host.owned[slot_id].closing and host.is_alive()
-            is_misled = any(one.is_forced and one.lost_at > stage.world.now for one in worker.connection.sessions)
-            if slot_id in self.owners or (is_served and not is_misled):
+            is_unaware_of_loss = any(
+                session.is_forced and session.lost_at > stage.world.now for session in worker.connection.sessions
+            )
+            if slot_id in self.owners or (is_served and not is_unaware_of_loss):
                 self._report("a slot has one owner", f"{name} has claimed {slot_id} beside another owner")
         since = stage.world.now - FREE_SECONDS_MAX
         is_late = self._free_since.pop(slot_id, since) < since and not slot_id[0].startswith("limit:")
@@ -68,13 +70,13 @@ class Placement:
         if is_late and not is_disturbed:
             self._report("a free slot gets an owner", f"{slot_id} has had none for over {FREE_SECONDS_MAX:g} s")
         self.owners[slot_id] = name
-        is_wanted = all(plan.owner(slot_id[1]) == name for plan in self.plans[slot_id[0]])
-        (self._unwanted.discard if is_wanted else self._unwanted.add)(slot_id)
+        is_planned_owner = all(plan.owner(slot_id[1]) == name for plan in self.plans[slot_id[0]])
+        (self._reassigned.discard if is_planned_owner else self._reassigned.add)(slot_id)
 
     def _release(self, slot_id, event):
         worker, now = self.owners.pop(slot_id), self._stage.world.now
         self._free_since[slot_id] = now
-        has_reason = slot_id in self._unwanted or worker in self._leaving or self._stage.had_moves(now, now)
+        has_reason = slot_id in self._reassigned or worker in self._leaving or self._stage.had_moves(now, now)
         if event.kind is not EventKind.EXPIRE and not has_reason:
             self._report("a slot moves only by a plan", f"{worker} has given {slot_id} away")
 
@@ -82,13 +84,15 @@ class Placement:
         if plans := self.plans[component]:
             before, counts = plans[-1], plan.counts()
             slots = sum(counts.values())
-            most = -(-slots // len(counts))
-            least = slots - sum(min(count, most) for name, count in before.counts().items() if name in counts)
+            slots_per_worker_max = -(-slots // len(counts))
+            moves_needed = slots - sum(
+                min(count, slots_per_worker_max) for name, count in before.counts().items() if name in counts
+            )
             moved = sum(before.owner(slot) != plan.owner(slot) for slot in range(slots))
-            if moved != least:
-                self._report("a plan moves as few slots as it can", f"{component}: {moved} instead of {least}")
+            if moved != moves_needed:
+                self._report("a plan moves as few slots as it can", f"{component}: {moved} instead of {moves_needed}")
         plans.append(plan)
-        self._unwanted.update(
+        self._reassigned.update(
             (name, slot)
             for (name, slot), owner in self.owners.items()
             if name == component and plan.owner(slot) != owner

@@ -1,4 +1,4 @@
-"""All readers see the same items, and those that are not retracted are the ones that count."""
+"""All readers of an output see the same items. Only the items of discarded attempts are retracted."""
 
 import collections
 import math
@@ -15,20 +15,24 @@ def check(judge):
             yield from _check_reader(judge, request)
         has_failed = isinstance(request.error, (Indeterminate, NotHappened)) or type(request.error) is CallFailed
         if request.action in ("read", "result") and has_failed:
-            is_over = request.ended - request.began >= (request.options.get("timeout") or math.inf) - 0.05
-            # Only a reader gives up in an outage.
-            is_planned = request.action == "result" or not judge.stage.had_trouble(request.began, request.ended)
+            has_timed_out = request.ended - request.began >= (request.options.get("timeout") or math.inf) - 0.05
+            # A reader of an output may fail in an outage, but result() has to keep waiting.
+            must_not_fail = request.action == "result" or not judge.stage.had_trouble(request.began, request.ended)
             has_stopped = getattr(request.process, "stop_began", math.inf) <= request.ended
-            if is_planned and not has_stopped and not (is_over or isinstance(request.error, RequestTimeout)):
+            if must_not_fail and not has_stopped and not (has_timed_out or isinstance(request.error, RequestTimeout)):
                 yield Violation(LAW, "a planned move fails no reader", f"{request} has raised {request.error!r}")
-    for model in judge.fitting_models():
-        chapter = model.chapter
-        if chapter is chapter.life.chapters[-1] and "end" in chapter.entries and not judge.was_cut_short(chapter):
+    for model in judge.matching_models():
+        segment = model.segment
+        if (
+            segment is segment.history.segments[-1]
+            and "end" in segment.entries
+            and not judge.was_ended_without_code(segment)
+        ):
             yield from _check_items(judge, model)
 
 
-def _items_of(life):
-    return {number: item for chapter in reversed(life.chapters) for number, item in chapter.items.items()}
+def _items_of(history):
+    return {number: item for segment in reversed(history.segments) for number, item in segment.items.items()}
 
 
 def _check_reader(judge, request):
@@ -36,47 +40,53 @@ def _check_reader(judge, request):
     first = numbers[0] if request.options.get("after") is None and numbers else (request.options.get("after") or 0) + 1
     if numbers != list(range(first, first + len(numbers))):
         yield Violation(LAW, "a reader gets each item once, in order", f"{request} has got {numbers}")
-    lives = judge.ledger.lives_of(request.run, request.began, request.ended)
+    histories = judge.ledger.histories_of(request.run, request.began, request.ended)
     seen = {number: item for _, number, item in request.items}
-    fitting = [life for life in lives if seen.items() <= _items_of(life).items()]
-    if seen and not fitting:
+    matching = [history for history in histories if seen.items() <= _items_of(history).items()]
+    if seen and not matching:
         yield Violation(LAW, "readers see the stored items", f"{request} has got {seen}")
     elif isinstance(request.error, Compacted):
-        if not any(chapter.has_restarted for life in lives for chapter in life.chapters):
+        if not any(segment.has_restarted for history in histories for segment in history.segments):
             yield Violation(LAW, "only a restart drops items", f"{request} has raised Compacted")
-    elif request.result and not any(_has_read_all(request, life, numbers) for life in fitting):
+    elif request.result and not any(_has_read_all(request, history, numbers) for history in matching):
         yield Violation(LAW, "a reader ends with the run", f"{request} has ended after {numbers}")
 
 
-def _has_read_all(request, life, numbers):
+def _has_read_all(request, history, numbers):
     last = max(numbers, default=request.options.get("after") or 0)
     return any(
-        "end" in chapter.entries and chapter.entries["end"].stored_at <= request.ended
-        and chapter.until >= request.began and last >= max(chapter.items, default=0)
-        for chapter in life.chapters
+        "end" in segment.entries and segment.entries["end"].stored_at <= request.ended
+        and segment.until >= request.began and last >= max(segment.items, default=0)
+        for segment in history.segments
     )  # fmt: skip
 
 
 def _check_items(judge, model):
-    life, items = model.chapter.life, dict(model.chapter.items)
+    history, items = model.segment.history, dict(model.segment.items)
     for retried in [item for item in items.values() if isinstance(item, tuple)]:
         for number in retried:
             items.pop(number, None)
     valid = collections.Counter(item for item in items.values() if not isinstance(item, tuple))
     needed, allowed = collections.Counter(model.emitted), collections.Counter()
-    for ask in (ask for ask in model.asks if ask.kind == "step" and ask.entry is not None):
+    for operation in (
+        operation for operation in model.operations if operation.kind == "step" and operation.entry is not None
+    ):
         attempts = [
-            one
-            for one in judge.witness.attempts
-            if one.life is life and (one.step, one.at) == (ask.name, ask.arguments[0])
+            attempt
+            for attempt in judge.witness.attempts
+            if attempt.history is history and (attempt.step, attempt.at) == (operation.name, operation.arguments[0])
         ]
         for attempt in attempts:
-            is_disturbed = judge.stage.had_trouble(attempt.began, ask.entry.stored_at)
-            if attempt.token in f"{ask.entry.value}{ask.entry.error}" and attempt.how != "canceled":
+            is_disturbed = judge.stage.had_trouble(attempt.began, operation.entry.stored_at)
+            if attempt.token in f"{operation.entry.value}{operation.entry.error}" and attempt.how != "canceled":
                 needed.update(attempt.items)
-            elif ask.entry.error is not None and (ask.is_abandoned or attempt is attempts[-1] or is_disturbed):
+            elif operation.entry.error is not None and (
+                operation.is_abandoned or attempt is attempts[-1] or is_disturbed
+            ):
                 allowed.update(attempt.items)
     if missing := needed - valid:
-        yield Violation(LAW, "no item is lost", f"{life.name} lacks {sorted(missing)}")
+        yield Violation(LAW, "no item is lost", f"{history.name} lacks {sorted(missing)}")
     if extra := valid - needed - allowed:
-        yield Violation(LAW, "void items are retracted", f"{life.name} has kept {sorted(extra)}")
+        yield Violation(
+            LAW, "the items of discarded attempts are retracted", f"{history.name} has kept {sorted(extra)}"
+        )

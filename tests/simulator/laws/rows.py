@@ -1,4 +1,4 @@
-"""A committed row of the outbox takes effect once, and one that is rolled back never. Rows keep their order."""
+"""A committed row of the outbox takes effect once and in order. A row that is rolled back has no effect."""
 
 import itertools
 import math
@@ -11,16 +11,18 @@ LAW = "once"
 def check(judge):
     ledger, set_aside = judge.ledger, b"".join(judge.ledger.set_aside)
     for row in judge.stage.sent_rows:
-        lives = [life for life in ledger.lives_of(row.receiver) if life.input == row.mark]
-        times = [effect.at for effect in ledger.effects if effect.mark == row.mark] + [life.since for life in lives]
+        histories = [history for history in ledger.histories_of(row.receiver) if history.input == row.mark]
+        times = [effect.at for effect in ledger.effects if effect.mark == row.mark] + [
+            history.since for history in histories
+        ]
         text = f"{row.mark!r} for {row.receiver} has taken effect {len(times)} times"
         may_be_missing = judge.calm_at is None or judge.may_hide_effects or row.mark.encode() in set_aside
         if any(time < row.transaction.committed_at for time in times):
             yield Violation(LAW, "a row that is not committed has no effect", text)
         elif len(times) > 1 or not (times or may_be_missing or row.transaction.committed_at == math.inf):
             yield Violation(LAW, "a committed row takes effect once", text)
-        for life in lives:
-            yield from _check_times(judge, row, life)
+        for history in histories:
+            yield from _check_times(judge, row, history)
     order = {effect.mark: number for number, effect in enumerate(ledger.effects)}
     rows = [row for row in judge.stage.sent_rows if row.mark in order and row.mark.encode() not in set_aside]
     for first, second in itertools.combinations(rows, 2):
@@ -29,16 +31,19 @@ def check(judge):
             yield Violation(LAW, "rows keep their order", f"{second.mark!r} has overtaken {first.mark!r}")
 
 
-def _check_times(judge, row, life):
-    """By the owner's clock, both options count from ``send``, unless that would put them before the run's start."""
-    record, spread = life.writes[0].record, judge.stage.clock_spread
+def _check_times(judge, row, history):
+    """``after=`` and ``deadline=`` count from the ``send`` call, but neither ends before the run has started."""
+    record, spread = history.writes[0].record, judge.stage.clock_spread
     for option, stored in (("after", record.begins or record.started), ("deadline", record.deadline)):
         if option in row.options and abs(stored - max(row.wall_time + row.options[option], record.started)) > spread:
-            yield Violation("time", f"{option}= counts from send", f"{life.name} has {stored - row.wall_time:.3f} s")
+            yield Violation("time", f"{option}= counts from send", f"{history.name} has {stored - row.wall_time:.3f} s")
 
 
 def find_waiting(judge):
-    """Return the rows that should still move. Those behind a message that a run refuses wait for its retries."""
+    """Return a candidate violation for each row that is still in the outbox table.
+
+    Return none while a run refuses a message, because rows may be waiting for that message's retries.
+    """
     database = judge.stage.team_database
     if database is None or any(method != "add" for _, _, method in _failing_messages(judge)):
         return []

@@ -1,6 +1,7 @@
-"""Code that is repeated starts no task twice, and equal starts in one attempt are different tasks.
+"""Repeated code starts no task twice, and two equal starts in one attempt create two tasks.
 
-All other laws take a task for a workflow of one step. The input of a task without an id says who has started it.
+All other laws treat a task as a workflow of one step. If a task is started without an id, its input names the step or
+run that started it.
 """
 
 import collections
@@ -8,26 +9,26 @@ import collections
 from simulator.laws.judge import Violation
 
 LAW = "once"
-_TWICE = "a retry starts no task twice"
+_NO_DUPLICATE_RULE = "a retry starts no task twice"
 
 
 def check(judge):
     ids = collections.defaultdict(set)
-    for life in judge.ledger.lives:
-        if life.workflow == judge.program.task:
-            ids[life.input].add(life.id)
+    for history in judge.ledger.histories:
+        if history.workflow == judge.program.task:
+            ids[history.input].add(history.id)
     for attempt in judge.witness.attempts:
         wanted, count = judge.program.steps[attempt.step].get("starts", 0), len(ids[attempt.task_input])
         text = f"the step of the {attempt} has started {count} tasks, and not {wanted}"
         if count > wanted:
-            yield Violation(LAW, _TWICE, text)
+            yield Violation(LAW, _NO_DUPLICATE_RULE, text)
         elif count < attempt.started_tasks:
             yield Violation(LAW, "each start of a step is a task", text)
     for input, started in ids.items():
         parent, is_of_run, _ = input.partition(" starts ")
-        # A repair that forgets a start makes it again, and so does each further run with the same id.
+        # The parent starts the task again after a repair that forgets the start, and in each new run with its id.
         if is_of_run and len(started) > sum(
-            1 + sum("from_step" in (chapter.repair or ()) for chapter in life.chapters)
-            for life in judge.ledger.lives_of(parent)
+            1 + sum("from_step" in (segment.repair or ()) for segment in history.segments)
+            for history in judge.ledger.histories_of(parent)
         ):
-            yield Violation(LAW, _TWICE, f"{input!r} has started {len(started)} tasks")
+            yield Violation(LAW, _NO_DUPLICATE_RULE, f"{input!r} has started {len(started)} tasks")
