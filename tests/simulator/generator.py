@@ -17,7 +17,7 @@ from simulator.story import Node, Story
 
 KNOBS = {
     "workflows.machine.commits.LINGER_STEPS": 1,
-    "workflows.machine.commits.CHILD_SECONDS": 0.0,
+    "workflows.machine.commits.CHILD_LINGER_SECONDS": 0.0,
     "workflows.attempts.permits.UNLOAD_SECONDS": 0.05,
     "workflows.journal.reading.FIRST_PAGE_ROWS": 2,
     "workflows.definition.IDLE_SECONDS": 0.2,

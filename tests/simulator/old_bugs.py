@@ -313,7 +313,7 @@ MOVES = (
             Edit(
                 DRIVER,
                 "self._activation.ending is not None and not self._is_closing:",
-                'getattr(self, "_gone", None) is not None and not self._is_closing:',
+                'getattr(self, "_became_inactive", None) is not None and not self._is_closing:',
             ),
         ),
         WORKFLOW_TESTS
@@ -453,7 +453,7 @@ REQUESTS = (
         "late-copy-starts-erased-run",
         "A late copy of a start that has been answered starts an erased run again.",
         "fb613ca2",
-        (Edit(COMPONENT, "self.engine.retention.is_late_copy(context.call_id)", "False"),),
+        (Edit(COMPONENT, "self.engine.retention.is_late_duplicate(context.call_id)", "False"),),
         WORKFLOW_TESTS + "test_answers.py::test_late_copy_of_a_start_is_refused_after_its_run_has_left_no_mark",
     ),
     Mutation(
@@ -687,7 +687,13 @@ OTHERS = (
         "erasure-is-reported-overdue",
         "Health reports overdue reminders while ended runs wait for the next batch of their erasure.",
         "4fd0be31",
-        (Edit("quorate.app.workflows.journal.retention", "LATE_SHARE, LATE_SECONDS_MAX)", "LATE_SHARE, 60.0)"),),
+        (
+            Edit(
+                "quorate.app.workflows.journal.retention",
+                "ERASURE_DELAY_FRACTION, ERASURE_DELAY_SECONDS_MAX)",
+                "ERASURE_DELAY_FRACTION, 60.0)",
+            ),
+        ),
     ),
     Mutation(
         "run-rounds-unlike-step",

@@ -18,7 +18,7 @@ from quorate.app.workflows.replay.trial import TrialReplay
 from quorate.errors import QuorateError
 
 encode = msgspec.msgpack.encode
-UNTOLD = (actions.LookAgain, actions.AskForTurn, actions.LoadCode, actions.ReadJournal, actions.CountEnd)
+UNTOLD = (actions.ScheduleTick, actions.AskForTurn, actions.LoadCode, actions.ReadJournal, actions.CountEnd)
 """The next line of a story shows these."""
 
 
@@ -94,7 +94,7 @@ class Story:
         self.signals |= {name: row for map, name, row in commit.rows if map == SIGNALS}
 
     def _perform(self, action):
-        if isinstance(action, actions.LookAgain):
+        if isinstance(action, actions.ScheduleTick):
             return events.Tick()
         if isinstance(action, actions.AskForTurn):
             wanted = wanted_rows(self.run)

@@ -118,7 +118,7 @@ async def test_too_many_steps_leave_the_run_stuck(world, monkeypatch):
 
 @in_world
 async def test_too_many_unread_signals_are_refused(world, monkeypatch):
-    monkeypatch.setattr(requests, "UNREAD_MAX", 3)
+    monkeypatch.setattr(requests, "UNREAD_SIGNALS_MAX", 3)
     run = await world.start(lambda self, input: self.paid.wait())
     for number in range(3):
         await run.signal(world.Flow.go, number)

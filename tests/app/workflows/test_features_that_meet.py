@@ -97,7 +97,7 @@ async def test_failed_run_keeps_signals_that_come_as_messages_up_to_its_bound(wo
         await self.do("flaky")
         return (await self.paid.wait()).id
 
-    monkeypatch.setattr(requests, "UNREAD_MAX", 2)
+    monkeypatch.setattr(requests, "UNREAD_SIGNALS_MAX", 2)
     world.failures["flaky"] = 3
     run = await world.start(script)
     await world.rig.clock.advance(100)

@@ -157,7 +157,7 @@ def test_moving_run_hands_its_step_over_and_leaves_the_cancel_to_the_next_owner(
         Close: closing; Detach
         CancelRequest: refused with Moved
         Detached: closing; commit reserve#1
-        Committed: closed; FindAgain; Unload
+        Committed: closed; DeliverReminder; Unload
         -- a new owner --
         Remind: loading
         Loaded: resuming; CollectAttempt reserve#1
@@ -184,7 +184,7 @@ def test_deadline_that_passes_in_a_move_is_stored_before_the_next_outcome():
         Close: closing; Detach
         Turn: closing; commit record (running, cancel raised), cancel
         Committed: closing; commit reserve#1
-        Committed: closed; FindAgain; Unload
+        Committed: closed; DeliverReminder; Unload
     """)
 
 
@@ -196,7 +196,7 @@ def test_nothing_follows_from_a_commit_in_doubt():
     story.send(events.Abort(Indeterminate("no answer")))
     story.assert_reads("""
         AttemptsEnded: running; commit reserve#1
-        Abort: asleep; DropAttempts; FindAgain; Unload
+        Abort: asleep; DropAttempts; DeliverReminder; Unload
     """)
     assert (story.holds.is_active, list(story.holds.permits)) == (False, [])
 

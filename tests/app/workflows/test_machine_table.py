@@ -31,7 +31,7 @@ def test_each_phase_has_a_decision(event):
 
 
 def test_groups_have_each_phase_once():
-    assert sorted(("absent", "asleep", *run.QUEUED, *run.WORKING, *run.STUCK, *run.OVER, *run.CLOSING)) == sorted(
+    assert sorted(("absent", "asleep", *run.QUEUED, *run.WORKING, *run.STUCK, *run.TERMINAL, *run.CLOSING)) == sorted(
         PHASES
     )
 

@@ -33,7 +33,7 @@ async def parent(world, self, input):
 
 
 def test_erasure_that_waits_for_its_batch_is_far_from_overdue():
-    assert retention.LATE_SECONDS_MAX <= status.LATE_SECONDS / 2
+    assert retention.ERASURE_DELAY_SECONDS_MAX <= status.LATE_SECONDS / 2
 
 
 @pytest.mark.portable

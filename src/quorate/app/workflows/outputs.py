@@ -16,7 +16,7 @@ from quorate.app.core.transient import is_transient
 from quorate.app.model.context import current
 from quorate.app.model.methods import Method, read
 from quorate.app.values.codec import Codec
-from quorate.app.workflows.journal.output_log import ITEM_BYTES_MAX, ITEMS_MAX, TOO_MANY, OutputPage
+from quorate.app.workflows.journal.output_log import ITEM_BYTES_MAX, ITEMS_MAX, TOO_MANY_ITEMS, OutputPage
 from quorate.app.workflows.replay.program import Program, StepContext
 from quorate.app.workflows.replay.replay import Replay, RunContext
 from quorate.errors import (
@@ -87,7 +87,7 @@ class Output(Generic[T]):
         try:
             data = self._encode(replay.program, item)
             if len(replay.emitted) > ITEMS_MAX:
-                raise InvalidArgument(TOO_MANY)
+                raise InvalidArgument(TOO_MANY_ITEMS)
         except InvalidArgument as error:
             replay.refuse(str(error), line)
         if replay.fault is not None:

@@ -34,7 +34,7 @@ from quorate.app.workflows.attempts.emitter import Emitter
 from quorate.app.workflows.attempts.engine import Engine
 from quorate.app.workflows.attempts.transaction import Obstacle, StepMistake, StepTransaction
 from quorate.app.workflows.journal.commit import RunCommit
-from quorate.app.workflows.journal.earlier import with_earlier
+from quorate.app.workflows.journal.earlier import add_earlier_outcome
 from quorate.app.workflows.journal.records import name_step, shorten
 from quorate.app.workflows.journal.stored import StoredRun
 from quorate.app.workflows.machine.events import AttemptResult
@@ -483,7 +483,7 @@ class Attempt(AttemptResult):
         policy = step.method.retry or RETRY
         try:
             stored = self._site.stored
-            arguments, probe = await with_earlier(stored.state, stored.record, step), self._site.engine.probe
+            arguments, probe = await add_earlier_outcome(stored.state, stored.record, step), self._site.engine.probe
             if probe is None:
                 answer = await self._send(arguments)
             else:

@@ -8,7 +8,7 @@ from typing import Any, Final, final
 
 from quorate.app.core.entropy import random_id
 from quorate.app.workflows.attempts.engine import Engine
-from quorate.app.workflows.journal.output_log import BATCH_BYTES, TOO_MANY, OutputLog, take_batch
+from quorate.app.workflows.journal.output_log import BATCH_BYTES, TOO_MANY_ITEMS, OutputLog, take_batch
 from quorate.app.workflows.journal.stored import StoredRun
 from quorate.app.workflows.replay.program import StepContext
 from quorate.app.workflows.replay.steps import Step
@@ -96,7 +96,7 @@ class Emitter:
                 await asyncio.sleep(RETRY_SECONDS)
                 continue
             if not has_room:
-                self._context.mistake = TOO_MANY, self._step.line
+                self._context.mistake = TOO_MANY_ITEMS, self._step.line
                 break
             del self._pending[: len(items)]
             self._index += len(items)

@@ -7,7 +7,7 @@ from typing import Any, Final, NamedTuple
 from quorate.app.core.records.runs import JournalEntry, RunRecord
 from quorate.app.workflows.journal.records import Parent
 
-__all__ = ["DEADLINE", "NO_ROWS", "PARENTS", "SIGNALS", "START", "Message", "ReadRows", "RunCommit", "Wanted"]
+__all__ = ["DEADLINE", "NO_ROWS", "PARENTS", "SIGNALS", "START", "Message", "ReadRows", "RunCommit", "WantedRows"]
 
 START: Final = b"quorate.start"
 DEADLINE: Final = b"quorate.deadline"
@@ -58,7 +58,7 @@ class RunCommit:
         self.messages = messages
 
 
-class Wanted(NamedTuple):
+class WantedRows(NamedTuple):
     """The rows that a decision needs."""
 
     signals: tuple[str, ...] = ()
@@ -73,7 +73,7 @@ class Wanted(NamedTuple):
 
 
 class ReadRows(NamedTuple):
-    """The answer to a :class:`Wanted`."""
+    """The answer to a :class:`WantedRows`."""
 
     signals: dict[str, JournalEntry]
     child: JournalEntry | None

@@ -15,7 +15,7 @@ from quorate.app.state.view import StateView
 from quorate.app.workflows.journal.commit import RunCommit
 from quorate.app.workflows.journal.records import CHILD, Parent
 
-__all__ = ["add_earlier", "earlier_maps", "find_outcomes", "with_earlier"]
+__all__ = ["add_earlier_outcome", "earlier_map_names", "find_outcomes", "keep_earlier_outcomes"]
 
 OUTCOMES_PER_MAP: Final = 500
 
@@ -41,7 +41,7 @@ async def find_outcomes(state: StateView, count_max: int, size_max: int) -> dict
     return dict(outcomes)
 
 
-def add_earlier(commit: RunCommit, count: int, outcomes: dict[str, JournalEntry]) -> int:
+def keep_earlier_outcomes(commit: RunCommit, count: int, outcomes: dict[str, JournalEntry]) -> int:
     """Keep outcomes by their subscriptions, and return the new ``earlier`` of the record."""
     for number, (subscription, outcome) in enumerate(outcomes.items(), count):
         if number >= 2 * OUTCOMES_PER_MAP and not number % OUTCOMES_PER_MAP:
@@ -50,12 +50,12 @@ def add_earlier(commit: RunCommit, count: int, outcomes: dict[str, JournalEntry]
     return count + len(outcomes)
 
 
-def earlier_maps(count: int) -> tuple[str, ...]:
+def earlier_map_names(count: int) -> tuple[str, ...]:
     """Return the maps in which a run has kept so many outcomes."""
     return tuple(map(_map_name, range(0, min(count, 2 * OUTCOMES_PER_MAP), OUTCOMES_PER_MAP)))
 
 
-async def with_earlier(state: StateView, record: RunRecord, step: Step) -> bytes:
+async def add_earlier_outcome(state: StateView, record: RunRecord, step: Step) -> bytes:
     """Return the arguments of a call. If it is the ``follow`` of a lone ``result()``, they get the kept outcome."""
     key, arguments = step.key, step.arguments
     if not (record.earlier and ".follow@" in key and step.reference.definition.is_workflow):

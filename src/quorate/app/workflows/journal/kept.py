@@ -15,7 +15,16 @@ from quorate.app.core._core import Step
 from quorate.app.core.records.runs import JournalEntry
 from quorate.app.values.shapes import has_varying
 
-__all__ = ["KEPT", "SAVED", "find_kept", "find_saved", "find_unused", "has_arguments", "reuse", "save_outcome"]
+__all__ = [
+    "KEPT",
+    "SAVED",
+    "find_kept",
+    "find_saved",
+    "find_unused_outcomes",
+    "has_same_arguments",
+    "reuse",
+    "save_outcome",
+]
 
 KEPT: Final = "kept/"
 """The prefix for a forgotten call that has asked a child for its outcome. If the entry has no value, the call is made
@@ -23,7 +32,7 @@ again, and outcomes for subscriptions below its ``generation`` are dropped."""
 SAVED: Final = "saved/"
 
 
-def has_arguments(step: Step, other: Step | JournalEntry) -> bool:
+def has_same_arguments(step: Step, other: Step | JournalEntry) -> bool:
     """Return whether a step has the arguments of another. Encrypted ones have another digest each time."""
     return step.digest == other.digest or bool(step.shape and step.method.match_varying(other.shape, step.shape))
 
@@ -32,7 +41,7 @@ def find_saved(step: Step, saved: Mapping[Any, list[Any]], source_of: Callable[[
     """Return the target and the digest under which the outcomes for a step are saved, if there are any."""
     if has_varying(step.shape):
         for name in reversed(list(saved)):  # the oldest comes last
-            if saved[name] and name[0] == step.target and has_arguments(step, source_of(saved[name][-1])):
+            if saved[name] and name[0] == step.target and has_same_arguments(step, source_of(saved[name][-1])):
                 return name
     return step.target, step.digest
 
@@ -46,7 +55,7 @@ def save_outcome(outcome: JournalEntry, step: Step, generation: int) -> tuple[st
     return f"{SAVED}{generation:05}/{outcome.position:05}", saved
 
 
-def find_unused(entries: Mapping[str, JournalEntry]) -> list[str]:
+def find_unused_outcomes(entries: Mapping[str, JournalEntry]) -> list[str]:
     """Return the names of the saved outcomes that no step has taken, oldest first."""
     saved = {name for name in entries if name.startswith(SAVED)}
     return sorted(saved - {entry.saved_as for entry in entries.values()}) if saved else []
@@ -57,7 +66,7 @@ def find_kept(entries: Mapping[str, JournalEntry]) -> dict[Any, list[JournalEntr
     kept: dict[Any, list[JournalEntry]] = {
         name[len(KEPT) :]: [entry] for name, entry in entries.items() if name.startswith(KEPT) and entry.value
     }
-    for name in reversed(find_unused(entries)):
+    for name in reversed(find_unused_outcomes(entries)):
         entry = entries[name]
         kept.setdefault((entry.name, entry.digest), []).append(msgspec.structs.replace(entry, saved_as=name))
     return kept
@@ -74,6 +83,6 @@ def reuse(kept: dict[Any, list[JournalEntry]], step: Step, entry: JournalEntry) 
     outcome = kept[name].pop()
     if not kept[name]:
         del kept[name]
-    if has_arguments(step, outcome):
+    if has_same_arguments(step, outcome):
         entry.value, entry.error, entry.saved_as = outcome.value, outcome.error, outcome.saved_as
         entry.attempts, entry.failures = outcome.attempts, outcome.failures

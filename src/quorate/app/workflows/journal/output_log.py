@@ -26,7 +26,16 @@ from quorate.app.state.store import Entry
 from quorate.app.state.view import StateView
 from quorate.errors import InvalidArgument, Unsupported
 
-__all__ = ["BATCH_BYTES", "ITEMS_MAX", "ITEM_BYTES_MAX", "TOO_MANY", "OutputLog", "OutputPage", "RunItem", "take_batch"]
+__all__ = [
+    "BATCH_BYTES",
+    "ITEMS_MAX",
+    "ITEM_BYTES_MAX",
+    "TOO_MANY_ITEMS",
+    "OutputLog",
+    "OutputPage",
+    "RunItem",
+    "take_batch",
+]
 
 VERSION: Final = 1
 ITEMS_MAX: Final = 100_000
@@ -34,13 +43,13 @@ ITEM_BYTES_MAX: Final = 64 << 10
 BATCH_BYTES: Final = 64 << 10
 """A batch ends with the item that exceeds this size."""
 BATCH_OUTPUTS: Final = 8
-RETRIED_MAX: Final = 10_000
+RETRIED_NUMBERS_MAX: Final = 10_000
 """The most numbers in one ``Retried``."""
 PAGE_BATCHES: Final = 64
 PAGE_BYTES: Final = 512 << 10
 RECENT_BATCHES: Final = 8
 """How many batches of an output stay in memory while it has readers."""
-TOO_MANY: Final = f"a run emits at most {ITEMS_MAX:,} items: emit larger ones, or call self.restart() before that"
+TOO_MANY_ITEMS: Final = f"a run emits at most {ITEMS_MAX:,} items: emit larger ones, or call self.restart() before that"
 _MAP: Final = "outputs"
 _SUMMARY: Final = "."
 
@@ -131,7 +140,7 @@ class OutputLog:
 
     # Writing
 
-    def keep_marks(self, steps: Container[str]) -> None:
+    def prune_marks(self, steps: Container[str]) -> None:
         """Forget the marks of all steps but these open ones."""
         if self._summary.marks:
             self._summary.marks = {key: mark for key, mark in self._summary.marks.items() if key in steps}
@@ -148,7 +157,7 @@ class OutputLog:
                     return emits[0][3] or "?"
                 items = take_batch(emit[1:3] for emit in itertools.islice(emits, ITEMS_MAX - summary.count))
                 summary.last_emit = [emits.popleft() for _ in items][-1][0]
-                await self._store(self._number(items, "", position))
+                await self._store(self._assign_numbers(items, "", position))
         return ""
 
     async def append(self, step: str, attempt: str, index: int, items: Sequence[Emitted]) -> bool:
@@ -160,7 +169,7 @@ class OutputLog:
         items = items[mark.count - index :]
         if self._summary.count + len(items) > ITEMS_MAX:
             return False
-        batches = self._number(items, step, 0)
+        batches = self._assign_numbers(items, step, 0)
         mark.count += len(items)
         mark.firsts = {name: batch.first for name, batch in batches.items()} | mark.firsts
         self._summary.marks[step] = mark
@@ -210,10 +219,10 @@ class OutputLog:
         return _MAP, _SUMMARY, _encode(self._summary)
 
     async def _retract(self, name: str, numbers: list[int]) -> None:
-        for start in range(0, len(numbers), RETRIED_MAX):
+        for start in range(0, len(numbers), RETRIED_NUMBERS_MAX):
             await self._prepare()
             number = self._summary.ends[name] = self._summary.ends[name] + 1
-            await self._store({name: _Batch(number, [tuple(numbers[start : start + RETRIED_MAX])], "", 0)})
+            await self._store({name: _Batch(number, [tuple(numbers[start : start + RETRIED_NUMBERS_MAX])], "", 0)})
 
     async def _prepare(self) -> None:
         """Raise if the key may not be written. Nothing may be awaited between this and :meth:`_store`."""
@@ -222,7 +231,7 @@ class OutputLog:
         if (refusal := self._state.refusal) is not None:
             raise type(refusal)(*refusal.args)
 
-    def _number(self, items: Sequence[Emitted], step: str, position: int) -> dict[str, _Batch]:
+    def _assign_numbers(self, items: Sequence[Emitted], step: str, position: int) -> dict[str, _Batch]:
         ends, batches = self._summary.ends, dict[str, _Batch]()
         for name, data in items:
             number = ends[name] = ends.get(name, 0) + 1
@@ -254,7 +263,7 @@ class OutputLog:
         for reader in self._readers:
             _release(reader)
 
-    def start_of(self, name: str, after: int | None) -> int:
+    def start_number(self, name: str, after: int | None) -> int:
         """Return the number behind which a reader goes on. Raises InvalidArgument beyond the end."""
         if after is None:
             return self._summary.dropped.get(name, 0)
@@ -280,10 +289,10 @@ class OutputLog:
 
     async def read(self, name: str, after: int, started: float, has_ended: bool) -> OutputPage:
         """Return the next durable items behind a number."""
-        page = OutputPage(started, after, list(_items_behind(after, self._recent.get(name, ()))))
+        page = OutputPage(started, after, list(_items_after(after, self._recent.get(name, ()))))
         if not page.items and self._summary.dropped.get(name, 0) <= after < self._durable.get(name, 0):
             rows = self._rows.items(f"{name}/", after=_row_name(name, after), limit=PAGE_BATCHES)
-            page.items = list(_items_behind(after, [batch async for _, batch in rows]))
+            page.items = list(_items_after(after, [batch async for _, batch in rows]))
         if not page.items:
             page.after = max(after, self._summary.dropped.get(name, 0))
         page.is_last = has_ended and page.after + len(page.items) == self._summary.ends.get(name, 0)
@@ -306,7 +315,7 @@ def _row_name(output: str, number: int) -> str:
     return f"{output}/{number:012}"
 
 
-def _items_behind(after: int, batches: Iterable[_Batch]) -> Iterator[Item]:
+def _items_after(after: int, batches: Iterable[_Batch]) -> Iterator[Item]:
     """Yield the items that follow a number without a gap, up to the size of a page."""
     size = 0
     for batch in batches:

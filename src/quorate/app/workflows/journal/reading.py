@@ -56,7 +56,7 @@ class JournalReader:
         self._record = record
         self._prefix = b"%b/%d/" % (JOURNAL.encode(), head.generation(JOURNAL))
         self._budget = budget
-        self._kept = 0
+        self._bytes_held = 0
 
     def in_head(self) -> dict[str, JournalEntry]:
         """Return the entries that have no rows."""
@@ -84,10 +84,10 @@ class JournalReader:
         async for page in self.pages():
             entries.update(page)
             if self._budget is not None:
-                self._keep_within(self._budget, page)
+                self._apply_budget(self._budget, page)
         return entries
 
-    def _keep_within(self, budget: ReadingBudget, page: dict[str, JournalEntry]) -> None:
+    def _apply_budget(self, budget: ReadingBudget, page: dict[str, JournalEntry]) -> None:
         for name, entry in page.items():
             if (size := len(entry.value)) <= LARGE_BYTES or entry.kind == "cancel":
                 continue
@@ -97,7 +97,7 @@ class JournalReader:
                 continue
             elif size <= budget.left:
                 budget.left -= size
-                self._kept += size
+                self._bytes_held += size
             else:
                 entry.value = b""
                 self.left_out.add(name)
@@ -111,5 +111,5 @@ class JournalReader:
     def close(self) -> None:
         """Return what this reader has taken from its budget."""
         if self._budget is not None:
-            self._budget.left += self._kept
-            self._kept = 0
+            self._budget.left += self._bytes_held
+            self._bytes_held = 0

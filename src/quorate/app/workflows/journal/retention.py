@@ -33,10 +33,10 @@ from quorate.errors import Moved, QuorateError
 
 __all__ = ["Retention"]
 
-ERASING: Final = QueuePolicy(8, 1)
+ERASURE_POLICY: Final = QueuePolicy(8, 1)
 BATCH_RUNS: Final = 128
-LATE_SHARE: Final = 0.2
-LATE_SECONDS_MAX: Final = 30.0
+ERASURE_DELAY_FRACTION: Final = 0.2
+ERASURE_DELAY_SECONDS_MAX: Final = 30.0
 """A slot's runs are erased together, and so up to this share of their retention late, or this many seconds.
 After a minute, health would call them overdue."""
 BUSY_SECONDS: Final = 5.0
@@ -63,21 +63,21 @@ class Retention(WorkKind):
     def __init__(self, host: Host) -> None:
         self._host = host
         self._clock = host.storage.clock
-        self._answered: dict[str, int] = {}
+        self._answered_below: dict[str, int] = {}
         """For each recent caller, the number below which its calls have been answered or given up."""
 
     def note_caller(self, caller: str, lowest: int) -> None:
         """Note what a call says about the earlier ones; see :class:`CallId`. Their runs need leave no mark."""
         if (
-            lowest > self._answered.get(caller, 0) and "/" not in caller
+            lowest > self._answered_below.get(caller, 0) and "/" not in caller
         ):  # the name of a nested call is rarely used again
-            if len(self._answered) >= CALLERS_MAX:
-                self._answered.clear()
-            self._answered[caller] = lowest
+            if len(self._answered_below) >= CALLERS_MAX:
+                self._answered_below.clear()
+            self._answered_below[caller] = lowest
 
-    def is_late_copy(self, call_id: CallId) -> bool:
+    def is_late_duplicate(self, call_id: CallId) -> bool:
         """Return whether the caller has gone on from a call. Its run may have been erased without a mark."""
-        return call_id.number < self._answered.get(call_id.caller, 0)
+        return call_id.number < self._answered_below.get(call_id.caller, 0)
 
     def label(self, name: bytes, receiver: Hashable) -> str:
         """See :class:`WorkKind`."""
@@ -85,7 +85,7 @@ class Retention(WorkKind):
 
     def choose_queue(self, item: WorkItem, receiver: Address | None, has_failed: bool) -> QueueId:
         """See :class:`WorkKind`."""
-        return ERASING, item.owned.slot_id[0], item.owned.slot_id
+        return ERASURE_POLICY, item.owned.slot_id[0], item.owned.slot_id
 
     async def attempt(self, item: WorkItem) -> Verdict:
         """Erase all runs of a slot that are due. One that fails does not keep the others."""
@@ -102,7 +102,7 @@ class Retention(WorkKind):
                 errors, batch = (errors + await self._erase_all(owned, batch, retention))[:1], []
         if errors := errors + await self._erase_all(owned, batch, retention):
             raise errors[0]
-        pause = 0.0 if self._clock.is_manual else min(retention * LATE_SHARE, LATE_SECONDS_MAX)
+        pause = 0.0 if self._clock.is_manual else min(retention * ERASURE_DELAY_FRACTION, ERASURE_DELAY_SECONDS_MAX)
         return Done(due=None if later == math.inf else max(later, now + pause))
 
     async def _erase_all(self, owned: OwnedSlot, rows: list[Due], retention: float) -> list[QuorateError]:
@@ -190,7 +190,7 @@ class Retention(WorkKind):
         return state.submit(changes)
 
     def _may_be_repeated(self, result: Result, now: float) -> bool:
-        return result.expires > now and result.number >= self._answered.get(result.caller, 0)
+        return result.expires > now and result.number >= self._answered_below.get(result.caller, 0)
 
 
 def _may_have_rows(head: Head) -> bool:

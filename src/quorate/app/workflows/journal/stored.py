@@ -14,7 +14,7 @@ from quorate.app.model.clock import Clock
 from quorate.app.state.store import Entry
 from quorate.app.state.view import StateView
 from quorate.app.workflows.journal import short_journal
-from quorate.app.workflows.journal.commit import PARENTS, SIGNALS, ReadRows, RunCommit, Wanted
+from quorate.app.workflows.journal.commit import PARENTS, SIGNALS, ReadRows, RunCommit, WantedRows
 from quorate.app.workflows.journal.earlier import find_outcomes
 from quorate.app.workflows.journal.output_log import OutputLog
 from quorate.app.workflows.journal.reading import JournalReader, ReadingBudget, has_rows
@@ -77,7 +77,7 @@ class StoredRun(BaseStoredRun):
         assert outcome is not None, "it is stored together with the end"
         return outcome
 
-    async def read(self, wanted: Wanted) -> ReadRows:
+    async def read(self, wanted: WantedRows) -> ReadRows:
         """Return the rows for a decision. Must run in a turn of the key."""
         signals, unread = {}, self.state.map(SIGNALS, JournalEntry)
         for name in wanted.signals:

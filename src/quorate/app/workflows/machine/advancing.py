@@ -9,7 +9,7 @@ from quorate.app.core.records.runs import JournalEntry
 from quorate.app.workflows.journal.kept import reuse
 from quorate.app.workflows.machine import repairing
 from quorate.app.workflows.machine.commits import is_cancel_due, must_leave_limit, set_position, store_results
-from quorate.app.workflows.machine.decision import Detach, FindAgain, StartAttempt, StoreItems, Warn
+from quorate.app.workflows.machine.decision import DeliverReminder, Detach, StartAttempt, StoreItems, Warn
 from quorate.app.workflows.machine.run import ASK_FOR_TURN, RunState, phase_of
 from quorate.app.workflows.machine.steps import OpenStep, OpenSteps
 from quorate.app.workflows.machine.waits import Waits
@@ -17,7 +17,7 @@ from quorate.app.workflows.replay.replay import Replay, Step
 
 __all__ = ["advance", "is_code_behind", "leave", "waits_of"]
 
-END_ENTRIES: Final = 3
+ENTRIES_TO_END_RUN: Final = 3
 """The entries that a commit must have room for, besides an outcome, to end a run too."""
 
 
@@ -33,7 +33,7 @@ def advance(run: RunState) -> None:
     elif run.phase == "resting":
         _rest(run)
     elif run.phase == "repairing":
-        repairing.go_on(run)
+        repairing.advance_repair(run)
     elif run.phase in ("settling", "reopening"):
         _settle(run)
     elif run.phase == "closing":
@@ -56,7 +56,7 @@ def leave(run: RunState, error: BaseException | None = None, *, is_retried: bool
     is_parked = run.phase == "resting" and run.steps.queued
     is_at_rest = record.is_waiting or record.status != "running" or is_parked
     if (error is not None or not is_at_rest) and not is_retried:
-        run.actions.append(FindAgain(error))
+        run.actions.append(DeliverReminder(error))
     run.phase = "closed" if run.phase == "closing" else phase_of(record)
     run.permits = frozenset(open.key for open in run.steps.in_state("queued")) if is_parked else ()
     run.steps, run.alarm = OpenSteps(), inf
@@ -89,7 +89,7 @@ def _run(run: RunState) -> None:
         _store_items(run, code)
     elif code.fault is not None or code.has_new_patches():
         run.wait_for(ASK_FOR_TURN)
-    elif run.world.replays_always and run.position > run.loaded_at and not (steps.running or steps.finished):
+    elif run.world.replays_always and run.position > run.loaded_position and not (steps.running or steps.finished):
         run.load()
     elif code.ending is not None or is_cancel_due(run, code) or must_leave_limit(run, code):
         run.wait_for(ASK_FOR_TURN)
@@ -154,7 +154,9 @@ def _deliver_early(run: RunState, code: Replay, open: OpenStep) -> None:
     code.held = []
     code.deliver(open.key, entry)
     ending = code.ending
-    has_room = ending is not None and run.entries_max > END_ENTRIES and entry.size + ending.size < run.value_max // 4
+    has_room = (
+        ending is not None and run.entries_max > ENTRIES_TO_END_RUN and entry.size + ending.size < run.value_max // 4
+    )
     if ending is not None and has_room and not ending.is_restart:
         run.wait_for(ASK_FOR_TURN)
     else:

@@ -17,7 +17,7 @@ from quorate.app.core._core import Ending
 from quorate.app.core.records.runs import END, INPUT, Error, JournalEntry
 from quorate.app.limits.records import PREFIX, name_run
 from quorate.app.workflows.journal.commit import DEADLINE, PARENTS, SIGNALS, START, Message, ReadRows, RunCommit
-from quorate.app.workflows.journal.earlier import add_earlier
+from quorate.app.workflows.journal.earlier import keep_earlier_outcomes
 from quorate.app.workflows.journal.records import STEPS_MAX, Parent, identity_of
 from quorate.app.workflows.machine.decision import CountEnd, DropAttempts, ForgetAttempt, LogStuck, Warn
 from quorate.app.workflows.machine.events import Turn
@@ -27,18 +27,32 @@ from quorate.app.workflows.machine.waits import entry_of
 from quorate.app.workflows.replay.replay import Fault, Replay
 
 __all__ = [
-    "become_stuck", "commit_turn", "drop_steps", "end", "enqueue", "erasure_time", "is_cancel_due", "leave_limit",
-    "must_leave_limit", "must_queue", "pending_cancel", "send_outcome", "set_position", "store_cancel", "store_results",
-    "tell_limit", "tell_parents",
+    "become_stuck",
+    "commit_turn",
+    "drop_steps",
+    "end",
+    "enqueue",
+    "erasure_time",
+    "is_cancel_due",
+    "leave_limit",
+    "must_leave_limit",
+    "must_queue",
+    "notify_parents",
+    "pending_cancel_fields",
+    "send_outcome",
+    "send_to_limit",
+    "set_position",
+    "store_cancel",
+    "store_results",
 ]  # fmt: skip
 
 LINGER_STEPS: Final = 32
 LINGER_SECONDS: Final = 10.0
 """A run with a longer journal stays loaded this long, so that frequent signals do not each cause a replay."""
-CHILD_SECONDS: Final = 1.0
+CHILD_LINGER_SECONDS: Final = 1.0
 """How long any other run stays loaded if it waits for a child. Many children are that quick."""
 WAITS_SHOWN: Final = 5
-_NO_NOTE: Final = Fault("", "")
+_NO_WARNING: Final = Fault("", "")
 _IGNORED_CANCEL: Final = Fault("the run was canceled, but has caught q.Canceled and restarted", "")
 _LONG_JOURNAL: Final = (
     f"the run has used half of its {STEPS_MAX:,} steps, and replays them whenever it wakes: call self.restart()"
@@ -112,11 +126,11 @@ def store_results(run: RunState, is_code_behind: bool = False) -> None:
             _add_outcome(run, open.key, entry, step is not None and step.scalars is not None and open.runner is None)
 
 
-def pending_cancel(run: RunState) -> dict[str, Any]:
+def pending_cancel_fields(run: RunState) -> dict[str, Any]:
     """Return the fields for a cancel that has not reached the code, unless a new deadline has taken its cause away."""
     record = run.record
-    is_void = record.is_cancel_by_deadline and record.deadline is not None and run.now < record.deadline
-    return {"cancel": "", "is_cancel_by_deadline": False} if is_void else {"cancel": "requested"}
+    is_obsolete = record.is_cancel_by_deadline and record.deadline is not None and run.now < record.deadline
+    return {"cancel": "", "is_cancel_by_deadline": False} if is_obsolete else {"cancel": "requested"}
 
 
 def store_cancel(run: RunState, code: Replay, *, is_code_behind: bool = False) -> None:
@@ -154,17 +168,17 @@ def _remove_signal(run: RunState, name: str) -> None:
 # Going on, and waiting
 
 
-def _note_of(run: RunState, code: Replay) -> Fault:
+def _warning_of(run: RunState, code: Replay) -> Fault:
     """Return what the status of an open run says about a mistake that does no harm."""
     if code.warning is not None or run.record.has_ignored_cancel:
         return code.warning or _IGNORED_CANCEL
     is_long = code.ending is None and run.position >= STEPS_MAX // 2
-    return Fault(_LONG_JOURNAL, run.program.first_line) if is_long else _NO_NOTE
+    return Fault(_LONG_JOURNAL, run.program.first_line) if is_long else _NO_WARNING
 
 
 def _store_progress(run: RunState, code: Replay, queued: Sequence[JournalEntry]) -> None:
     """Record whether the run has work to do or waits. Only a run that waits stores the time of its next event."""
-    steps, note = run.steps, _note_of(run, code)
+    steps, note = run.steps, _warning_of(run, code)
     if note.reason:
         run.actions.append(Warn(note))
     for open in run.storing:
@@ -194,7 +208,7 @@ def _seconds_to_linger(run: RunState) -> float:
         return -math.inf
     if run.position >= LINGER_STEPS:
         return LINGER_SECONDS
-    return CHILD_SECONDS if any(wait.kind == "child" for wait in run.record.waits) else -math.inf
+    return CHILD_LINGER_SECONDS if any(wait.kind == "child" for wait in run.record.waits) else -math.inf
 
 
 def _describe_waits(run: RunState, code: Replay, queued: Sequence[JournalEntry]) -> dict[str, Any]:
@@ -238,8 +252,8 @@ def _restart(run: RunState, input: bytes, rows: ReadRows) -> None:
     record, entry = run.record, JournalEntry("input", INPUT, run.now, value=input)
     commit = run.change(
         incarnation=run.world.new_id(8) + identity_of(record.incarnation),
-        earlier=add_earlier(run.write(), record.earlier, rows.children), status="running", is_waiting=False, steps=0,
-        passed=-1, patches=(),
+        earlier=keep_earlier_outcomes(run.write(), record.earlier, rows.children), status="running",
+        is_waiting=False, steps=0, passed=-1, patches=(),
         known_patches=run.program.patches, cancel="requested" if record.cancel == "requested" else "", timer=None,
         waits=(), reason="", line="", patch_marks={}, generation=0, repairs=(), left_limit_at=None,
         has_ignored_cancel=record.has_ignored_cancel or record.cancel == "raised",
@@ -250,7 +264,7 @@ def _restart(run: RunState, input: bytes, rows: ReadRows) -> None:
     if run.record.has_ignored_cancel:
         run.actions.append(Warn(_IGNORED_CANCEL))
     run.unload()
-    run.is_late = False  # a run that has caught its cancel and restarted gets no second one
+    run.is_past_deadline = False  # a run that has caught its cancel and restarted gets no second one
     if (record.admitted or record.left_limit_at is not None) and run.world.has_newest_forms and must_queue(run):
         enqueue(run, run.now)
     else:
@@ -261,8 +275,8 @@ def _end_by_code(run: RunState, code: Replay, ending: Ending, rows: ReadRows) ->
     if run.steps.finished:  # the code has got this outcome early
         store_results(run)
     error, record = ending.error, run.record
-    has_gone_on = error is None and (record.cancel == "raised" or record.has_ignored_cancel)
-    note = _note_of(run, code) if has_gone_on else None
+    has_survived_cancel = error is None and (record.cancel == "raised" or record.has_ignored_cancel)
+    note = _warning_of(run, code) if has_survived_cancel else None
     end(run, ending.value, error, rows.parents or run.first_parent, note)
     has_failed = error is not None and error.kind != "declared" and run.phase == "failed"
     run.actions.append(CountEnd(error.message if error is not None and has_failed else ""))
@@ -287,9 +301,9 @@ def end(
         commit.reminders += ((DEADLINE, None),) * (record.deadline is not None)
     waiting, run.first_parent = record.parents, ()
     if parents and outcome.size < run.value_max // 2:
-        waiting -= tell_parents(run, parents, outcome)
+        waiting -= notify_parents(run, parents, outcome)
     status = "completed" if error is None else "canceled" if error.kind == "Canceled" and record.cancel else "failed"
-    reason, line, _ = note or _NO_NOTE
+    reason, line, _ = note or _NO_WARNING
     run.change(
         status=status, ended=now, reason=reason if error is None else error.message[:500], line=line, waits=(),
         is_waiting=False, parents=waiting, steps=run.position if run.code is not None else record.steps,
@@ -322,13 +336,13 @@ def erasure_time(run: RunState) -> float | None:
 # Messages
 
 
-def tell_parents(run: RunState, parents: Sequence[tuple[str, Parent]], outcome: JournalEntry) -> int:
+def notify_parents(run: RunState, parents: Sequence[tuple[str, Parent]], outcome: JournalEntry) -> int:
     """Send the outcome to as many of these waiting parents as fit into the commit, and return their number."""
-    told = parents[: max(min(run.value_max // 2 // outcome.size, run.entries_max // 2), 1)]
-    for name, parent in told:
+    notified = parents[: max(min(run.value_max // 2 // outcome.size, run.entries_max // 2), 1)]
+    for name, parent in notified:
         send_outcome(run, parent, outcome)
         run.write().rows += ((PARENTS, name, None),)
-    return len(told)
+    return len(notified)
 
 
 def send_outcome(run: RunState, parent: Parent, outcome: JournalEntry) -> None:
@@ -340,7 +354,7 @@ def send_outcome(run: RunState, parent: Parent, outcome: JournalEntry) -> None:
     run.write().messages += (Message(parent.workflow, parent.key, "child_ended", arguments, headers),)
 
 
-def tell_limit(run: RunState, method: str, *arguments: object) -> None:
+def send_to_limit(run: RunState, method: str, *arguments: object) -> None:
     """Send a message about this run to the server of its limit."""
     name = name_run(run.program.name, run.record.token, run.id)
     run.write().messages += (Message(PREFIX + run.record.limit, b"", method, (name, *arguments)),)
@@ -359,7 +373,7 @@ def enqueue(run: RunState, since: float) -> None:
     run.change(
         is_queued=True, is_waiting=True, limit=run.program.limit.name, token=run.world.new_id(4), queued_at=since
     )
-    tell_limit(run, "enqueue", run.record.group, run.record.priority, since)
+    send_to_limit(run, "enqueue", run.record.group, run.record.priority, since)
 
 
 def must_leave_limit(run: RunState, code: Replay) -> bool:
@@ -370,5 +384,5 @@ def must_leave_limit(run: RunState, code: Replay) -> bool:
 def leave_limit(run: RunState) -> None:
     """Return the permit of the run's limit, or leave its queue."""
     if run.record.limit:
-        tell_limit(run, "leave")
+        send_to_limit(run, "leave")
     run.change(is_queued=False, limit="", token="", queued_at=0.0)

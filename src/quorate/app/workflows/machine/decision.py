@@ -14,9 +14,30 @@ from quorate.app.workflows.journal.output_log import RunItem
 from quorate.app.workflows.replay.replay import Fault, Replay, Step
 
 __all__ = [
-    "AbandonAttempt", "Action", "AskForTurn", "CollectAttempt", "CountDropped", "CountEnd", "Decision", "Detach",
-    "DropAttempts", "FindAgain", "ForgetAttempt", "Holdings", "LoadCode", "LogStuck", "LookAgain", "ReadJournal",
-    "ReleaseLogs", "RemoveMark", "RetractItems", "StartAttempt", "StopAttempt", "StoreItems", "Unload", "Warn",
+    "AbandonAttempt",
+    "Action",
+    "AskForTurn",
+    "CollectAttempt",
+    "CountDropped",
+    "CountEnd",
+    "Decision",
+    "DeliverReminder",
+    "Detach",
+    "DropAttempts",
+    "ForgetAttempt",
+    "Holdings",
+    "LoadCode",
+    "LogStuck",
+    "ReadJournal",
+    "ReleaseLogs",
+    "RemoveMark",
+    "RetractItems",
+    "ScheduleTick",
+    "StartAttempt",
+    "StopAttempt",
+    "StoreItems",
+    "Unload",
+    "Warn",
 ]  # fmt: skip
 
 
@@ -62,7 +83,7 @@ class Decision:
 # Actions that are answered by an event
 
 
-class LookAgain(Action):
+class ScheduleTick(Action):
     """Send a ``Tick`` soon, from outside of any task."""
 
 
@@ -165,7 +186,7 @@ class ReleaseLogs(Action):
     lines: list[Callable[[], object]]
 
 
-class FindAgain(Action):
+class DeliverReminder(Action):
     """Have the run's reminder delivered, because work is left. After an ``error``, pause first."""
 
     error: BaseException | None

@@ -10,7 +10,7 @@ from typing import Final
 from quorate.app.core.records.runs import JournalEntry
 from quorate.app.stats.problems import FailingStep
 from quorate.app.workflows.journal.kept import find_kept
-from quorate.app.workflows.journal.output_log import TOO_MANY
+from quorate.app.workflows.journal.output_log import TOO_MANY_ITEMS
 from quorate.app.workflows.journal.records import CHILD
 from quorate.app.workflows.machine import repairing
 from quorate.app.workflows.machine.advancing import advance, is_code_behind, leave, waits_of
@@ -35,9 +35,9 @@ from quorate.app.workflows.machine.run import (
     ACTIVE,
     ASK_FOR_TURN,
     LOADED,
-    LOOK_AGAIN,
-    OVER,
     QUEUED,
+    SCHEDULE_TICK,
+    TERMINAL,
     Phase,
     RunState,
     ignore,
@@ -48,11 +48,11 @@ from quorate.app.workflows.replay.replay import Replay
 
 __all__: list[str] = []
 
-_IDLE: Final[tuple[Phase, ...]] = ("absent", *QUEUED, "asleep", "stuck", *OVER, "closed")
+_IDLE: Final[tuple[Phase, ...]] = ("absent", *QUEUED, "asleep", "stuck", *TERMINAL, "closed")
 """The phases that are not ``ACTIVE``."""
 
 
-def _active_but(*phases: Phase) -> tuple[Phase, ...]:
+def _active_except(*phases: Phase) -> tuple[Phase, ...]:
     return tuple(phase for phase in ACTIVE if phase not in phases)
 
 
@@ -62,7 +62,7 @@ ignore(Tick, *_IDLE)
 
 
 @on(Tick, *ACTIVE)
-def _look_again(run: RunState, event: Tick) -> None:
+def _advance_on_tick(run: RunState, event: Tick) -> None:
     advance(run)
 
 
@@ -92,7 +92,7 @@ def _use_turn_for_cancel(run: RunState, event: Turn) -> None:
 
 
 @on(Turn, *_IDLE, "starting", "loading", "settling", "reopening")
-def _waive_turn(run: RunState, event: Turn) -> None:
+def _skip_turn(run: RunState, event: Turn) -> None:
     """A request that came first has made it useless."""
     if run.awaits is ASK_FOR_TURN:
         _end_turn(run)
@@ -101,14 +101,14 @@ def _waive_turn(run: RunState, event: Turn) -> None:
 def _end_turn(run: RunState) -> None:
     run.awaits = run.commit
     if run.commit is None:
-        run.actions.append(LOOK_AGAIN)
+        run.actions.append(SCHEDULE_TICK)
 
 
 # Commits
 
 
 @on(Committed, *ACTIVE, *_IDLE)
-def _follow_commit(run: RunState, event: Committed) -> None:
+def _act_on_commit(run: RunState, event: Committed) -> None:
     """Everything that follows from an outcome begins here."""
     if run.awaits is not event.commit:
         return
@@ -129,7 +129,7 @@ def _follow_commit(run: RunState, event: Committed) -> None:
         if code.held:
             run.actions.append(ReleaseLogs(code.held))
         code.held = None
-        if run.phase in OVER:
+        if run.phase in TERMINAL:
             run.unload()
     elif code is not None and run.phase == "running":
         for key, entry in outcomes:
@@ -139,7 +139,7 @@ def _follow_commit(run: RunState, event: Committed) -> None:
 
 
 def _begin_code(run: RunState, input: JournalEntry) -> None:
-    run.phase, run.position, run.loaded_at = "running", 0, 0
+    run.phase, run.position, run.loaded_position = "running", 0, 0
     if run.steps.by_key or run.steps.kept:
         run.steps = OpenSteps()
     code = run.code = run.new_code()
@@ -148,11 +148,11 @@ def _begin_code(run: RunState, input: JournalEntry) -> None:
 
 
 @on(ItemsStored, *ACTIVE, *_IDLE)
-def _go_on_after_items(run: RunState, event: ItemsStored) -> None:
+def _advance_after_items(run: RunState, event: ItemsStored) -> None:
     if run.awaits is event.action:
         run.awaits = None
         if event.excess and run.code is not None:
-            run.code.refuse(TOO_MANY, event.excess)
+            run.code.refuse(TOO_MANY_ITEMS, event.excess)
         advance(run)
 
 
@@ -172,20 +172,20 @@ def _abort(run: RunState, event: Abort) -> None:
 # Loading
 
 
-@on(Loaded, *_IDLE, *_active_but("loading"))
+@on(Loaded, *_IDLE, *_active_except("loading"))
 def _discard_code(run: RunState, event: Loaded) -> None:
     run.actions.append(Unload(event.code))
 
 
 @on(Loaded, "loading")
-def _take_code(run: RunState, event: Loaded) -> None:
+def _adopt_code(run: RunState, event: Loaded) -> None:
     if run.awaits is not event.action:
         _discard_code(run, event)
         return
     code, entries = event.code, event.entries
     run.awaits, run.code = None, code
     run.phase = "retrying" if run.record.status == "stuck" else "resuming"
-    run.position = run.loaded_at = max(entry.position for entry in entries.values())
+    run.position = run.loaded_position = max(entry.position for entry in entries.values())
     _restore_steps(run, code, entries)
     for name, entry in entries.items():
         if name.startswith(CHILD):
@@ -193,7 +193,7 @@ def _take_code(run: RunState, event: Loaded) -> None:
     run.permits = code.steps
     # A failure whose commit was lost is not in the step's entry, and is not listed any more.
     run.problems = {entry.name: _problem_of(entry) for entry in run.steps.paused.values() if entry.failures}
-    run.actions.append(LOOK_AGAIN)
+    run.actions.append(SCHEDULE_TICK)
 
 
 def _restore_steps(run: RunState, code: Replay, entries: dict[str, JournalEntry]) -> None:
@@ -214,7 +214,7 @@ def _restore_steps(run: RunState, code: Replay, entries: dict[str, JournalEntry]
                 steps.due.append(open)
 
 
-ignore(JournalRead, *_IDLE, *_active_but("repairing"))
+ignore(JournalRead, *_IDLE, *_active_except("repairing"))
 
 
 @on(JournalRead, "repairing")
@@ -231,7 +231,7 @@ ignore(AttemptsEnded, *_IDLE, "starting", "loading")  # the run has dropped them
 ignore(PermitsChanged, *_IDLE, "starting", "loading")
 
 
-@on(AttemptsEnded, *_active_but("starting", "loading"))
+@on(AttemptsEnded, *_active_except("starting", "loading"))
 def _note_results(run: RunState, event: AttemptsEnded) -> None:
     result: AttemptResult
     for result in event.results:
@@ -266,7 +266,7 @@ def _problem_of(entry: JournalEntry) -> FailingStep:
     return FailingStep(entry.failures[-1].text, entry.attempts + entry.prevented, entry.until)
 
 
-@on(PermitsChanged, *_active_but("starting", "loading"))
+@on(PermitsChanged, *_active_except("starting", "loading"))
 def _note_permits(run: RunState, event: PermitsChanged) -> None:
     steps = run.steps
     steps.expects_grant = event.expects_grant
@@ -281,11 +281,11 @@ def _note_permits(run: RunState, event: PermitsChanged) -> None:
 # Deactivation, as when the slot moves
 
 ignore(Close, *_IDLE, "closing")
-ignore(Detached, *_IDLE, *_active_but("closing"))
-ignore(CloseOverdue, *_IDLE, *_active_but("closing"))
+ignore(Detached, *_IDLE, *_active_except("closing"))
+ignore(CloseOverdue, *_IDLE, *_active_except("closing"))
 
 
-@on(Close, *_active_but("closing"))
+@on(Close, *_active_except("closing"))
 def _begin_to_close(run: RunState, event: Close) -> None:
     """Steps that are executing go on. Calls do too, unless the next owner takes over at once and sends them again."""
     run.phase, run.permits = "closing", ()

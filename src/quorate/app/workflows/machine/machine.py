@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from quorate.app.workflows.journal.commit import Wanted
+from quorate.app.workflows.journal.commit import WantedRows
 from quorate.app.workflows.machine import happenings, requests  # noqa: F401  # they fill DECISIONS
 from quorate.app.workflows.machine.advancing import waits_of
 from quorate.app.workflows.machine.decision import Decision, Holdings
@@ -13,7 +13,7 @@ from quorate.app.workflows.machine.run import ACTIVE, DECISIONS, RunState
 
 __all__ = ["holdings_of", "step", "wanted_rows"]
 
-PARENTS_AT_ONCE: Final = 100
+PARENTS_PER_READ: Final = 100
 _ACTIVE: Final = frozenset(ACTIVE)
 
 
@@ -38,15 +38,17 @@ def holdings_of(run: RunState) -> Holdings:
     return held
 
 
-def wanted_rows(run: RunState) -> Wanted | None:
+def wanted_rows(run: RunState) -> WantedRows | None:
     """Return the rows that the next ``Turn`` or ``Remind`` has to bring, if any."""
     record, code = run.record, run.code
     if record.ended is not None:
-        return Wanted(parents=PARENTS_AT_ONCE, outcome=True) if record.parents else None
+        return WantedRows(parents=PARENTS_PER_READ, outcome=True) if record.parents else None
     if code is None or run.phase == "closing":
         return None
     if code.ending is not None and code.ending.is_restart:
-        return Wanted(children_bytes=max(run.value_max - code.ending.size, 0)) if run.world.has_newest_forms else None
+        return (
+            WantedRows(children_bytes=max(run.value_max - code.ending.size, 0)) if run.world.has_newest_forms else None
+        )
     if code.ending is not None:
-        return Wanted(parents=1) if record.parents and not run.first_parent else None
+        return WantedRows(parents=1) if record.parents and not run.first_parent else None
     return waits_of(run).wanted_rows(record) if code.waits else None

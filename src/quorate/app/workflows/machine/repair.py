@@ -15,7 +15,7 @@ import msgspec
 
 from quorate.app.core.records.runs import END, INPUT, JournalEntry, RunRecord
 from quorate.app.values.shapes import has_varying
-from quorate.app.workflows.journal.kept import KEPT, SAVED, find_unused, save_outcome
+from quorate.app.workflows.journal.kept import KEPT, SAVED, find_unused_outcomes, save_outcome
 from quorate.app.workflows.journal.records import (
     ATTEMPTED,
     CHILD,
@@ -30,12 +30,13 @@ from quorate.app.workflows.replay.trial import Retries, TrialReplay, find_retrie
 from quorate.errors import InvalidArgument
 
 __all__ = [
-    "RepairBatch", "RepairPlan", "check_deadline", "find_forgotten", "find_position", "find_starts", "plan_repair",
+    "RepairBatch", "RepairPlan", "check_deadline", "find_forgotten", "find_repair_position", "find_repeated_starts",
+    "plan_repair",
 ]  # fmt: skip
 
 Entries: TypeAlias = Mapping[str, JournalEntry]
 
-DISPLACED_MAX: Final = 20
+DISPLACED_STEPS_MAX: Final = 20
 """How many displaced steps a plain ``resume()`` repeats in an app that cannot save their outcomes yet."""
 
 
@@ -73,7 +74,7 @@ def check_deadline(shown: str, record: RunRecord, now: float) -> None:
         )
 
 
-def find_position(shown: str, entries: Entries, from_step: int | None, *, has_newest_forms: bool) -> int:
+def find_repair_position(shown: str, entries: Entries, from_step: int | None, *, has_newest_forms: bool) -> int:
     """Return the position from which a repair forgets outcomes. Raises InvalidArgument if it is not possible.
 
     Without ``from_step``, that is the failure that has ended the run. The plan may find earlier ones.
@@ -125,11 +126,11 @@ def find_forgotten(
             for key, entry in entries.items()
             if entry.position >= position or (entry.kind in ATTEMPTED and not entry.position)
         }
-        return Retries(set(), forgotten | set(find_unused(entries)), {}, set())
+        return Retries(set(), forgotten | set(find_unused_outcomes(entries)), {}, set())
     retries = find_retries(entries, position, create_trial, has_children=has_newest_forms)
     if retries is not None and has_newest_forms:
         return retries
-    if retries is not None and len(retries.displaced) <= DISPLACED_MAX:
+    if retries is not None and len(retries.displaced) <= DISPLACED_STEPS_MAX:
         return retries._replace(forgotten=retries.forgotten | retries.displaced.keys(), displaced={})
     # The run is left to become stuck, because it cannot be told which steps may be repeated.
     reopened = {
@@ -141,7 +142,7 @@ def find_forgotten(
     return Retries(reopened, set(), {}, set())
 
 
-def find_starts(entries: Entries, forgotten: set[str], from_step: int | None) -> list[str]:
+def find_repeated_starts(entries: Entries, forgotten: set[str], from_step: int | None) -> list[str]:
     """Return the keys of the starts of children that a repair makes again, if the app has the newest forms."""
     starts = [key for key in sorted(forgotten) if is_subscription(entries[key]) and ".start@" in key]
     if from_step is not None:  # an earlier repair has kept these, and the code has not reached them since
@@ -160,7 +161,7 @@ def plan_repair(
         entries, repair.from_step, repair.position, create_trial, has_newest_forms=has_newest_forms
     )
     changed = retries.reopened | retries.forgotten | retries.displaced.keys()
-    starts = find_starts(entries, retries.forgotten, repair.from_step) if has_newest_forms else []
+    starts = find_repeated_starts(entries, retries.forgotten, repair.from_step) if has_newest_forms else []
     first = RepairBatch(fields={"renewals": record.renewals + 1} if starts else {})
     position = min([repair.position, *(entries[key].position for key in changed if entries[key].position)])
     if position < repair.position:
@@ -176,29 +177,33 @@ def plan_repair(
     parts = [
         first,
         # Before the outcomes that say so, or the next replay would use these again.
-        *(RepairBatch({name: None}) for name in sorted(_find_used(entries))),
-        *_rejoin(entries, children, resumes=repair.from_step is None),
+        *(RepairBatch({name: None}) for name in sorted(_find_used_saved_outcomes(entries))),
+        *_plan_rejoins(entries, children, resumes=repair.from_step is None),
         *(_forget_start(key, entries, renewals) for key in starts if key not in entries),
         *(
-            _forget_start(key, entries, renewals) if key in starts else _change(key, entries[key], retries, record)
+            _forget_start(key, entries, renewals)
+            if key in starts
+            else _plan_entry_change(key, entries[key], retries, record)
             for key in sorted(changed, key=lambda key: (-(entries[key].position or len(entries) << 20), key))
         ),
     ]
     staying = [key for key, _ in _outcomes(entries) if key not in changed]
     last = staying[-1] if staying else INPUT
     items_from = min(position, entries[last].position + 1)  # an earlier repair may have left a gap
-    return RepairPlan(_join(parts, entries_max, value_max), items_from, frozenset((*staying, *retries.displaced)), last)
+    return RepairPlan(
+        _merge_batches(parts, entries_max, value_max), items_from, frozenset((*staying, *retries.displaced)), last
+    )
 
 
 def _outcomes(entries: Entries) -> list[tuple[str, JournalEntry]]:
     return sorted((item for item in entries.items() if item[1].position), key=lambda item: item[1].position)
 
 
-def _find_used(entries: Entries) -> set[str]:
-    return {name for name in entries if name.startswith(SAVED)} - set(find_unused(entries))
+def _find_used_saved_outcomes(entries: Entries) -> set[str]:
+    return {name for name in entries if name.startswith(SAVED)} - set(find_unused_outcomes(entries))
 
 
-def _rejoin(entries: Entries, children: set[str], *, resumes: bool) -> Iterator[RepairBatch]:
+def _plan_rejoins(entries: Entries, children: set[str], *, resumes: bool) -> Iterator[RepairBatch]:
     """Replace the stored failure of each child with a request for its present outcome."""
     for source in sorted(children):
         outcome, call = entries.get(CHILD + source), entries.get(source) or entries.get(KEPT + source)
@@ -213,7 +218,7 @@ def _forget_start(key: str, entries: Entries, renewals: int) -> RepairBatch:
     return RepairBatch({key: None, CHILD + key: None, KEPT + key: mark})
 
 
-def _change(key: str, entry: JournalEntry, retries: Retries, record: RunRecord) -> RepairBatch:
+def _plan_entry_change(key: str, entry: JournalEntry, retries: Retries, record: RunRecord) -> RepairBatch:
     batch, step = RepairBatch({key: None}), retries.displaced.get(key)
     if key in retries.reopened:
         # A step keeps its id. A call gets a new one, because its receiver has recorded that the old one is skipped.
@@ -236,7 +241,7 @@ def _change(key: str, entry: JournalEntry, retries: Retries, record: RunRecord) 
     return batch
 
 
-def _join(parts: list[RepairBatch], entries_max: int, value_max: int) -> list[RepairBatch]:
+def _merge_batches(parts: list[RepairBatch], entries_max: int, value_max: int) -> list[RepairBatch]:
     """Return as few commits as hold these changes, in their order."""
     batches, rows, size = [RepairBatch()], 0, 0
     for part in parts:

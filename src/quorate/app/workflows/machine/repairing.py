@@ -15,15 +15,15 @@ import msgspec
 from quorate.app.core.records.runs import JournalEntry
 from quorate.app.workflows.journal.commit import SIGNALS, Message
 from quorate.app.workflows.journal.records import Parent
-from quorate.app.workflows.machine.commits import enqueue, must_queue, pending_cancel, store_results
+from quorate.app.workflows.machine.commits import enqueue, must_queue, pending_cancel_fields, store_results
 from quorate.app.workflows.machine.decision import Action, ReadJournal, RetractItems
 from quorate.app.workflows.machine.repair import RepairBatch, plan_repair
 from quorate.app.workflows.machine.run import ASK_FOR_TURN, NO_PROBLEMS, RunState
 
-__all__ = ["commit_next", "go_on", "plan"]
+__all__ = ["advance_repair", "commit_next", "plan"]
 
 
-def go_on(run: RunState) -> None:
+def advance_repair(run: RunState) -> None:
     """Take the next step of the repair."""
     if run.steps.finished:
         store_results(run)
@@ -59,19 +59,19 @@ def plan(run: RunState, entries: Mapping[str, JournalEntry]) -> None:
         return
     left_at = run.record.left_limit_at
     if left_at is not None and left_at >= repair.position - (repair.from_step is not None):
-        run.repair = deque([_queue_again])
+        run.repair = deque([_requeue_for_limit])
         return
     batches, items_from, kept, last = plan_repair(
         run.record, entries, lambda: run.world.new_trial(run.program, run.id, run.record),
         has_newest_forms=run.world.has_newest_forms, entries_max=run.entries_max, value_max=run.value_max,
     )  # fmt: skip
-    run.repair = deque(functools.partial(_rewrite, batch) for batch in batches)
+    run.repair = deque(functools.partial(_apply_batch, batch) for batch in batches)
     if run.program.outputs:
         run.repair.append(RetractItems(items_from, kept))
     run.repair.append(functools.partial(_finish, last, entries[last]))
 
 
-def _queue_again(run: RunState) -> None:
+def _requeue_for_limit(run: RunState) -> None:
     """The repair forgets ``leave_limit()``. It is planned again when the run has been admitted."""
     run.change(left_limit_at=None)
     run.repair = None
@@ -79,9 +79,9 @@ def _queue_again(run: RunState) -> None:
         enqueue(run, run.now)
 
 
-def _rewrite(batch: RepairBatch, run: RunState) -> None:
+def _apply_batch(batch: RepairBatch, run: RunState) -> None:
     if batch.fields:
-        run.change(**batch.fields | (pending_cancel(run) if "cancel" in batch.fields else {}))
+        run.change(**batch.fields | (pending_cancel_fields(run) if "cancel" in batch.fields else {}))
     if batch.entries:
         run.write().replaced += tuple(batch.entries.items())
     for outcome in batch.unread:

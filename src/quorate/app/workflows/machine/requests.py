@@ -12,7 +12,7 @@ from quorate.app.core._core import TooLarge
 from quorate.app.core.records.runs import END, INPUT, VERSION, Error, JournalEntry, Repair, RunRecord
 from quorate.app.limits.records import PREFIX, name_run
 from quorate.app.workflows.journal.commit import DEADLINE, PARENTS, SIGNALS, START, Message, RunCommit
-from quorate.app.workflows.journal.earlier import add_earlier, earlier_maps
+from quorate.app.workflows.journal.earlier import earlier_map_names, keep_earlier_outcomes
 from quorate.app.workflows.journal.records import CHILD, Parent, StartOptions, identity_of, split_subscription
 from quorate.app.workflows.machine.advancing import waits_of
 from quorate.app.workflows.machine.commits import (
@@ -21,10 +21,10 @@ from quorate.app.workflows.machine.commits import (
     erasure_time,
     leave_limit,
     must_queue,
-    pending_cancel,
+    notify_parents,
+    pending_cancel_fields,
     send_outcome,
-    tell_limit,
-    tell_parents,
+    send_to_limit,
 )
 from quorate.app.workflows.machine.decision import CountDropped
 from quorate.app.workflows.machine.events import (
@@ -44,10 +44,10 @@ from quorate.app.workflows.machine.events import (
 )
 from quorate.app.workflows.machine.run import (
     CLOSING,
-    LOOK_AGAIN,
-    OVER,
     QUEUED,
+    SCHEDULE_TICK,
     STUCK,
+    TERMINAL,
     WORKING,
     RunState,
     ignore,
@@ -55,9 +55,9 @@ from quorate.app.workflows.machine.run import (
 )
 from quorate.errors import InvalidArgument, Moved, NoSuchRun, Overloaded, RunEnded
 
-__all__ = ["check_parents", "is_crowded", "refuse_absent", "refuse_ended", "would_begin_again"]
+__all__ = ["check_parents_notified", "has_many_parents", "refuse_absent", "refuse_ended", "would_replace_run"]
 
-UNREAD_MAX: Final = 1000
+UNREAD_SIGNALS_MAX: Final = 1000
 PARENTS_MAX: Final = 10_000
 REPAIRS_KEPT: Final = 20
 
@@ -70,7 +70,7 @@ def _wake(run: RunState) -> None:
         run.phase = "resuming"
     if run.phase not in QUEUED:
         run.change(is_waiting=False)
-        run.actions.append(LOOK_AGAIN)
+        run.actions.append(SCHEDULE_TICK)
 
 
 def _check_size(run: RunState, data: bytes, role: str) -> None:
@@ -95,7 +95,7 @@ def refuse_absent(run: RunState, event: object = None) -> None:
 
 
 @on(Resume, "ended")
-@on(Terminate, *OVER)
+@on(Terminate, *TERMINAL)
 def refuse_ended(run: RunState, event: object = None) -> None:
     """Raise RunEnded."""
     raise RunEnded(f"{run.shown} has ended as {run.record.status}, so nothing was changed")
@@ -123,7 +123,7 @@ def _refuse_while_moving(run: RunState, event: Request) -> None:
 ignore(Start, *QUEUED, "asleep", *WORKING, *STUCK)  # it keeps its first input and options
 
 
-def would_begin_again(record: RunRecord, parent: Parent | None) -> bool:
+def would_replace_run(record: RunRecord, parent: Parent | None) -> bool:
     """Return whether a start replaces a run. It does if a repair has forgotten the start that has created the run."""
     if parent is None or record.creator is None or record.status not in ("failed", "canceled"):
         return False
@@ -137,20 +137,20 @@ def _creator_of(parent: Parent) -> tuple[str, int, int]:
     return parent.incarnation, int(key.rpartition("#")[2]), renewals
 
 
-def check_parents(run: RunState) -> None:
+def check_parents_notified(run: RunState) -> None:
     """Raise Overloaded if an ended run may not go on or be replaced yet."""
     if run.record.ended is not None and run.record.parents:
         raise Overloaded(f"{run.shown} is still sending its failure to the runs that wait for it: try again")
 
 
-@on(Start, *OVER)
-def _begin_again(run: RunState, event: Start) -> None:
-    if not would_begin_again(run.record, event.parent):
+@on(Start, *TERMINAL)
+def _replace_ended_run(run: RunState, event: Start) -> None:
+    if not would_replace_run(run.record, event.parent):
         return
-    check_parents(run)
+    check_parents_notified(run)
     if run.awaits is not None:
         raise Overloaded(f"{run.shown} has only just ended: try again")
-    cleared = (SIGNALS, *earlier_maps(run.record.earlier))
+    cleared = (SIGNALS, *earlier_map_names(run.record.earlier))
     _start(run, event)
     commit = run.change(has_replaced=True)
     commit.clears_journal, commit.cleared = True, cleared
@@ -166,7 +166,7 @@ def _start(run: RunState, event: Start) -> None:
         waits_for_clean_up=world.has_newest_forms,
     )  # fmt: skip
     input = JournalEntry("input", INPUT, now, value=event.input)
-    run.phase, run.is_late = "starting", False
+    run.phase, run.is_past_deadline = "starting", False
     run.commit = RunCommit(record=run.record, entries=[(INPUT, input, False)])
     if event.parent is not None and world.has_newest_forms:
         run.change(creator=_creator_of(event.parent))
@@ -207,12 +207,12 @@ def _end_delay(run: RunState, event: DelayEnded) -> None:
         enqueue(run, run.record.begins or run.now)
 
 
-@on(DelayEnded, "absent", "queued", "asleep", *WORKING, *STUCK, *OVER)
+@on(DelayEnded, "absent", "queued", "asleep", *WORKING, *STUCK, *TERMINAL)
 def _forget_delay(run: RunState, event: DelayEnded) -> None:
     run.write().reminders += ((START, None),)
 
 
-@on(Admit, "absent", "delayed", "asleep", *WORKING, *STUCK, *OVER)
+@on(Admit, "absent", "delayed", "asleep", *WORKING, *STUCK, *TERMINAL)
 def _return_stray_permit(run: RunState, event: Admit) -> None:
     """The run has left that queue, and said so. But a late copy of its request may have queued it again."""
     is_stray = run.phase == "absent" or run.record.token != event.token
@@ -228,11 +228,11 @@ def _admit(run: RunState, event: Admit) -> None:
         _return_stray_permit(run, event)
         return
     if limit is not None and limit.name != record.limit:  # a deployment has given the workflow another limit
-        tell_limit(run, "leave")
+        send_to_limit(run, "leave")
         enqueue(run, record.queued_at)
         return
     if event.must_confirm:
-        tell_limit(run, "confirm")
+        send_to_limit(run, "confirm")
     if event.input is None or run.awaits is not None:
         _begin(run)
         return
@@ -251,7 +251,7 @@ def _begin(run: RunState) -> None:
 
 # Cancel, and the deadline
 
-ignore(CancelRequest, *OVER)
+ignore(CancelRequest, *TERMINAL)
 
 
 @on(CancelRequest, *QUEUED)
@@ -287,7 +287,7 @@ def _request_cancel(run: RunState, event: CancelRequest | DeadlinePassed) -> Non
         run.change(is_cancel_by_deadline=False)  # so that a new deadline does not take it back
 
 
-@on(DeadlinePassed, "absent", *OVER)
+@on(DeadlinePassed, "absent", *TERMINAL)
 def _forget_deadline(run: RunState, event: DeadlinePassed) -> None:
     run.write().reminders += ((DEADLINE, None),)
 
@@ -327,7 +327,9 @@ def _signal_failed_run(run: RunState, event: SignalRequest) -> None:
     try:
         _keep_signal(run, event)
     except Overloaded:
-        run.actions.append(CountDropped(f"its run has failed, and has {UNREAD_MAX:,} unread signals {event.name}"))
+        run.actions.append(
+            CountDropped(f"its run has failed, and has {UNREAD_SIGNALS_MAX:,} unread signals {event.name}")
+        )
 
 
 @on(SignalRequest, "ended")
@@ -344,8 +346,10 @@ def _keep_signal(run: RunState, event: SignalRequest) -> None:
     _check_size(run, event.value, f"the signal {name}")
     program.decode(event.value, program.signals[name], f"the signal {name}")
     first, last = signals.get(name, (0, 0))
-    if last - first >= UNREAD_MAX:  # per name, so that other signals cannot crowd out the awaited one
-        raise Overloaded(f"{run.shown} has {UNREAD_MAX:,} unread signals {name}: try again when it has read some")
+    if last - first >= UNREAD_SIGNALS_MAX:  # per name, so that other signals cannot crowd out the awaited one
+        raise Overloaded(
+            f"{run.shown} has {UNREAD_SIGNALS_MAX:,} unread signals {name}: try again when it has read some"
+        )
     commit = run.change(signals={**signals, name: (first, last + 1)})
     commit.rows += ((SIGNALS, f"{name}/{last}", JournalEntry("signal", name, run.now, value=event.value)),)
 
@@ -353,7 +357,7 @@ def _keep_signal(run: RunState, event: SignalRequest) -> None:
 # Parents and children
 
 
-def is_crowded(record: RunRecord) -> bool:
+def has_many_parents(record: RunRecord) -> bool:
     """Return whether a further start must not subscribe, so as to leave room for the runs that ask for the result."""
     return record.ended is None and record.parents >= PARENTS_MAX // 2
 
@@ -369,13 +373,13 @@ def _add_parent(run: RunState, event: Follow) -> None:
         run.first_parent = ((name, event.parent),)
 
 
-@on(Follow, *OVER)
+@on(Follow, *TERMINAL)
 def _answer_parent(run: RunState, event: Follow) -> None:
     assert event.outcome is not None, "the run has ended"
     send_outcome(run, event.parent, event.outcome)
 
 
-@on(ReturnOutcome, "absent", *QUEUED, "asleep", *WORKING, *STUCK, *OVER)
+@on(ReturnOutcome, "absent", *QUEUED, "asleep", *WORKING, *STUCK, *TERMINAL)
 def _return_outcome(run: RunState, event: ReturnOutcome) -> None:
     send_outcome(run, event.parent, event.outcome)
 
@@ -390,7 +394,7 @@ def _keep_outcome_of_child(run: RunState, event: ChildEnded) -> None:
     if event.incarnation != record.incarnation:
         has_restarted = identity_of(event.incarnation) == identity_of(record.incarnation)
         if has_restarted and run.world.has_newest_forms:
-            run.change(earlier=add_earlier(run.write(), record.earlier, {event.subscription: event.outcome}))
+            run.change(earlier=keep_earlier_outcomes(run.write(), record.earlier, {event.subscription: event.outcome}))
         return
     key, renewals = split_subscription(event.subscription)
     if renewals < event.forgotten_before:
@@ -420,17 +424,17 @@ def _load_for_reminder(run: RunState, event: Remind) -> None:
 def _look_for_due_timers(run: RunState, event: Remind) -> None:
     if run.phase == "resting":
         run.phase = "resuming"
-    run.actions.append(LOOK_AGAIN)
+    run.actions.append(SCHEDULE_TICK)
 
 
-@on(Remind, *OVER)
+@on(Remind, *TERMINAL)
 def _clean_up(run: RunState, event: Remind) -> None:
     """Send the outcome to further parents. The reminder also erases a run whose journal has version 1."""
     erase_at = erasure_time(run)
     if run.record.parents:
         assert event.rows.outcome is not None, "the run has wanted it"
-        has_told = tell_parents(run, event.rows.parents, event.rows.outcome)
-        run.change(**{"timer": run.now} if has_told else {"parents": 0, "timer": erase_at})
+        notified_count = notify_parents(run, event.rows.parents, event.rows.outcome)
+        run.change(**{"timer": run.now} if notified_count else {"parents": 0, "timer": erase_at})
     elif erase_at is not None and run.now < erase_at:  # the retention has been raised
         run.change(timer=erase_at)
     elif erase_at is not None:
@@ -446,7 +450,7 @@ def _refuse_resume(run: RunState, event: Resume) -> None:
 
 
 @on(Resume, "asleep")
-def _repair_waiting(run: RunState, event: Resume) -> None:
+def _repair_waiting_run(run: RunState, event: Resume) -> None:
     """A run that would be stuck when it wakes can be repaired before that."""
     if not event.position:
         _refuse_resume(run, event)
@@ -458,7 +462,7 @@ def _repair_waiting(run: RunState, event: Resume) -> None:
 def _resume_stuck(run: RunState, event: Resume) -> None:
     if event.from_step is None:
         _move_deadline(run, event)
-        run.change(repairs=_with_repair(run, None, run.record.steps + 1), status="running", reason="", line="")
+        run.change(repairs=_append_repair(run, None, run.record.steps + 1), status="running", reason="", line="")
     else:
         _begin_repair(run, event)
     if run.phase == "stuck":
@@ -475,9 +479,9 @@ def _resume_stuck(run: RunState, event: Resume) -> None:
 @on(Resume, "failed")
 def _resume_failed(run: RunState, event: Resume) -> None:
     _begin_repair(run, event)
-    run.is_late = False
+    run.is_past_deadline = False
     if run.record.cancel == "requested":
-        run.change(**pending_cancel(run))
+        run.change(**pending_cancel_fields(run))
     if run.record.deadline is not None:
         run.write().reminders += ((DEADLINE, run.record.deadline),)
     if run.record.left_limit_at is None and must_queue(run):
@@ -498,19 +502,19 @@ def _move_deadline(run: RunState, event: Resume) -> None:
 
 def _begin_repair(run: RunState, event: Resume) -> None:
     """Only note the repair, because a journal may be too long for one commit. The run's retention stops."""
-    check_parents(run)
+    check_parents_notified(run)
     _move_deadline(run, event)
     record, position = run.record, event.position
     marks = record.patch_marks
     if event.from_step is None:  # without the failure, the code does not reach the patches in its handlers
         marks = {name: mark for name, mark in marks.items() if mark.position < position}
     commit = run.change(
-        repairs=_with_repair(run, event.from_step, position), is_repairing=True, generation=record.generation + 1,
+        repairs=_append_repair(run, event.from_step, position), is_repairing=True, generation=record.generation + 1,
         status="running", ended=None, timer=None, reason="", line="", patch_marks=marks,
     )  # fmt: skip
     if record.ended is not None:
         commit.replaced += ((END, None),)
 
 
-def _with_repair(run: RunState, from_step: int | None, position: int) -> tuple[Repair, ...]:
+def _append_repair(run: RunState, from_step: int | None, position: int) -> tuple[Repair, ...]:
     return (*run.record.repairs[1 - REPAIRS_KEPT :], Repair(run.now, run.record.status, from_step, position))

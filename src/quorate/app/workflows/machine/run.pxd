@@ -16,11 +16,11 @@ cdef class RunState:
     cdef public RunCommit commit
     cdef public object awaits, waits, repair, permits, problems
     cdef public OpenSteps steps
-    cdef public Py_ssize_t position, loaded_at
+    cdef public Py_ssize_t position, loaded_position
     cdef public Holdings holdings
     cdef public tuple first_parent
     cdef public list storing, outcomes, actions
-    cdef public bint is_inherited, is_late
+    cdef public bint is_inherited, is_past_deadline
     cdef public double rests_until, alarm, now
 
     cpdef write(self)  # without a type, because Cython makes invalid C of `run.write().rows += ...`

@@ -44,7 +44,7 @@ from quorate.app.core.records.runs import JournalEntry, RunRecord
 from quorate.app.stats.problems import FailingStep
 from quorate.app.workflows.journal.commit import RunCommit
 from quorate.app.workflows.journal.records import Parent
-from quorate.app.workflows.machine.decision import Action, AskForTurn, Holdings, LoadCode, LookAgain, Unload
+from quorate.app.workflows.machine.decision import Action, AskForTurn, Holdings, LoadCode, ScheduleTick, Unload
 from quorate.app.workflows.machine.events import RunEvent
 from quorate.app.workflows.machine.steps import OpenStep, OpenSteps
 from quorate.app.workflows.machine.waits import Waits
@@ -53,8 +53,23 @@ from quorate.app.workflows.replay.replay import Replay
 from quorate.app.workflows.replay.trial import TrialReplay
 
 __all__ = [
-    "ACTIVE", "ASK_FOR_TURN", "CLOSING", "DECISIONS", "LOADED", "LOOK_AGAIN", "NO_PROBLEMS", "OVER", "QUEUED", "STUCK",
-    "WORKING", "Phase", "RunState", "Surroundings", "ignore", "on", "phase_of",
+    "ACTIVE",
+    "ASK_FOR_TURN",
+    "CLOSING",
+    "DECISIONS",
+    "LOADED",
+    "NO_PROBLEMS",
+    "QUEUED",
+    "SCHEDULE_TICK",
+    "STUCK",
+    "TERMINAL",
+    "WORKING",
+    "Phase",
+    "RunState",
+    "Surroundings",
+    "ignore",
+    "on",
+    "phase_of",
 ]  # fmt: skip
 
 Phase: TypeAlias = Literal[
@@ -67,14 +82,14 @@ QUEUED: Final[Phases] = ("delayed", "queued")
 WORKING: Final[Phases] = ("starting", "repairing", "loading", "resuming", "running", "resting", "reopening")
 """The run is in memory, and its status is "running"."""
 STUCK: Final[Phases] = ("stuck", "settling", "retrying")
-OVER: Final[Phases] = ("failed", "ended")
+TERMINAL: Final[Phases] = ("failed", "ended")
 CLOSING: Final[Phases] = ("closing", "closed")
 """With "absent" and "asleep", the five groups above have each phase once."""
 LOADED: Final[Phases] = ("resuming", "retrying", "running", "resting")
 ACTIVE: Final[Phases] = (*WORKING, "settling", "retrying", "closing")
 
 ASK_FOR_TURN: Final = AskForTurn()
-LOOK_AGAIN: Final = LookAgain()
+SCHEDULE_TICK: Final = ScheduleTick()
 NO_PROBLEMS: Final[Mapping[str, FailingStep]] = MappingProxyType({})
 
 _replace: Final = msgspec.structs.replace
@@ -153,8 +168,9 @@ class RunState:
 
     __slots__ = (
         "actions", "alarm", "awaits", "code", "commit", "entries_max", "epoch", "first_parent", "holdings", "id",
-        "is_inherited", "is_late", "loaded_at", "now", "outcomes", "permits", "phase", "position", "problems",
-        "program", "record", "repair", "rests_until", "shown", "steps", "storing", "value_max", "waits", "world",
+        "is_inherited", "is_past_deadline", "loaded_position", "now", "outcomes", "permits", "phase", "position",
+        "problems", "program", "record", "repair", "rests_until", "shown", "steps", "storing", "value_max", "waits",
+        "world",
     )  # fmt: skip
 
     def __init__(
@@ -178,7 +194,7 @@ class RunState:
         self.waits: Waits | None = None
         """Those of ``code``, from the first one on."""
         self.steps = OpenSteps()
-        self.position = self.loaded_at = 0
+        self.position = self.loaded_position = 0
         """The position of the last outcome that was put into a commit, and of the last one that was replayed."""
         self.storing: list[OpenStep] = []
         self.outcomes: list[tuple[str, JournalEntry]] = []
@@ -187,7 +203,7 @@ class RunState:
         """What is left to do of a repair that has been planned."""
         self.is_inherited = False
         """Whether the steps that are being loaded may have been running when a worker died."""
-        self.is_late = False
+        self.is_past_deadline = False
         """Whether its deadline has passed, even if the clock has gone back since."""
         self.rests_until = 0.0
         self.first_parent: tuple[tuple[str, Parent], ...] = ()
@@ -235,9 +251,9 @@ class RunState:
         record = self.record
         if record.cancel:
             return record.cancel == "requested"
-        if record.deadline is not None and not (self.is_late or record.has_ignored_cancel):
-            self.is_late = record.deadline <= now  # its reminder may take a while
-        return self.is_late
+        if record.deadline is not None and not (self.is_past_deadline or record.has_ignored_cancel):
+            self.is_past_deadline = record.deadline <= now  # its reminder may take a while
+        return self.is_past_deadline
 
     def new_code(self) -> Replay:
         """Return an execution of ``run`` that has not begun."""
@@ -261,7 +277,7 @@ class RunState:
         self.unload()
         if record.is_repairing:
             self.phase, self.repair = "repairing", None
-            self.actions.append(LOOK_AGAIN)
+            self.actions.append(SCHEDULE_TICK)
         else:
             self.phase = "loading"
             self.wait_for(LoadCode(seen, is_in_request))

@@ -11,7 +11,7 @@ from typing import Final, TypeAlias, final
 import msgspec
 
 from quorate.app.core.records.runs import Error, JournalEntry, RunRecord
-from quorate.app.workflows.journal.commit import ReadRows, Wanted
+from quorate.app.workflows.journal.commit import ReadRows, WantedRows
 from quorate.app.workflows.journal.reading import LARGE_BYTES
 from quorate.app.workflows.replay.replay import Replay, Step
 
@@ -19,7 +19,7 @@ __all__ = ["Waits", "entry_of"]
 
 Outcomes: TypeAlias = list[tuple[str, JournalEntry]]
 
-_NONE: Final = msgspec.msgpack.encode(None)
+_ENCODED_NONE: Final = msgspec.msgpack.encode(None)
 
 
 def entry_of(step: Step) -> JournalEntry:
@@ -27,7 +27,7 @@ def entry_of(step: Step) -> JournalEntry:
     return JournalEntry(step.kind, step.name, step.since, step.line, until=step.until)
 
 
-def _is_left_out(arrival: JournalEntry | None) -> bool:
+def _is_value_omitted(arrival: JournalEntry | None) -> bool:
     return arrival is not None and not arrival.value and arrival.error is None
 
 
@@ -41,7 +41,7 @@ class Waits:
         self._ends: list[tuple[float, int, Step, JournalEntry | None]] = []
         """A heap of timeouts, and of the outcomes that children have sent."""
         self._order = itertools.count()
-        self._by_source: dict[str, deque[Step]] = {}
+        self._waits_by_source: dict[str, deque[Step]] = {}
         self._children: dict[str, JournalEntry] = {}
 
     def add_child(self, source: str, outcome: JournalEntry) -> None:
@@ -49,7 +49,7 @@ class Waits:
         if len(outcome.value) > LARGE_BYTES:
             outcome = msgspec.structs.replace(outcome, value=b"")
         self._children[source] = outcome
-        for step in self._by_source.pop(source, ()):
+        for step in self._waits_by_source.pop(source, ()):
             self._add_arrival(step, outcome)
 
     def _add_arrival(self, step: Step, outcome: JournalEntry) -> None:
@@ -62,25 +62,25 @@ class Waits:
             if step.kind == "child" and step.source in self._children:
                 self._add_arrival(step, self._children[step.source])
             elif step.source:
-                self._by_source.setdefault(step.source, deque()).append(step)
+                self._waits_by_source.setdefault(step.source, deque()).append(step)
             if step.until is not None:
                 heapq.heappush(self._ends, (step.until, next(self._order), step, None))
 
     def _is_open(self, step: Step) -> bool:
         return self._code.waits.get(step.key) is step
 
-    def _first_end(self) -> tuple[float, int, Step, JournalEntry | None] | None:
+    def _peek_next_end(self) -> tuple[float, int, Step, JournalEntry | None] | None:
         if self._code.new_waits:
             self._update()
         while self._ends and not self._is_open(self._ends[0][2]):
             heapq.heappop(self._ends)
         return self._ends[0] if self._ends else None
 
-    def _signaled(self, record: RunRecord) -> list[Step]:
+    def _signaled_waits(self, record: RunRecord) -> list[Step]:
         """Return the first wait for each name that has an unread signal."""
         if not record.signals:
             return []
-        queues = [self._by_source[name] for name in record.signals if name in self._by_source]
+        queues = [self._waits_by_source[name] for name in record.signals if name in self._waits_by_source]
         for queue in queues:
             while queue and not self._is_open(queue[0]):
                 queue.popleft()
@@ -89,28 +89,28 @@ class Waits:
     @property
     def next_time(self) -> float:
         """The time of the next timeout."""
-        return math.inf if (end := self._first_end()) is None else end[0]
+        return math.inf if (end := self._peek_next_end()) is None else end[0]
 
     def has_event(self, record: RunRecord, now: float) -> bool:
         """Return whether :meth:`take_events` may have one to return."""
-        end = self._first_end()
-        return (end is not None and (end[0] <= now or end[3] is not None)) or bool(self._signaled(record))
+        end = self._peek_next_end()
+        return (end is not None and (end[0] <= now or end[3] is not None)) or bool(self._signaled_waits(record))
 
-    def wanted_rows(self, record: RunRecord) -> Wanted | None:
+    def wanted_rows(self, record: RunRecord) -> WantedRows | None:
         """Return the rows that :meth:`take_events` needs, if any."""
-        end = self._first_end()
-        child = end[2].source if end is not None and _is_left_out(end[3]) else ""
-        signals = tuple(step.source for step in self._signaled(record)) if record.signals else ()
-        return Wanted(signals, child) if signals or child else None
+        end = self._peek_next_end()
+        child = end[2].source if end is not None and _is_value_omitted(end[3]) else ""
+        signals = tuple(step.source for step in self._signaled_waits(record)) if record.signals else ()
+        return WantedRows(signals, child) if signals or child else None
 
     def take_events(
         self, record: RunRecord, rows: ReadRows, now: float, count_max: int, size_max: int
     ) -> tuple[Outcomes, str]:
         """Return the outcomes of the waits that have ended first, and the name of the signal that they consume."""
         events = list[tuple[tuple[float, float], Step, JournalEntry | None]]()
-        if (end := self._first_end()) is not None and (end[0] <= now or end[3] is not None):
-            events.append(((end[0], math.inf), end[2], rows.child if _is_left_out(end[3]) else end[3]))
-        signaled = self._signaled(record)
+        if (end := self._peek_next_end()) is not None and (end[0] <= now or end[3] is not None):
+            events.append(((end[0], math.inf), end[2], rows.child if _is_value_omitted(end[3]) else end[3]))
+        signaled = self._signaled_waits(record)
         for step in signaled:
             signal = rows.signals[step.source]
             if step.position > record.passed:  # the run is here for the first time, so no signal is late
@@ -133,10 +133,10 @@ class Waits:
         The code may give one up when it gets an earlier one. That loses nothing, as it would lose a signal.
         """
         taken: dict[str, JournalEntry | None] = {first.key: None}
-        while (end := self._first_end()) is not None and len(taken) < count_max:
+        while (end := self._peek_next_end()) is not None and len(taken) < count_max:
             time, _, step, arrival = end
             if step.key not in taken:
-                if (arrival is None and time > until) or step.kind == "signal" or _is_left_out(arrival):
+                if (arrival is None and time > until) or step.kind == "signal" or _is_value_omitted(arrival):
                     break
                 entry = self._outcome(step, arrival, now)
                 if (room := room - entry.size) < 0:
@@ -151,7 +151,7 @@ class Waits:
         if arrival is not None:
             entry.value, entry.error, entry.until = arrival.value, arrival.error, None
         elif step.kind == "sleep":
-            entry.value = _NONE
+            entry.value = _ENCODED_NONE
         else:
             entry.error = Error("WaitTimeout", f"{self._shown} timed out waiting for {step.name}")
         return entry

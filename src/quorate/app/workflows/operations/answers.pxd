@@ -6,7 +6,7 @@ from quorate.app.core._core cimport Deadlines
 @cython.final
 cdef class HeldAnswer:
     cdef readonly bint is_sent
-    cdef bint _is_wrapped
+    cdef bint _has_middleware
     cdef double _until
     cdef Deadlines _deadlines
     cdef object _activation, _headers, _outcome, _reading, _reply, _send

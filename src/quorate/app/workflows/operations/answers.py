@@ -27,7 +27,7 @@ from quorate.app.workflows.journal.records import identity_of
 from quorate.app.workflows.journal.stored import StoredRun
 from quorate.errors import CallFailed, QuorateError, RequestTimeout
 
-__all__ = ["HOLD_SECONDS", "HeldAnswer", "Waiters", "deactivate_ended", "name_sender", "scope_of_signal"]
+__all__ = ["HOLD_SECONDS", "HeldAnswer", "Waiters", "add_run_identity", "deactivate_ended", "scope_of_signal"]
 
 HOLD_SECONDS: Final = 1.0
 """The longest time for which an answer waits. It also waits at most half of the call's timeout."""
@@ -44,7 +44,7 @@ _encode: Final = msgspec.msgpack.Encoder().encode
 _decode: Final = msgspec.msgpack.Decoder(_Record).decode
 
 
-def name_sender(answer: JournalEntry, stored: StoredRun) -> JournalEntry:
+def add_run_identity(answer: JournalEntry, stored: StoredRun) -> JournalEntry:
     """Return an answer of ``result`` whose ``line`` is the identity of the run, and ``digest`` that of its input."""
     if not stored.state.key.slot.storage.formats.has_newest_forms:  # an older worker's restart changes the identity
         return answer
@@ -73,7 +73,15 @@ class HeldAnswer:
     """
 
     __slots__ = (
-        "_activation", "_deadlines", "_headers", "_is_wrapped", "_outcome", "_reading", "_reply", "_send", "_until",
+        "_activation",
+        "_deadlines",
+        "_has_middleware",
+        "_headers",
+        "_outcome",
+        "_reply",
+        "_result_invocation",
+        "_send",
+        "_until",
         "is_sent",
     )  # fmt: skip
 
@@ -82,17 +90,17 @@ class HeldAnswer:
         self._send = divert_answer(call, self._hold)
         self._until = call.arrived_at + min(call.timeout / 2, HOLD_SECONDS)
         self._activation, self._deadlines = activation, activation.environment.deadlines
-        self._headers, self._is_wrapped = call.headers, call.info is not None
+        self._headers, self._has_middleware = call.headers, call.info is not None
         self._outcome = outcome
         self._reply: Reply | None = None
-        self._reading: _Reading | None = None
+        self._result_invocation: _ResultInvocation | None = None
 
     def _hold(self, answer: Message) -> None:
         if isinstance(answer, Reply) and (
             self._outcome is not None or (not self.is_sent and time.monotonic() < self._until)
         ):
             self._reply = answer
-            self._deadlines.add(self._until, HeldAnswer._give_up, self)
+            self._deadlines.add(self._until, HeldAnswer._send_without_outcome, self)
             if self._outcome is not None:
                 self.send(self._outcome)
         else:
@@ -102,17 +110,17 @@ class HeldAnswer:
     def send(self, outcome: JournalEntry | None) -> None:
         """Answer with a durable outcome, or without one. If the call has not ended yet, it answers without one."""
         self.is_sent = True
-        if outcome is None or not self._is_wrapped:
+        if outcome is None or not self._has_middleware:
             self.release(outcome)
         elif self._reply is None or self._activation.ending is not None:
             self.release(None)
         else:
-            self._reading = _Reading(self, self._activation, outcome, self._headers)
-            self._activation.receive(self._reading)
+            self._result_invocation = _ResultInvocation(self, self._activation, outcome, self._headers)
+            self._activation.receive(self._result_invocation)
 
     def release(self, outcome: JournalEntry | CallFailed | None) -> None:
         """Send the answer now, unless it has left."""
-        reply, self._reply, self._reading = self._reply, None, None
+        reply, self._reply, self._result_invocation = self._reply, None, None
         if reply is None:
             return
         self._deadlines.remove(self)
@@ -121,15 +129,15 @@ class HeldAnswer:
         else:
             self._send(Reply(reply.id, msgspec.Raw(_encode(outcome)), reply.is_open))
 
-    def _give_up(self) -> None:
-        reading = self._reading
+    def _send_without_outcome(self) -> None:
+        invocation = self._result_invocation
         self.send(None)
-        if reading is not None:
-            reading.abandon()
+        if invocation is not None:
+            invocation.abandon()
 
 
 @final
-class _Reading(Invocation):
+class _ResultInvocation(Invocation):
     """Passes the outcome of an ``execute()`` through the middleware, which sees ``result`` and may refuse it.
 
     The outcome leaves when the middleware proceeds. If it neither proceeds nor refuses, the caller asks for the result.

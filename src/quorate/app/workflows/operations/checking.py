@@ -31,7 +31,7 @@ __all__ = ["BATCH_RUNS", "Checker", "RunReader", "Verdict", "offline_runtime", "
 
 BATCH_RUNS: Final = 32
 """How many journals a check holds in memory."""
-READINGS_MAX: Final = 3
+READS_PER_RUN_MAX: Final = 3
 
 _decode_record: Final = msgspec.msgpack.Decoder(RunRecord).decode
 
@@ -117,7 +117,7 @@ class Checker:
         """
         verdicts: dict[bytes, Verdict] = {}
         suspects: dict[bytes, Journal] = {}
-        for _ in range(READINGS_MAX):
+        for _ in range(READS_PER_RUN_MAX):
             journals = await asyncio.gather(*(_read_open_run(reader, address) for address in addresses))
             unconfirmed = []
             for address, journal in zip(addresses, journals, strict=True):

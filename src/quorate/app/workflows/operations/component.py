@@ -28,10 +28,10 @@ from quorate.app.workflows.journal.output_log import OutputPage
 from quorate.app.workflows.journal.records import Parent, StartOptions, WorkflowStatus, name_step, split_subscription
 from quorate.app.workflows.journal.stored import StoredRun
 from quorate.app.workflows.machine import events
-from quorate.app.workflows.machine.requests import is_crowded, refuse_absent, refuse_ended, would_begin_again
-from quorate.app.workflows.machine.run import OVER, STUCK
+from quorate.app.workflows.machine.requests import has_many_parents, refuse_absent, refuse_ended, would_replace_run
+from quorate.app.workflows.machine.run import STUCK, TERMINAL
 from quorate.app.workflows.operations import family
-from quorate.app.workflows.operations.answers import HeldAnswer, Waiters, name_sender
+from quorate.app.workflows.operations.answers import HeldAnswer, Waiters, add_run_identity
 from quorate.app.workflows.operations.deadlock import find_deadlock
 from quorate.app.workflows.operations.driver import Driver
 from quorate.app.workflows.replay.program import Program
@@ -65,7 +65,7 @@ class JournalPage(msgspec.Struct):
     has_more: bool
 
 
-class _refusing:  # contextmanager() would cost each run several calls
+class _forward_refusals:  # contextmanager() would cost each run several calls
     """Passes these errors to the caller unchanged, instead of as CallFailed."""
 
     def __enter__(self) -> None:
@@ -104,13 +104,13 @@ class Runs(Component[str]):
     async def _record(self) -> RunRecord:
         driver = self._driver or await self._load()
         if driver.stored.record is None:
-            with _refusing():
+            with _forward_refusals():
                 refuse_absent(driver.run)
         return driver.stored.record
 
     async def _request(self, event: events.Request) -> None:
         driver = self._driver or await self._load()
-        with _refusing():
+        with _forward_refusals():
             await driver.request(event)
 
     async def _resume_trace(self) -> None:
@@ -128,7 +128,7 @@ class Runs(Component[str]):
         if name.encode() in (START, DEADLINE):
             await self._request(events.DelayEnded() if name.encode() == START else events.DeadlinePassed())
         else:
-            rows = await driver.read_rows() if driver.run.phase in OVER else NO_ROWS
+            rows = await driver.read_rows() if driver.run.phase in TERMINAL else NO_ROWS
             await self._request(events.Remind(rows, is_store_failing=self.engine.failing_since is not None))
 
     # For programs
@@ -138,11 +138,11 @@ class Runs(Component[str]):
         program, driver, context = self.__quorate_program__, self._driver or await self._load(), current.get()
         stored = driver.stored
         if context is not None and context.call_id is not None:
-            if stored.record is None and self.engine.retention.is_late_copy(context.call_id):
+            if stored.record is None and self.engine.retention.is_late_duplicate(context.call_id):
                 raise Refused(Rejected("this is a late copy of a call that has been answered; it was not run again"))
             self.engine.retention.note_caller(context.call_id.caller, context.call_id.lowest)
-        with _refusing():
-            if stored.record is not None and not would_begin_again(stored.record, parent):
+        with _forward_refusals():
+            if stored.record is not None and not would_replace_run(stored.record, parent):
                 if (difference := await self._input_difference(input)) is not None:
                     where = f" ({difference})" if difference else ""
                     raise InvalidArgument(
@@ -151,7 +151,7 @@ class Runs(Component[str]):
                 return False
             data = program.encode(input, program.input_type, "the input")
             if program.has_open_input:
-                data = _with_marks_of_sender(data)
+                data = _copy_hidden_marks(data)
             if options is not None or program.limit is not None:  # a worker of Quorate 0.3 would ignore them
                 feature = f"the limit of {program.name}" if program.limit else _OPTIONS
                 await stored.state.key.slot.storage.formats.require_finalized(feature)
@@ -202,10 +202,10 @@ class Runs(Component[str]):
         if record.ended:
             return status
         return msgspec.structs.replace(
-            status, steps=self._driver.run.steps_done, reason=record.reason or self._overdue()
+            status, steps=self._driver.run.steps_done, reason=record.reason or self._describe_overdue_thread()
         )
 
-    def _overdue(self) -> str:
+    def _describe_overdue_thread(self) -> str:
         """Return the text for a thread of this run that has outlived its time limit, if there is one."""
         subject = f"{self.__quorate_program__.name} {self.key!r}"
         return next((one.describe() for one in self.engine.runtime.threads.overdue() if one.subject == subject), "")
@@ -225,24 +225,24 @@ class Runs(Component[str]):
                 if not is_transient(error):
                     raise
                 raise Refused(Unreachable(str(error))) from None
-            yield name_sender(outcome, driver.stored)
+            yield add_run_identity(outcome, driver.stored)
             if has_waited and not waiters.results and self._activation.streams == 1:
                 self._activation.fail()  # deactivate: it is rarely read again, and young objects are cheap to collect
         else:
-            doing = "it is stuck" if record.status == "stuck" else "it is still running"
-            doing = "it is still queued" if record.is_queued else doing
-            doing = f"{doing} at {record.line}: {record.reason}" if record.reason else doing
-            yield name_sender(JournalEntry("end", doing, 0.0), driver.stored)
+            description = "it is stuck" if record.status == "stuck" else "it is still running"
+            description = "it is still queued" if record.is_queued else description
+            description = f"{description} at {record.line}: {record.reason}" if record.reason else description
+            yield add_run_identity(JournalEntry("end", description, 0.0), driver.stored)
 
     @stream
     async def events(self, output: str, after: int | None, seconds: float) -> AsyncIterator[OutputPage]:
         """Yield the next items of an output. If there are none, wait for one first, at most ``seconds``."""
         program, record, log = self.__quorate_program__, await self._record(), self._driver.stored.outputs
-        with _refusing():
+        with _forward_refusals():
             if log is None or output not in program.outputs:
                 known = ", ".join(program.outputs) or "none"
                 raise InvalidArgument(f"unknown output {output!r}: {program.name} has {known}")
-            after = log.start_of(output, after)
+            after = log.start_number(output, after)
         if record.ended is None and seconds:
             await log.wait(output, after, seconds, self.engine.environment.deadlines)
         try:
@@ -260,7 +260,7 @@ class Runs(Component[str]):
         """Store the items of an attempt that goes on in a former owner of the run. Returns whether they fit."""
         record, log = await self._record(), self._driver.stored.outputs
         if record.ended is not None:
-            with _refusing():
+            with _forward_refusals():
                 refuse_ended(self._driver.run)
         return log is None or record.incarnation != incarnation or await log.append(step, attempt, index, items)
 
@@ -272,10 +272,10 @@ class Runs(Component[str]):
         """
         stored, is_new = (await self._load()).stored, True
         if arguments:
-            with _refusing():
+            with _forward_refusals():
                 input = self.__quorate__.methods["start"].decode_arguments(arguments)[0]
             is_new = await self._start(input, parent.options, parent)
-            if not is_new and is_crowded(stored.record):
+            if not is_new and has_many_parents(stored.record):
                 return False
         if parent.earlier is not None and stored.record is None:
             await self._request(events.ReturnOutcome(parent, parent.earlier))
@@ -284,7 +284,7 @@ class Runs(Component[str]):
         return is_new or None
 
     async def _subscribe(self, parent: Parent) -> None:
-        outcome = await self._driver.stored.outcome() if self._driver.run.phase in OVER else None
+        outcome = await self._driver.stored.outcome() if self._driver.run.phase in TERMINAL else None
         await self._request(events.Follow(parent, outcome))
 
     @call(idempotent=True, retry=Retry(attempts=None))
@@ -298,7 +298,7 @@ class Runs(Component[str]):
             await self._request(events.ReturnOutcome(parent, outcome))
             return
         if resumes and driver.run.phase == "failed":
-            with _refusing(), contextlib.suppress(InvalidArgument):
+            with _forward_refusals(), contextlib.suppress(InvalidArgument):
                 position = await family.check_repair(driver, self.engine, None, has_deadline=False)
                 await driver.request(events.Resume(None, position))
         await self._subscribe(parent)
@@ -307,14 +307,14 @@ class Runs(Component[str]):
     async def check_child(self, parent: Parent, outcome: JournalEntry, was_new: bool) -> str:
         """Return why a parent that has failed with this outcome cannot be resumed, or an empty text."""
         driver = await self._load()
-        with _refusing():
+        with _forward_refusals():
             return await family.check_child(driver, self.engine, parent, outcome, was_new)
 
     @read
     async def begins_again(self, parent: Parent) -> bool:
         """Return whether a start by a parent would begin a new run."""
         record = (await self._load()).stored.record
-        return record is None or would_begin_again(record, parent)
+        return record is None or would_replace_run(record, parent)
 
     @call(idempotent=True, retry=Retry(attempts=None))
     async def child_ended(self, incarnation: str, step: str, outcome: JournalEntry) -> None:
@@ -408,7 +408,7 @@ class Runs(Component[str]):
     async def resume_with(self, from_step: int | None, deadline: float) -> None:
         """Resume a run with a new deadline, in seconds from now. Workers before Quorate 0.5 lack this."""
         formats = (await self._load()).stored.state.key.slot.storage.formats
-        with _refusing():
+        with _forward_refusals():
             await formats.require_newest_forms("resume(deadline=)")
         await self._resume(from_step, deadline)
 
@@ -416,7 +416,7 @@ class Runs(Component[str]):
     async def preview(self, from_step: int | None) -> family.RepairPreview:
         """Return what a repair would do. Workers before Quorate 0.5 lack this."""
         await self._record()
-        with _refusing():
+        with _forward_refusals():
             return await family.preview_repair(self._driver, self.engine, from_step)
 
     async def _resume(self, from_step: int | None, deadline: float | None = None) -> None:
@@ -425,7 +425,7 @@ class Runs(Component[str]):
         phase = driver.run.phase
         may_forget = from_step is not None and (phase in STUCK or (phase == "asleep" and await self._is_mismatched()))
         if phase == "failed" or may_forget:
-            with _refusing():
+            with _forward_refusals():
                 position = await family.check_repair(driver, self.engine, from_step, has_deadline=deadline is not None)
         await self._request(events.Resume(from_step, position, deadline))
 
@@ -444,7 +444,7 @@ class Runs(Component[str]):
         await self._request(events.Terminate())
 
 
-def _with_marks_of_sender(input: bytes) -> bytes:
+def _copy_hidden_marks(input: bytes) -> bytes:
     """Mark what was hidden in the first argument of the running call. Under ``Any`` it has arrived as plain data."""
     context = current.get()
     if not isinstance(context, Invocation):

@@ -119,7 +119,7 @@ class RunControl:
         self._table: Final = table
         self._timeout: Final = timeout
 
-    def _at(self, workflow: str, id: str, idempotency_key: str | None = None) -> Any:
+    def _reference(self, workflow: str, id: str, idempotency_key: str | None = None) -> Any:
         if workflow not in (known := workflows_of(self._table)):
             raise InvalidArgument(
                 f"no worker hosts a workflow {workflow!r}: expected one of {', '.join(known) or 'none'}"
@@ -130,23 +130,23 @@ class RunControl:
 
     async def status(self, workflow: str, id: str) -> WorkflowStatus:
         """Return the status of a run."""
-        status: WorkflowStatus = await self._at(workflow, id).status()
+        status: WorkflowStatus = await self._reference(workflow, id).status()
         return status
 
     async def journal(self, workflow: str, id: str) -> bytes:
         """Return a run as JSON, for :func:`quorate.testing.replay`."""
-        return await export_journal(self._at(workflow, id))
+        return await export_journal(self._reference(workflow, id))
 
     async def report(self, workflow: str, id: str) -> RunReport:
         """Return a run with its steps."""
-        journal, under_way = await read_journal(self._at(workflow, id))
+        journal, under_way = await read_journal(self._reference(workflow, id))
         record, end = journal.record, journal.entries.get(END)
         steps = list(_steps_of(journal, under_way))
         status = WorkflowStatus.of(workflow, id, record)
         return RunReport(
             msgspec.structs.replace(status, steps=sum(step.position > 0 for step in steps)),
-            _plain(journal.entries[INPUT].value),
-            None if end is None else _plain(end.value),
+            _to_plain_data(journal.entries[INPUT].value),
+            None if end is None else _to_plain_data(end.value),
             "" if end is None or end.error is None else end.error.message,
             {name: stop - first for name, (first, stop) in record.signals.items()},
             steps,
@@ -157,12 +157,12 @@ class RunControl:
     async def outputs(self, workflow: str, id: str, count: int) -> dict[str, list[tuple[int, Any]]]:
         """Return the last items of each output of a run with their numbers, as plain data or as ``Retried``."""
         try:
-            pages: dict[str, OutputPage] = await self._at(workflow, id).last_items(count)
+            pages: dict[str, OutputPage] = await self._reference(workflow, id).last_items(count)
         except Unsupported:  # a worker of Quorate 0.3
             return {}
         return {
             name: [
-                (number, Retried(item) if isinstance(item, tuple) else _plain(item))
+                (number, Retried(item) if isinstance(item, tuple) else _to_plain_data(item))
                 for number, item in enumerate(page.items, page.after + 1)
             ]
             for name, page in pages.items()
@@ -172,16 +172,16 @@ class RunControl:
         self, workflow: str, id: str, name: str, value: Any, *, idempotency_key: str | None = None
     ) -> None:
         """Send a signal. ``value`` is plain data, which the worker checks against the type of the signal."""
-        await self._at(workflow, id, idempotency_key).signal({"name": name}, value)
+        await self._reference(workflow, id, idempotency_key).signal({"name": name}, value)
 
     async def cancel(self, workflow: str, id: str) -> None:
         """Raise Canceled inside a run. For a stuck run, the request stays pending until the run is resumed."""
-        await self._at(workflow, id).cancel()
+        await self._reference(workflow, id).cancel()
 
     async def preview(self, workflow: str, id: str, *, from_step: int | None = None) -> RepairPreview:
         """Return what :meth:`resume` would do now. A worker before Quorate 0.5 cannot tell, and it is empty then."""
         try:
-            preview: RepairPreview = await self._at(workflow, id).preview(from_step)
+            preview: RepairPreview = await self._reference(workflow, id).preview(from_step)
         except Unsupported:
             return RepairPreview()
         return preview
@@ -190,7 +190,7 @@ class RunControl:
         self, workflow: str, id: str, *, from_step: int | None = None, deadline: float | None = None
     ) -> None:
         """Continue a stuck or failed run; see :meth:`WorkflowHandle.resume`. It may soon be stuck or fail again."""
-        run = self._at(workflow, id)
+        run = self._reference(workflow, id)
         if deadline is not None:
             seconds = to_seconds(deadline, "deadline", may_be_infinite=True)
             await run.resume_with(from_step, min(seconds, FOREVER_SECONDS))
@@ -199,7 +199,7 @@ class RunControl:
 
     async def end(self, workflow: str, id: str) -> None:
         """End a run as "canceled", without running any of its code or compensations."""
-        await self._at(workflow, id).terminate()
+        await self._reference(workflow, id).terminate()
 
 
 def _steps_of(journal: Journal, under_way: dict[str, JournalEntry]) -> Iterator[StepReport]:
@@ -232,7 +232,7 @@ def _report_of(entry: JournalEntry, state: Any) -> StepReport:
         arguments = _without_parent(arguments)
     return StepReport(
         entry.position, entry.kind, entry.name, state, entry.line, entry.is_compensation, to_datetime(entry.started),
-        ended, until, entry.attempts, failures, _plain(arguments), _plain(entry.value),
+        ended, until, entry.attempts, failures, _to_plain_data(arguments), _to_plain_data(entry.value),
         "" if entry.error is None else entry.error.message,
     )  # fmt: skip
 
@@ -244,7 +244,7 @@ def _without_parent(arguments: bytes) -> bytes:
         return arguments
 
 
-def _plain(data: bytes) -> Any:
+def _to_plain_data(data: bytes) -> Any:
     """Return stored bytes as data that JSON can encode, with a mask for each hidden part."""
     data = conceal(data, shows_names=True)
     try:

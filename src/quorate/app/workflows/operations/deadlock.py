@@ -25,8 +25,8 @@ from quorate.errors import QuorateError
 __all__ = ["find_deadlock", "find_deadlocks", "record_method"]
 
 SEARCH_SECONDS: Final = 2.0
-ASK_SECONDS: Final = 2.0
-ASKS_MAX: Final = 1000
+REQUEST_SECONDS: Final = 2.0
+REQUESTS_MAX: Final = 1000
 """A search that needs more requests finds nothing."""
 
 
@@ -48,7 +48,7 @@ class DeadlockFinder:
         self._caller = caller
         self._definitions = definitions
         self._seen: set[tuple[str, str]] = set()
-        self._asks = 0
+        self._request_count = 0
 
     async def find(self, limit: str, group: str | None = None) -> str:
         """Return the description of a deadlock of a limit, or of one of its groups, or an empty text."""
@@ -65,11 +65,11 @@ class DeadlockFinder:
         return ""
 
     async def _ask(self, component: str, key: bytes, method: str, *arguments: Any) -> Any:
-        self._asks += 1
-        if self._asks > ASKS_MAX:
+        self._request_count += 1
+        if self._request_count > REQUESTS_MAX:
             raise LookupError("the search is too long")
         definition = self._definitions[component]
-        reference = self._caller.reference(definition, key, definition.slot_of(key), ASK_SECONDS)
+        reference = self._caller.reference(definition, key, definition.slot_of(key), REQUEST_SECONDS)
         chosen = record_method(component) if method == "record" else definition.methods[method]
         return await self._caller.call(reference, chosen, arguments, {})
 
@@ -89,8 +89,8 @@ class DeadlockFinder:
             if (queue := (PREFIX + record.limit, record.group)) in self._seen:
                 return True
             self._seen.add(queue)
-            rivals = await self._ask(queue[0], b"", "rivals", record.group)
-            return bool(rivals) and await self._are_blocked(rivals[0][1])
+            blockers = await self._ask(queue[0], b"", "rivals", record.group)
+            return bool(blockers) and await self._are_blocked(blockers[0][1])
         if not (record.is_waiting and record.waits) or record.timer is not None:
             return False
         self._seen.add((workflow, id))

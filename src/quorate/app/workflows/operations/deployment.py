@@ -85,8 +85,8 @@ class DeploymentCheck:
     def start(self, worker: str) -> None:
         """Check in the background, as the worker with this name."""
         repeat = self._host.environment.tasks.repeat
-        self._tasks = [repeat(lambda: self._round(worker), after=math.inf, wake=self._wake)]
-        self._tasks += [repeat(one.review, after=math.inf, wake=one.has_found) for one in self._checks.values()]
+        self._tasks = [repeat(lambda: self._check_round(worker), after=math.inf, wake=self._wake)]
+        self._tasks += [repeat(one.review, after=math.inf, wake=one.has_new_findings) for one in self._checks.values()]
 
     async def stop(self) -> None:
         """End the check, and give it a moment to remove its mark."""
@@ -99,7 +99,7 @@ class DeploymentCheck:
             check.note_slot(slot_id)
             self._wake.set()
 
-    async def _round(self, worker: str) -> float:
+    async def _check_round(self, worker: str) -> float:
         await asyncio.sleep(PAUSE_SECONDS)
         for name, check in self._checks.items():
             try:
@@ -117,7 +117,7 @@ class _WorkflowCheck:
         self.pending: Final[dict[SlotId, OwnedSlot]] = {}
         self._findings: dict[Address, tuple[str, str]] = {}
         """The line and the reason of each run that would be stuck."""
-        self.has_found: Final = asyncio.Event()
+        self.has_new_findings: Final = asyncio.Event()
         self._host = host
         self._store = host.storage.store
         self._checker = checker
@@ -125,7 +125,7 @@ class _WorkflowCheck:
         self._client = client
         self._table = table
         self._version = version
-        self._obstacle = ""
+        self._skip_reason = ""
         """Why the pending slots are not checked."""
 
     def note_slot(self, slot_id: SlotId) -> None:
@@ -139,51 +139,51 @@ class _WorkflowCheck:
         """Return the findings by line, or None if there is nothing to report."""
         counts, reasons = Counter(line for line, _ in self._findings.values()), dict(self._findings.values())
         groups = tuple(StuckGroup(line, reasons[line], count) for line, count in counts.most_common())
-        obstacle = self._obstacle if self.pending else ""
+        obstacle = self._skip_reason if self.pending else ""
         return Forecast(self._version, groups, bool(self.pending), obstacle) if groups or obstacle else None
 
     async def check_pending(self, worker: str) -> None:
         """Check the pending slots, if there is room for their findings."""
         if not self.pending or len(self._findings) > FINDINGS_MAX // 2:
             return
-        marks = await self._marks_of_the_dead()
+        marks = await self._find_marks_of_dead_workers()
         named = [mark.run for mark in marks if mark.run is not None]
-        suspects = await self._due([self._address(id.encode()) for id in named])
+        suspects = await self._filter_needing_check([self._address(id.encode()) for id in named])
         if len(suspects) < DEATHS_MAX:
-            self._obstacle = ""
-            await self._check_slots(worker, dict(self.pending), is_careful=bool(marks))
-        elif not self._obstacle:
+            self._skip_reason = ""
+            await self._check_slots(worker, dict(self.pending), is_one_at_a_time=bool(marks))
+        elif not self._skip_reason:
             ids = " and ".join(sorted({repr(address.key.decode()) for address in suspects[:DEATHS_MAX]}))
-            self._obstacle = f"workers have died or lost their slots while they replayed {ids}"
+            self._skip_reason = f"workers have died or lost their slots while they replayed {ids}"
             _log.warning(
                 "the waiting runs of %s are not checked against this version, because %s; look for code in run() that "
                 "blocks or ends the process",
-                self._name, self._obstacle,
+                self._name, self._skip_reason,
             )  # fmt: skip
 
     def _address(self, key: bytes) -> Address:
         return Address(self._name, slot_of(key, self._table.declarations[self._name].slots), key)
 
-    def _is_due(self, record: RunRecord | None) -> bool:
+    def _needs_check(self, record: RunRecord | None) -> bool:
         """Return whether a run waits, and this version has never loaded it."""
         if record is None or record.ended is not None or record.is_repairing:
             return False
         return record.is_waiting and record.status != "stuck" and record.app_version != self._version
 
-    async def _due(self, addresses: Sequence[Address]) -> list[Address]:
+    async def _filter_needing_check(self, addresses: Sequence[Address]) -> list[Address]:
         heads = await asyncio.gather(*(read_head(self._store, address) for address in addresses))
-        return [address for address, (_, record) in zip(addresses, heads, strict=True) if self._is_due(record)]
+        return [address for address, (_, record) in zip(addresses, heads, strict=True) if self._needs_check(record)]
 
     async def review(self) -> float:
         """Drop the findings of runs that have been loaded or have ended since. Returns when to repeat that."""
         addresses, began = list(self._findings), time.monotonic()
         with contextlib.suppress(QuorateError):  # health reports the outage
             for page in (addresses[start : start + PAGE_KEYS] for start in range(0, len(addresses), PAGE_KEYS)):
-                for address in set(page).difference(await self._due(page)):
+                for address in set(page).difference(await self._filter_needing_check(page)):
                     self._findings.pop(address, None)
         return max((time.monotonic() - began) * REST_FACTOR, PAUSE_SECONDS) if self._findings else math.inf
 
-    async def _check_slots(self, worker: str, slots: Mapping[SlotId, OwnedSlot], *, is_careful: bool) -> None:
+    async def _check_slots(self, worker: str, slots: Mapping[SlotId, OwnedSlot], *, is_one_at_a_time: bool) -> None:
         def is_ours(address: Address) -> bool:
             owned = slots.get((self._name, address.slot))
             return owned is not None and not owned.closing and self.pending.get(owned.slot_id) is owned
@@ -191,15 +191,15 @@ class _WorkflowCheck:
         for owned in slots.values():
             await owned.state.take()  # or the former owner could still let a run wait
         scan = scan_keys(lambda start, limit: self._store.keys(self._name, start, limit), b"", PAGE_KEYS)
-        size = 1 if is_careful else BATCH_RUNS
+        size = 1 if is_one_at_a_time else BATCH_RUNS
         async for keys in scan:
             addresses = filter(is_ours, map(self._address, keys))
-            due = await self._due([address for address in addresses if address not in self._findings])
+            due = await self._filter_needing_check([address for address in addresses if address not in self._findings])
             for batch in (due[start : start + size] for start in range(0, len(due), size)):
-                async with self._marked(worker, batch[0].key.decode() if is_careful else None):
+                async with self._holding_mark(worker, batch[0].key.decode() if is_one_at_a_time else None):
                     verdicts = await self._checker.check(self._store, batch)
                 for address, record, fault, _ in verdicts:
-                    if fault is not None and self._is_due(record) and is_ours(address):
+                    if fault is not None and self._needs_check(record) and is_ours(address):
                         self._add_finding(address, fault.line, fault.reason)
                 if len(self._findings) >= FINDINGS_MAX:
                     return
@@ -213,12 +213,12 @@ class _WorkflowCheck:
             _log.warning("%s %r would be stuck at %s: %s", self._name, address.key.decode(), line, reason)
         self._findings[address] = line, first_line(reason, 400)
         if len(self._findings) == 1:
-            self.has_found.set()
+            self.has_new_findings.set()
 
     # Marks
 
     @contextlib.asynccontextmanager
-    async def _marked(self, worker: str, run: str | None) -> AsyncIterator[None]:
+    async def _holding_mark(self, worker: str, run: str | None) -> AsyncIterator[None]:
         """Keep a mark during a block. It stays if the worker does not survive the block with its session."""
         if (own := self._table.workers.get(worker)) is None or not self._host.is_alive():
             raise SessionLost("the worker has lost its session and is rejoining")
@@ -230,7 +230,7 @@ class _WorkflowCheck:
             if self._host.is_alive() and self._table.workers.get(worker, own).session == own.session:
                 await self._client.delete(row)
 
-    async def _marks_of_the_dead(self) -> list[_ReplayMark]:
+    async def _find_marks_of_dead_workers(self) -> list[_ReplayMark]:
         """Return the marks that workers of this version have left. Deletes those of versions that no longer run."""
         marks = []
         for row in await self._client.range(prefix=f"{MARKS}{self._name}/"):

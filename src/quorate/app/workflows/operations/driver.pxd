@@ -19,7 +19,7 @@ cdef class Driver:
     cdef public object waiters
     cdef Engine _engine
     cdef Holdings _held
-    cdef object _activation, _commit, _extensions, _gone, _hold, _alarm
+    cdef object _activation, _commit, _extensions, _became_inactive, _hold, _alarm
     cdef list _events
     cdef RunningAttempts _attempts
     cdef bint _is_scheduled, _is_closing, _has_turn, _wants_turn
@@ -29,7 +29,7 @@ cdef class Driver:
     cdef _next_event(self)
     cdef Decision _decide(self, event)
     cdef _perform(self, Decision decision)
-    cdef _hold_only(self, Holdings holds)
+    cdef _update_holdings(self, Holdings holds)
     cdef _submit(self, RunCommit commit)
     cdef _after_write(self, RunCommit commit)
     cdef _take_turn(self)

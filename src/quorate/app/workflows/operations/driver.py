@@ -68,8 +68,23 @@ class Driver:
     """The machine of one key, for as long as that is active."""
 
     __slots__ = (
-        "_activation", "_alarm", "_attempts", "_commit", "_engine", "_events", "_extensions", "_gone", "_has_turn",
-        "_held", "_hold", "_is_closing", "_is_scheduled", "_wants_turn", "run", "stored", "waiters",
+        "_activation",
+        "_alarm",
+        "_attempts",
+        "_became_inactive",
+        "_commit",
+        "_engine",
+        "_events",
+        "_extensions",
+        "_has_turn",
+        "_held",
+        "_hold",
+        "_is_closing",
+        "_is_scheduled",
+        "_wants_turn",
+        "run",
+        "stored",
+        "waiters",
     )  # fmt: skip
 
     def __init__(self, engine: Engine, program: Program, activation: Activation, stored: StoredRun) -> None:
@@ -86,7 +101,7 @@ class Driver:
         self._is_scheduled = self._is_closing = self._has_turn = self._wants_turn = False
         self._commit: RunCommit | None = None
         """The commit of a request that the machine awaits, until its call has ended."""
-        self._gone: asyncio.Future[None] | None = None
+        self._became_inactive: asyncio.Future[None] | None = None
         # What the run holds, and the objects that stand for that.
         self._held = holdings_of(self.run)
         self._hold: Hold | None = None
@@ -133,7 +148,7 @@ class Driver:
         if self._extensions.injectors:
             self._extensions.resume(self.run.record.headers)
         if self._commit is not None:
-            self._watch_request()
+            self._watch_request_commit()
         while (event := self._next_event()) is not None:
             if self._has_turn and type(event) is Committed:  # only now, so that no request overtakes this event
                 self._engine.failing_since = None
@@ -199,7 +214,7 @@ class Driver:
         for action in decision.actions:
             _PERFORMERS[type(action)](self, action)
         if holds is not self._held:
-            self._hold_only(holds)
+            self._update_holdings(holds)
 
     def _start(self, work: Coroutine[Any, Any, object]) -> None:
         """Do something that waits in a task. If it fails, the machine is told."""
@@ -222,7 +237,7 @@ class Driver:
 
     # Holdings
 
-    def _hold_only(self, holds: Holdings) -> None:
+    def _update_holdings(self, holds: Holdings) -> None:
         """Release what the run has held, and does not hold any more."""
         held, self._held = self._held, holds
         engine, activation = self._engine, self._activation
@@ -244,8 +259,8 @@ class Driver:
                 self._attempts.park_permits(holds.permits or ())
             self._activation.release_hold(self._hold)
             self._attempts = self._hold = None  # leaves no cycle
-            if self._gone is not None and not self._gone.done():
-                self._gone.set_result(None)
+            if self._became_inactive is not None and not self._became_inactive.done():
+                self._became_inactive.set_result(None)
             if self.waiters is not None and self.waiters.answer(self._durable_outcome()):
                 deactivate_ended(self._activation)
 
@@ -256,9 +271,9 @@ class Driver:
         if self._alarm is not None:
             self._alarm.cancel()
         seconds = min(due - self._engine.now(), ALARM_SECONDS_MAX)
-        self._alarm = None if due == math.inf else self._engine.clock.call_later(seconds, self._ring)
+        self._alarm = None if due == math.inf else self._engine.clock.call_later(seconds, self._on_alarm)
 
-    def _ring(self) -> None:
+    def _on_alarm(self) -> None:
         held = self._held
         self._alarm, self._held = None, Holdings(held.is_active, True, math.inf, held.permits, held.problems)
         self._engine.busy[self] = None
@@ -294,7 +309,7 @@ class Driver:
     def _on_commit(self, commit: RunCommit, error: BaseException | None) -> None:
         self._send(Committed(commit) if error is None else events.Abort(error))
 
-    def _watch_request(self) -> None:
+    def _watch_request_commit(self) -> None:
         async def wait(commit: RunCommit) -> None:
             await state.wait_until_durable()
             self._on_commit(commit, None)
@@ -311,12 +326,12 @@ class Driver:
     def _ask_for_turn(self, action: actions.AskForTurn) -> None:
         probe = self._engine.probe
         if probe is not None and (delay := probe.delay_turn(self._activation)) is not None:
-            delay.add_done_callback(partial(self._ask_again, action))
+            delay.add_done_callback(partial(self._ask_after_delay, action))
         else:
             self._wants_turn = True
             self._schedule()
 
-    def _ask_again(self, action: actions.AskForTurn, delay: object) -> None:
+    def _ask_after_delay(self, action: actions.AskForTurn, delay: object) -> None:
         self._ask_for_turn(action)
 
     def _take_turn(self) -> RunEvent | None:
@@ -329,7 +344,7 @@ class Driver:
         if activation.ending is None:
             self._start(self._queue_for_turn())
         else:
-            self._wants_turn = self._gone is None  # finish() is called when the key's last call has ended
+            self._wants_turn = self._became_inactive is None  # finish() is called when the key's last call has ended
         return None
 
     def _end_turn(self) -> None:
@@ -426,7 +441,7 @@ class Driver:
         else:
             self._attempts.when_unused(code.instance, unload)
 
-    def _find_again(self, action: actions.FindAgain) -> None:
+    def _deliver_reminder(self, action: actions.DeliverReminder) -> None:
         engine, owned = self._engine, self._activation.owned
         for name in () if owned.closing else (RUNNING, TIMER):
             item = engine.dispatcher.scheduler.find(owned, self._activation.key, "reminder", name)
@@ -444,7 +459,7 @@ class Driver:
 
     def _start_attempt(self, action: actions.StartAttempt) -> None:
         if self.stored.outputs is not None:
-            self.stored.outputs.keep_marks(action.code.steps)
+            self.stored.outputs.prune_marks(action.code.steps)
         assert self._attempts is not None, "the run is active"
         self._attempts.start(action.step, action.code.instance, action.entry, action.is_inherited)
 
@@ -497,7 +512,7 @@ class Driver:
 
     async def finish(self, deadline: float) -> None:
         """Give the attempts that stay a moment to finish. Then interrupt them, and let them remove their marks."""
-        gone = self._gone = asyncio.Future()
+        gone = self._became_inactive = asyncio.Future()
         seconds = min(FINISH_SECONDS, max(deadline - time.monotonic() - 0.5, 0.0))
         for event, timeout in ((_TICK, seconds), (events.CloseOverdue(), 0.25)):
             if self._held.is_active:
@@ -542,14 +557,14 @@ class Driver:
 
 
 _PERFORMERS: Final[dict[type[actions.Action], Callable[[Driver, Any], object]]] = {
-    actions.LookAgain: lambda driver, _: driver._send(_TICK),
+    actions.ScheduleTick: lambda driver, _: driver._send(_TICK),
     actions.AskForTurn: Driver._ask_for_turn,
     actions.LoadCode: Driver._begin_loading,
     actions.ReadJournal: lambda driver, action: driver._start(driver._read_journal(action)),
     actions.StoreItems: lambda driver, action: driver._start(driver._store_items(action)),
     actions.RetractItems: lambda driver, action: driver._start(driver._store_items(action)),
     actions.Unload: Driver._unload,
-    actions.FindAgain: Driver._find_again,
+    actions.DeliverReminder: Driver._deliver_reminder,
     actions.StartAttempt: Driver._start_attempt,
     actions.CollectAttempt: lambda driver, action: driver._running.collect(
         action.key, action.entry, action.is_abandoned

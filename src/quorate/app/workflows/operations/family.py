@@ -20,8 +20,13 @@ from quorate.app.runtime.invocation import Refused
 from quorate.app.workflows.attempts.engine import Engine
 from quorate.app.workflows.journal.records import CHILD, Parent, find_child, identity_of
 from quorate.app.workflows.journal.stored import StoredRun
-from quorate.app.workflows.machine.repair import check_deadline, find_forgotten, find_position, find_starts
-from quorate.app.workflows.machine.requests import check_parents
+from quorate.app.workflows.machine.repair import (
+    check_deadline,
+    find_forgotten,
+    find_repair_position,
+    find_repeated_starts,
+)
+from quorate.app.workflows.machine.requests import check_parents_notified
 from quorate.app.workflows.operations.driver import Driver
 from quorate.app.workflows.replay.trial import Retries
 from quorate.errors import InvalidArgument, QuorateError, Unreachable
@@ -30,9 +35,9 @@ __all__ = ["RepairPreview", "check_child", "check_repair", "is_same_run", "previ
 
 T = TypeVar("T")
 
-ASKS_MAX: Final = 16
+CONCURRENT_REQUESTS_MAX: Final = 16
 """How many children a run asks at a time."""
-ASK_SECONDS: Final = 5.0
+REQUEST_SECONDS: Final = 5.0
 
 
 class RepairPreview(msgspec.Struct, frozen=True):
@@ -86,11 +91,11 @@ async def check_repair(driver: Driver, engine: Engine, from_step: int | None, *,
     """
     stored, run, shown = driver.stored, driver.run, driver.run.shown
     entries = await (await stored.reader()).read()
-    position = find_position(shown, entries, from_step, has_newest_forms=engine.has_newest_forms)
+    position = find_repair_position(shown, entries, from_step, has_newest_forms=engine.has_newest_forms)
     if not has_deadline:
         check_deadline(shown, stored.record, engine.clock.now())
     await stored.state.key.slot.storage.formats.require_finalized("resuming a failed run or from a step")
-    check_parents(run)
+    check_parents_notified(run)
     if from_step is not None or not any(name.startswith(CHILD) and entry.error for name, entry in entries.items()):
         return position
     children = _find_forgotten(driver, engine, entries, None, position).children
@@ -122,13 +127,17 @@ async def preview_repair(driver: Driver, engine: Engine, from_step: int | None) 
     stored, run = driver.stored, driver.run
     if from_step is None and stored.record.status != "failed":
         return RepairPreview()
-    entries, is_newest = await (await stored.reader()).read(), engine.has_newest_forms
+    entries, has_newest_forms = await (await stored.reader()).read(), engine.has_newest_forms
     try:
-        position = find_position("", entries, from_step, has_newest_forms=is_newest)
+        position = find_repair_position("", entries, from_step, has_newest_forms=has_newest_forms)
     except InvalidArgument:
         return RepairPreview()
     retries = _find_forgotten(driver, engine, entries, from_step, position)
-    starts = [key for key in find_starts(entries, retries.forgotten, from_step) if is_newest and key in entries]
+    starts = [
+        key
+        for key in find_repeated_starts(entries, retries.forgotten, from_step)
+        if has_newest_forms and key in entries
+    ]
     renewed = msgspec.structs.replace(stored.record, renewals=stored.record.renewals + 1)
 
     async def begins_again(key: str) -> bool:
@@ -165,7 +174,7 @@ async def _ask(engine: Engine, call: JournalEntry, method: str, *arguments: Any)
         raise InvalidArgument(
             f"the child {call.name.rpartition('.')[0]} has no workflow in this code: declare it again"
         )
-    reference = engine.caller.reference(definition, key, definition.slot_of(key), ASK_SECONDS)
+    reference = engine.caller.reference(definition, key, definition.slot_of(key), REQUEST_SECONDS)
     try:
         return await engine.caller.call(reference, definition.methods[method], arguments, {})
     except QuorateError as error:
@@ -178,6 +187,6 @@ async def _ask(engine: Engine, call: JournalEntry, method: str, *arguments: Any)
 
 async def _ask_all(ask: Callable[[str], Awaitable[T]], keys: Sequence[str]) -> list[T]:
     answers: list[T] = []
-    for start in range(0, len(keys), ASKS_MAX):
-        answers += await asyncio.gather(*map(ask, keys[start : start + ASKS_MAX]))
+    for start in range(0, len(keys), CONCURRENT_REQUESTS_MAX):
+        answers += await asyncio.gather(*map(ask, keys[start : start + CONCURRENT_REQUESTS_MAX]))
     return answers

@@ -23,7 +23,7 @@ class RunListing(Listing[WorkflowStatus]):
         self._workflow = workflow
         self._matches = matches
         self._group = group
-        self._left = limit
+        self._remaining = limit
 
     @property
     def cursor(self) -> str:
@@ -35,11 +35,11 @@ class RunListing(Listing[WorkflowStatus]):
         await self._matches.aclose()
 
     async def __anext__(self) -> WorkflowStatus:
-        while self._left != 0:
+        while self._remaining != 0:
             id, record = await anext(self._matches)
             if self._group in ("", record.group):
-                if self._left is not None:
-                    self._left -= 1
+                if self._remaining is not None:
+                    self._remaining -= 1
                 return WorkflowStatus.of(self._workflow, id, record)
         raise StopAsyncIteration
 

@@ -20,7 +20,7 @@ import msgspec
 
 from quorate.app.core.records.runs import INPUT, Error, JournalEntry
 from quorate.app.values.exceptions import members_of
-from quorate.app.workflows.journal.kept import find_saved, find_unused, has_arguments
+from quorate.app.workflows.journal.kept import find_saved, find_unused_outcomes, has_same_arguments
 from quorate.app.workflows.journal.records import ATTEMPTED, CHILD, is_child_failure
 from quorate.app.workflows.replay.loop import RunLoop
 from quorate.app.workflows.replay.replay import Replay
@@ -134,7 +134,11 @@ class _Search:
         self._outcomes = sorted((key for key in entries if entries[key].position), key=lambda k: entries[k].position)
         self._failures = [
             key
-            for key in (*self._outcomes, *find_unused(entries), *sorted(k for k in entries if k.startswith(CHILD)))
+            for key in (
+                *self._outcomes,
+                *find_unused_outcomes(entries),
+                *sorted(k for k in entries if k.startswith(CHILD)),
+            )
             if (error := entries[key].error) is not None
             and (has_children if is_child_failure(key, entries[key]) else error.kind == "StepFailed")
         ]
@@ -269,7 +273,7 @@ class _Search:
             return False
         if key not in self._steps or key not in trial.begun:  # a timer
             return True
-        return has_arguments(step, self._steps[key]) and bool(trial.begun[key][1]) == (key in self._handles)
+        return has_same_arguments(step, self._steps[key]) and bool(trial.begun[key][1]) == (key in self._handles)
 
     def _replay_rest(self, trial: TrialReplay, delivered: list[str]) -> list[str]:
         """Deliver the outcomes that still fit without the unhandled failures, and return the others."""
@@ -290,7 +294,7 @@ class _Search:
         for key in reversed(left):
             if self._is_displaced(key):
                 saved[self._steps[key].target, self._steps[key].digest].append(key)
-        for key in reversed(find_unused(self._stored)):
+        for key in reversed(find_unused_outcomes(self._stored)):
             if key not in self._unhandled:
                 saved[self._stored[key].name, self._stored[key].digest].append(key)
         resumed = {self._source_of(key) for key in self._unhandled if is_child_failure(key, self._stored[key])}
