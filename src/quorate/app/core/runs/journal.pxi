@@ -1,4 +1,5 @@
-# The short forms of the entries in a head. workflows/journal/short_journal.py describes them, and reads them.
+# Encodes the journal entries that are stored in a key's head. workflows/journal/short_journal.py describes the forms
+# and decodes them.
 
 cdef Py_ssize_t ENTRY_FIELDS = len(JournalEntry.__struct_fields__)
 cdef JournalEntry USUAL_STEP = JournalEntry("step", ..., ..., ..., ..., ..., position=..., ended=..., value=..., attempts=1)
@@ -14,7 +15,7 @@ cpdef pack_entry(str name, JournalEntry entry, RunRecord record):
 
 
 cdef bint is_usual_step(JournalEntry entry) except -1:
-    """Return whether all fields that the short form lacks have the values that a reader assumes."""
+    """Return whether every field that the short form omits has the value that the decoder assumes."""
     cdef PyObject **usual = slots_of(USUAL_STEP)
     cdef PyObject **given = slots_of(entry)
     for at in range(ENTRY_FIELDS):
@@ -25,9 +26,10 @@ cdef bint is_usual_step(JournalEntry entry) except -1:
 
 @cython.nonecheck(True)
 cpdef pack_step(str key, JournalEntry entry, str last_line, bint has_scalars):
-    """Return the short form of an outcome, or None if that would not keep all of it.
+    """Return the short form of a step's outcome, or None if that form would lose information.
 
-    ``last_line`` is that of the previous step in this form, or empty.
+    ``last_line`` is the source line of the previous step that was stored in the short form, or empty. ``has_scalars``
+    says that the digest can be computed from the arguments, and so need not be stored.
     """
     cdef str name = entry.name
     if not (entry.arguments and is_usual_step(entry) and key.rfind("#") == len(name) and key.startswith(name)):

@@ -1,9 +1,9 @@
-# The part of a run's event loop that each outcome passes through. workflows/replay/loop.py has the rest.
+# The hot path of a run's event loop: the code that every outcome passes through. workflows/replay/loop.py has the rest.
 
 cdef extern from *:
     """
     /* These replace a hook of sys.set_asyncgen_hooks() and return the former one. None stands for no hook. The public
-       functions would cost a tenth of a step, so the thread's state is written directly where its layout is known. */
+       functions would add a tenth to a step's cost, so the thread state is written directly if its layout is known. */
     #if PY_VERSION_HEX < 0x030F0000 && !defined(QUORATE_PORTABLE)
     static PyObject *quorate_swap_hook(PyObject **hook, PyObject *next) {
         PyObject *former = *hook;
@@ -28,8 +28,8 @@ cdef extern from *:
     #define swap_finalizer(hook) quorate_swap_hook(1, hook)
     #endif
 
-    /* Before Python 3.12, asyncio._set_running_loop() makes a system call for each new holder of the loop. This puts
-       another loop into the holder of the running one, and returns 0 if there is no such holder. */
+    /* Before Python 3.12, asyncio._set_running_loop() wraps the loop in a new holder object, which costs a system call.
+       This swaps the loop inside the existing holder instead. It returns 0 if ``running`` has no such holder. */
     static int quorate_swap_loop(PyObject *key, PyObject *running, PyObject *loop) {
     #if PY_VERSION_HEX < 0x030C0000
         typedef struct { PyObject_HEAD PyObject *loop; } Holder;
@@ -63,11 +63,11 @@ cdef extern from *:
     object swap_finalizer(object hook)
 
 cdef object SET_RUNNING_LOOP = asyncio._set_running_loop, CURRENT_TASK = asyncio.current_task
-if sys.version_info < (3, 12):  # there it is a Python function around this table
+if sys.version_info < (3, 12):  # in these versions, current_task() is a slow Python wrapper of this dict
     CURRENT_TASK = asyncio.tasks._current_tasks.get
 cdef object GET_FRAME = sys._getframe, RUNNING_LOOP_KEY = sys.intern("__asyncio_running_event_loop__")
 
-CALLBACKS_MAX = 200_000  # between two outcomes; code that polls with asyncio.sleep(0) would block its worker
+CALLBACKS_MAX = 200_000  # between two outcomes; without a limit, polling with asyncio.sleep(0) would block the worker
 cdef str KEEPS_YIELDING = "run() keeps yielding without a step: wait for a step, a signal or self.sleep() instead"
 
 
@@ -78,7 +78,7 @@ cdef inline replace_running_loop(object running, object loop):
 
 @cython.final
 cdef class Callback:
-    """Takes the place of an ``asyncio.Handle``."""
+    """A cheaper replacement for ``asyncio.Handle``."""
 
     def cancel(self):
         """See ``asyncio.Handle``."""
@@ -90,7 +90,7 @@ cdef class Callback:
 
 
 cdef class BaseRunLoop:
-    """Runs callbacks only inside :meth:`drain`."""
+    """An event loop that runs its callbacks only inside :meth:`drain`."""
 
     _create_other_task = _call_watched = _close_generator = call_exception_handler = abstract
 
@@ -100,7 +100,7 @@ cdef class BaseRunLoop:
         self.tasks, self.failed, self.watchers, self._ready = {}, [], [], []
 
     cdef enter(self):
-        """Take the place of the worker's loop."""
+        """Make this loop the thread's running loop, in place of the worker's loop, until :meth:`leave`."""
         self.outer_task = CURRENT_TASK(self.outer)
         self.outer_frame, self._outer_error = quorate_innermost_frame(), quorate_handled_error()
         if self.outer_task is not None:  # since Python 3.14, a thread has one current task for all loops
@@ -160,7 +160,7 @@ cdef class BaseRunLoop:
             PyContext_Exit(callback.variables)
 
     def call_soon(self, callback, *arguments, context=None):
-        """Add a callback to the next :meth:`drain`."""
+        """Schedule a callback for the next :meth:`drain`."""
         if self.watchers or self._interrupted is not None:
             return self._call_watched(callback, arguments, context)
         cdef Callback handle = Callback.__new__(Callback)
@@ -177,14 +177,15 @@ cdef class BaseRunLoop:
         """Start a task in this loop."""
         if self.tasks:
             task = self._create_other_task(coroutine, options)
-        else:  # the task of run() never shares a set with other tasks, and asyncio is faster with its own class
+        # the task of run() is never in a set with other tasks, so it can be a plain asyncio.Task, which is faster
+        else:
             task = asyncio.Task(coroutine, loop=self, **options)
         self.tasks[task] = None
         task.add_done_callback(self._remove_task)
         return task
 
     cpdef close(self):
-        """Drop the references to the run, which has no tasks any more."""
+        """Drop the loop's references to the run. Call this when all tasks have ended."""
         self.refuse, self._start_timer, self.failed = str, None, []
 
     def get_debug(self):

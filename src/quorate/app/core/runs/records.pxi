@@ -1,4 +1,4 @@
-# Finds the fields of a run's structs, in the order of their numbers in ../_core.pxd.
+# Looks up the offsets of the fields of JournalEntry and RunRecord. The order must match their indexes in ../_core.pxd.
 
 find_slots(JournalEntry, ENTRY_AT, (
     "kind", "name", "started", "line", "digest", "arguments", "is_compensation", "position", "ended", "value", "error",

@@ -1,11 +1,12 @@
-# From the call of a step in run() to the delivery of its outcome. workflows/replay/replay.py has all that is unusual.
+# The hot path from the call of a step in run() to the delivery of its outcome. workflows/replay/replay.py handles the
+# unusual cases.
 
 cdef object NEW_HASH = hashlib.blake2b(digest_size=8).copy
 cdef object GET_DECIMALS = decimal.getcontext, SET_DECIMALS = decimal.setcontext, NEW_OBJECT = object.__new__
 
 
 cpdef bytes digest_of_scalars(arguments):
-    """Return the digest of a step's arguments if they are scalars, and none has a default."""
+    """Return the digest of a step's arguments. They must all be scalars, and no parameter may have a default."""
     if not arguments:
         return b""
     state = NEW_HASH()
@@ -22,7 +23,7 @@ cdef bint are_scalars(tuple arguments) except -1:
 
 @cython.final
 cdef class Step:
-    """Something that the code of a run awaits. ``key`` identifies it in the journal."""
+    """A step, call or wait that the code of a run awaits. ``key`` identifies it in the journal."""
 
     def __init__(self, str kind, str name, str line, decode):
         self.describe(kind, name, line, decode)
@@ -35,7 +36,7 @@ cdef class Step:
 
     @property
     def digest(self):
-        """The digest of the arguments. A replay compares scalars themselves, so theirs is made only on demand."""
+        """The digest of the arguments. It is computed lazily for scalars, because a replay compares those directly."""
         if self.known_digest is None:
             self.known_digest = digest_of_scalars(self.scalars)
         return self.known_digest
@@ -78,7 +79,7 @@ cdef class BaseReplay:
         context.name, context.chain, context.runtime, context.barrier = "run", (), runtime, self._refuse_call
         (<object>context).replay, self.context = self, context
 
-    # For the code
+    # Called by the workflow's code
 
     def step(self, policy, tuple arguments not None, dict named not None):
         """Return the coroutine for a call of a ``@step``."""
@@ -102,26 +103,33 @@ cdef class BaseReplay:
         return step
 
     cdef str find_line(self):
-        """Return the line that has called a step. Most are in the workflow's own modules, and are remembered."""
-        frame = GET_FRAME(1)  # behind the wrapper that @step has made
+        """Return the source line that called a step.
+
+        Lines in the workflow's own modules, the usual case, are cached.
+        """
+        frame = GET_FRAME(1)  # skip the frame of the wrapper that @step created
         code = frame.f_code
         place = (<size_t><PyObject *>code, frame.f_lasti)
         if (known := self.lines.get(place)) is not None:
             return (<tuple>known)[0]
         line = self.line()
         if self.program.is_own(frame):
-            self.lines[place] = (line, code)  # which keeps the address in use
+            self.lines[place] = (line, code)  # holding the code object keeps its address from being reused
         return line
 
     cpdef Step _number(self, Step step):
-        """Give a step its key when it is created: ``as_completed`` starts coroutines in the order of a set."""
+        """Give a step its key.
+
+        This happens when the step is created, and not when it starts, because ``as_completed`` starts coroutines in the
+        arbitrary order of a set.
+        """
         cdef Py_ssize_t number = self._counts.get(step.target, 0)
         self._counts[step.target] = number + 1
         step.key = f"{step.target}#{number + 1}"
         return step
 
     def _begin(self, Step step not None):
-        """Return the future of a step. It never ends if the step may not begin."""
+        """Register a step and return its future. If the step may not begin, the future never completes."""
         step.future, step.since, step.position = BaseRunLoop.create_future(self.loop), self.loop.now, self.position
         self._begun += 1
         if (
@@ -137,7 +145,7 @@ cdef class BaseReplay:
             self.changed.append(step.key)
         return step.future
 
-    # For the machine
+    # Called by the machine
 
     def begin(self, JournalEntry input not None):
         """Run the code until it first waits."""
@@ -146,7 +154,7 @@ cdef class BaseReplay:
         BaseReplay._drain(self)
 
     cpdef _start_main(self, coroutine):
-        """Create the task of ``run``. It inherits only the decimal context of the caller."""
+        """Create the task of ``run``. Of the caller's context variables, it inherits only the decimal context."""
         variables, decimals, extensions = PyContext_New(), GET_DECIMALS().copy(), self.program.extensions
         PyContext_Enter(variables)
         try:
@@ -161,20 +169,23 @@ cdef class BaseReplay:
             PyContext_Exit(variables)
 
     def unload(self):
-        """End the tasks without any effect. Returns a fault if they cannot be ended."""
+        """End the tasks without side effects. Returns a fault if they cannot be ended."""
         self.is_unloaded = self.loop.is_quiet = True
         if (self.loop.tasks or self.loop.watchers) and (fault := self._unload_tasks()) is not None:
             return fault
         BaseRunLoop.close(self.loop)
         self.context.barrier = self._timers = self._cancellation = self._main = self.must_not_complete = None
-        (<object>self.context).replay = None  # leaves no cycle
+        (<object>self.context).replay = None  # break the reference cycle
 
     def has_new_patches(self):
         """Return whether ``take_patches`` has something new to store."""
         return self._patches is not None and self._patches.has_changed
 
     def deliver(self, str key, JournalEntry entry not None):
-        """Deliver an outcome, and run the code until it waits again. After a bug, all must still be delivered."""
+        """Deliver an outcome, and run the code until it waits again.
+
+        The remaining outcomes must be delivered even after the code has hit a bug.
+        """
         self.deliver_one(key, entry)
 
     cdef deliver_one(self, str key, JournalEntry entry):
@@ -207,7 +218,10 @@ cdef class BaseReplay:
             self._check_tasks()
 
     def _deliver_many(self, list outcomes not None, Py_ssize_t start, Py_ssize_t count):
-        """Deliver outcomes from an index on, and return the next one. Stops at a fault, and at a missing value."""
+        """Deliver up to ``count`` outcomes from ``start`` on, and return the index of the next one.
+
+        Stops early after a fault, and before an outcome whose value has not been read from the store.
+        """
         cdef Py_ssize_t end = min(start + count, len(outcomes))
         cdef JournalEntry entry
         self.loop.enter()

@@ -1,14 +1,16 @@
-# Encodes the record and the entries of a run into changes. workflows/journal/stored.py has all that may wait.
+# Encodes a run's record and journal entries into changes of its key. The methods that may wait are in
+# workflows/journal/stored.py.
 
 cdef enum:
-    RUN_OVERHEAD_BYTES = 64 << 10  # of a commit, besides its largest value
+    RUN_OVERHEAD_BYTES = 64 << 10  # reserved in a commit for everything but its largest value
     SHORT_ENTRY_BYTES_MAX = 1024
 
-SHORT_JOURNAL_BYTES_MAX = 2048  # each commit writes all entries in the head again, so later ones get rows
-OTHER_ENTRIES = 6  # the rows of a commit besides attempts: a wait, its signal, two reminders and two index rows
+SHORT_JOURNAL_BYTES_MAX = 2048  # every commit rewrites the whole head, so entries beyond this size go into rows
+OTHER_ENTRIES = 6  # rows reserved in each commit: a wait, its signal, two reminders and two index rows
 
 cdef str JOURNAL_MAP = JOURNAL
-cdef object ERASURE_NAME = functools.lru_cache(maxsize=16)(erasure_name)  # the runs that end in one second share it
+# runs that end in the same second share the name
+cdef object ERASURE_NAME = functools.lru_cache(maxsize=16)(erasure_name)
 
 
 cdef inline Entry reminder(object name, object due):
@@ -38,7 +40,7 @@ cdef bint leaves_result_row() except -1:
 
 
 cdef add_digest(JournalEntry entry):
-    """Complete the outcome of a step with scalar arguments; see ``Attempt.add_digest``."""
+    """Add the missing digest to the outcome of a step with scalar arguments; see ``Attempt.add_digest``."""
     if not entry.digest and entry.arguments:
         entry.digest = digest_of_scalars(msgspec.msgpack.decode(entry.arguments))
 
@@ -49,7 +51,7 @@ cdef inline BaseKeyState key_of(BaseStoredRun stored):
 
 @cython.nonecheck(True)
 cdef class BaseStoredRun:
-    """One run in the state of its key. The methods that add to changes need a key that ``is_prepared``."""
+    """A run as stored in the state of its key. The methods that add to changes require ``is_prepared()``."""
 
     def __init__(self, BaseStateView state not None, retention, clock):
         store = state.key.store
@@ -57,35 +59,35 @@ cdef class BaseStoredRun:
         self.state, self.retention, self._clock, self._last_line = state, retention, clock, ""
         self.value_max = max(largest - RUN_OVERHEAD_BYTES, largest // 2)
         self.entries_max = max(store.entries_max - OTHER_ENTRIES, 1)
-        # A user's store may take only small heads.
+        # A custom store may have a small limit on the size of a head.
         self.head_bytes_max = min(<Py_ssize_t>SHORT_JOURNAL_BYTES_MAX, largest // 8)
 
     cpdef bint is_prepared(self) except -1:
-        """Return whether a write need not wait for ``prepare``."""
+        """Return whether a write can be made at once, without awaiting ``prepare``."""
         return key_of(self).is_loaded and not key_of(self).latest.has_bundle
 
     cpdef bint is_durable(self) except -1:
-        """Return whether all that this instance has written is durable."""
+        """Return whether everything that this instance has written is durable."""
         cdef BaseStateView state = self.state
         return not state.key.transaction and state.pending is None and state.refusal is None
 
     def is_absent(self):
-        """Return whether it is known without waiting that the key has no run."""
+        """Return True if the state in memory already shows that the key has no run."""
         return key_of(self).is_loaded and not (key_of(self).queue or key_of(self).latest.value)
 
     # The record
 
     def add_record(self, Changes changes not None, RunRecord record not None):
-        """Add a record to changes, and the reminders by which it differs from the former one."""
+        """Add a new record to ``changes``, and update the reminders that depend on the record."""
         cdef RunRecord old = self.record
         if not record.has_results and ((old is not None and old.has_results) or leaves_result_row()):
             record = REPLACE(record, has_results=True)
         value = (RAW(ENCODE(record)),)
         changes.fields["schema"], changes.fields["value"] = SCHEMA, value
-        if (indexer := key_of(self).slot.indexer) is not None:  # so that the commit need not decode it
+        if (indexer := key_of(self).slot.indexer) is not None:  # index it now, so that the commit need not decode it
             indexer.check(SCHEMA, value, key_of(self).shown, record)
         due = due_time(record)
-        if due or due != due_time(old):  # a time is written again, because its reminder may have just been delivered
+        if due or due != due_time(old):  # rewrite even an unchanged time: its reminder may have just been delivered
             changes.add(reminder(TIMER, due))
         if record.version == 1:
             if needs_owner(record) != needs_owner(old):
@@ -98,10 +100,10 @@ cdef class BaseStoredRun:
     # The journal
 
     cpdef add(self, to, str name, JournalEntry entry, bint has_scalars=False):
-        """Add an entry to changes: to the head if it is final and there is room, and otherwise as a row.
+        """Add an entry to the changes ``to``: in the head if it is final and fits, and otherwise as a row.
 
-        Once a journal has a row, all its entries but the last get one, because they may replace a row. An open
-        transaction has the head to itself.
+        Once a journal has a row, every later entry except the end gets a row too, because it may replace an existing
+        row. While a transaction is open, only that transaction may change the head.
         """
         cdef Changes changes = <Changes?>to
         cdef BaseKeyState key = key_of(self)
@@ -134,7 +136,7 @@ cdef class BaseStoredRun:
         self.add_row(changes, JOURNAL_MAP, name, ENCODE(entry))
 
     def add_row(self, Changes changes not None, str map not None, str name not None, bytes data):
-        """Add a row of a map to changes, or its deletion."""
+        """Add the write of a map's row to ``changes``. If ``data`` is None, the row is deleted."""
         cdef BaseKeyState key = key_of(self)
         generation = changes.generations.get(map, key.latest.generation(map))
         if map not in (key.latest.generations or ()):

@@ -1,9 +1,9 @@
-# What a run needs of the core, so that it takes no task and no invocation unless something has to wait.
+# Helpers that let a run avoid creating a task or an invocation unless something has to wait.
 
 
 @cython.final
 cdef class Background(BaseInvocation):
-    """Lets ``tasks.pxi`` start a coroutine that belongs to no key."""
+    """A placeholder invocation, with which ``tasks.pxi`` can start a coroutine that belongs to no key."""
 
     cdef object proceed(self, object value):
         return None
@@ -13,9 +13,9 @@ cdef class Background(BaseInvocation):
 
 
 def start_eagerly(Starter starter not None, coroutine):
-    """Run a coroutine until it first waits, as a call is run. Return its task, or None if it has ended.
+    """Run a coroutine eagerly until it first waits, as the worker does with a call.
 
-    No task may be running.
+    Returns its task, or None if it has already ended. Call this only outside of any task.
     """
     cdef Background background = Background.__new__(Background)
     background.awaiting = coroutine
@@ -23,6 +23,6 @@ def start_eagerly(Starter starter not None, coroutine):
 
 
 def divert_answer(BaseInvocation invocation not None, function):
-    """Let a function take the answer of an incoming call. Returns the one that sends it to the caller."""
+    """Redirect the answer of an incoming call to ``function``. Returns the function that sends it to the caller."""
     send, invocation.send, invocation.endpoint = invocation.send, function, None
     return send

@@ -1,4 +1,7 @@
-"""What one commit changes in a run, and the rows that are read for it. ``stored.py`` writes and reads them. Pure."""
+"""The changes that one commit makes to a run, and the rows that are read to decide it.
+
+This module does no I/O; ``stored.py`` does the reading and writing.
+"""
 
 from __future__ import annotations
 
@@ -11,14 +14,14 @@ __all__ = ["DEADLINE", "NO_ROWS", "PARENTS", "SIGNALS", "START", "Message", "Rea
 
 START: Final = b"quorate.start"
 DEADLINE: Final = b"quorate.deadline"
-"""The reminders for ``after=`` and ``deadline=``. All other reminders follow from the record."""
+"""The names of the reminders for ``after=`` and ``deadline=``. All other reminders are derived from the record."""
 SIGNALS: Final = "signals"
 PARENTS: Final = "parents"
-"""The maps with the unread signals, and with the runs that wait for the outcome."""
+"""The names of two maps: the unread signals, and the parent runs that wait for this run's outcome."""
 
 
 class Message(NamedTuple):
-    """A call that is stored with a commit, and then takes effect once."""
+    """A call that is stored with a commit, and then takes effect exactly once."""
 
     component: str
     key: bytes
@@ -28,7 +31,7 @@ class Message(NamedTuple):
 
 
 class RunCommit:
-    """Changes that become durable together. They are made in the order of these fields."""
+    """Changes that become durable together. They are applied in the order of these fields."""
 
     __slots__ = (
         "cleared", "clears_journal", "entries", "erases", "messages", "record", "reminders", "replaced", "rows",
@@ -43,37 +46,38 @@ class RunCommit:
     ) -> None:  # fmt: skip
         self.erases = erases
         self.clears_journal = clears_journal
-        """Whether all entries and all items of outputs are dropped."""
+        """Whether to drop all journal entries and all items of outputs."""
         self.cleared = cleared
-        """Other maps whose rows are dropped."""
+        """The names of other maps whose rows are all dropped."""
         self.record = record
-        """None if it stays as it is. Only such a commit may be written outside of the key's turn."""
+        """The new record, or None if it is unchanged. A commit that changes it must be written in the key's turn."""
         self.replaced = replaced
-        """Entries that may have an outcome already, by name. None deletes one."""
+        """Journal entries to overwrite, by name, even if they already have an outcome. None deletes the entry."""
         self.entries = [] if entries is None else entries
-        """Entries without an outcome so far. Each has its name, and says whether its arguments give its digest."""
+        """Journal entries to write that have no stored outcome yet, as (name, entry, has_scalars). ``has_scalars`` says
+        that the digest can be computed from the arguments."""
         self.rows = rows
-        """Rows of other maps, by map and name. None deletes one."""
+        """Rows of other maps, as (map, name, value). The value None deletes the row."""
         self.reminders = reminders
         self.messages = messages
 
 
 class WantedRows(NamedTuple):
-    """The rows that a decision needs."""
+    """The stored rows that must be read before the machine can make a decision."""
 
     signals: tuple[str, ...] = ()
-    """The names whose oldest unread signal is needed."""
+    """For each of these signal names, read the oldest unread signal."""
     child: str = ""
-    """The step whose child has sent an outcome that is too large to stay in memory."""
+    """Read the outcome that a child sent to the call with this key. It was too large to keep in memory."""
     parents: int = 0
-    """How many of the waiting parents."""
+    """Read up to this many of the waiting parents."""
     outcome: bool = False
     children_bytes: int = 0
-    """How many bytes of the newest outcomes that children have sent."""
+    """Read the newest outcomes that children have sent, up to this many bytes."""
 
 
 class ReadRows(NamedTuple):
-    """The answer to a :class:`WantedRows`."""
+    """The rows that were read for a :class:`WantedRows`."""
 
     signals: dict[str, JournalEntry]
     child: JournalEntry | None

@@ -1,6 +1,7 @@
-"""The outcomes of the children that a run has followed before a restart, for the case that those are erased.
+"""Keeps the outcomes of a run's children across ``restart()``, in case the children are erased later.
 
-They are in two maps, by child. When one has got its share, the other one is cleared and takes its place.
+The outcomes are stored by child in two maps that alternate. When the current map has received ``OUTCOMES_PER_MAP``
+outcomes, the other map is cleared and becomes the current one.
 """
 
 from __future__ import annotations
@@ -25,13 +26,13 @@ def _map_name(number: int) -> str:
 
 
 def _child_of(subscription: str) -> str:
-    """Return the same text for each call that subscribes to a child, from ``Bill.start@address#1``."""
+    """Return the child that a subscription is for: ``Bill.start@address#1`` becomes ``Bill@address``."""
     method, _, address = subscription.rpartition("#")[0].rpartition("@")
     return f"{method.rpartition('.')[0]}@{address}"
 
 
 async def find_outcomes(state: StateView, count_max: int, size_max: int) -> dict[str, JournalEntry]:
-    """Return the outcomes of children in a journal, oldest first. If they exceed the bounds, the newest ones."""
+    """Return the outcomes of children in a journal, oldest first. The oldest are dropped to stay within the bounds."""
     outcomes: list[tuple[str, JournalEntry]] = []
     async for name, outcome in state.map(JOURNAL, JournalEntry).items(CHILD):
         outcomes.append((name[len(CHILD) :], outcome))
@@ -42,7 +43,7 @@ async def find_outcomes(state: StateView, count_max: int, size_max: int) -> dict
 
 
 def keep_earlier_outcomes(commit: RunCommit, count: int, outcomes: dict[str, JournalEntry]) -> int:
-    """Keep outcomes by their subscriptions, and return the new ``earlier`` of the record."""
+    """Add outcomes, keyed by subscription, to a commit. Takes and returns the count in ``RunRecord.earlier``."""
     for number, (subscription, outcome) in enumerate(outcomes.items(), count):
         if number >= 2 * OUTCOMES_PER_MAP and not number % OUTCOMES_PER_MAP:
             commit.cleared += (_map_name(number),)
@@ -51,12 +52,16 @@ def keep_earlier_outcomes(commit: RunCommit, count: int, outcomes: dict[str, Jou
 
 
 def earlier_map_names(count: int) -> tuple[str, ...]:
-    """Return the maps in which a run has kept so many outcomes."""
+    """Return the names of the maps that are in use after a run has kept ``count`` outcomes."""
     return tuple(map(_map_name, range(0, min(count, 2 * OUTCOMES_PER_MAP), OUTCOMES_PER_MAP)))
 
 
 async def add_earlier_outcome(state: StateView, record: RunRecord, step: Step) -> bytes:
-    """Return the arguments of a call. If it is the ``follow`` of a lone ``result()``, they get the kept outcome."""
+    """Return the arguments to send for a call.
+
+    If the call is the ``follow`` that a ``result()`` without a ``start()`` sends, the child's outcome from before the
+    restart is added to the arguments.
+    """
     key, arguments = step.key, step.arguments
     if not (record.earlier and ".follow@" in key and step.reference.definition.is_workflow):
         return arguments

@@ -1,7 +1,7 @@
-"""The outcomes that a repair has taken out of their positions, but that must not be produced again. Pure.
+"""Outcomes that a repair has removed from their positions, but whose steps must not run again. No I/O.
 
-A start of a child is kept under its key. Any other step is saved under its name and arguments, because its key counts
-the steps of that name, and a repair may have forgotten some before it.
+The start of a child is *kept* under its key. Any other outcome is *saved* under the step's name and arguments. Its key
+would not do: a key numbers the steps of one name, and the repair may have forgotten some earlier ones.
 """
 
 from __future__ import annotations
@@ -27,27 +27,31 @@ __all__ = [
 ]
 
 KEPT: Final = "kept/"
-"""The prefix for a forgotten call that has asked a child for its outcome. If the entry has no value, the call is made
-again, and outcomes for subscriptions below its ``generation`` are dropped."""
+"""The prefix of the entry for a forgotten call that subscribed to a child's outcome. If the entry has no value, the
+call is made again. Outcomes for subscriptions with fewer renewals than its ``generation`` are then dropped."""
 SAVED: Final = "saved/"
+"""The prefix of the entries that :func:`save_outcome` returns."""
 
 
 def has_same_arguments(step: Step, other: Step | JournalEntry) -> bool:
-    """Return whether a step has the arguments of another. Encrypted ones have another digest each time."""
+    """Return whether two steps have the same arguments, also if encryption gives them different digests."""
     return step.digest == other.digest or bool(step.shape and step.method.match_varying(other.shape, step.shape))
 
 
 def find_saved(step: Step, saved: Mapping[Any, list[Any]], source_of: Callable[[Any], Step | JournalEntry]) -> Any:
-    """Return the target and the digest under which the outcomes for a step are saved, if there are any."""
+    """Return the key in ``saved``, a target and a digest, under which to look for the outcomes of a step."""
     if has_varying(step.shape):
-        for name in reversed(list(saved)):  # the oldest comes last
+        for name in reversed(list(saved)):  # ``saved`` has the oldest last, so this tries the oldest first
             if saved[name] and name[0] == step.target and has_same_arguments(step, source_of(saved[name][-1])):
                 return name
     return step.target, step.digest
 
 
 def save_outcome(outcome: JournalEntry, step: Step, generation: int) -> tuple[str, JournalEntry]:
-    """Return the name and the entry that save an outcome. A replay ignores the kind "child" without a position."""
+    """Return the name and the entry under which an outcome is saved.
+
+    The entry has the kind "child" and no position, because a replay ignores such entries.
+    """
     saved = JournalEntry(
         "child", step.target, outcome.started, digest=step.digest, value=outcome.value, error=outcome.error,
         attempts=outcome.attempts, failures=outcome.failures, shape=step.shape if has_varying(step.shape) else b"",
@@ -56,13 +60,13 @@ def save_outcome(outcome: JournalEntry, step: Step, generation: int) -> tuple[st
 
 
 def find_unused_outcomes(entries: Mapping[str, JournalEntry]) -> list[str]:
-    """Return the names of the saved outcomes that no step has taken, oldest first."""
+    """Return the names of the saved outcomes that no step has reused yet, oldest first."""
     saved = {name for name in entries if name.startswith(SAVED)}
     return sorted(saved - {entry.saved_as for entry in entries.values()}) if saved else []
 
 
 def find_kept(entries: Mapping[str, JournalEntry]) -> dict[Any, list[JournalEntry]]:
-    """Return the outcomes for :func:`reuse`: by key, or by target and digest with the oldest one last."""
+    """Return the outcomes for :func:`reuse`: kept ones by key, and saved ones by target and digest, oldest last."""
     kept: dict[Any, list[JournalEntry]] = {
         name[len(KEPT) :]: [entry] for name, entry in entries.items() if name.startswith(KEPT) and entry.value
     }

@@ -2,11 +2,11 @@
 
 ::
 
-    .                          the summary: the numbers in use, and how far the code has come
-    <output>/<last number>     a batch of items from one step, or from run() behind one outcome
+    .                          the summary: the numbers in use, and the last item stored from run()
+    <output>/<last number>     a batch of items from one step, or from run() after one outcome
 
-Every commit of batches also has the summary. An item of ``run`` is identified by the position of the last outcome and
-by its number behind that outcome, so a replay adds nothing. An item of a step is identified by its attempt and by its
+Each commit of batches rewrites the summary. An item of ``run`` is identified by the position of the last outcome and
+by its number since that outcome, so a replay adds nothing. An item of a step is identified by its attempt and by its
 index in that attempt, so it can be sent again after a move.
 """
 
@@ -44,7 +44,7 @@ BATCH_BYTES: Final = 64 << 10
 """A batch ends with the item that exceeds this size."""
 BATCH_OUTPUTS: Final = 8
 RETRIED_NUMBERS_MAX: Final = 10_000
-"""The most numbers in one ``Retried``."""
+"""The maximum count of item numbers in one ``Retried``."""
 PAGE_BATCHES: Final = 64
 PAGE_BYTES: Final = 512 << 10
 RECENT_BATCHES: Final = 8
@@ -58,7 +58,8 @@ Item: TypeAlias = bytes | tuple[int, ...]
 Emitted: TypeAlias = tuple[str, bytes]
 """The name of an output, and an encoded item."""
 RunItem: TypeAlias = tuple[tuple[int, int], str, bytes, str]
-"""The position behind which ``run`` has emitted an item with its number there, the output, the item, and the line."""
+"""An item that ``run`` has emitted, as (id, output, encoded item, source line). The id is the position of the last
+outcome before the item, and the item's number since that outcome."""
 
 _encode: Final = msgspec.msgpack.Encoder().encode
 
@@ -67,7 +68,7 @@ class _Batch(msgspec.Struct, array_like=True, gc=False):
     first: int
     items: list[Item]
     step: str
-    """Empty for the items of ``run``, and for a ``Retried``."""
+    """The key of the step that emitted the items. Empty for the items of ``run``, and for a ``Retried``."""
     position: int
 
     @property
@@ -76,7 +77,7 @@ class _Batch(msgspec.Struct, array_like=True, gc=False):
 
 
 class _Mark(msgspec.Struct, array_like=True):
-    """The last attempt of an open step that has emitted: how many of its items are stored, and the first numbers."""
+    """What an open step's last attempt has stored: the count of its items, and the first number in each output."""
 
     attempt: str
     count: int
@@ -86,16 +87,18 @@ class _Mark(msgspec.Struct, array_like=True):
 class _Summary(msgspec.Struct, omit_defaults=True):
     version: int
     ends: dict[str, int] = {}
-    """The last number of each output."""
+    """The last item number of each output."""
     dropped: dict[str, int] = {}
-    """The last number before the last restart."""
+    """The last item number of each output before the latest restart, which dropped those items."""
     count: int = 0
+    """How many items count toward ``ITEMS_MAX``."""
     last_emit: tuple[int, int] = (0, 0)
+    """The id of the last stored item of ``run``; see ``RunItem``."""
     marks: dict[str, _Mark] = {}
 
 
 class OutputPage(msgspec.Struct, array_like=True):
-    """The items behind the number ``after``. That is higher than the reader has asked for if items were dropped."""
+    """The items that follow the number ``after``. If items were dropped, ``after`` is higher than requested."""
 
     started: float
     """When the run was started."""
@@ -118,21 +121,21 @@ def take_batch(items: Iterable[Emitted]) -> list[Emitted]:
 
 @final
 class OutputLog:
-    """The outputs of one run. Each write is a commit of its own, and a failed one has the instance replaced."""
+    """The outputs of one run. Each write is a separate commit. If one fails, the key gets a new instance."""
 
     def __init__(self, state: StateView) -> None:
         self.attempts: Final[dict[str, str]] = {}
-        """The ids of the attempts that run under this owner, by step."""
+        """The id of the attempt that is running under this owner, by the key of its step."""
         self._state = state
         self._rows = state.map(_MAP, _Batch)
         self._summary = _Summary(VERSION)
         self._durable: dict[str, int] = {}
-        """The last number of each output that readers may see."""
+        """For each output, the number of the last durable item. Readers see no later one."""
         self._recent: dict[str, deque[_Batch]] = {}
         self._readers: dict[asyncio.Future[None], None] = {}
 
     async def load(self) -> None:
-        """Read the summary of a run that exists."""
+        """Read the summary. Call this only for a run that exists."""
         self._summary = await self._state.map(_MAP, _Summary).get(_SUMMARY) or self._summary
         if self._summary.version > VERSION:
             raise Unsupported(f"a later version of Quorate has stored the outputs of {self._state.key.shown}: upgrade")
@@ -141,12 +144,15 @@ class OutputLog:
     # Writing
 
     def prune_marks(self, steps: Container[str]) -> None:
-        """Forget the marks of all steps but these open ones."""
+        """Forget the marks of all steps except the open ones in ``steps``."""
         if self._summary.marks:
             self._summary.marks = {key: mark for key, mark in self._summary.marks.items() if key in steps}
 
     async def store_emitted(self, emitted: list[RunItem]) -> str:
-        """Store those items of ``run`` that are new. Returns the line of the first one that is too many, if any."""
+        """Store the items of ``run`` that are not stored yet.
+
+        Returns the source line of the first item that exceeds ``ITEMS_MAX``, or an empty string.
+        """
         summary = self._summary
         new = [emit for emit in emitted if emit[0] > summary.last_emit]
         for position, group in itertools.groupby(new, key=lambda emit: emit[0][0]):
@@ -161,7 +167,10 @@ class OutputLog:
         return ""
 
     async def append(self, step: str, attempt: str, index: int, items: Sequence[Emitted]) -> bool:
-        """Store the items of an attempt from an index on, unless a later one has begun. Returns whether they fit."""
+        """Store an attempt's items, the first of which has ``index``. Does nothing if a later attempt has begun.
+
+        Returns False if the items would exceed ``ITEMS_MAX``.
+        """
         await self._prepare()
         mark = self._summary.marks.get(step) or _Mark(attempt, 0, {})
         if mark.attempt != attempt or self.attempts.get(step, attempt) != attempt or index > mark.count:
@@ -191,9 +200,9 @@ class OutputLog:
         await self._store({})
 
     async def repair(self, position: int, kept: Container[str]) -> None:
-        """Retract the items of all steps but the ``kept`` ones, and those that ``run`` has emitted from a position on.
+        """Retract the items of steps that are not in ``kept``, and those that ``run`` emitted from ``position`` on.
 
-        This may be repeated after a crash.
+        It is safe to repeat this after a crash.
         """
         summary, count = self._summary, 0
         for name in list(summary.ends):
@@ -212,7 +221,10 @@ class OutputLog:
         await self._store({})
 
     def restart(self) -> tuple[str, str, bytes] | None:
-        """Drop all items. If there were any, return the map to clear, and its only new row. The numbers go on."""
+        """Drop all items, but continue their numbering.
+
+        If there were any, returns the map to clear, and the name and value of the summary row to write into it.
+        """
         if not (ends := self._summary.ends):
             return None
         self._summary = _Summary(VERSION, dict(ends), dict(ends))
@@ -225,7 +237,7 @@ class OutputLog:
             await self._store({name: _Batch(number, [tuple(numbers[start : start + RETRIED_NUMBERS_MAX])], "", 0)})
 
     async def _prepare(self) -> None:
-        """Raise if the key may not be written. Nothing may be awaited between this and :meth:`_store`."""
+        """Load the key, and raise if it may not be written. Await nothing between this and :meth:`_store`."""
         if not self._state.key.is_loaded:
             await self._state.prepare()
         if (refusal := self._state.refusal) is not None:
@@ -259,12 +271,12 @@ class OutputLog:
     # Reading
 
     def wake_readers(self) -> None:
-        """End the waits of :meth:`wait`."""
+        """Wake all readers that are in :meth:`wait`."""
         for reader in self._readers:
             _release(reader)
 
     def start_number(self, name: str, after: int | None) -> int:
-        """Return the number behind which a reader goes on. Raises InvalidArgument beyond the end."""
+        """Return the number after which a reader continues. Raises InvalidArgument if ``after`` is past the end."""
         if after is None:
             return self._summary.dropped.get(name, 0)
         if after > (end := self._summary.ends.get(name, 0)):
@@ -274,7 +286,7 @@ class OutputLog:
         return after
 
     async def wait(self, name: str, after: int, seconds: float, deadlines: Deadlines) -> None:
-        """Wait for an item behind a number. This may return earlier."""
+        """Wait at most ``seconds`` for an item that follows the number ``after``. May return without one."""
         if self._durable.get(name, 0) <= after:
             if name not in self._recent:
                 self._recent[name] = deque(maxlen=RECENT_BATCHES)
@@ -288,7 +300,7 @@ class OutputLog:
                 deadlines.remove(reader)
 
     async def read(self, name: str, after: int, started: float, has_ended: bool) -> OutputPage:
-        """Return the next durable items behind a number."""
+        """Return the next page of durable items that follow the number ``after``."""
         page = OutputPage(started, after, list(_items_after(after, self._recent.get(name, ()))))
         if not page.items and self._summary.dropped.get(name, 0) <= after < self._durable.get(name, 0):
             rows = self._rows.items(f"{name}/", after=_row_name(name, after), limit=PAGE_BATCHES)
@@ -299,7 +311,7 @@ class OutputLog:
         return page
 
     async def read_last(self, name: str, count: int) -> OutputPage:
-        """Return the last durable items, as many of them as fit into a page."""
+        """Return the last ``count`` durable items, or fewer if they do not fit into a page."""
         after = max(self._durable.get(name, 0) - count, self._summary.dropped.get(name, 0))
         page = await self.read(name, after, 0.0, False)
         if sum(map(len, page.items)) >= PAGE_BYTES and count > 1:
@@ -316,7 +328,7 @@ def _row_name(output: str, number: int) -> str:
 
 
 def _items_after(after: int, batches: Iterable[_Batch]) -> Iterator[Item]:
-    """Yield the items that follow a number without a gap, up to the size of a page."""
+    """Yield the consecutive items that follow the number ``after``, up to the size of a page."""
     size = 0
     for batch in batches:
         if after + 1 in batch.numbers and size < PAGE_BYTES:

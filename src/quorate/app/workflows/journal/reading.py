@@ -22,8 +22,9 @@ FIRST_PAGE_ROWS: Final = 8
 PAGE_ROWS: Final = 512
 PAGE_BYTES: Final = 2 << 20
 KEPT_BYTES_MAX: Final = 16 << 20
-"""How many bytes of large results all journals that a worker is reading may hold together."""
+"""The total bytes of large results that a worker may hold for all the journals that it is reading."""
 LARGE_BYTES: Final = 2048
+"""A value above this size counts as large."""
 
 _decode: Final = msgspec.msgpack.Decoder(JournalEntry).decode
 
@@ -35,7 +36,7 @@ def has_rows(head: Head, record: RunRecord) -> bool:
 
 @final
 class ReadingBudget:
-    """The bytes that readers may still keep."""
+    """How many more bytes of large results a worker's journal readers may hold in memory."""
 
     def __init__(self) -> None:
         self.left = KEPT_BYTES_MAX
@@ -43,13 +44,13 @@ class ReadingBudget:
 
 @final
 class JournalReader:
-    """The committed journal of one run. Call :meth:`close` if it has a budget."""
+    """Reads the committed journal of one run. A reader with a budget must be closed with :meth:`close`."""
 
     def __init__(
         self, scan: Scan, scan_page: ScanPage, head: Head, record: RunRecord, budget: ReadingBudget | None = None
     ) -> None:
         self.left_out: Final[set[str]] = set()
-        """The outcomes whose values were over the budget. :meth:`value` reads them again."""
+        """The names of the outcomes whose values were dropped to stay within the budget. :meth:`value` rereads one."""
         self._scan = scan
         self._scan_page = scan_page
         self._head = head
@@ -59,7 +60,7 @@ class JournalReader:
         self._bytes_held = 0
 
     def in_head(self) -> dict[str, JournalEntry]:
-        """Return the entries that have no rows."""
+        """Return the entries that are stored in the key's head, and not in rows."""
         return short_journal.unpack(self._head.journal, self._record)
 
     async def pages(self, after: str | None = None) -> AsyncIterator[dict[str, JournalEntry]]:
@@ -68,7 +69,8 @@ class JournalReader:
             return
         prefix, skip = self._prefix, len(self._prefix)
         start, limit, largest = prefix if after is None else prefix + after.encode() + b"\0", FIRST_PAGE_ROWS, 1
-        rows = await self._scan("item", start, prefix + b"\xff", limit)  # a store may group those of many runs
+        # a store can batch the first scans of many runs
+        rows = await self._scan("item", start, prefix + b"\xff", limit)
         has_more = len(rows) == limit
         while True:
             yield {row.name[skip:].decode(): _decode(row.value or b"") for row in rows}
@@ -91,7 +93,7 @@ class JournalReader:
         for name, entry in page.items():
             if (size := len(entry.value)) <= LARGE_BYTES or entry.kind == "cancel":
                 continue
-            if name.startswith(CHILD):  # it is read again when its wait ends
+            if name.startswith(CHILD):  # the value is read again when the wait for this child ends
                 entry.value = b""
             elif not entry.position:
                 continue
@@ -109,7 +111,7 @@ class JournalReader:
         return _decode(rows[0].value or b"").value if rows else b""
 
     def close(self) -> None:
-        """Return what this reader has taken from its budget."""
+        """Give the bytes that this reader holds back to the budget."""
         if self._budget is not None:
             self._budget.left += self._bytes_held
             self._bytes_held = 0

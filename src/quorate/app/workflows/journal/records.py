@@ -1,4 +1,4 @@
-"""What callers, parents and operators exchange with a run, and the stored form of its errors. Pure."""
+"""The records that callers, parents and operators exchange with a run, and the stored form of its errors. No I/O."""
 
 from __future__ import annotations
 
@@ -24,23 +24,23 @@ STEPS_MAX: Final = 10_000
 TEXT_MAX: Final = 2000
 
 CHILD: Final = "child/"
-"""The prefix of the names in a journal for the outcomes that children have sent. The key of a call follows."""
+"""The prefix of the journal entries that hold outcomes sent by children. The key of the subscribing call follows."""
 ATTEMPTED: Final = ("step", "call", "read")
 """The kinds of steps that have attempts."""
 _SUBSCRIPTION: Final = re.compile(r"""(.+?) ('.*'|".*")\.(?:start|follow)""")
 
 _QUEUED: Final = ("admission to the limit", "its start at")
-"""What a queued run waits for. The name of no step or wait begins like this."""
+"""How the descriptions of what a queued run waits for begin. No name of a step or wait begins with either text."""
 
 
 def shorten(text: str) -> str:
-    """Return the beginning of an error's text, in a form that UTF-8 can encode."""
+    """Truncate an error's text to ``TEXT_MAX`` characters, and escape what UTF-8 cannot encode."""
     text = text if len(text) <= TEXT_MAX else f"{text[: TEXT_MAX - 1]}…"
     return text.encode(errors="backslashreplace").decode()
 
 
 def to_datetime(seconds: float) -> datetime:
-    """Return a stored time in UTC."""
+    """Convert a stored time, in seconds since 1970, to a datetime in UTC."""
     return datetime.fromtimestamp(seconds, timezone.utc)
 
 
@@ -50,42 +50,48 @@ def name_step(incarnation: str, key: str, generation: int) -> str:
 
 
 def identity_of(incarnation: str) -> str:
-    """Return the part of an incarnation that a run keeps through its restarts."""
+    """Return the part of an incarnation id that stays the same when the run restarts."""
     return incarnation[-8:]
 
 
 def name_subscription(key: str, record: RunRecord) -> str:
-    """Return the name under which a child sends its outcome to the call with a key."""
+    """Return the subscription name under which a child sends its outcome to the parent's call ``key``."""
     return f"{key}~{record.renewals}" if record.renewals else key
 
 
 def split_subscription(name: str) -> tuple[str, int]:
-    """Return the key of the call, and the ``renewals`` of the parent at that time."""
+    """Split a subscription name into the call's key and the parent's ``renewals`` when it subscribed."""
     target, _, numbers = name.rpartition("#")
     number, _, renewals = numbers.partition("~")
     return f"{target}#{number}", int(renewals or 0)
 
 
 def is_subscription(entry: JournalEntry) -> bool:
-    """Return whether an entry may be a call that asks a child for its outcome. A component may have such a method."""
+    """Return whether an entry looks like a call that asks a child for its outcome.
+
+    This is also true for a call to an ordinary component's method named ``start`` or ``follow``.
+    """
     return entry.kind == "call" and entry.name.endswith((".start", ".follow"))
 
 
 def is_child_failure(key: str, entry: JournalEntry) -> bool:
-    """Return whether an entry is the failure that a child has sent, or a wait that has got it and not timed out."""
+    """Return whether an entry holds a child's failure: as the child sent it, or as the outcome of a wait for it.
+
+    A wait that timed out does not count.
+    """
     is_wait = entry.kind == "child" and entry.position > 0 and entry.until is None
     return entry.error is not None and (is_wait or key.startswith(CHILD))
 
 
 def find_child(call: JournalEntry) -> tuple[str, bytes]:
-    """Return the workflow and the key of the child to which a call has subscribed. Only its name has them."""
+    """Return the workflow and the key of the child that a call subscribed to, parsed from the call's name."""
     match = _SUBSCRIPTION.fullmatch(call.name)
     assert match is not None, "a replay has named it"
     return match[1], ast.literal_eval(match[2]).encode()
 
 
 def store_error(error: BaseException, exceptions: Exceptions) -> Error | None:
-    """Return the stored form of an exception that may end a run, or None for a bug."""
+    """Return the stored form of an exception that may end a run. Any other exception is a bug, and gives None."""
     if isinstance(error, StepFailed):
         return Error("StepFailed", shorten(str(error)), error.type, shorten(error.text), position=error._position)
     if isinstance(error, (WaitTimeout, Canceled)):
@@ -97,12 +103,12 @@ def store_error(error: BaseException, exceptions: Exceptions) -> Error | None:
     errors = [one for member in members if (one := store_error(member, exceptions)) is not None]
     if not errors or len(errors) < len(members):
         return None
-    earliest = min((one.position for one in errors if one.position), default=0)  # a repair begins there
+    earliest = min((one.position for one in errors if one.position), default=0)  # where a repair would begin
     return msgspec.structs.replace(errors[0], position=earliest) if errors[0].position else errors[0]
 
 
 def restore_error(error: Error, exceptions: Exceptions) -> Exception:
-    """Return the exception. A declared one whose class this process does not know becomes CallFailed."""
+    """Recreate a stored exception. A declared exception whose class this process does not know becomes CallFailed."""
     if error.kind == "StepFailed":
         failed = StepFailed(error.message, type=error.type, text=error.text)
         failed._position = error.position
@@ -122,7 +128,8 @@ class StartOptions(msgspec.Struct, frozen=True, omit_defaults=True):
     after: float = 0.0
     deadline: float | None = None
     since: float | None = None
-    """When a row of an outbox was sent, in seconds since 1970. Both durations count from then."""
+    """For a start from an outbox: when its row was written, in seconds since 1970. ``after`` and ``deadline`` count
+    from this time."""
 
     def left_at(self, now: float) -> StartOptions:
         """Return these options with durations that count from now."""
@@ -131,38 +138,41 @@ class StartOptions(msgspec.Struct, frozen=True, omit_defaults=True):
         return StartOptions(self.group, self.priority, max(self.after - elapsed, 0.0), deadline)
 
     def for_child_of(self, group: str, priority: int) -> StartOptions:
-        """Return these options with the defaults of a parent."""
+        """Return these options with the parent's group and priority as the defaults."""
         priority = priority if self.priority is None else self.priority
         return StartOptions(self.group or group, priority, self.after, self.deadline)
 
 
 class Parent(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
-    """A run that is sent the outcome of another one. ``step`` is the name of the subscription."""
+    """A run that waits for the outcome of another run, its child. ``step`` is the name of the subscription."""
 
     workflow: str
     key: bytes
     incarnation: str
     step: str
     options: StartOptions | None = None
-    """For the child that this step starts."""
+    """The start options of the child, if this call starts it."""
     earlier: JournalEntry | None = None
-    """The outcome that the parent has kept at a restart. It gets that back if the id has no run."""
+    """The child's outcome, if the parent kept it at a restart. It is sent back if the child no longer exists."""
 
     @classmethod
     def of(cls, workflow: str, id: str, record: RunRecord, key: str) -> Parent:
-        """Return a run as the parent whose call with a key subscribes now."""
+        """Return the record with which the call ``key`` of the run ``id`` subscribes to a child."""
         return cls(workflow, id.encode(), record.incarnation, name_subscription(key, record))
 
 
 class Rejoin(NamedTuple):
-    """A request for the present outcome of the child that has sent ``outcome`` to the call with the key ``source``."""
+    """A repaired parent's request for a child's current outcome.
+
+    ``outcome`` is the one that the child sent earlier to the call with the key ``source``.
+    """
 
     workflow: str
     key: bytes
     source: str
     outcome: JournalEntry
     resumes: bool
-    """Whether the child is resumed if it is still failed."""
+    """Whether to resume the child if its status is still "failed"."""
 
     @classmethod
     def of(cls, source: str, call: JournalEntry, outcome: JournalEntry, *, resumes: bool) -> Rejoin:
@@ -171,7 +181,7 @@ class Rejoin(NamedTuple):
 
 
 class Journal(msgspec.Struct, frozen=True):
-    """A run as it is exported for a replay against other code."""
+    """The exported form of a run, which can be replayed against other code."""
 
     workflow: str
     id: str
@@ -190,8 +200,8 @@ class Journal(msgspec.Struct, frozen=True):
 class WorkflowStatus(msgspec.Struct, frozen=True):
     """The state of one run. ``status`` is "queued", "running", "stuck", "completed", "failed" or "canceled".
 
-    ``reason`` says why the run is stuck or has failed, and ``line`` where. ``waits`` names what a waiting run waits
-    for. In a listing, ``steps`` is the number of steps when the run last waited.
+    ``reason`` says why the run is stuck or has failed, and ``line`` is the source line where that happened. ``waits``
+    names what a waiting run waits for. In a listing, ``steps`` is the number of steps at the time the run last waited.
     """
 
     workflow: str

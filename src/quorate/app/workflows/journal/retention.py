@@ -1,7 +1,7 @@
-"""Erases the runs of a slot whose retention has passed, in the order of time, in batches, and without activating them.
+"""Erases the runs whose retention has passed: for each slot, oldest first, in batches, and without activating them.
 
-A run that has only its head, or a few rows, is deleted by one commit. Any other one is erased as a key of a component
-is, and sweeps delete its rows. Runs with a journal of version 1 are erased by their reminder instead.
+A run that has only a head, or a few rows, is deleted by one commit. A larger run is erased like a component's key, and
+sweeps delete its rows later. Runs with a journal of version 1 are erased by their own reminder instead.
 """
 
 from __future__ import annotations
@@ -37,11 +37,12 @@ ERASURE_POLICY: Final = QueuePolicy(8, 1)
 BATCH_RUNS: Final = 128
 ERASURE_DELAY_FRACTION: Final = 0.2
 ERASURE_DELAY_SECONDS_MAX: Final = 30.0
-"""A slot's runs are erased together, and so up to this share of their retention late, or this many seconds.
-After a minute, health would call them overdue."""
+"""To batch a slot's runs, an erasure may be delayed by this fraction of the retention, but at most by this many
+seconds. The limit is well below one minute, after which health would report the erasure as overdue."""
 BUSY_SECONDS: Final = 5.0
+"""How long an erasure waits for a run that is busy."""
 SWEEP_SECONDS: Final = 60.0
-"""A sweep may be changing a result that is due this soon."""
+"""If a result's row is due within this time, a sweep may be changing it, so the erasure leaves the rows to sweeps."""
 CALLERS_MAX: Final = 10_000
 
 
@@ -56,7 +57,7 @@ _decode: Final = msgspec.msgpack.Decoder(_Record).decode
 
 @final
 class Retention(WorkKind):
-    """The ended runs of a worker. Those of one slot are one item."""
+    """The background work that erases a worker's ended runs. The runs of one slot form one work item."""
 
     entry_kinds = (ENDED_RUNS,)
 
@@ -64,19 +65,25 @@ class Retention(WorkKind):
         self._host = host
         self._clock = host.storage.clock
         self._answered_below: dict[str, int] = {}
-        """For each recent caller, the number below which its calls have been answered or given up."""
+        """For each recent caller, the call number below which all its calls have been answered or abandoned."""
 
     def note_caller(self, caller: str, lowest: int) -> None:
-        """Note what a call says about the earlier ones; see :class:`CallId`. Their runs need leave no mark."""
+        """Record that all calls of ``caller`` below the number ``lowest`` are answered; see :class:`CallId`.
+
+        Those calls will not be repeated, so their runs can be erased without leaving a mark against duplicates.
+        """
         if (
             lowest > self._answered_below.get(caller, 0) and "/" not in caller
-        ):  # the name of a nested call is rarely used again
+        ):  # a "/" marks a nested call, whose caller name is rarely used again
             if len(self._answered_below) >= CALLERS_MAX:
                 self._answered_below.clear()
             self._answered_below[caller] = lowest
 
     def is_late_duplicate(self, call_id: CallId) -> bool:
-        """Return whether the caller has gone on from a call. Its run may have been erased without a mark."""
+        """Return whether the caller is already done with this call.
+
+        If so, its run may have been erased without a mark.
+        """
         return call_id.number < self._answered_below.get(call_id.caller, 0)
 
     def label(self, name: bytes, receiver: Hashable) -> str:
@@ -88,7 +95,7 @@ class Retention(WorkKind):
         return ERASURE_POLICY, item.owned.slot_id[0], item.owned.slot_id
 
     async def attempt(self, item: WorkItem) -> Verdict:
-        """Erase all runs of a slot that are due. One that fails does not keep the others."""
+        """Erase all runs of a slot that are due. A failure to erase one run does not stop the others."""
         owned, now, later = item.owned, self._clock.now(), math.inf
         retention = owned.definition.cls.__quorate_program__.retention  # type: ignore[attr-defined]
         store, batch, errors = owned.state.storage.store, list[Due](), list[QuorateError]()
@@ -125,7 +132,8 @@ class Retention(WorkKind):
                 except QuorateError as error:  # noqa: PERF203
                     errors.append(error)
             errors += await asyncio.gather(*(erase() for erase in others), return_exceptions=True)
-            for state in reversed(states):  # most share a transaction, so few need a future
+            # most erasures share a transaction, so waiting for the last one first saves futures
+            for state in reversed(states):
                 if state.queue:
                     with contextlib.suppress(QuorateError):
                         await state.queue[-1].wait()
@@ -138,7 +146,7 @@ class Retention(WorkKind):
         return [failure for failure in errors if isinstance(failure, QuorateError)]
 
     async def _erase_with_rows(self, owned: OwnedSlot, state: KeyState, name: bytes, retention: float) -> None:
-        """Erase a run that has rows or an instance. Calls wait meanwhile."""
+        """Erase a run that has rows or an activation. Calls to the run wait meanwhile."""
 
         async def erase() -> None:
             await state.unbundle()
@@ -162,11 +170,14 @@ class Retention(WorkKind):
         return record.ended is not None and not record.parents and record.ended + retention <= self._clock.now()
 
     def _erase(self, state: KeyState, name: bytes, retention: float, rows: list[Entry] | None) -> Batch:
-        """Queue the erasure of a loaded key. ``rows`` are all its items and results; None leaves them to sweeps."""
+        """Queue the erasure of a loaded key.
+
+        ``rows`` are all its items and results. If it is None, sweeps delete the rows later.
+        """
         head, now = state.latest, self._clock.now()
         record, changes = _record_of(head), Changes(Entry("reminder", name, None))
         changes.may_use_reserve = True
-        if record.ended is None or record.parents:  # it has been resumed, and gets another row when it ends
+        if record.ended is None or record.parents:  # resumed since; it gets a new reminder when it ends again
             return state.submit(changes)
         if (erase_at := record.ended + retention) > now:  # the retention has been raised
             changes.add(Entry("reminder", erasure_name(erase_at), b"", erase_at))
@@ -174,12 +185,14 @@ class Retention(WorkKind):
         marks = tuple([result.without_contents() for result in head.results if self._may_be_repeated(result, now)])
         generations = head.generations
         has_more = head.incarnation or head.spilled_until or (generations and any(generations.values()))
-        # The messages of a run are never set aside, so it may forget their numbers as ``compact`` would.
+        # A run's messages are never set aside, so its message counters can be dropped by the same rule as in
+        # ``compact``.
         needs_numbers = head.unsent or (head.sent and not state.slot.storage.formats.releases_receipts)
         if rows is None or has_more or needs_numbers:
             erasure = Changes(results=marks)
             erasure.erase(head)
-            del erasure.entries["bundle", BUNDLE]  # it has no other reminder, and finding that out reads the whole slot
+            # the run has no other reminder, and a search for one would read the whole slot
+            del erasure.entries["bundle", BUNDLE]
             erasure.fields.update(is_erasing=False, has_bundle=False)
             state.submit(erasure, merge=True)
         else:
@@ -200,5 +213,5 @@ def _may_have_rows(head: Head) -> bool:
 def _record_of(head: Head) -> _Record:
     try:
         return _decode(head.value[0]) if head.value else _Record()
-    except msgspec.DecodeError:  # a component has had the name of this workflow
+    except msgspec.DecodeError:  # the key belongs to a component that once had this workflow's name
         return _Record()

@@ -1,13 +1,13 @@
-"""The entries of a run that live in the head of its key, so that a short run needs no rows for them. Pure.
+"""Decodes the journal entries that are stored in the head of a key, so that a short run needs no rows. No I/O.
 
-Each is a MessagePack array that begins with its name. The usual ones have a short form::
+Each entry is a MessagePack array that begins with its name. The usual ones have a short form::
 
     ["input" or "end", time, value]      the time is nil if it is ``started`` or ``ended`` of the record
     [key, position, ended, microseconds, line, arguments, value, digest]      a step whose first attempt has succeeded
     [key, entry]                         any other outcome
 
-A line is a number if it is in the same file as the previous one. A digest is left out if the arguments give it.
-``core/runs/journal.pxi`` writes these forms.
+``line`` is only a line number if the file is that of the previous step. ``digest`` is omitted if it can be computed
+from the arguments. ``core/runs/journal.pxi`` writes these forms.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""One run in the state of its key. It reads what the machine wants to know, and writes the machine's commits."""
+"""A run as stored in the state of its key: reads the rows that the machine asks for, and writes its commits."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ class StoredRun(BaseStoredRun):
     async def load(self) -> None:
         """Read the record. Raises Unsupported if a later version of Quorate has written it."""
         key = self.state.key
-        while key.queue:  # it may be the erasure of the run
+        while key.queue:  # a queued commit may be erasing the run
             with contextlib.suppress(QuorateError):
                 await key.queue[-1].wait()
         record: RunRecord | None = await self.state.get(RunRecord, default=None)
@@ -107,7 +107,7 @@ class StoredRun(BaseStoredRun):
             if changes is not self.state.transaction():
                 await self.state.save(changes)
         except BaseException:
-            if commit.record is not None:  # the machine has gone on from it
+            if commit.record is not None:  # the machine's state already assumes the new record
                 self.state.mark_stale()
             raise
 
@@ -116,21 +116,22 @@ class StoredRun(BaseStoredRun):
         return self.state._submit(self._encode(commit))
 
     def can_write(self, commit: RunCommit) -> bool:
-        """Return whether a commit need not wait for :meth:`prepare`."""
+        """Return whether a commit can be written at once, without awaiting :meth:`prepare`."""
         if commit.messages and not self.state.key.slot.storage.formats.is_ready_for_messages:
             return False
         return self.is_prepared() and not commit.clears_journal
 
     async def prepare(self, commit: RunCommit) -> None:
-        """Do what a commit has to wait for. The key is loaded again if a commit of a sweep or the outbox has failed."""
+        """Wait until a commit can be written. Reloads the key if a commit of a sweep or of the outbox has failed."""
         key = self.state.key
         if commit.messages:
             await self.state.prepare("self.send()", is_message=True)
-        if commit.clears_journal and key.size > key.slot.storage.store.value_max // 2:  # the head names cleared maps
+        # clearing a map makes the head grow
+        if commit.clears_journal and key.size > key.slot.storage.store.value_max // 2:
             await self.state.prepare(value_bytes=sum(map(len, key.latest.value)) + len(JOURNAL))
         while not self.is_prepared():
             await self.state.prepare()
-            if key.latest.has_bundle:  # of an earlier erasure
+            if key.latest.has_bundle:  # left by an earlier erasure
                 await key.unbundle()
 
     def _encode(self, commit: RunCommit) -> Changes:

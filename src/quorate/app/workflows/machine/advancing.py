@@ -1,4 +1,4 @@
-"""What a run does next by itself, in each phase. It goes on until it awaits a commit, an action or an attempt."""
+"""What a run does next on its own, in each phase. It advances until it awaits a commit, an action or an attempt."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ from quorate.app.workflows.replay.replay import Replay, Step
 __all__ = ["advance", "is_code_behind", "leave", "waits_of"]
 
 ENTRIES_TO_END_RUN: Final = 3
-"""The entries that a commit must have room for, besides an outcome, to end a run too."""
+"""To also end the run, a commit needs room for this many entries besides the last step's outcome."""
 
 
 def advance(run: RunState) -> None:
-    """Take the next step of the run's phase, unless it awaits something."""
+    """Do the next thing that the run's phase calls for, unless the run awaits a commit or an action."""
     run.alarm = inf
     if run.awaits is not None:
         return
@@ -43,7 +43,7 @@ def advance(run: RunState) -> None:
 
 
 def waits_of(run: RunState) -> Waits:
-    """Return the waits of the code that is in memory."""
+    """Return the waits of the loaded code, and create their index on first use."""
     if run.waits is None:
         assert run.code is not None, "the run is loaded"
         run.waits = Waits(run.code, run.shown)
@@ -51,7 +51,10 @@ def waits_of(run: RunState) -> Waits:
 
 
 def leave(run: RunState, error: BaseException | None = None, *, is_retried: bool = False) -> None:
-    """Go to the phase of the record. A run that has work left is found again by its reminder."""
+    """Unload the run, and move it to the phase that its record implies.
+
+    If the run has work left, its reminder is delivered, which loads it again.
+    """
     record = run.record
     is_parked = run.phase == "resting" and run.steps.queued
     is_at_rest = record.is_waiting or record.status != "running" or is_parked
@@ -63,11 +66,11 @@ def leave(run: RunState, error: BaseException | None = None, *, is_retried: bool
     run.unload()
 
 
-# With code
+# Phases in which the code runs
 
 
 def _resume(run: RunState) -> None:
-    """No step is repeated before the store has shown that it takes writes."""
+    """Ask for a commit before any attempt starts, so that no step is repeated while the store refuses writes."""
     code = run.code
     assert code is not None, "the run is loaded"
     if code.emitted and code.fault is None:
@@ -77,7 +80,10 @@ def _resume(run: RunState) -> None:
 
 
 def _store_items(run: RunState, code: Replay) -> None:
-    """The code has seen only durable outcomes. Items behind a bug are not stored: corrected code may emit others."""
+    """Store the items that ``run`` has emitted. This is safe because the code has seen only durable outcomes.
+
+    Callers skip this if the code has hit a bug, because the corrected code may emit other items.
+    """
     items, code.emitted = code.emitted, []
     run.wait_for(StoreItems(items))
 
@@ -116,7 +122,7 @@ def _start_attempts(run: RunState, code: Replay) -> None:
 
 
 def _reuse_outcome(run: RunState, open: OpenStep, step: Step) -> None:
-    """An attempt whose entry has an outcome already runs no code."""
+    """Copy an outcome that a repair has kept, if any, into the step's entry. The attempt then runs no code."""
     entry = open.entry = open.entry or JournalEntry(step.kind, step.name, run.now, generation=run.record.generation)
     entry.digest = step.digest
     reuse(run.steps.kept, step, entry)
@@ -140,14 +146,17 @@ def _store_or_wait(run: RunState, code: Replay) -> None:
 
 
 def _may_deliver_early(run: RunState, open: OpenStep) -> bool:
-    """If the code kills the worker, the next owner inherits the step, and then stores its outcome first."""
+    """Return whether the code may get a step's outcome before that outcome is durable.
+
+    If the code then kills the worker, the next owner inherits the step. An inherited step's outcome is stored first.
+    """
     return not (open.is_inherited or open.runner is not None or run.program.outputs or run.world.replays_always)
 
 
 def _deliver_early(run: RunState, code: Replay, open: OpenStep) -> None:
-    """Hand the only outcome to the code before its commit, so that the end of the run can share that commit.
+    """Deliver the only open step's outcome before it is committed, so that the run's end can share that commit.
 
-    Nothing follows from it yet: the run starts no attempt while it awaits a commit, and the code holds its log back.
+    This has no visible effect yet: no attempt starts while the run awaits a commit, and log records are held back.
     """
     entry = open.entry
     set_position(run, entry)
@@ -166,7 +175,7 @@ def _deliver_early(run: RunState, code: Replay, open: OpenStep) -> None:
 def _rest(run: RunState) -> None:
     code = run.code
     assert code is not None, "the run is loaded"
-    if run.steps.has_work():  # a step has got its permit meanwhile
+    if run.steps.has_work():  # a step has received its permit in the meantime
         run.phase = "resuming"
         _resume(run)
     elif run.now < run.rests_until:
@@ -181,16 +190,16 @@ def _rest(run: RunState) -> None:
         _resume(run)
 
 
-# Without running code
+# Phases in which no code runs
 
 
 def is_code_behind(run: RunState) -> bool:
-    """Return whether the code has not acted on the last outcome, or has failed to."""
+    """Return whether the code has yet to act on the last stored outcome, or has failed to do so."""
     return run.code is None or run.steps_done != run.position
 
 
 def _settle(run: RunState) -> None:
-    """Store the results of the attempts that are still under way."""
+    """Store the results of the remaining attempts as they end. Then load the run again, or leave it unloaded."""
     steps = run.steps
     if steps.finished:
         store_results(run, is_code_behind=is_code_behind(run))
@@ -203,7 +212,11 @@ def _settle(run: RunState) -> None:
 
 
 def _close(run: RunState) -> None:
-    """The next owner replays all stored outcomes before it looks at the record, so a pending cancel goes first."""
+    """Store or hand over the attempts of a run whose key is being deactivated.
+
+    A pending cancel is stored before their outcomes. Otherwise it would come too late, because the next owner replays
+    all stored outcomes before it looks for a cancel in the record.
+    """
     steps, code = run.steps, run.code
     if steps.finished and code is not None and code.fault is None and is_cancel_due(run, code):
         run.wait_for(ASK_FOR_TURN)

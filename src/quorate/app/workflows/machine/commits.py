@@ -1,7 +1,7 @@
-"""The commits by which the code of a run goes on, waits, is stuck, restarts or ends.
+"""Builds the commits with which a run makes progress, waits, becomes stuck, restarts or ends.
 
 Only the machine assigns positions to outcomes. A commit that changes the record is made in the key's turn, so it never
-overlaps a signal or a cancel. One that only has the results of attempts needs no turn.
+overlaps a signal or a cancel. A commit that holds only the results of attempts needs no turn.
 """
 
 from __future__ import annotations
@@ -48,10 +48,12 @@ __all__ = [
 
 LINGER_STEPS: Final = 32
 LINGER_SECONDS: Final = 10.0
-"""A run with a longer journal stays loaded this long, so that frequent signals do not each cause a replay."""
+"""A waiting run with at least ``LINGER_STEPS`` outcomes stays loaded this long, so that frequent signals do not each
+cause a replay."""
 CHILD_LINGER_SECONDS: Final = 1.0
-"""How long any other run stays loaded if it waits for a child. Many children are that quick."""
+"""How long a run with fewer outcomes stays loaded while it waits for a child. Many children end within this time."""
 WAITS_SHOWN: Final = 5
+"""How many of a run's waits its record lists for operators."""
 _NO_WARNING: Final = Fault("", "")
 _IGNORED_CANCEL: Final = Fault("the run was canceled, but has caught q.Canceled and restarted", "")
 _LONG_JOURNAL: Final = (
@@ -60,12 +62,12 @@ _LONG_JOURNAL: Final = (
 
 
 def is_cancel_due(run: RunState, code: Replay) -> bool:
-    """Return whether the next outcome has to be the cancel."""
+    """Return whether a pending cancel must become the run's next outcome."""
     return run.has_pending_cancel(run.now) and not code.is_ending
 
 
 def commit_turn(run: RunState, code: Replay, turn: Turn) -> None:
-    """Store what the code has come to."""
+    """Use the key's turn to store the code's current state: stuck, running, waiting, restarting or ended."""
     ending = code.ending
     if ending is not None and ending.size > run.value_max:
         reason = f"the result, error or new input has over {run.value_max:,} bytes: store the data elsewhere"
@@ -106,7 +108,10 @@ def _add_outcome(run: RunState, key: str, entry: JournalEntry, has_scalars: bool
 
 
 def store_results(run: RunState, is_code_behind: bool = False) -> None:
-    """Add the results of as many finished steps as fit. ``is_code_behind``: it has not got all earlier outcomes."""
+    """Add the results of as many finished steps as fit into the commit.
+
+    ``is_code_behind`` says that the code has not received all earlier outcomes.
+    """
     commit: RunCommit = run.write()
     finished, entries = run.steps.finished, commit.entries
     size = sum([entry.size for _, entry, _ in entries]) if entries else 0
@@ -127,7 +132,10 @@ def store_results(run: RunState, is_code_behind: bool = False) -> None:
 
 
 def pending_cancel_fields(run: RunState) -> dict[str, Any]:
-    """Return the fields for a cancel that has not reached the code, unless a new deadline has taken its cause away."""
+    """Return the record's fields that make a cancel pending again.
+
+    If only the deadline caused the cancel, and a repair has set a new deadline, the fields withdraw the cancel instead.
+    """
     record = run.record
     is_obsolete = record.is_cancel_by_deadline and record.deadline is not None and run.now < record.deadline
     return {"cancel": "", "is_cancel_by_deadline": False} if is_obsolete else {"cancel": "requested"}
@@ -135,7 +143,7 @@ def pending_cancel_fields(run: RunState) -> dict[str, Any]:
 
 def store_cancel(run: RunState, code: Replay, *, is_code_behind: bool = False) -> None:
     """Add the cancel as the next outcome."""
-    if not run.record.cancel:  # the deadline has passed, and its reminder must not cancel the run again
+    if not run.record.cancel:  # the deadline caused this cancel, so its reminder must not cancel the run again
         run.change(is_cancel_by_deadline=True).reminders += ((DEADLINE, None),)
     run.change(cancel="raised")
     entry = code.cancel_entry(run.now, cancels_tasks=run.world.is_finalized)
@@ -144,7 +152,10 @@ def store_cancel(run: RunState, code: Replay, *, is_code_behind: bool = False) -
 
 
 def _store_events(run: RunState, code: Replay, rows: ReadRows) -> None:
-    """An event comes before the results of attempts, because one of them may end its wait."""
+    """Add a due cancel, or else the waits that have ended, and then the results of attempts.
+
+    The results come last, because one of them could make the code abandon a wait that has already ended.
+    """
     if is_cancel_due(run, code):
         store_cancel(run, code)
     elif run.waits is not None:
@@ -165,11 +176,11 @@ def _remove_signal(run: RunState, name: str) -> None:
     commit.rows += ((SIGNALS, f"{name}/{first}", None),)
 
 
-# Going on, and waiting
+# Making progress, and waiting
 
 
 def _warning_of(run: RunState, code: Replay) -> Fault:
-    """Return what the status of an open run says about a mistake that does no harm."""
+    """Return the warning that an open run's status shows about a harmless mistake, or ``_NO_WARNING``."""
     if code.warning is not None or run.record.has_ignored_cancel:
         return code.warning or _IGNORED_CANCEL
     is_long = code.ending is None and run.position >= STEPS_MAX // 2
@@ -177,7 +188,7 @@ def _warning_of(run: RunState, code: Replay) -> Fault:
 
 
 def _store_progress(run: RunState, code: Replay, queued: Sequence[JournalEntry]) -> None:
-    """Record whether the run has work to do or waits. Only a run that waits stores the time of its next event."""
+    """Record whether the run has work to do or waits. Only a waiting run stores the time of its next event."""
     steps, note = run.steps, _warning_of(run, code)
     if note.reason:
         run.actions.append(Warn(note))
@@ -191,7 +202,8 @@ def _store_progress(run: RunState, code: Replay, queued: Sequence[JournalEntry])
     }  # fmt: skip
     if is_waiting:
         fields |= _describe_waits(run, code, queued)
-    if run.phase != "running":  # this code may start the old step of a patch that it lacks, and store nothing
+    # Drop the known patches that the newly loaded code lacks: it may start a step of the old branch without a commit.
+    if run.phase != "running":
         fields["known_patches"] = tuple(name for name in run.record.known_patches if name in run.program.patches)
     is_changed = run.commit is not None and run.commit.record is not None
     if run.phase != "running" or is_changed or any(getattr(run.record, name) != fields[name] for name in fields):
@@ -199,7 +211,7 @@ def _store_progress(run: RunState, code: Replay, queued: Sequence[JournalEntry])
     run.phase = "resting" if is_waiting else "running"
     if is_waiting:
         run.rests_until = run.now + _seconds_to_linger(run)
-        if steps.queued and run.record.timer is not None:  # no reminder has that time
+        if steps.queued and run.record.timer is not None:  # no reminder is set for that time, so the alarm must wake it
             run.rests_until = min(run.rests_until, run.record.timer)
 
 
@@ -216,7 +228,7 @@ def _describe_waits(run: RunState, code: Replay, queued: Sequence[JournalEntry])
     shown = itertools.chain(queued, steps.paused.values(), map(entry_of, code.waits.values()))
     timer = min(math.inf if run.waits is None else run.waits.next_time, steps.next_time)
     return {
-        "is_waiting": not steps.queued,  # otherwise the next owner has to load the run, to ask for the permits again
+        "is_waiting": not steps.queued,  # with queued steps, the next owner must load the run to request their permits
         "waits": tuple(entry.summary() for entry in itertools.islice(shown, WAITS_SHOWN)),
         "timer": None if timer == math.inf else timer,
         "passed": run.position,
@@ -233,10 +245,10 @@ def become_stuck(run: RunState, fault: Fault) -> None:
         status="stuck", reason=fault.reason, line=fault.line, is_waiting=False, steps=run.position, epoch=run.epoch,
         timer=None, waits=(), stuck_at=record.stuck_at if record.status == "stuck" else run.now,
     )  # fmt: skip
-    for open in steps.finished:  # the first repair has to see that a compensation has run
+    for open in steps.finished:  # a repair must see that a compensation has run, even one without an outcome
         if open.entry.is_compensation and open.entry.ended is None:
             commit.entries.append((open.key, open.entry, False))
-    # A call goes on in its receiver anyway, and so does an attempt in another worker.
+    # Calls and attempts in other workers are not stopped, because they would continue there anyway.
     run.actions += [
         steps.stop(open) for open in steps.in_state("running") if open.runner is None and open.kind != "call"
     ]
@@ -264,7 +276,7 @@ def _restart(run: RunState, input: bytes, rows: ReadRows) -> None:
     if run.record.has_ignored_cancel:
         run.actions.append(Warn(_IGNORED_CANCEL))
     run.unload()
-    run.is_past_deadline = False  # a run that has caught its cancel and restarted gets no second one
+    run.is_past_deadline = False  # a run that caught its cancel and restarted is not canceled a second time
     if (record.admitted or record.left_limit_at is not None) and run.world.has_newest_forms and must_queue(run):
         enqueue(run, run.now)
     else:
@@ -272,7 +284,7 @@ def _restart(run: RunState, input: bytes, rows: ReadRows) -> None:
 
 
 def _end_by_code(run: RunState, code: Replay, ending: Ending, rows: ReadRows) -> None:
-    if run.steps.finished:  # the code has got this outcome early
+    if run.steps.finished:  # this outcome was delivered early, and is not stored yet
         store_results(run)
     error, record = ending.error, run.record
     has_survived_cancel = error is None and (record.cancel == "raised" or record.has_ignored_cancel)
@@ -289,7 +301,10 @@ def end(
     parents: Sequence[tuple[str, Parent]] = (),
     note: Fault | None = None,
 ) -> None:
-    """Store the outcome, and give up all that the run holds. Its timer is due at once if further parents wait."""
+    """Store the run's outcome, and release everything that the run holds.
+
+    If some waiting parents are not notified by this commit, the run's timer is due at once, to notify them.
+    """
     commit: RunCommit = run.write()
     record, now = run.record, run.now
     outcome = JournalEntry("end", END, now, ended=now, value=value, error=error)
@@ -317,18 +332,21 @@ def end(
         drop_steps(run)
     if not isinstance(run.awaits, RunCommit):
         run.awaits = None
-    if run.code is not None and not (run.code.held and run.storing):  # those lines wait for their outcome's commit
+    if run.code is not None and not (run.code.held and run.storing):  # held log records need their commit first
         run.unload()
 
 
 def drop_steps(run: RunState) -> None:
-    """Give up all open steps, and their attempts."""
+    """Drop all open steps, and stop their attempts."""
     run.actions.append(DropAttempts())
     run.steps = OpenSteps()
 
 
 def erasure_time(run: RunState) -> float | None:
-    """Return when the reminder of an ended run erases it. ``journal/retention.py`` erases those of later versions."""
+    """Return when an ended run's own reminder erases it, or None.
+
+    That applies only to journals of version 1. ``journal/retention.py`` erases the runs of later versions.
+    """
     record = run.record
     return record.ended + run.program.retention if record.version == 1 and record.ended is not None else None
 
@@ -337,7 +355,7 @@ def erasure_time(run: RunState) -> float | None:
 
 
 def notify_parents(run: RunState, parents: Sequence[tuple[str, Parent]], outcome: JournalEntry) -> int:
-    """Send the outcome to as many of these waiting parents as fit into the commit, and return their number."""
+    """Send the outcome to as many of these waiting parents as fit into the commit, and return how many."""
     notified = parents[: max(min(run.value_max // 2 // outcome.size, run.entries_max // 2), 1)]
     for name, parent in notified:
         send_outcome(run, parent, outcome)
@@ -361,13 +379,13 @@ def send_to_limit(run: RunState, method: str, *arguments: object) -> None:
 
 
 def must_queue(run: RunState) -> bool:
-    """Return whether a run that goes on after a restart or a repair needs a permit. A pending cancel needs none."""
+    """Return whether a run must queue for its limit after a restart or a repair. A pending cancel exempts it."""
     is_exempt = run.record.cancel == "requested" and run.world.has_newest_forms
     return run.program.limit is not None and not run.record.limit and not is_exempt
 
 
 def enqueue(run: RunState, since: float) -> None:
-    """Ask the workflow's limit for a permit. A queued run waits without a timer, so nothing loads its code."""
+    """Ask the workflow's limit for a permit. A queued run has no timer, so nothing loads its code."""
     assert run.program.limit is not None, "the workflow has a limit"
     run.phase = "queued"
     run.change(
@@ -382,7 +400,7 @@ def must_leave_limit(run: RunState, code: Replay) -> bool:
 
 
 def leave_limit(run: RunState) -> None:
-    """Return the permit of the run's limit, or leave its queue."""
+    """Give the run's permit back to its limit, or leave the limit's queue."""
     if run.record.limit:
         send_to_limit(run, "leave")
     run.change(is_queued=False, limit="", token="", queued_at=0.0)

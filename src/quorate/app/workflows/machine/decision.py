@@ -1,4 +1,4 @@
-"""What the machine answers to an event. The shell performs it as it is."""
+"""The machine's output for an event: a commit, actions and holdings. The shell carries them out unchanged."""
 
 from __future__ import annotations
 
@@ -42,13 +42,16 @@ __all__ = [
 
 
 class Action(msgspec.Struct, eq=False, gc=False):
-    """Something for the shell to do at once. No attempt, item or line of a log follows from what is not durable."""
+    """Something for the shell to do at once.
+
+    An action that starts an attempt, stores an item or writes a log record depends only on durable outcomes.
+    """
 
 
 class Holdings:
-    """What a run holds. The shell releases whatever it has held before, and does not hold now.
+    """The resources that a run holds in its worker. The shell releases those that the run no longer holds.
 
-    Its reminders are not here, because they are stored: they follow from its record in the same way.
+    Reminders are not listed here, because they are stored. They are derived from the record in the same way.
     """
 
     __slots__ = ("alarm", "is_active", "is_busy", "permits", "problems")
@@ -58,19 +61,19 @@ class Holdings:
         problems: Mapping[str, FailingStep] | None,
     ) -> None:  # fmt: skip
         self.is_active: Final = is_active
-        """Whether it keeps its key in memory."""
+        """Whether the run keeps its key in memory."""
         self.is_busy: Final = is_busy
-        """Whether it has work to do, for which a test or a stopping worker waits."""
+        """Whether the run has work to do. Tests and a stopping worker wait until no run is busy."""
         self.alarm: Final = alarm
-        """When it needs a ``Tick``; infinite for never."""
+        """The time at which the run needs a ``Tick``; infinity means never."""
         self.permits: Final = permits
-        """The steps that may wait for permits, also while it is not active. None leaves them as they are."""
+        """The keys of the steps that may keep waiting for permits, even if the run is inactive. None: no change."""
         self.problems: Final = problems
-        """Its steps that fail, by name. None leaves them as they are."""
+        """The run's failing steps, by name. None: no change."""
 
 
 class Decision:
-    """The answer to one event. What follows from ``commit`` is in the answer to its ``Committed``."""
+    """The machine's output for one event. Effects that depend on ``commit`` follow after its ``Committed`` event."""
 
     __slots__ = ("actions", "commit", "holds")
 
@@ -80,7 +83,7 @@ class Decision:
         self.holds: Final = holds
 
 
-# Actions that are answered by an event
+# Actions that the shell answers with an event
 
 
 class ScheduleTick(Action):
@@ -88,13 +91,14 @@ class ScheduleTick(Action):
 
 
 class AskForTurn(Action):
-    """Send a ``Turn`` when no request is running or uncommitted, with the rows that the run wants then."""
+    """Send a ``Turn`` event once no request is running or uncommitted. It carries the rows of ``wanted_rows()``."""
 
 
 class LoadCode(Action):
-    """Read and replay the journal in a turn, and send ``Loaded``. The code is silent up to the position ``seen``.
+    """Read and replay the journal in a turn of the key, and send ``Loaded``. Logging is muted up to position ``seen``.
 
-    ``is_in_request``: use the turn of the running reminder, whose trial covers code that kills the worker.
+    With ``is_in_request``, use the turn of the reminder that is being delivered. If the code kills the worker, that
+    reminder's trial then detects it.
     """
 
     seen: int = -1
@@ -102,26 +106,26 @@ class LoadCode(Action):
 
 
 class ReadJournal(Action):
-    """Send ``JournalRead``."""
+    """Read the journal for a repair, and send ``JournalRead``."""
 
 
 class StoreItems(Action):
-    """Store what ``run`` has emitted, and send ``ItemsStored``."""
+    """Store the items that ``run`` has emitted, and send ``ItemsStored``."""
 
     items: list[RunItem]
 
 
 class RetractItems(Action):
-    """Retract the items of steps that are not ``kept``, and of ``run`` from a position on. Send ``ItemsStored``."""
+    """Retract the items of steps not in ``kept``, and those of ``run`` from ``position`` on. Send ``ItemsStored``."""
 
     position: int
     kept: Container[str]
 
 
 class StartAttempt(Action):
-    """Make an attempt, or send ``PermitsChanged`` if the step has to wait. ``entry`` is that of earlier attempts.
+    """Start an attempt, or send ``PermitsChanged`` if the step has to wait for a permit.
 
-    If that has an outcome already, which a repair has kept, the attempt runs no code.
+    ``entry`` records the earlier attempts. If it already has an outcome, kept by a repair, the attempt runs no code.
     """
 
     step: Step
@@ -131,7 +135,7 @@ class StartAttempt(Action):
 
 
 class CollectAttempt(Action):
-    """Wait for an attempt that goes on in a former owner of the run."""
+    """Wait for the result of an attempt that is still running in a former owner of the run."""
 
     key: str
     entry: JournalEntry
@@ -139,20 +143,23 @@ class CollectAttempt(Action):
 
 
 class Detach(Action):
-    """Let the steps that are executing go on without the run, if its next owner would wait. Send ``Detached``."""
+    """Let the executing attempts continue here while the run moves, and send ``Detached``.
+
+    Does nothing unless the next owner would wait for their results.
+    """
 
 
 # Other actions
 
 
 class AbandonAttempt(Action):
-    """Cancel an attempt, because the code has given its step up. It still gets an outcome."""
+    """Cancel an attempt, because the code no longer awaits its step. The step still gets an outcome."""
 
     key: str
 
 
 class StopAttempt(Action):
-    """Interrupt an attempt, which then needs no result. One in another worker goes on."""
+    """Interrupt an attempt whose result is no longer needed. An attempt in another worker keeps running."""
 
     key: str
 
@@ -168,26 +175,26 @@ class ForgetAttempt(Action):
 
 
 class RemoveMark(Action):
-    """Remove the mark of a step from a database, because the result that it has is in the journal now."""
+    """Remove a transactional step's mark from a database, because the result in that mark is now in the journal."""
 
     database: str
     step_id: str
 
 
 class Unload(Action):
-    """End the tasks of the code, as soon as no attempt uses its instance."""
+    """End the code's tasks as soon as no attempt uses the workflow's instance."""
 
     code: Replay
 
 
 class ReleaseLogs(Action):
-    """Write the lines that the code has logged behind an outcome which was not durable yet."""
+    """Write the log records that were held back until the outcome before them became durable."""
 
     lines: list[Callable[[], object]]
 
 
 class DeliverReminder(Action):
-    """Have the run's reminder delivered, because work is left. After an ``error``, pause first."""
+    """Have the run's reminder delivered, so that the run is loaded for its remaining work. Back off after ``error``."""
 
     error: BaseException | None
 
@@ -199,18 +206,21 @@ class LogStuck(Action):
 
 
 class Warn(Action):
-    """Log a mistake that does no harm, once for its line."""
+    """Log a harmless mistake, once for each source line."""
 
     mistake: Fault
 
 
 class CountEnd(Action):
-    """Count a run that its own code has ended, for the worker's health. ``failure`` is an undeclared error."""
+    """Count a run that its own code has ended, for the worker's health.
+
+    ``failure`` is the message of the undeclared error that ended the run, or empty.
+    """
 
     failure: str
 
 
 class CountDropped(Action):
-    """Count a signal that is dropped, because its sender cannot be told."""
+    """Count a signal that was dropped. It arrived as a message, so its sender cannot be sent an error."""
 
     reason: str

@@ -1,4 +1,7 @@
-"""All that can happen to a run. A *request* arrives in the key's turn, and may be refused. A *happening* is a fact."""
+"""The events that the machine handles.
+
+A *request* arrives in the key's turn, and may be refused. A *happening* reports a fact, and cannot be refused.
+"""
 
 from __future__ import annotations
 
@@ -47,14 +50,14 @@ class RunEvent(msgspec.Struct, eq=False, gc=False):
 
 
 class Request(RunEvent):
-    """An event in the key's turn. Its commit is a part of the call that has brought it."""
+    """An event that is decided in the key's turn. Its commit becomes part of the call that delivered it."""
 
 
 # Requests
 
 
 class Start(Request):
-    """``start()`` or ``execute()``. ``input`` is encoded, and ``parent`` is the run that starts this one."""
+    """A call of ``start()`` or ``execute()``. ``input`` is encoded, and ``parent`` is the run that made the call."""
 
     input: bytes
     digest: bytes
@@ -65,7 +68,7 @@ class Start(Request):
 
 
 class SignalRequest(Request):
-    """``signal()``. The sender of a message cannot be told of a refusal."""
+    """A call of ``signal()``. With ``is_message``, it came from an outbox, and its sender cannot be sent an error."""
 
     name: str
     value: bytes
@@ -73,7 +76,7 @@ class SignalRequest(Request):
 
 
 class CancelRequest(Request):
-    """``cancel()``."""
+    """A call of ``cancel()``."""
 
 
 class DeadlinePassed(Request):
@@ -85,20 +88,21 @@ class DelayEnded(Request):
 
 
 class Admit(Request):
-    """The run's limit has granted the request with this token."""
+    """The run's limit has granted the permit that the run requested under ``token``."""
 
     token: str
     must_confirm: bool
     limit: str = ""
-    """The sender, if it names itself."""
+    """The name of the limit, if the message includes its sender."""
     input: JournalEntry | None = None
-    """Given if the run has never begun, so that it has no journal to replay."""
+    """The run's input. Set only if the run has never begun, so that it can start without a replay."""
 
 
 class Resume(Request):
-    """``resume()``. ``position`` is the first one to forget, or 0 if there is nothing to repair.
+    """A call of ``resume()``. ``position`` is the first position to forget, or 0 if there is nothing to repair.
 
-    A run that waits has one only if this worker's code does not match its journal. ``deadline`` is in seconds from now.
+    For a waiting run, ``position`` is set only if this worker's code does not match the journal. ``deadline`` is in
+    seconds from now.
     """
 
     from_step: int | None
@@ -107,27 +111,28 @@ class Resume(Request):
 
 
 class Terminate(Request):
-    """An operator ends the run, without any of its code."""
+    """An operator ends the run without running any of its code."""
 
 
 class Follow(Request):
-    """Another run asks for the outcome, which is in the event if the run has ended."""
+    """A parent subscribes to this run's outcome. ``outcome`` is set if the run has already ended."""
 
     parent: Parent
     outcome: JournalEntry | None
 
 
 class ReturnOutcome(Request):
-    """A parent asks for a run with this id that is gone, and gets back its own copy of the outcome."""
+    """A parent asks for the outcome of an erased run that had this id. It is sent back its own copy, ``outcome``."""
 
     parent: Parent
     outcome: JournalEntry
 
 
 class ChildEnded(Request):
-    """A child sends its outcome to the ``subscription`` of an ``incarnation``.
+    """A child sends its outcome to a ``subscription`` that this run made in ``incarnation``.
 
-    ``forgotten_before``: a repair has forgotten the subscriptions of that call with fewer renewals than this.
+    If the subscription has fewer renewals than ``forgotten_before``, a repair has forgotten it, and the outcome is
+    dropped.
     """
 
     incarnation: str
@@ -137,7 +142,7 @@ class ChildEnded(Request):
 
 
 class Remind(Request):
-    """The run's reminder is due, its slot has a new owner, or a permit has come for a run that is not loaded."""
+    """The run's reminder is due, its slot has a new owner, or a permit was granted while the run was not loaded."""
 
     rows: ReadRows
     is_store_failing: bool = False
@@ -147,11 +152,14 @@ class Remind(Request):
 
 
 class Tick(RunEvent):
-    """The run's alarm is due, or it has asked to look again."""
+    """The run's alarm is due, or the run has asked for this event with ``ScheduleTick``."""
 
 
 class Turn(RunEvent):
-    """The run has the key's turn, as it has asked. ``queued`` shows operators the steps that wait for permits."""
+    """The run now has the key's turn that it asked for.
+
+    ``queued`` lists steps that wait for permits, so that the record can show them to operators.
+    """
 
     rows: ReadRows
     queued: Sequence[JournalEntry] = ()
@@ -164,7 +172,10 @@ class Committed(RunEvent):
 
 
 class ItemsStored(RunEvent):
-    """An action on the items of outputs has ended. ``excess`` is the line of the first item that was one too many."""
+    """A ``StoreItems`` or ``RetractItems`` has ended.
+
+    ``excess`` is the source line of the first item over the limit.
+    """
 
     action: object
     excess: str = ""
@@ -197,7 +208,7 @@ class AttemptResult:
         self.entry = entry
         self.has_result = has_result
         self.fault = fault
-        """Why the run has to be stuck."""
+        """If set, the reason why the run must become stuck."""
         self.is_inherited = is_inherited
         """Whether the step may have been running when a worker died."""
 
@@ -209,7 +220,10 @@ class AttemptsEnded(RunEvent):
 
 
 class PermitsChanged(RunEvent):
-    """Steps have to wait for their permits, or may ask again. With ``expects_grant``, a permit may come soon."""
+    """The ``queued`` steps must wait for permits, and the ``granted`` ones may try to start again.
+
+    ``expects_grant`` says that another permit may be granted soon.
+    """
 
     queued: list[str]
     granted: list[str]
@@ -217,9 +231,9 @@ class PermitsChanged(RunEvent):
 
 
 class Close(RunEvent):
-    """The key is being deactivated. ``executing`` has the steps whose own code is running in this worker.
+    """The key is being deactivated. ``executing`` has the keys of the steps whose code is running in this worker.
 
-    With ``hands_over``, the slot is moving, and its next owner would wait for those.
+    ``hands_over`` says that the slot is moving, and that its next owner would wait for the results of those steps.
     """
 
     executing: Container[str]
@@ -227,19 +241,22 @@ class Close(RunEvent):
 
 
 class Detached(RunEvent):
-    """Attempts go on without the run. Their entries have the tokens by which the next owner finds them."""
+    """Attempts now continue here without their run.
+
+    Their entries hold the tokens by which the next owner finds them.
+    """
 
     entries: dict[str, JournalEntry]
 
 
 class CloseOverdue(RunEvent):
-    """The deactivation does not wait for attempts any longer."""
+    """The deactivation has run out of time to wait for attempts."""
 
 
 class Abort(RunEvent):
-    """Nothing more can be written: a commit was refused or is in doubt, a read has failed, or the slot is gone.
+    """The run can write nothing more: a commit was refused or is in doubt, a read failed, or the slot was lost.
 
-    ``is_retried`` says that the reminder which was loading the run will be delivered again.
+    ``is_retried`` says that the reminder that was loading the run will be delivered again.
     """
 
     error: BaseException | None

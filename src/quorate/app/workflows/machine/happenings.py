@@ -1,6 +1,7 @@
-"""What each happening does to a run in each of its phases. Afterward the run goes on as ``advancing.py`` says.
+"""How a run handles each happening (see ``events.py``) in each phase. It then advances as ``advancing.py`` says.
 
-The answer to a commit or an action names it, and counts only if the run still awaits that one.
+An event that reports the end of a commit or an action refers to it. The event is ignored unless the run still awaits
+that commit or action.
 """
 
 from __future__ import annotations
@@ -93,7 +94,7 @@ def _use_turn_for_cancel(run: RunState, event: Turn) -> None:
 
 @on(Turn, *_IDLE, "starting", "loading", "settling", "reopening")
 def _skip_turn(run: RunState, event: Turn) -> None:
-    """A request that came first has made it useless."""
+    """Give the turn back unused: an earlier request has changed the phase, and the run no longer needs the turn."""
     if run.awaits is ASK_FOR_TURN:
         _end_turn(run)
 
@@ -109,7 +110,7 @@ def _end_turn(run: RunState) -> None:
 
 @on(Committed, *ACTIVE, *_IDLE)
 def _act_on_commit(run: RunState, event: Committed) -> None:
-    """Everything that follows from an outcome begins here."""
+    """Act on a commit that has become durable. Every effect of an outcome begins here."""
     if run.awaits is not event.commit:
         return
     stored, outcomes, code = run.storing, run.outcomes, run.code
@@ -125,7 +126,7 @@ def _act_on_commit(run: RunState, event: Committed) -> None:
             run.actions.append(RemoveMark(*open.entry.mark))
     if run.phase == "starting":
         _begin_code(run, outcomes[0][1])
-    elif code is not None and code.held is not None:  # it has got its outcome early
+    elif code is not None and code.held is not None:  # the outcome was delivered before its commit
         if code.held:
             run.actions.append(ReleaseLogs(code.held))
         code.held = None
@@ -158,10 +159,11 @@ def _advance_after_items(run: RunState, event: ItemsStored) -> None:
 
 @on(Abort, *ACTIVE, *_IDLE)
 def _abort(run: RunState, event: Abort) -> None:
-    """What is in memory may differ from the store now, so all of it is dropped. The run is loaded again."""
+    """Drop the run's state in memory, because it may now differ from the store. The run will be loaded again."""
     if run.phase in _IDLE and run.awaits is None:
         return
-    for open in run.steps.in_state("finished", "storing"):  # the next owner repeats the steps that were not handed over
+    # the hand-over may not be stored, so the next owner will repeat these steps
+    for open in run.steps.in_state("finished", "storing"):
         if open.entry.runner is not None and (open.state == "finished" or event.error is not None):
             run.actions.append(ForgetAttempt(open.entry.runner))
     drop_steps(run)
@@ -191,7 +193,7 @@ def _adopt_code(run: RunState, event: Loaded) -> None:
         if name.startswith(CHILD):
             waits_of(run).add_child(name[len(CHILD) :], entry)
     run.permits = code.steps
-    # A failure whose commit was lost is not in the step's entry, and is not listed any more.
+    # Rebuild the problems from the stored entries. This drops any failure whose commit was lost.
     run.problems = {entry.name: _problem_of(entry) for entry in run.steps.paused.values() if entry.failures}
     run.actions.append(SCHEDULE_TICK)
 
@@ -227,7 +229,7 @@ def _plan_repair(run: RunState, event: JournalRead) -> None:
 
 # Attempts
 
-ignore(AttemptsEnded, *_IDLE, "starting", "loading")  # the run has dropped them
+ignore(AttemptsEnded, *_IDLE, "starting", "loading")  # in these phases, the run has dropped its attempts
 ignore(PermitsChanged, *_IDLE, "starting", "loading")
 
 
@@ -249,7 +251,7 @@ def _note_result(run: RunState, open: OpenStep, result: AttemptResult) -> None:
             _list_problem(run, entry)
         return
     steps.running -= 1
-    if fault is None and open.state == "running":  # its worker is gone or is stopping, so it needs another attempt
+    if fault is None and open.state == "running":  # its worker is gone or stopping, so try the step again
         open.is_inherited, open.runner = result.is_inherited, None
         steps.pause(open, entry)
     else:
@@ -257,7 +259,7 @@ def _note_result(run: RunState, open: OpenStep, result: AttemptResult) -> None:
 
 
 def _list_problem(run: RunState, entry: JournalEntry) -> None:
-    """A failing step is among the worker's problems until it has an outcome."""
+    """List a failing step among the worker's problems, or remove it once it has an outcome."""
     problems = {name: problem for name, problem in (run.problems or {}).items() if name != entry.name}
     run.problems = problems if entry.ended is not None else problems | {entry.name: _problem_of(entry)}
 
@@ -287,7 +289,10 @@ ignore(CloseOverdue, *_IDLE, *_active_except("closing"))
 
 @on(Close, *_active_except("closing"))
 def _begin_to_close(run: RunState, event: Close) -> None:
-    """Steps that are executing go on. Calls do too, unless the next owner takes over at once and sends them again."""
+    """Stop the attempts that need not finish before the key is deactivated.
+
+    Executing steps continue. Calls continue too, except in a hand-over, where the next owner sends them again at once.
+    """
     run.phase, run.permits = "closing", ()
     if run.awaits is ASK_FOR_TURN or isinstance(run.awaits, (LoadCode, ReadJournal)):
         run.awaits = None

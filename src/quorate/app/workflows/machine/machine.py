@@ -1,11 +1,11 @@
-"""The entrance of the machine."""
+"""The entry point of the state machine."""
 
 from __future__ import annotations
 
 from typing import Final
 
 from quorate.app.workflows.journal.commit import WantedRows
-from quorate.app.workflows.machine import happenings, requests  # noqa: F401  # they fill DECISIONS
+from quorate.app.workflows.machine import happenings, requests  # noqa: F401  # importing them fills DECISIONS
 from quorate.app.workflows.machine.advancing import waits_of
 from quorate.app.workflows.machine.decision import Decision, Holdings
 from quorate.app.workflows.machine.events import RunEvent
@@ -18,14 +18,14 @@ _ACTIVE: Final = frozenset(ACTIVE)
 
 
 def step(run: RunState, event: RunEvent, now: float) -> Decision:
-    """Decide an event at a time. A request that is refused raises its error, and changes nothing."""
+    """Apply an event to a run at the time ``now``. A refused request raises its error, and changes nothing."""
     run.now, run.commit, run.actions = now, None, []
     DECISIONS[type(event)][run.phase](run, event)
     return Decision(run.commit, run.actions, holdings_of(run))
 
 
 def holdings_of(run: RunState) -> Holdings:
-    """Return what a run holds. It is the same object as long as that stays the same."""
+    """Return the run's holdings. The same object is returned until they change."""
     is_active = run.awaits is not None or run.phase in _ACTIVE
     is_busy = is_active and (run.awaits is not None or run.phase != "resting")
     held = run.holdings
@@ -39,7 +39,7 @@ def holdings_of(run: RunState) -> Holdings:
 
 
 def wanted_rows(run: RunState) -> WantedRows | None:
-    """Return the rows that the next ``Turn`` or ``Remind`` has to bring, if any."""
+    """Return the rows that must be read for the next ``Turn`` or ``Remind`` event, if any."""
     record, code = run.record, run.code
     if record.ended is not None:
         return WantedRows(parents=PARENTS_PER_READ, outcome=True) if record.parents else None

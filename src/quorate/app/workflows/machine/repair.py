@@ -1,4 +1,4 @@
-"""Plans the changes of the journal of a run that an operator or a program has resumed.
+"""Plans how a repair, which ``resume()`` requests, changes a run's journal.
 
 ``resume()`` only notes the repair in the record, because a journal may be too long for one commit. The plan then
 forgets outcomes from the last to the first, so that the next owner can plan again after a crash at any point.
@@ -37,7 +37,8 @@ __all__ = [
 Entries: TypeAlias = Mapping[str, JournalEntry]
 
 DISPLACED_STEPS_MAX: Final = 20
-"""How many displaced steps a plain ``resume()`` repeats in an app that cannot save their outcomes yet."""
+"""The most steps in ``Retries.displaced`` that a plain ``resume()`` runs again. This applies only until the app is
+finalized for Quorate 0.5, which saves their outcomes instead."""
 
 
 @dataclass
@@ -45,28 +46,28 @@ class RepairBatch:
     """One commit of a repair."""
 
     entries: dict[str, JournalEntry | None] = field(default_factory=dict)
-    """The entries to write, or None to delete one."""
+    """The entries to write, by name. None deletes the entry."""
     unread: list[JournalEntry] = field(default_factory=list)
-    """The outcomes of waits, the last one first. The signal of each goes in front of the unread ones."""
+    """The forgotten outcomes of waits for signals, newest first. Each signal goes back to the front of its queue."""
     rejoins: list[Rejoin] = field(default_factory=list)
-    """The messages to children."""
+    """The requests to send to children for their current outcomes."""
     fields: dict[str, Any] = field(default_factory=dict)
-    """The changes of the record."""
+    """The fields to change in the record."""
 
 
 class RepairPlan(NamedTuple):
-    """The writes of a repair: its ``batches`` in order, then the retraction of items, and then its end."""
+    """The writes of a repair: first ``batches`` in order, then the retraction of output items, then a final commit."""
 
     batches: list[RepairBatch]
     items_from: int
     kept: frozenset[str]
-    """The items that ``run`` has emitted from that position on are retracted, and those of all steps but these."""
+    """The repair retracts the items that ``run`` emitted from ``items_from`` on, and those of steps not in ``kept``."""
     last: str
-    """The key of the last outcome that stays, or of the input."""
+    """The key of the last outcome that the repair leaves in place, or of the input if there is none."""
 
 
 def check_deadline(shown: str, record: RunRecord, now: float) -> None:
-    """Raise InvalidArgument if a failed run would be canceled as soon as it is resumed, which is final."""
+    """Raise InvalidArgument if a failed run's deadline has passed: resuming it would cancel it for good."""
     if record.status == "failed" and record.deadline is not None and record.deadline <= now:
         raise InvalidArgument(
             f"the deadline of {shown} has passed at {to_datetime(record.deadline):%Y-%m-%d %H:%M:%S} UTC, so it would "
@@ -75,9 +76,10 @@ def check_deadline(shown: str, record: RunRecord, now: float) -> None:
 
 
 def find_repair_position(shown: str, entries: Entries, from_step: int | None, *, has_newest_forms: bool) -> int:
-    """Return the position from which a repair forgets outcomes. Raises InvalidArgument if it is not possible.
+    """Return the position from which a repair forgets outcomes. Raises InvalidArgument if no repair is possible.
 
-    Without ``from_step``, that is the failure that has ended the run. The plan may find earlier ones.
+    Without ``from_step``, this is the position of the failure that ended the run. The plan may move it to an earlier
+    failure.
     """
     outcomes = _outcomes(entries)
     if from_step != 1 and any(entry.is_compensation for entry in entries.values()):
@@ -104,7 +106,8 @@ def find_repair_position(shown: str, entries: Entries, from_step: int | None, *,
         )
     if error.kind != "StepFailed":
         return failures[-1]
-    # An error of Quorate 0.3 does not name its step. Equal ones without a success in between have failed together.
+    # An error stored by Quorate 0.3 has no position, so several steps may match it. Matching steps with no success
+    # between them count as having failed together, and the repair begins at the first of them.
     succeeded = max(
         (entry.position for _, entry in outcomes if not entry.error and entry.position < failures[-1]), default=0
     )
@@ -119,7 +122,7 @@ def find_forgotten(
     *,
     has_newest_forms: bool,
 ) -> Retries:
-    """Return what a repair does with the entries of a journal."""
+    """Return which entries of a journal a repair reopens, forgets or displaces, and which children it rejoins."""
     if from_step is not None:
         forgotten = {
             key
@@ -132,7 +135,8 @@ def find_forgotten(
         return retries
     if retries is not None and len(retries.displaced) <= DISPLACED_STEPS_MAX:
         return retries._replace(forgotten=retries.forgotten | retries.displaced.keys(), displaced={})
-    # The run is left to become stuck, because it cannot be told which steps may be repeated.
+    # There is no telling which steps are safe to repeat. Reopen only the failed and canceled ones, even though the run
+    # may then become stuck.
     reopened = {
         key
         for key, entry in entries.items()
@@ -143,9 +147,12 @@ def find_forgotten(
 
 
 def find_repeated_starts(entries: Entries, forgotten: set[str], from_step: int | None) -> list[str]:
-    """Return the keys of the starts of children that a repair makes again, if the app has the newest forms."""
+    """Return the keys of the calls that start children, and that a repair makes again.
+
+    This applies only once the app is finalized for Quorate 0.5.
+    """
     starts = [key for key in sorted(forgotten) if is_subscription(entries[key]) and ".start@" in key]
-    if from_step is not None:  # an earlier repair has kept these, and the code has not reached them since
+    if from_step is not None:  # add the starts that an earlier repair kept, and the code has not reached since
         kept = (name[len(KEPT) :] for name, entry in entries.items() if name.startswith(KEPT) and entry.value)
         starts += [key for key in kept if ".start@" in key and key not in entries]
     return starts
@@ -155,7 +162,10 @@ def plan_repair(
     record: RunRecord, entries: Entries, create_trial: Callable[[], TrialReplay], *, has_newest_forms: bool,
     entries_max: int, value_max: int,
 ) -> RepairPlan:  # fmt: skip
-    """Return the writes for the last repair of a run that has no attempt under way. The bounds are a commit's."""
+    """Return the writes for a run's latest repair. The run must have no attempt under way.
+
+    ``entries_max`` and ``value_max`` limit the size of each commit.
+    """
     repair = record.repairs[-1]
     retries = find_forgotten(
         entries, repair.from_step, repair.position, create_trial, has_newest_forms=has_newest_forms
@@ -171,12 +181,12 @@ def plan_repair(
         }
     if repair.from_step is None or not has_newest_forms:
         children = retries.children
-    else:  # a child may have been repaired since it has sent its failure
+    else:  # rejoin the children that are not started again: they may have been repaired since they failed
         children = {name[len(CHILD) :] for name in entries if name.startswith(CHILD)} - set(starts)
     renewals = first.fields.get("renewals", record.renewals)
     parts = [
         first,
-        # Before the outcomes that say so, or the next replay would use these again.
+        # Delete the used saved outcomes before the entries that mark them as used, or a replay would reuse them.
         *(RepairBatch({name: None}) for name in sorted(_find_used_saved_outcomes(entries))),
         *_plan_rejoins(entries, children, resumes=repair.from_step is None),
         *(_forget_start(key, entries, renewals) for key in starts if key not in entries),
@@ -204,7 +214,7 @@ def _find_used_saved_outcomes(entries: Entries) -> set[str]:
 
 
 def _plan_rejoins(entries: Entries, children: set[str], *, resumes: bool) -> Iterator[RepairBatch]:
-    """Replace the stored failure of each child with a request for its present outcome."""
+    """Replace each child's stored failure with a request for the child's current outcome."""
     for source in sorted(children):
         outcome, call = entries.get(CHILD + source), entries.get(source) or entries.get(KEPT + source)
         if outcome is not None and outcome.error is not None and call is not None:
@@ -212,7 +222,7 @@ def _plan_rejoins(entries: Entries, children: set[str], *, resumes: bool) -> Ite
 
 
 def _forget_start(key: str, entries: Entries, renewals: int) -> RepairBatch:
-    """Forget a start with the outcome of its child. One that is still on its way will be dropped."""
+    """Forget a child's start and its outcome. The mark that is left drops an outcome that is still on its way."""
     call = entries.get(key) or entries[KEPT + key]
     mark = JournalEntry("child", call.name, call.started, generation=renewals)
     return RepairBatch({key: None, CHILD + key: None, KEPT + key: mark})
@@ -221,14 +231,15 @@ def _forget_start(key: str, entries: Entries, renewals: int) -> RepairBatch:
 def _plan_entry_change(key: str, entry: JournalEntry, retries: Retries, record: RunRecord) -> RepairBatch:
     batch, step = RepairBatch({key: None}), retries.displaced.get(key)
     if key in retries.reopened:
-        # A step keeps its id. A call gets a new one, because its receiver has recorded that the old one is skipped.
+        # A step keeps its id. A call gets a new id, because its receiver has recorded the old id as skipped.
         if entry.kind == "step":
             batch.entries[key] = JournalEntry(
                 entry.kind, entry.name, entry.started, entry.line, entry.digest, entry.arguments,
                 failures=entry.failures, shape=entry.shape, generation=entry.generation,
             )  # fmt: skip
     elif is_subscription(entry) and entry.value and (step is None or is_workflow(step.reference)):
-        # The child may have been erased since. Its outcome is in the journal under this key, or will arrive there.
+        # Keep the call's result, so that it is not sent again: the child may have been erased since. The child's
+        # outcome is in the journal under CHILD + key, or will arrive there.
         kept = JournalEntry("child", entry.name, entry.started, digest=entry.digest, value=entry.value)
         kept.shape = entry.shape if has_varying(entry.shape) else b""
         batch.entries[KEPT + key] = kept
@@ -242,7 +253,7 @@ def _plan_entry_change(key: str, entry: JournalEntry, retries: Retries, record: 
 
 
 def _merge_batches(parts: list[RepairBatch], entries_max: int, value_max: int) -> list[RepairBatch]:
-    """Return as few commits as hold these changes, in their order."""
+    """Merge the parts, in order, into as few commits as the limits allow."""
     batches, rows, size = [RepairBatch()], 0, 0
     for part in parts:
         written = [*filter(None, part.entries.values()), *part.unread, *(one.outcome for one in part.rejoins)]

@@ -1,7 +1,7 @@
-"""The commits of a repair, which ``resume()`` has only noted in the record.
+"""Carries out a repair, which ``resume()`` has only noted in the record.
 
-The run first ends the attempts that go on elsewhere. It then forgets outcomes from the last to the first, so that the
-next owner can start over after a crash at any point. ``repair.py`` says which ones.
+The run first ends the attempts that are still running in other workers. It then forgets outcomes from the last to the
+first, so that the next owner can start over after a crash at any point. ``repair.py`` chooses the outcomes.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ def commit_next(run: RunState) -> None:
 
 
 def plan(run: RunState, entries: Mapping[str, JournalEntry]) -> None:
-    """Cancel the attempts in other workers, or, if there is none, plan the commits."""
+    """Plan the repair's commits. If attempts are running in other workers, cancel those first, and plan later."""
     steps, repair = run.steps, run.record.repairs[-1]
     run.position = max(entry.position for entry in entries.values())
     for key, entry in entries.items():
@@ -72,7 +72,7 @@ def plan(run: RunState, entries: Mapping[str, JournalEntry]) -> None:
 
 
 def _requeue_for_limit(run: RunState) -> None:
-    """The repair forgets ``leave_limit()``. It is planned again when the run has been admitted."""
+    """Undo ``leave_limit()``, which the repair forgets. The repair is planned again once the run is admitted."""
     run.change(left_limit_at=None)
     run.repair = None
     if must_queue(run):
@@ -92,7 +92,7 @@ def _apply_batch(batch: RepairBatch, run: RunState) -> None:
 
 
 def _unread_signal(run: RunState, outcome: JournalEntry) -> None:
-    """Put the signal that a wait has consumed in front of the unread ones."""
+    """Put a signal that a wait has consumed back at the front of the unread signals."""
     name, signals = outcome.name.partition(" ")[2], run.record.signals
     first, last = signals.get(name, (0, 0))
     signal = JournalEntry("signal", name, outcome.ended or outcome.started, value=outcome.value)
@@ -100,12 +100,16 @@ def _unread_signal(run: RunState, outcome: JournalEntry) -> None:
 
 
 def _finish(last: str, entry: JournalEntry, run: RunState) -> None:
-    """Forget the patches behind the forgotten outcomes. ``last`` is the name of the last entry that stays."""
+    """End the repair, and forget the patches that came after the forgotten outcomes.
+
+    ``last`` is the name of ``entry``, the last entry that stays in the journal.
+    """
     record, repair = run.record, run.record.repairs[-1]
     marks, seen = record.patch_marks, repair.position - 1
     if repair.from_step is not None:
         marks = {name: mark for name, mark in marks.items() if mark.position < seen}
-        # A wait that has timed out must not do so again at once, and time in the queue of a limit does not count.
+        # Move the code's clock forward, so that a wait that timed out does not time out again at once. Time spent in a
+        # limit's queue must not count toward the new wait either.
         has_queued = bool(record.limit) and record.queued_at >= repair.at
         resumed = run.now if has_queued else repair.at
         run.write().replaced += ((last, msgspec.structs.replace(entry, resumed=resumed)),)

@@ -1,7 +1,7 @@
-"""What each request does to a run in each of its phases; ``run.py`` explains them.
+"""How a run handles each request in each phase. ``run.py`` explains the phases.
 
-A request is decided in the key's turn. It is refused by an exception, before anything has changed. It starts no attempt
-and runs no code: it changes the record, and the run acts on that when the commit is durable.
+A request is decided in the key's turn. To refuse it, a handler raises an exception before changing anything. A request
+starts no attempt and runs no code: it changes the record, and the run acts on that once the commit is durable.
 """
 
 from __future__ import annotations
@@ -63,7 +63,7 @@ REPAIRS_KEPT: Final = 20
 
 
 def _wake(run: RunState) -> None:
-    """Let an open run act on a change. A stuck run acts on it when it is resumed, and a queued one when it begins."""
+    """Let an open run act on a change. A stuck run does so only when it is resumed, and a queued run when it begins."""
     if run.phase == "asleep":
         run.load()
     elif run.phase == "resting":
@@ -114,17 +114,20 @@ def refuse_ended(run: RunState, event: object = None) -> None:
 @on(DelayEnded, *CLOSING)
 @on(DeadlinePassed, *CLOSING)
 def _refuse_while_moving(run: RunState, event: Request) -> None:
-    """A run that is moving takes no request, not even a cancel. The sender repeats it, and the next owner decides."""
+    """Refuse every request to a moving run, even a cancel. The sender retries, and the next owner decides."""
     raise Moved(f"{run.shown} is being deactivated")
 
 
 # Start, and the time until a run begins
 
-ignore(Start, *QUEUED, "asleep", *WORKING, *STUCK)  # it keeps its first input and options
+ignore(Start, *QUEUED, "asleep", *WORKING, *STUCK)  # the run keeps its first input and options
 
 
 def would_replace_run(record: RunRecord, parent: Parent | None) -> bool:
-    """Return whether a start replaces a run. It does if a repair has forgotten the start that has created the run."""
+    """Return whether a parent's start replaces a failed or canceled run with a new one.
+
+    It does if a repair of the parent has forgotten the start that created the existing run.
+    """
     if parent is None or record.creator is None or record.status not in ("failed", "canceled"):
         return False
     incarnation, number, renewals = _creator_of(parent)
@@ -138,7 +141,7 @@ def _creator_of(parent: Parent) -> tuple[str, int, int]:
 
 
 def check_parents_notified(run: RunState) -> None:
-    """Raise Overloaded if an ended run may not go on or be replaced yet."""
+    """Raise Overloaded if an ended run has parents left to notify. Until then it cannot be resumed or replaced."""
     if run.record.ended is not None and run.record.parents:
         raise Overloaded(f"{run.shown} is still sending its failure to the runs that wait for it: try again")
 
@@ -190,7 +193,10 @@ def _apply_options(run: RunState, options: StartOptions) -> None:
 
 
 def _awaits_deadline_reminder(run: RunState) -> bool:
-    """Return whether the deadline has passed, and its reminder has yet to cancel the run, which must not begin."""
+    """Return whether the deadline has passed, but its reminder has not canceled the run yet.
+
+    Such a run must not begin.
+    """
     record = run.record
     has_passed = record.deadline is not None and record.deadline <= run.now
     return has_passed and not (record.cancel or record.has_ignored_cancel)
@@ -214,7 +220,10 @@ def _forget_delay(run: RunState, event: DelayEnded) -> None:
 
 @on(Admit, "absent", "delayed", "asleep", *WORKING, *STUCK, *TERMINAL)
 def _return_stray_permit(run: RunState, event: Admit) -> None:
-    """The run has left that queue, and said so. But a late copy of its request may have queued it again."""
+    """Give back a permit for a request that the run has withdrawn.
+
+    The run has already told the limit that it left, but a late duplicate of its request may have queued it again.
+    """
     is_stray = run.phase == "absent" or run.record.token != event.token
     if is_stray and event.limit:
         name = name_run(run.program.name, event.token, run.id)
@@ -243,7 +252,7 @@ def _admit(run: RunState, event: Admit) -> None:
 
 
 def _begin(run: RunState) -> None:
-    # The code of a run that was resumed has seen the time of its first admission, or of its start.
+    # A resumed run keeps its admission time, because its code has already seen that time (or the start time).
     run.change(is_queued=False, admitted=run.record.admitted if run.record.repairs else run.now)
     run.phase = "asleep"
     _wake(run)
@@ -256,14 +265,15 @@ ignore(CancelRequest, *TERMINAL)
 
 @on(CancelRequest, *QUEUED)
 def _cancel_queued(run: RunState, event: CancelRequest | DeadlinePassed) -> None:
-    """A run that has never begun ends at once, without running any code.
+    """Cancel a queued run. If it has never begun, it ends at once, without running any code.
 
-    One that is queued again, after a repair or a restart, may have something to undo. It leaves the queue, and gets the
-    cancel as a running one does, without a permit. Until the app has the newest forms, it ends at once too.
+    A run that is queued again after a repair or a restart may have something to undo. It leaves the queue without a
+    permit, and receives the cancel like a running run. Until the app is finalized for Quorate 0.5, such a run also ends
+    at once.
     """
     has_begun = run.record.admitted or run.record.repairs
     if has_begun and run.world.has_newest_forms:
-        if not run.record.cancel:  # a run that has caught its cancel must not escape its limit by a second one
+        if not run.record.cancel:  # a run that has caught a cancel must not bypass its limit through a second one
             leave_limit(run)
             _begin(run)
         _request_cancel(run, event)
@@ -275,16 +285,16 @@ def _cancel_queued(run: RunState, event: CancelRequest | DeadlinePassed) -> None
 
 @on(CancelRequest, "asleep", *WORKING, *STUCK)
 def _request_cancel(run: RunState, event: CancelRequest | DeadlinePassed) -> None:
-    """The request is stored, once. It becomes the run's next outcome, which raises ``q.Canceled`` in its code.
+    """Store the cancel request, once. It becomes the run's next outcome, which raises ``q.Canceled`` in its code.
 
-    A stuck run stays stuck, and gets that outcome when it is resumed or when a new owner tries it. The request is in
-    the record, so it also reaches the next owner of a run that begins to move before its code has got it.
+    A stuck run stays stuck, and gets that outcome when it is resumed or when a new owner retries it. The request is in
+    the record, so it also reaches the next owner if the run moves before its code has received the cancel.
     """
     if not run.record.cancel:
         run.change(cancel="requested", is_cancel_by_deadline=isinstance(event, DeadlinePassed))
         _wake(run)
     elif run.record.is_cancel_by_deadline and isinstance(event, CancelRequest):
-        run.change(is_cancel_by_deadline=False)  # so that a new deadline does not take it back
+        run.change(is_cancel_by_deadline=False)  # so that a new deadline does not withdraw the cancel
 
 
 @on(DeadlinePassed, "absent", *TERMINAL)
@@ -321,7 +331,7 @@ def _signal(run: RunState, event: SignalRequest) -> None:
 
 @on(SignalRequest, "failed")
 def _signal_failed_run(run: RunState, event: SignalRequest) -> None:
-    """The run may be resumed, and then needs the signals whose senders could not be told that it has failed."""
+    """Keep a signal that arrived as a message: its sender cannot be sent an error, and the run may be resumed."""
     if not event.is_message:
         refuse_ended(run)
     try:
@@ -358,7 +368,10 @@ def _keep_signal(run: RunState, event: SignalRequest) -> None:
 
 
 def has_many_parents(record: RunRecord) -> bool:
-    """Return whether a further start must not subscribe, so as to leave room for the runs that ask for the result."""
+    """Return whether half of ``PARENTS_MAX`` parents already wait for an open run.
+
+    Further starts then do not subscribe, which leaves room for the parents that really ask for the result.
+    """
     return record.ended is None and record.parents >= PARENTS_MAX // 2
 
 
@@ -389,7 +402,7 @@ ignore(ChildEnded, "absent", "ended")
 
 @on(ChildEnded, *QUEUED, "asleep", *WORKING, *STUCK, "failed")
 def _keep_outcome_of_child(run: RunState, event: ChildEnded) -> None:
-    """A failed run keeps it too: it may be resumed, and the child sends its outcome only once."""
+    """Store a child's outcome. A failed run stores it too: it may be resumed, and the child sends it only once."""
     record = run.record
     if event.incarnation != record.incarnation:
         has_restarted = identity_of(event.incarnation) == identity_of(record.incarnation)
@@ -413,10 +426,10 @@ ignore(Remind, "absent", *QUEUED)
 
 @on(Remind, "asleep", "stuck")
 def _load_for_reminder(run: RunState, event: Remind) -> None:
-    """Each owner tries a stuck run once, because its code may be another one."""
+    """Load the run. A stuck run is retried once by each owner, because that owner may have corrected code."""
     if run.phase == "asleep" or run.record.epoch != run.epoch:
         if event.is_store_failing:
-            run.change()  # if this fails too, the reminder backs off before a useless replay
+            run.change()  # a trial write: if it fails too, the reminder backs off without a wasted replay
         run.load(is_in_request=True)
 
 
@@ -429,7 +442,7 @@ def _look_for_due_timers(run: RunState, event: Remind) -> None:
 
 @on(Remind, *TERMINAL)
 def _clean_up(run: RunState, event: Remind) -> None:
-    """Send the outcome to further parents. The reminder also erases a run whose journal has version 1."""
+    """Send the outcome to the remaining parents. Then, if the journal has version 1, erase the run when that is due."""
     erase_at = erasure_time(run)
     if run.record.parents:
         assert event.rows.outcome is not None, "the run has wanted it"
@@ -451,7 +464,7 @@ def _refuse_resume(run: RunState, event: Resume) -> None:
 
 @on(Resume, "asleep")
 def _repair_waiting_run(run: RunState, event: Resume) -> None:
-    """A run that would be stuck when it wakes can be repaired before that."""
+    """Repair a waiting run whose journal does not match the code, before it wakes and becomes stuck."""
     if not event.position:
         _refuse_resume(run, event)
     _begin_repair(run, event)
@@ -469,7 +482,7 @@ def _resume_stuck(run: RunState, event: Resume) -> None:
         run.phase = "asleep"
     elif run.phase == "retrying" and event.from_step is None:
         run.phase = "resuming"
-    else:  # it is loaded again when its attempts have ended, and then collects those in other workers
+    else:  # reload once the local attempts have ended; the reload collects the attempts in other workers
         run.phase = "reopening"
         run.unload()
         run.actions += [run.steps.stop(step) for step in run.steps.in_state("running") if step.runner is not None]
@@ -492,7 +505,7 @@ def _resume_failed(run: RunState, event: Resume) -> None:
 
 
 def _move_deadline(run: RunState, event: Resume) -> None:
-    """An open run keeps a deadline that has passed, and so gets its cancel."""
+    """Apply ``resume(deadline=)``, unless the run is open and past its deadline. That run is still canceled."""
     record = run.record
     if event.deadline is not None and (
         record.ended is not None or record.deadline is None or run.now < record.deadline
@@ -501,12 +514,15 @@ def _move_deadline(run: RunState, event: Resume) -> None:
 
 
 def _begin_repair(run: RunState, event: Resume) -> None:
-    """Only note the repair, because a journal may be too long for one commit. The run's retention stops."""
+    """Note the repair in the record, which also stops the retention period.
+
+    The journal is changed later, because it may be too long for one commit.
+    """
     check_parents_notified(run)
     _move_deadline(run, event)
     record, position = run.record, event.position
     marks = record.patch_marks
-    if event.from_step is None:  # without the failure, the code does not reach the patches in its handlers
+    if event.from_step is None:  # drop the patches in the failure's handlers, which the code will no longer reach
         marks = {name: mark for name, mark in marks.items() if mark.position < position}
     commit = run.change(
         repairs=_append_repair(run, event.from_step, position), is_repairing=True, generation=record.generation + 1,

@@ -1,13 +1,13 @@
 """The phases of a run in one worker, and its state.
 
-Without code in memory, the record gives the phase::
+While the run's code is not loaded, its record determines the phase::
 
     absent ──▶ delayed ──▶ queued ──▶ asleep ──▶ ended        (completed or canceled)
                              ▲          ▲  ├───▶ failed ──┐
                              │          │  └───▶ stuck ───┤ resume()
                              └──────────┴─────────────────┘
 
-A run that has work to do passes through these, and then returns to the phase of its record::
+A run that has work to do passes through the following phases, and then returns to the phase of its record::
 
     starting ─────────────────────────▶ running ──▶ resting ──▶ asleep
                                          ▲  │ │        │
@@ -16,18 +16,19 @@ A run that has work to do passes through these, and then returns to the phase of
         └── reopening ◀── settling ◀────────┘
                              └──▶ stuck                    any of them ──▶ closing ──▶ closed
 
-* delayed, queued: it waits for the time of ``after=``, or for a permit of its limit.
-* asleep: it is open, and not loaded. It waits, or its reminder has yet to lead its owner to it.
-* starting: its start or restart is not durable yet.
-* repairing: it ends attempts that go on elsewhere, and changes its journal as the last ``resume()`` says.
-* loading: its journal is read and replayed.
-* resuming: its code is in memory, but no attempt starts before a commit has said that it has work to do.
-* retrying: the same for a stuck run, which each new owner tries once.
-* running: it starts the steps that the code awaits, stores their outcomes, and hands them to the code.
-* resting: its record says that it waits. With a long journal, it stays in memory for a while.
-* settling: it is stuck, but attempts are still ending. reopening: the same after a ``resume()``.
-* closing: its key is being deactivated, as in a move. Attempts are stored or handed over, and no code runs.
-* closed: it writes nothing more.
+* delayed: the run waits for the time set by ``after=``. queued: it waits for a permit from its limit.
+* asleep: the run is open, but not loaded. Either it waits, or its owner has not received its reminder yet.
+* starting: the run's start or restart is not durable yet.
+* repairing: the run ends its attempts in other workers, and changes its journal as the last ``resume()`` asked.
+* loading: the journal is being read and replayed.
+* resuming: the code is loaded, but no attempt starts until a commit has recorded that the run has work to do.
+* retrying: like resuming, but for a stuck run, which each new owner retries once.
+* running: the run starts the steps that the code awaits, stores their outcomes, and delivers them to the code.
+* resting: the record says that the run waits. If its journal is long, the run stays in memory for a while.
+* settling: the run is stuck, and waits for its attempts to end.
+* reopening: the run waits for its attempts or its last commit to end, as after ``resume()``, and is then loaded again.
+* closing: the key is being deactivated, as in a move. Attempts are stored or handed over, and no code runs.
+* closed: the run writes nothing more.
 """
 
 from __future__ import annotations
@@ -80,13 +81,14 @@ Phases: TypeAlias = tuple[Phase, ...]
 
 QUEUED: Final[Phases] = ("delayed", "queued")
 WORKING: Final[Phases] = ("starting", "repairing", "loading", "resuming", "running", "resting", "reopening")
-"""The run is in memory, and its status is "running"."""
+"""The phases in which the run is in memory, and its status is "running"."""
 STUCK: Final[Phases] = ("stuck", "settling", "retrying")
 TERMINAL: Final[Phases] = ("failed", "ended")
 CLOSING: Final[Phases] = ("closing", "closed")
-"""With "absent" and "asleep", the five groups above have each phase once."""
+"""Each phase except "absent" and "asleep" is in exactly one of the five groups above."""
 LOADED: Final[Phases] = ("resuming", "retrying", "running", "resting")
 ACTIVE: Final[Phases] = (*WORKING, "settling", "retrying", "closing")
+"""The phases in which the run keeps its key in memory."""
 
 ASK_FOR_TURN: Final = AskForTurn()
 SCHEDULE_TICK: Final = ScheduleTick()
@@ -96,11 +98,11 @@ _replace: Final = msgspec.structs.replace
 
 D = TypeVar("D", bound="Callable[[RunState, Any], None]")
 DECISIONS: Final[dict[type[RunEvent], dict[Phase, Callable[[RunState, Any], None]]]] = {}
-"""For each event and phase, the function that decides. A test fails for a pair without one."""
+"""The handler for each event type and phase. A test checks that no pair is missing."""
 
 
 def on(event: type[RunEvent], *phases: Phase) -> Callable[[D], D]:
-    """Return the decorator that makes a function the decision for an event in these phases."""
+    """Return a decorator that registers a function as the handler of an event in these phases."""
 
     def register(decide: D) -> D:
         decisions = DECISIONS.setdefault(event, {})
@@ -112,7 +114,7 @@ def on(event: type[RunEvent], *phases: Phase) -> Callable[[D], D]:
 
 
 def ignore(event: type[RunEvent], *phases: Phase) -> None:
-    """Decide that an event changes nothing in these phases."""
+    """Declare that an event changes nothing in these phases."""
     on(event, *phases)(_do_nothing)
 
 
@@ -132,19 +134,19 @@ def phase_of(record: RunRecord | None) -> Phase:
 
 
 class Surroundings(Protocol):
-    """What the machine may know of its worker, its app and its store. None of it waits or has an effect."""
+    """What the machine may ask about its worker, its app and its store. No member waits or has a side effect."""
 
     @property
     def is_finalized(self) -> bool:
-        """Whether entries may have a meaning that Quorate 0.3 does not know."""
+        """Whether the app is finalized, so that runs may store data that Quorate 0.3 does not understand."""
 
     @property
     def has_newest_forms(self) -> bool:
-        """Whether they may have one that Quorate 0.4 does not know."""
+        """Whether the app is finalized for Quorate 0.5, so that runs may store data that 0.4 does not understand."""
 
     @property
     def is_stopping(self) -> bool:
-        """Whether the worker starts no more attempts."""
+        """Whether the worker is stopping, and so starts no more attempts."""
 
     @property
     def replays_always(self) -> bool:
@@ -154,17 +156,21 @@ class Surroundings(Protocol):
     def app_version(self) -> str: ...
 
     def new_id(self, size: int) -> str:
-        """Return so many random bytes, as text."""
+        """Return ``size`` random bytes, as text."""
 
     def new_code(self, program: Program, id: str, record: RunRecord) -> Replay:
-        """Return an execution of ``run`` that has not begun."""
+        """Return a new execution of ``run`` that has not started yet."""
 
     def new_trial(self, program: Program, id: str, record: RunRecord) -> TrialReplay:
-        """Return one that finds out what a repair has to forget."""
+        """Return a trial execution of ``run``, which finds out what a repair has to forget."""
 
 
 class RunState:
-    """One run under one owner. ``value_max`` and ``entries_max`` bound a value and the entries of a commit."""
+    """The state of one run under one owner.
+
+    ``shown`` is the run's name in messages. ``code`` is the execution of ``run()`` while it is loaded. ``value_max`` is
+    the largest size of a value in bytes, and ``entries_max`` the most journal entries in one commit.
+    """
 
     __slots__ = (
         "actions", "alarm", "awaits", "code", "commit", "entries_max", "epoch", "first_parent", "holdings", "id",
@@ -186,28 +192,31 @@ class RunState:
         self.entries_max = entries_max
 
         self.phase: Phase = "absent" if record is None else phase_of(record)
-        self.record: RunRecord = record  # type: ignore[assignment]  # None only while it is absent
-        """The record after all commits that were decided, whether or not they are durable."""
+        self.record: RunRecord = record  # type: ignore[assignment]  # None only in the phase "absent"
+        """The record with all decided commits applied, whether or not they are durable yet."""
         self.awaits: RunCommit | Action | None = None
-        """The one commit or action for whose end the run waits. Meanwhile it decides events, but does not go on."""
+        """The commit or action that the run is waiting for. Until it ends, the run handles events but does not
+        advance."""
         self.code: Replay | None = None
         self.waits: Waits | None = None
-        """Those of ``code``, from the first one on."""
+        """The index of the waits of ``code``. None until the code first waits."""
         self.steps = OpenSteps()
         self.position = self.loaded_position = 0
-        """The position of the last outcome that was put into a commit, and of the last one that was replayed."""
+        """The position of the last outcome that was put into a commit, and of the last one that the load replayed."""
         self.storing: list[OpenStep] = []
         self.outcomes: list[tuple[str, JournalEntry]] = []
-        """The steps whose entries are in the commit that it awaits, and the outcomes that the code gets afterward."""
+        """``storing`` has the steps whose entries are in the awaited commit. ``outcomes`` are delivered to the code
+        once that commit is durable."""
         self.repair: deque[Callable[[RunState], None] | Action] | None = None
-        """What is left to do of a repair that has been planned."""
+        """The remaining commits and actions of a planned repair."""
         self.is_inherited = False
         """Whether the steps that are being loaded may have been running when a worker died."""
         self.is_past_deadline = False
-        """Whether its deadline has passed, even if the clock has gone back since."""
+        """Whether the run's deadline has passed. It stays true if the clock goes back."""
         self.rests_until = 0.0
+        """When a resting run is unloaded."""
         self.first_parent: tuple[tuple[str, Parent], ...] = ()
-        """Its row, if this machine has written it. Then the end of the run need not read it."""
+        """The row of the first waiting parent, if this machine wrote it. Ending the run then needs no read."""
 
         # See Holdings.
         self.holdings: Holdings | None = None
@@ -215,7 +224,7 @@ class RunState:
         self.permits: Container[str] | None = () if record is None else None
         self.problems: Mapping[str, FailingStep] | None = NO_PROBLEMS if record is None else None
 
-        # The decision that is being made.
+        # The decision in progress.
         self.now = 0.0
         self.commit: RunCommit | None = None
         self.actions: list[Action] = []
@@ -230,35 +239,35 @@ class RunState:
         return self.record.steps if code is None else code.position - (code.held is not None)
 
     def write(self) -> RunCommit:
-        """Return the commit of this decision."""
+        """Return the commit of the current decision, and create it on first use."""
         if self.commit is None:
             self.commit = RunCommit()
         return self.commit
 
     def change(self, **fields: Any) -> RunCommit:
-        """Change the record in the commit of this decision, which must be made in the key's turn."""
+        """Change fields of the record in the current decision's commit. This requires the key's turn."""
         commit: RunCommit = self.write()
         commit.record = self.record = _replace(self.record, **fields)
         return commit
 
     def wait_for(self, action: Action) -> None:
-        """Have the shell do something, and do not go on until it has answered."""
+        """Ask the shell to perform an action, and do not advance until the shell has answered."""
         self.awaits = action
         self.actions.append(action)
 
     def has_pending_cancel(self, now: float) -> bool:
-        """Return whether a cancel or the deadline has yet to reach the code."""
+        """Return whether a cancel request or a passed deadline has not reached the code yet."""
         record = self.record
         if record.cancel:
             return record.cancel == "requested"
         if record.deadline is not None and not (self.is_past_deadline or record.has_ignored_cancel):
-            self.is_past_deadline = record.deadline <= now  # its reminder may take a while
+            self.is_past_deadline = record.deadline <= now  # do not wait for the reminder, which may be late
         return self.is_past_deadline
 
     def new_code(self) -> Replay:
-        """Return an execution of ``run`` that has not begun."""
+        """Return a new execution of ``run`` that has not started yet."""
         code = self.world.new_code(self.program, self.id, self.record)
-        if self.record.cancel or self.record.deadline is not None:  # a later cancel comes in its turn
+        if self.record.cancel or self.record.deadline is not None:  # a later cancel is ordered by the key's turn
             code.must_not_complete = self._must_not_complete
         return code
 
@@ -266,12 +275,12 @@ class RunState:
         return self.world.is_finalized and self.has_pending_cancel(self.now)
 
     def load(self, *, is_in_request: bool = False) -> None:
-        """Bring the run into memory. Call this before the record stops saying that it waits."""
-        if self.awaits is not None:  # what follows from its last commit comes first
+        """Begin to load the run. Call this before clearing ``is_waiting`` in the record, which it reads."""
+        if self.awaits is not None:  # act on the awaited commit first, and load afterward
             self.phase = "reopening"
             return
         record, seen = self.record, -1 if self.code is None else self.code.position
-        # A run with waits has rested since its last attempt began, so none of them has killed a worker.
+        # If the record has waits, the run was idle after its last attempt began, so no attempt has killed a worker.
         self.is_inherited = record.epoch != self.epoch and not (record.is_waiting or record.waits)
         self.steps = OpenSteps()
         self.unload()

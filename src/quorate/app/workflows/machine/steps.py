@@ -10,9 +10,11 @@
               │       │   └──▶ stopping ──▶ gone │
               └── paused ◀───────────────────────┘
 
-* due: it needs an attempt. queued: it waits for a permit. paused: it waits for the time of its next attempt.
-* running: an attempt is under way, here or in a former owner of the run. stopping: that attempt needs no result.
-* finished: its attempt has a result, which is an outcome or a pause. storing: that result is in a commit.
+* due: the step needs an attempt. queued: it waits for a permit. paused: it waits for the time of its next attempt.
+* running: an attempt is under way, here or in a former owner of the run.
+* stopping: the attempt is being interrupted, and its result is not needed.
+* finished: the attempt has a result, which is either an outcome or the time of a retry.
+* storing: that result is in a commit that is not durable yet.
 """
 
 from __future__ import annotations
@@ -33,7 +35,7 @@ StepState: TypeAlias = Literal["due", "queued", "running", "stopping", "finished
 
 
 class OpenStep:
-    """One step. ``step`` is None if the code that is in memory has not begun it."""
+    """A step without a durable outcome. ``step`` is None if the loaded code has not begun this step."""
 
     __slots__ = ("entry", "is_inherited", "key", "runner", "state", "step")
 
@@ -41,21 +43,21 @@ class OpenStep:
         self.key = key
         self.state = state
         self.step = step
-        self.entry: JournalEntry = None  # type: ignore[assignment]  # until its first attempt has ended
+        self.entry: JournalEntry = None  # type: ignore[assignment]  # None until its first attempt has ended
         """The result of its last attempt."""
         self.is_inherited = False
         """Whether it may have been running when a worker died."""
         self.runner: AttemptToken | None = None
-        """The former owner in which its attempt runs, and which keeps the result until that is stored."""
+        """The former owner of the run that executes the attempt. It keeps the result until the result is stored."""
 
     @property
     def kind(self) -> str:
-        """Whether it is a step, a call or a read."""
+        """The kind of the step: "step", "call" or "read"."""
         return self.entry.kind if self.step is None else self.step.kind
 
 
 class OpenSteps:
-    """The open steps of one run, by key. The other attributes find those of one state without a search."""
+    """The open steps of one run. ``by_key`` has them all; the other attributes index or count them by state."""
 
     __slots__ = ("_pauses", "by_key", "due", "expects_grant", "finished", "kept", "paused", "queued", "running")
 
@@ -65,25 +67,26 @@ class OpenSteps:
         self.finished: list[OpenStep] = []
         self.paused: dict[str, JournalEntry] = {}
         self.queued = self.running = 0
-        """How many are queued, and how many are running or stopping."""
+        """The number of queued steps, and the number of running or stopping steps."""
         self.expects_grant = False
         self.kept: dict[Any, list[JournalEntry]] = {}
-        """The outcomes that a repair has kept for steps that the code reaches again; see ``journal/kept.py``."""
+        """The outcomes that a repair has kept, to be reused when the code reaches their steps; see
+        ``journal/kept.py``."""
         self._pauses: list[tuple[float, str]] = []
-        """A heap with the end of each pause."""
+        """A heap of (end of the pause, key of the step)."""
 
     def has_work(self) -> bool:
-        """Return whether an attempt is under way, may get its permit soon, or is held back by the worker's stop."""
+        """Return whether a step is due, running or finished, or is queued and may get its permit soon."""
         return bool(self.running or self.finished or self.due or (self.queued and self.expects_grant))
 
     def in_state(self, *states: StepState) -> Iterator[OpenStep]:
-        """Yield the steps in some states."""
+        """Yield the steps that are in any of these states."""
         return (step for step in self.by_key.values() if step.state in states)
 
     # Becoming due
 
     def find_due(self, code: Replay, now: float, actions: list[Action]) -> None:
-        """Note the steps that the code has begun or given up, and the pauses that have ended."""
+        """Register the steps that the code has begun or abandoned, and make steps due whose pause has ended."""
         keys, code.changed = code.changed, []
         for key in keys:
             if (step := code.steps.get(key)) is None:
@@ -97,14 +100,17 @@ class OpenSteps:
             self.make_due(self.by_key[heapq.heappop(self._pauses)[1]])
 
     def _abandon(self, open: OpenStep, actions: list[Action]) -> None:
-        """A step that is given up needs one more attempt, which runs none of its code, but gives it its outcome."""
+        """End a step that the code no longer awaits.
+
+        A step that is not running needs one more attempt, which runs none of its code and only produces its outcome.
+        """
         if open.state == "running":
             actions.append(AbandonAttempt(open.key))
         elif open.state == "queued" or (open.state == "paused" and open.entry.error is None):
-            self.make_due(open)  # a cancel ends the pause before a retry, but not the one before a skip
+            self.make_due(open)  # this ends the pause before a retry, but not the pause before skipping a failed call
 
     def make_due(self, open: OpenStep) -> None:
-        """Let a queued or paused step have an attempt."""
+        """Make a queued or paused step due for an attempt."""
         if open.state == "queued":
             self.queued -= 1
         self.paused.pop(open.key, None)
@@ -112,7 +118,7 @@ class OpenSteps:
         self.due.append(open)
 
     def queue(self, open: OpenStep) -> None:
-        """Take back the start of an attempt, because the step has to wait for a permit."""
+        """Move a step from running back to queued, because it has to wait for a permit."""
         open.state = "queued"
         self.running -= 1
         self.queued += 1
@@ -120,19 +126,19 @@ class OpenSteps:
     # Attempts
 
     def collect(self, key: str, step: Step | None, entry: JournalEntry, is_abandoned: bool) -> Action:
-        """Wait for an attempt in a former owner of the run."""
+        """Register an attempt that runs in a former owner of the run, and return the action that waits for it."""
         open = self.by_key[key] = OpenStep(key, "running", step)
         open.entry, open.runner = entry, entry.runner
         self.running += 1
         return CollectAttempt(key, entry, is_abandoned)
 
     def stop(self, open: OpenStep) -> Action:
-        """Interrupt a running attempt."""
+        """Mark a running attempt as stopping, and return the action that interrupts it."""
         open.state = "stopping"
         return StopAttempt(open.key)
 
     def finish(self, open: OpenStep, entry: JournalEntry) -> None:
-        """Keep the result of an attempt until a commit takes it."""
+        """Keep the result of an attempt until it is added to a commit."""
         open.state, open.entry = "finished", entry
         self.running -= 1
         self.finished.append(open)
@@ -140,7 +146,7 @@ class OpenSteps:
     # Pauses
 
     def pause(self, open: OpenStep, entry: JournalEntry) -> None:
-        """Keep the entry of a step until its next attempt is due."""
+        """Pause a step until its next attempt is due, at ``entry.until``."""
         open.state, open.entry, self.paused[open.key] = "paused", entry, entry
         heapq.heappush(self._pauses, (entry.until or 0.0, open.key))
         if open.step is not None and open.step.is_abandoned:

@@ -1,4 +1,4 @@
-"""The sleeps, signals and children for which a loaded run waits, and which of them ends next."""
+"""The sleeps, signals and children that a loaded run waits for, and which of these waits ends next."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ _ENCODED_NONE: Final = msgspec.msgpack.encode(None)
 
 
 def entry_of(step: Step) -> JournalEntry:
-    """Return the open entry of a wait."""
+    """Return the journal entry of a wait that has no outcome yet."""
     return JournalEntry(step.kind, step.name, step.since, step.line, until=step.until)
 
 
@@ -33,19 +33,19 @@ def _is_value_omitted(arrival: JournalEntry | None) -> bool:
 
 @final
 class Waits:
-    """Sorts ``code.waits``. A wait that the code has given up stays here until it is in front."""
+    """Orders and indexes ``code.waits``. A wait that the code has abandoned is dropped when it reaches the front."""
 
     def __init__(self, code: Replay, shown: str) -> None:
         self._code = code
         self._shown = shown
         self._ends: list[tuple[float, int, Step, JournalEntry | None]] = []
-        """A heap of timeouts, and of the outcomes that children have sent."""
+        """A heap of (time, order, wait, outcome). The outcome is one that a child has sent, or None for a timeout."""
         self._order = itertools.count()
         self._waits_by_source: dict[str, deque[Step]] = {}
         self._children: dict[str, JournalEntry] = {}
 
     def add_child(self, source: str, outcome: JournalEntry) -> None:
-        """Note the stored outcome of a child. A large result is left out, and read again when its wait ends."""
+        """Register a child's stored outcome. A large value is omitted, and read again when the wait for it ends."""
         if len(outcome.value) > LARGE_BYTES:
             outcome = msgspec.structs.replace(outcome, value=b"")
         self._children[source] = outcome
@@ -53,7 +53,7 @@ class Waits:
             self._add_arrival(step, outcome)
 
     def _add_arrival(self, step: Step, outcome: JournalEntry) -> None:
-        if step.until is None or outcome.started <= step.until:  # otherwise it stays for another wait
+        if step.until is None or outcome.started <= step.until:  # a later outcome is left for another wait
             heapq.heappush(self._ends, (outcome.started, next(self._order), step, outcome))
 
     def _update(self) -> None:
@@ -88,11 +88,11 @@ class Waits:
 
     @property
     def next_time(self) -> float:
-        """The time of the next timeout."""
+        """The earliest time at which a wait ends: by its timeout, or by the outcome of a child."""
         return math.inf if (end := self._peek_next_end()) is None else end[0]
 
     def has_event(self, record: RunRecord, now: float) -> bool:
-        """Return whether :meth:`take_events` may have one to return."""
+        """Return whether :meth:`take_events` may return an outcome now."""
         end = self._peek_next_end()
         return (end is not None and (end[0] <= now or end[3] is not None)) or bool(self._signaled_waits(record))
 
@@ -106,31 +106,33 @@ class Waits:
     def take_events(
         self, record: RunRecord, rows: ReadRows, now: float, count_max: int, size_max: int
     ) -> tuple[Outcomes, str]:
-        """Return the outcomes of the waits that have ended first, and the name of the signal that they consume."""
+        """Return the outcomes of the waits that ended first, and the name of the signal that they consume, if any."""
         events = list[tuple[tuple[float, float], Step, JournalEntry | None]]()
         if (end := self._peek_next_end()) is not None and (end[0] <= now or end[3] is not None):
             events.append(((end[0], math.inf), end[2], rows.child if _is_value_omitted(end[3]) else end[3]))
         signaled = self._signaled_waits(record)
         for step in signaled:
             signal = rows.signals[step.source]
-            if step.position > record.passed:  # the run is here for the first time, so no signal is late
+            if step.position > record.passed:  # on first reaching a wait, any stored signal beats the timeout
                 events.append(((min(signal.started, step.since), signal.started), step, signal))
-            elif step.until is None or signal.started <= step.until:  # otherwise it stays for another wait
+            elif step.until is None or signal.started <= step.until:  # a later signal is left for another wait
                 events.append(((signal.started, signal.started), step, signal))
         if not events:
             return [], ""
         (ended, _), step, arrival = min(events, key=lambda event: event[0])
         outcomes = [(step.key, self._outcome(step, arrival, now))]
         if count_max > 1 and not signaled:
-            # The code may go on to wait for a signal or a child that is stored, which must win over a later timeout.
+            # After this outcome, the code may wait for a stored signal or child outcome, which must beat any later
+            # timeout. In that case, take only the timeouts that are no later than this outcome.
             until = min(ended, now) if record.signals or self._children else now
             outcomes += self._take_more(step, until, now, count_max, size_max - outcomes[0][1].size)
         return outcomes, step.source if arrival is not None and step.kind == "signal" else ""
 
     def _take_more(self, first: Step, until: float, now: float, count_max: int, room: int) -> Outcomes:
-        """Return the other sleeps and children that have ended and fit into the commit.
+        """Return the outcomes of further sleeps and waits for children that have ended, as many as fit into the commit.
 
-        The code may give one up when it gets an earlier one. That loses nothing, as it would lose a signal.
+        An earlier outcome may make the code abandon one of these waits, which loses nothing. Waits for signals are
+        excluded, because an abandoned one would lose the signal that it has consumed.
         """
         taken: dict[str, JournalEntry | None] = {first.key: None}
         while (end := self._peek_next_end()) is not None and len(taken) < count_max:

@@ -1,1 +1,1 @@
-"""What callers, limits and operators ask of runs."""
+"""The operations that callers, limits and operators perform on runs."""

@@ -1,8 +1,10 @@
-"""Answers that belong to one run, and not to its id: that of ``execute()``, of ``result()``, and of a repeated signal.
+"""Answers that must come from one particular run, even if its id is reused later.
 
-The call of ``execute()`` only starts the run, and its answer waits for the outcome without a task. An answer without an
-outcome tells the caller to ask for the result, as after ``start()``. So nothing is lost if the run waits, moves or
-takes long.
+These are the answers to ``execute()``, to ``result()``, and to a repeated signal.
+
+The call of ``execute()`` only starts the run. Its answer is then held, without a task, until the run has an outcome. An
+answer without an outcome tells the caller to ask for the result, as after ``start()``. So nothing is lost if the run
+waits, moves or takes long.
 """
 
 from __future__ import annotations
@@ -30,9 +32,9 @@ from quorate.errors import CallFailed, QuorateError, RequestTimeout
 __all__ = ["HOLD_SECONDS", "HeldAnswer", "Waiters", "add_run_identity", "deactivate_ended", "scope_of_signal"]
 
 HOLD_SECONDS: Final = 1.0
-"""The longest time for which an answer waits. It also waits at most half of the call's timeout."""
+"""The longest time that an answer is held. It is also never held beyond half of the call's timeout."""
 SENDING_SECONDS: Final = 0.1
-"""How long an ended run stays active, so that its outbox finds its messages in memory."""
+"""How long an ended run with unsent messages stays active, so that its outbox finds them in memory."""
 
 
 class _Record(msgspec.Struct, gc=False):
@@ -45,8 +47,8 @@ _decode: Final = msgspec.msgpack.Decoder(_Record).decode
 
 
 def add_run_identity(answer: JournalEntry, stored: StoredRun) -> JournalEntry:
-    """Return an answer of ``result`` whose ``line`` is the identity of the run, and ``digest`` that of its input."""
-    if not stored.state.key.slot.storage.formats.has_newest_forms:  # an older worker's restart changes the identity
+    """Return an answer of ``result()`` with the run's identity in ``line``, and its input's digest in ``digest``."""
+    if not stored.state.key.slot.storage.formats.has_newest_forms:  # a restart on an older worker changes the identity
         return answer
     return msgspec.structs.replace(answer, line=identity_of(stored.record.incarnation), digest=stored.record.digest)
 
@@ -58,7 +60,10 @@ def scope_of_signal(head: Head, name: str) -> str:
 
 
 def deactivate_ended(activation: Activation) -> None:
-    """A run whose outcome has reached its caller is rarely read again. But its outbox would have to load it."""
+    """Deactivate a run whose outcome has reached its caller, because it is rarely read again.
+
+    If the run has unsent messages, wait a moment first, or its outbox would have to load it again.
+    """
     if activation.state.key.latest.unsent:
         activation.environment.deadlines.add(time.monotonic() + SENDING_SECONDS, Activation.end_if_idle, activation)
     else:
@@ -66,10 +71,10 @@ def deactivate_ended(activation: Activation) -> None:
 
 
 class HeldAnswer:
-    """Takes the answer of the running call, and holds it until :meth:`send`. An error passes at once.
+    """Intercepts the answer of the running call, and holds it until :meth:`send`. An error is sent at once.
 
-    So does the ``outcome`` of a run that has ended already, which may be erased before its caller could ask for it,
-    unless middleware must see it first.
+    If the run has already ended, its ``outcome`` is also sent at once, because the run could be erased before the
+    caller asks again. Any middleware still sees that outcome first.
     """
 
     __slots__ = (
@@ -108,7 +113,7 @@ class HeldAnswer:
             self._send(answer)
 
     def send(self, outcome: JournalEntry | None) -> None:
-        """Answer with a durable outcome, or without one. If the call has not ended yet, it answers without one."""
+        """Answer with a durable outcome, or with None. A call that has not ended yet will answer without an outcome."""
         self.is_sent = True
         if outcome is None or not self._has_middleware:
             self.release(outcome)
@@ -119,7 +124,7 @@ class HeldAnswer:
             self._activation.receive(self._result_invocation)
 
     def release(self, outcome: JournalEntry | CallFailed | None) -> None:
-        """Send the answer now, unless it has left."""
+        """Send the answer now, unless it has already been sent."""
         reply, self._reply, self._result_invocation = self._reply, None, None
         if reply is None:
             return
@@ -138,9 +143,10 @@ class HeldAnswer:
 
 @final
 class _ResultInvocation(Invocation):
-    """Passes the outcome of an ``execute()`` through the middleware, which sees ``result`` and may refuse it.
+    """Passes the outcome of an ``execute()`` through the middleware as a call of ``result``, which it may refuse.
 
-    The outcome leaves when the middleware proceeds. If it neither proceeds nor refuses, the caller asks for the result.
+    The outcome is sent when the middleware proceeds. If the middleware neither proceeds nor refuses, the answer has no
+    outcome, and the caller asks for the result.
     """
 
     __slots__ = ("_activation", "_held", "_outcome")
@@ -167,7 +173,7 @@ class _ResultInvocation(Invocation):
             self.runtime.loop.call_soon(deactivate_ended, self._activation)
 
     def abandon(self) -> None:
-        """End the invocation, because the answer has left without the outcome."""
+        """End the invocation, because the answer has been sent without the outcome."""
         if self.task is not None:
             self.task.cancel()
         self.fail(RequestTimeout(f"{self._activation}: the caller of result() does not wait any more"))
@@ -183,7 +189,7 @@ class Waiters:
         self.answers: list[HeldAnswer] = []
 
     async def wait(self, seconds: float, deadlines: Deadlines) -> None:
-        """Wait for :meth:`wake`, at most so long."""
+        """Wait for :meth:`wake`, at most ``seconds``."""
         waiter = asyncio.Future[None]()
         self.results[waiter] = None
         deadlines.add(time.monotonic() + seconds, _release, waiter)
@@ -194,16 +200,16 @@ class Waiters:
             deadlines.remove(waiter)
 
     def wake(self) -> None:
-        """End those waits, because the run has ended."""
+        """Wake the streams that are in :meth:`wait`, because the run has ended."""
         for waiter in self.results:
             _release(waiter)
 
     def hold(self, answer: HeldAnswer) -> None:
-        """Keep an answer until :meth:`answer`."""
+        """Hold an answer until :meth:`answer` is called."""
         self.answers = [*(held for held in self.answers if not held.is_sent), answer] if self.answers else [answer]
 
     def answer(self, outcome: JournalEntry | None) -> bool:
-        """Send the held answers, and return whether a caller has got the outcome."""
+        """Send the held answers, and return whether any caller was sent the outcome."""
         answers, self.answers = self.answers, []
         for answer in answers:
             answer.send(outcome)

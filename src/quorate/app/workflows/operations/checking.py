@@ -1,4 +1,4 @@
-"""Replays stored runs against the present code, to foretell which of them it would leave stuck.
+"""Replays stored runs against the current code, to predict which runs would become stuck.
 
 Nothing here activates a key, runs a step or writes. ``quorate.testing.replay``, ``quorate app runs check`` and the
 workers' own check in ``deployment.py`` all get their answers from :meth:`Checker.find_fault`.
@@ -30,7 +30,7 @@ from quorate.app.workflows.replay.replay import Fault, Replay, runtime_for_runs
 __all__ = ["BATCH_RUNS", "Checker", "RunReader", "Verdict", "offline_runtime", "read_head"]
 
 BATCH_RUNS: Final = 32
-"""How many journals a check holds in memory."""
+"""How many journals a check holds in memory at a time."""
 READS_PER_RUN_MAX: Final = 3
 
 _decode_record: Final = msgspec.msgpack.Decoder(RunRecord).decode
@@ -44,7 +44,7 @@ class RunReader(Protocol):
 
 
 class Verdict(NamedTuple):
-    """What the code would do with an open run. Without a ``fault``, it matches the journal."""
+    """The result of checking one open run. ``fault`` is None if the code matches the journal."""
 
     address: Address
     record: RunRecord
@@ -63,7 +63,7 @@ def offline_runtime(extensions: Extensions) -> Runtime:
 
 
 async def read_head(reader: RunReader, address: Address) -> tuple[Head, RunRecord | None]:
-    """Return the head of a key, and its value if that is the record of a run."""
+    """Return the head of a key, and the run's record in it. The record is None if the key holds no run."""
     head = decode_head((await reader.load(address))[1])
     try:
         return head, _decode_record(head.value[0]) if head.value else None
@@ -87,7 +87,7 @@ class Checker:
     def __init__(self, program: Program, runtime: Runtime, resources: Mapping[str, object]) -> None:
         self.program: Final = program
         self.replaying: str | None = None
-        """The id of the run whose code is being replayed. Another thread may read it, to name a run that blocks."""
+        """The id of the run that is being replayed. Another thread may read it, to report a run whose code blocks."""
         self._runtime = runtime
         self._resources = resources
 
@@ -99,7 +99,7 @@ class Checker:
         run = Replay(self.program, journal.id, journal.record, self._runtime, self._resources)
         self.replaying = journal.id
         try:
-            # All of it counts as seen, so that q.logger is also silent behind the last outcome.
+            # Treat every position as already seen, so that q.logger also stays silent after the last outcome.
             for number, _ in enumerate(run.replay(journal.entries[INPUT], journal.entries, seen=sys.maxsize)):
                 if number:
                     await asyncio.sleep(0)
@@ -110,10 +110,10 @@ class Checker:
         return None if is_canceled else run.fault or unloading
 
     async def check(self, reader: RunReader, addresses: Sequence[Address]) -> list[Verdict]:
-        """Return a verdict on each of these keys that has an open run.
+        """Return a verdict for each of these keys that has an open run.
 
-        Reading a run takes several requests, and the run may go on between them. So a fault counts only if the next
-        reading finds the same journal, or if each of several readings has one.
+        Reading a run takes several requests, and the run may change between them. So a fault counts only if the next
+        read returns the same journal, or if each of ``READS_PER_RUN_MAX`` reads shows a fault.
         """
         verdicts: dict[bytes, Verdict] = {}
         suspects: dict[bytes, Journal] = {}

@@ -1,4 +1,4 @@
-"""The hidden component of a workflow. Its keys are run ids, and its methods pass requests to their machines."""
+"""The hidden component of a workflow. Its keys are run ids, and its methods pass requests to each run's machine."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ class _SignalName(msgspec.Struct):
 
 
 class JournalPage(msgspec.Struct):
-    """A part of a journal, in the order of the names. ``open`` has the attempts and waits that are under way."""
+    """A page of a journal, sorted by entry name. ``open`` has the attempts and waits that are under way."""
 
     record: RunRecord
     entries: dict[str, JournalEntry]
@@ -65,8 +65,8 @@ class JournalPage(msgspec.Struct):
     has_more: bool
 
 
-class _forward_refusals:  # contextmanager() would cost each run several calls
-    """Passes these errors to the caller unchanged, instead of as CallFailed."""
+class _forward_refusals:  # a class, because contextmanager() would add several calls to each run
+    """Passes the errors that refuse a request to the caller unchanged, instead of as CallFailed."""
 
     def __enter__(self) -> None:
         pass
@@ -88,7 +88,10 @@ class Runs(Component[str]):
     _driver: Driver = None  # type: ignore[assignment]
 
     async def _load(self) -> Driver:
-        """Read the record once. An ``on_activate`` would keep each new run waiting for a task."""
+        """Return the run's driver, and read the record on first use.
+
+        This is not an ``on_activate`` hook, because that would make each new run wait for a task.
+        """
         if self._driver is None:
             program, engine = self.__quorate_program__, self.engine
             stored = StoredRun(self._activation.state, program.retention, bool(program.outputs), engine.clock)
@@ -97,7 +100,7 @@ class Runs(Component[str]):
                     await stored.load()
             except QuorateError as error:
                 raise Refused(error) from None
-            if self._driver is None:  # a stream runs concurrently with calls
+            if self._driver is None:  # a stream runs concurrently with calls, and may have created it meanwhile
                 self._driver = Driver(engine, program, self._activation, stored)
         return self._driver
 
@@ -114,7 +117,7 @@ class Runs(Component[str]):
             await driver.request(event)
 
     async def _resume_trace(self) -> None:
-        """Let the running call, and what it sends, belong to the trace of the run."""
+        """Make the running call, and everything that it sends, part of the run's trace."""
         record = (await self._load()).stored.record
         self.__quorate_program__.extensions.resume(None if record is None else record.headers)
 
@@ -124,7 +127,7 @@ class Runs(Component[str]):
         driver = self._driver
         if driver.stored.record is None:
             return
-        driver.stored.state.reminding = None  # the machine says when a reminder ends
+        driver.stored.state.reminding = None  # the machine decides when a reminder is deleted
         if name.encode() in (START, DEADLINE):
             await self._request(events.DelayEnded() if name.encode() == START else events.DeadlinePassed())
         else:
@@ -152,7 +155,7 @@ class Runs(Component[str]):
             data = program.encode(input, program.input_type, "the input")
             if program.has_open_input:
                 data = _copy_hidden_marks(data)
-            if options is not None or program.limit is not None:  # a worker of Quorate 0.3 would ignore them
+            if options is not None or program.limit is not None:  # a worker of Quorate 0.3 would ignore both
                 feature = f"the limit of {program.name}" if program.limit else _OPTIONS
                 await stored.state.key.slot.storage.formats.require_finalized(feature)
             if not self.engine.is_finalized:
@@ -166,7 +169,7 @@ class Runs(Component[str]):
 
     async def _input_difference(self, input: Any) -> str | None:
         record, first = await self._record(), await self._driver.stored.entry(INPUT)
-        is_first = first is not None and first.started == record.started  # or the run has restarted
+        is_first = first is not None and first.started == record.started  # a restart replaces the input entry
         return self.__quorate_program__.input_difference(input, record, first.value if first and is_first else None)
 
     async def _answer_at_end(self) -> None:
@@ -206,13 +209,16 @@ class Runs(Component[str]):
         )
 
     def _describe_overdue_thread(self) -> str:
-        """Return the text for a thread of this run that has outlived its time limit, if there is one."""
+        """Describe a thread of this run that has outlived its time limit. Returns an empty string if there is none."""
         subject = f"{self.__quorate_program__.name} {self.key!r}"
         return next((one.describe() for one in self.engine.runtime.threads.overdue() if one.subject == subject), "")
 
     @stream
     async def result(self, seconds: float) -> AsyncIterator[JournalEntry]:
-        """Yield the run's final entry, or after ``seconds`` an open entry whose name describes the run's state."""
+        """Yield the run's final entry.
+
+        If ``seconds`` pass first, yield an open entry whose name describes its state.
+        """
         record, driver = await self._record(), self._driver
         waiters = driver.waiters = driver.waiters or Waiters()
         if has_waited := record.ended is None:
@@ -221,13 +227,14 @@ class Runs(Component[str]):
         if record.ended is not None:
             try:
                 outcome = await driver.stored.outcome()
-            except QuorateError as error:  # a large one is read from the store
+            except QuorateError as error:  # a large outcome is read from the store
                 if not is_transient(error):
                     raise
                 raise Refused(Unreachable(str(error))) from None
             yield add_run_identity(outcome, driver.stored)
             if has_waited and not waiters.results and self._activation.streams == 1:
-                self._activation.fail()  # deactivate: it is rarely read again, and young objects are cheap to collect
+                # deactivate now: the run is rarely read again, and young objects are cheap to collect
+                self._activation.fail()
         else:
             description = "it is stuck" if record.status == "stuck" else "it is still running"
             description = "it is still queued" if record.is_queued else description
@@ -247,7 +254,7 @@ class Runs(Component[str]):
             await log.wait(output, after, seconds, self.engine.environment.deadlines)
         try:
             page = await log.read(output, after, record.started, self._driver.stored.record.ended is not None)
-        except QuorateError as error:  # a restart has dropped the items meanwhile, or the store is away
+        except QuorateError as error:  # a restart has just dropped the items, or the store is unavailable
             raise Refused(Unreachable(str(error))) from None
         yield page
 
@@ -257,7 +264,10 @@ class Runs(Component[str]):
     async def add_items(
         self, incarnation: str, step: str, attempt: str, index: int, items: list[tuple[str, bytes]]
     ) -> bool:
-        """Store the items of an attempt that goes on in a former owner of the run. Returns whether they fit."""
+        """Store the items of an attempt that runs in a former owner.
+
+        Returns False if they exceed the limit on items.
+        """
         record, log = await self._record(), self._driver.stored.outputs
         if record.ended is not None:
             with _forward_refusals():
@@ -266,9 +276,10 @@ class Runs(Component[str]):
 
     @call(idempotent=True)
     async def follow(self, parent: Parent, arguments: bytes) -> bool | None:
-        """Send the outcome to a parent. With ``arguments``, start the run first.
+        """Subscribe a parent to the run's outcome. With ``arguments``, start the run first.
 
-        A start returns True if it has created the run, None if it has found it, and False if it has to ask again later.
+        A start returns True if it created the run, and None if the run existed. It returns False if the run has too
+        many parents to subscribe this one, which must then ask again later.
         """
         stored, is_new = (await self._load()).stored, True
         if arguments:
@@ -289,9 +300,9 @@ class Runs(Component[str]):
 
     @call(idempotent=True, retry=Retry(attempts=None))
     async def rejoin(self, parent: Parent, outcome: JournalEntry, resumes: bool) -> None:
-        """Subscribe a parent again that has been repaired, and resume a failed run first if it says so.
+        """Subscribe a repaired parent again. With ``resumes``, first resume this run if it has failed.
 
-        If the run that has sent ``outcome`` is gone, or cannot be resumed any more, the parent gets the failure again.
+        If the run that sent ``outcome`` is gone, or can no longer be resumed, the parent receives the failure again.
         """
         driver = await self._load()
         if not family.is_same_run(driver.stored, outcome):
@@ -305,7 +316,7 @@ class Runs(Component[str]):
 
     @read
     async def check_child(self, parent: Parent, outcome: JournalEntry, was_new: bool) -> str:
-        """Return why a parent that has failed with this outcome cannot be resumed, or an empty text."""
+        """Return why the parent that failed because of this ``outcome`` cannot be resumed, or an empty string."""
         driver = await self._load()
         with _forward_refusals():
             return await family.check_child(driver, self.engine, parent, outcome, was_new)
@@ -318,7 +329,7 @@ class Runs(Component[str]):
 
     @call(idempotent=True, retry=Retry(attempts=None))
     async def child_ended(self, incarnation: str, step: str, outcome: JournalEntry) -> None:
-        """Keep the outcome of a child, unless this run cannot ask for it any more."""
+        """Store the outcome of a child, unless this run can no longer ask for it."""
         await self._resume_trace()
         stored, (key, renewals) = self._driver.stored, split_subscription(step)
         may_be_forgotten = stored.record is not None and renewals < stored.record.renewals
@@ -330,7 +341,7 @@ class Runs(Component[str]):
     @call(idempotent=True, retry=Retry(attempts=None))
     @tolerates_duplicates
     async def admit(self, token: str, must_confirm: bool) -> None:
-        """Begin a queued run, unless it has left that queue."""
+        """Begin a queued run whose limit has granted the request ``token``, unless the run has left that queue."""
         await self._resume_trace()
         stored, context = self._driver.stored, current.get()
         is_new = self._driver.run.phase == "queued" and not (stored.record.admitted or stored.record.repairs)
@@ -340,7 +351,7 @@ class Runs(Component[str]):
 
     @read
     async def has_token(self, token: str) -> bool:
-        """Return whether the run waits for a limit, or has its permit, under this token. A "no" is final."""
+        """Return whether the run awaits or holds a limit's permit under this token. False never turns into True."""
         stored = (await self._load()).stored
         has_token = stored.record is not None and stored.record.token == token
         await stored.state.wait_until_durable()
@@ -348,14 +359,17 @@ class Runs(Component[str]):
 
     @stream
     async def record(self) -> AsyncIterator[RunRecord]:
-        """Yield the record, for the search for a deadlock."""
+        """Yield the run's record. The search for deadlocks calls this."""
         yield await self._record()
 
     # For databases
 
     @read
     async def needs_mark(self, key: str, step_id: str) -> bool:
-        """Return whether the step of a mark that has been committed may still be attempted. A "no" is final."""
+        """Return whether a transactional step may be attempted again, and so still needs its mark in the database.
+
+        False never turns into True.
+        """
         stored = (await self._load()).stored
         record = stored.record
         entry = None if record is None else await stored.entry(key)
@@ -389,7 +403,7 @@ class Runs(Component[str]):
 
     @read
     async def last_items(self, count: int) -> dict[str, OutputPage]:
-        """Return the end of each output."""
+        """Return the last ``count`` items of each output."""
         await self._record()
         log = self._driver.stored.outputs
         return {name: await log.read_last(name, count) for name in self.__quorate_program__.outputs} if log else {}
@@ -401,12 +415,12 @@ class Runs(Component[str]):
 
     @call(idempotent=True)
     async def repair(self, from_step: int) -> None:
-        """Let a stuck or failed run forget its outcomes from a position on. Workers before Quorate 0.4 lack this."""
+        """Make a stuck or failed run forget its outcomes from a position on. Added in Quorate 0.4."""
         await self._resume(from_step)
 
     @call(idempotent=True)
     async def resume_with(self, from_step: int | None, deadline: float) -> None:
-        """Resume a run with a new deadline, in seconds from now. Workers before Quorate 0.5 lack this."""
+        """Resume a run with a new deadline, in seconds from now. Added in Quorate 0.5."""
         formats = (await self._load()).stored.state.key.slot.storage.formats
         with _forward_refusals():
             await formats.require_newest_forms("resume(deadline=)")
@@ -414,13 +428,13 @@ class Runs(Component[str]):
 
     @read
     async def preview(self, from_step: int | None) -> family.RepairPreview:
-        """Return what a repair would do. Workers before Quorate 0.5 lack this."""
+        """Return what a repair would do. Added in Quorate 0.5."""
         await self._record()
         with _forward_refusals():
             return await family.preview_repair(self._driver, self.engine, from_step)
 
     async def _resume(self, from_step: int | None, deadline: float | None = None) -> None:
-        """If this is a repair, check it first, and find its position."""
+        """Resume the run. If that changes the journal, first check that it is possible, and find the position."""
         driver, position = await self._load(), 0
         phase = driver.run.phase
         may_forget = from_step is not None and (phase in STUCK or (phase == "asleep" and await self._is_mismatched()))
@@ -445,7 +459,10 @@ class Runs(Component[str]):
 
 
 def _copy_hidden_marks(input: bytes) -> bytes:
-    """Mark what was hidden in the first argument of the running call. Under ``Any`` it has arrived as plain data."""
+    """Copy the marks of hidden values from the running call's first argument to the encoded ``input``.
+
+    A hidden value in a part of type ``Any`` was decoded as plain data, and so has lost its mark.
+    """
     context = current.get()
     if not isinstance(context, Invocation):
         return input

@@ -31,7 +31,7 @@ _LAST_TIME: Final = 253_402_214_400.0
 
 
 class AttemptReport(msgspec.Struct, frozen=True):
-    """An attempt that has failed, or whose ``error`` begins with "prevented"."""
+    """An attempt that failed or was prevented. In the second case, ``error`` begins with "prevented"."""
 
     started: datetime
     ended: datetime
@@ -55,13 +55,13 @@ class StepReport(msgspec.Struct, frozen=True):
     failures: tuple[AttemptReport, ...]
     """The last ten failed attempts."""
     arguments: Any
-    """None for a wait, and for arguments of over 2 KiB."""
+    """None for a wait, and for arguments larger than 2 KiB."""
     value: Any
     error: str
 
 
 class RepairReport(msgspec.Struct, frozen=True):
-    """A ``resume()`` of a run that had this ``status``. It belongs before the step at ``position``."""
+    """A ``resume()`` of a run that had this ``status``. In the timeline, it comes before the step at ``position``."""
 
     at: datetime
     status: Status
@@ -111,7 +111,7 @@ async def export_journal(reference: Any) -> bytes:
 
 @final
 class RunControl:
-    """The runs of one app. Methods raise InvalidArgument for an unknown workflow or run, and for one that has ended."""
+    """Controls the runs of one app. Methods raise InvalidArgument for an unknown workflow or run, or an ended run."""
 
     def __init__(self, app: str, caller: Caller, table: Table, timeout: float = 5.0) -> None:
         self._app: Final = app
@@ -158,7 +158,7 @@ class RunControl:
         """Return the last items of each output of a run with their numbers, as plain data or as ``Retried``."""
         try:
             pages: dict[str, OutputPage] = await self._reference(workflow, id).last_items(count)
-        except Unsupported:  # a worker of Quorate 0.3
+        except Unsupported:  # workers of Quorate 0.3 lack this method
             return {}
         return {
             name: [
@@ -179,7 +179,7 @@ class RunControl:
         await self._reference(workflow, id).cancel()
 
     async def preview(self, workflow: str, id: str, *, from_step: int | None = None) -> RepairPreview:
-        """Return what :meth:`resume` would do now. A worker before Quorate 0.5 cannot tell, and it is empty then."""
+        """Return what :meth:`resume` would do now. The preview is empty if the worker is older than Quorate 0.5."""
         try:
             preview: RepairPreview = await self._reference(workflow, id).preview(from_step)
         except Unsupported:
@@ -240,7 +240,7 @@ def _report_of(entry: JournalEntry, state: Any) -> StepReport:
 def _without_parent(arguments: bytes) -> bytes:
     try:
         return msgspec.msgpack.decode(arguments, type=tuple[Parent, bytes])[1]
-    except msgspec.DecodeError:  # a method of a component has that name
+    except msgspec.DecodeError:  # the call went to a component's method of the same name
         return arguments
 
 
@@ -249,7 +249,7 @@ def _to_plain_data(data: bytes) -> Any:
     data = conceal(data, shows_names=True)
     try:
         return msgspec.to_builtins(msgspec.msgpack.decode(data), str_keys=True, enc_hook=repr) if data else None
-    except (msgspec.DecodeError, TypeError):  # a dict whose keys are records
+    except (msgspec.DecodeError, TypeError):  # for example, a dict whose keys are records
         return f"<{len(data):,} bytes>"
 
 

@@ -1,7 +1,7 @@
 """Finds queued runs that can never be admitted, because the holders of their permits wait for queued runs.
 
-It asks the limits and the runs when a status or the health is read, so waiting costs nothing. The answers are not a
-snapshot, but a real deadlock does not change.
+The search queries the limits and the runs only when a status or the health is read, so waiting costs nothing. The
+answers are not a consistent snapshot, but a real deadlock does not change while it is examined.
 """
 
 from __future__ import annotations
@@ -27,12 +27,15 @@ __all__ = ["find_deadlock", "find_deadlocks", "record_method"]
 SEARCH_SECONDS: Final = 2.0
 REQUEST_SECONDS: Final = 2.0
 REQUESTS_MAX: Final = 1000
-"""A search that needs more requests finds nothing."""
+"""A search that needs more requests than this stops, and reports no deadlock."""
 
 
 @functools.cache
 def record_method(workflow: str) -> Method:
-    """Return the stream ``record`` as a read. Unlike a read, it does not wait for a status that is asking."""
+    """Return the method ``record``, declared as a read so that it can be called for a single answer.
+
+    The run serves it as a stream. A real read would queue behind the ``status`` call that has started the search.
+    """
 
     async def record() -> RunRecord:
         raise NotImplementedError
@@ -42,7 +45,7 @@ def record_method(workflow: str) -> Method:
 
 @final
 class DeadlockFinder:
-    """One search. Whatever it meets again on its way counts as blocked, because that closes a cycle."""
+    """One search for a deadlock. A run or queue that it visits again counts as blocked, because that closes a cycle."""
 
     def __init__(self, caller: Caller, definitions: Mapping[str, Definition]) -> None:
         self._caller = caller
@@ -51,7 +54,7 @@ class DeadlockFinder:
         self._request_count = 0
 
     async def find(self, limit: str, group: str | None = None) -> str:
-        """Return the description of a deadlock of a limit, or of one of its groups, or an empty text."""
+        """Describe a deadlock of a limit, or of one of its groups. Returns an empty string if there is none."""
         with contextlib.suppress(QuorateError, LookupError):
             for name, holders in await self._ask(PREFIX + limit, b"", "rivals", group):
                 self._seen = {(PREFIX + limit, name)}
@@ -84,7 +87,7 @@ class DeadlockFinder:
             return True
         record: RunRecord = await self._ask(workflow, id.encode(), "record")
         if record.is_queued:
-            if is_holder or not record.limit:  # its admission is on its way, or it waits for its time
+            if is_holder or not record.limit:  # it is about to be admitted, or only waits for ``after=``
                 return False
             if (queue := (PREFIX + record.limit, record.group)) in self._seen:
                 return True
@@ -102,13 +105,13 @@ class DeadlockFinder:
 
 
 async def find_deadlocks(engine: Engine) -> dict[str, str]:
-    """Return the deadlocks of the limits of workflows, by the limit's component."""
+    """Return the description of each workflow limit's deadlock, or an empty string, by the limit's component name."""
     limits = {program.limit.name for program in engine.resources if program.limit is not None}
     return {PREFIX + name: await find_deadlock(engine, name) for name in sorted(limits)}
 
 
 async def find_deadlock(engine: Engine, limit: str, group: str | None = None) -> str:
-    """Return the description of a deadlock, or an empty text. The search may lead back to the run that asks."""
+    """Describe a deadlock, or return an empty string. The search may call the very run that is asking."""
     search = DeadlockFinder(engine.caller, engine.definitions).find(limit, group)
     task = engine.environment.tasks.new_context().run(asyncio.ensure_future, search)
     try:

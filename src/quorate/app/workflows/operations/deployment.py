@@ -3,12 +3,13 @@
 Such a run is not loaded until it wakes, which may take months. This check replays it earlier, so that health reports a
 bad deployment while it can still be rolled back. Runs that do not wait need no check: a new owner loads them at once.
 
-Code may also kill or block the worker in such a replay. So the worker keeps a mark in the cluster while it replays::
+The code may also kill or block the worker during such a replay. So the worker keeps a mark in the cluster meanwhile::
 
     checks/<workflow>/<session>
 
-A mark whose session has ended shows a death. After one, the workers of that version replay one run at a time, and name
-it in the mark. After ``DEATHS_MAX`` marks with a name, they leave that workflow unchecked, and health says so.
+A mark whose session has ended shows that a worker died during a replay. From then on, the workers of that version
+replay one run at a time, and put its id into the mark. Once ``DEATHS_MAX`` such marks name a run, they stop checking
+that workflow, and health reports this.
 """
 
 from __future__ import annotations
@@ -44,12 +45,12 @@ __all__ = ["DeploymentCheck"]
 MARKS: Final = "checks/"
 DEATHS_MAX: Final = 2
 PAUSE_SECONDS: Final = 2.0
-"""The pause after a slot was taken, because more may follow, and the shortest one between two rounds."""
+"""The pause after the worker takes a slot, because more slots may follow. Also the shortest pause between rounds."""
 PAGE_KEYS: Final = 64
 REST_FACTOR: Final = 9.0
-"""The check pauses for this multiple of the time that it has worked."""
+"""The check pauses this many times as long as it has worked."""
 FINDINGS_MAX: Final = 1000
-"""How many runs of one workflow a worker remembers. With more, it reports a lower bound."""
+"""How many mismatched runs of one workflow a worker remembers. If there are more, it reports a lower bound."""
 
 _log = logging.getLogger("quorate.app")
 
@@ -61,7 +62,7 @@ class _ReplayMark(msgspec.Struct, frozen=True):
 
 @final
 class DeploymentCheck:
-    """The checks of all workflows of one worker. Only a worker with workflows and with a version has one."""
+    """The checks of all workflows in one worker. It exists only if the app has workflows and an ``App(version=)``."""
 
     def __init__(self, host: Host, engine: Engine, client: Client, table: Table, version: str) -> None:
         self._host = host
@@ -79,11 +80,11 @@ class DeploymentCheck:
         return not any(check.pending for check in self._checks.values())
 
     def forecasts(self) -> dict[str, Forecast]:
-        """Return what is known now, for the workflows with something to report."""
+        """Return the findings so far, for each workflow that has something to report."""
         return {name: forecast for name, check in self._checks.items() if (forecast := check.forecast()) is not None}
 
     def start(self, worker: str) -> None:
-        """Check in the background, as the worker with this name."""
+        """Start checking in the background. ``worker`` is the name of this worker."""
         repeat = self._host.environment.tasks.repeat
         self._tasks = [repeat(lambda: self._check_round(worker), after=math.inf, wake=self._wake)]
         self._tasks += [repeat(one.review, after=math.inf, wake=one.has_new_findings) for one in self._checks.values()]
@@ -116,7 +117,7 @@ class _WorkflowCheck:
     def __init__(self, host: Host, checker: Checker, client: Client, table: Table, version: str) -> None:
         self.pending: Final[dict[SlotId, OwnedSlot]] = {}
         self._findings: dict[Address, tuple[str, str]] = {}
-        """The line and the reason of each run that would be stuck."""
+        """For each run that would become stuck, the source line and the reason."""
         self.has_new_findings: Final = asyncio.Event()
         self._host = host
         self._store = host.storage.store
@@ -126,24 +127,24 @@ class _WorkflowCheck:
         self._table = table
         self._version = version
         self._skip_reason = ""
-        """Why the pending slots are not checked."""
+        """Why the pending slots are being skipped, or an empty string."""
 
     def note_slot(self, slot_id: SlotId) -> None:
-        """Forget what is known about a slot that was taken or given up."""
+        """Forget the findings for a slot that the worker has taken or given up. A slot that it owns becomes pending."""
         self._findings = {address: found for address, found in self._findings.items() if address.slot != slot_id[1]}
         self.pending.pop(slot_id, None)
         if (owned := self._host.owned.get(slot_id)) is not None and not owned.closing:
             self.pending[slot_id] = owned
 
     def forecast(self) -> Forecast | None:
-        """Return the findings by line, or None if there is nothing to report."""
+        """Return the findings grouped by source line, or None if there is nothing to report."""
         counts, reasons = Counter(line for line, _ in self._findings.values()), dict(self._findings.values())
         groups = tuple(StuckGroup(line, reasons[line], count) for line, count in counts.most_common())
         obstacle = self._skip_reason if self.pending else ""
         return Forecast(self._version, groups, bool(self.pending), obstacle) if groups or obstacle else None
 
     async def check_pending(self, worker: str) -> None:
-        """Check the pending slots, if there is room for their findings."""
+        """Check the pending slots, unless over half of ``FINDINGS_MAX`` findings are already held."""
         if not self.pending or len(self._findings) > FINDINGS_MAX // 2:
             return
         marks = await self._find_marks_of_dead_workers()
@@ -165,7 +166,7 @@ class _WorkflowCheck:
         return Address(self._name, slot_of(key, self._table.declarations[self._name].slots), key)
 
     def _needs_check(self, record: RunRecord | None) -> bool:
-        """Return whether a run waits, and this version has never loaded it."""
+        """Return whether a run is waiting, and was last run by another version of the app."""
         if record is None or record.ended is not None or record.is_repairing:
             return False
         return record.is_waiting and record.status != "stuck" and record.app_version != self._version
@@ -175,7 +176,10 @@ class _WorkflowCheck:
         return [address for address, (_, record) in zip(addresses, heads, strict=True) if self._needs_check(record)]
 
     async def review(self) -> float:
-        """Drop the findings of runs that have been loaded or have ended since. Returns when to repeat that."""
+        """Drop the findings for runs that have since been loaded or have ended.
+
+        Returns the seconds to the next review.
+        """
         addresses, began = list(self._findings), time.monotonic()
         with contextlib.suppress(QuorateError):  # health reports the outage
             for page in (addresses[start : start + PAGE_KEYS] for start in range(0, len(addresses), PAGE_KEYS)):
@@ -189,7 +193,7 @@ class _WorkflowCheck:
             return owned is not None and not owned.closing and self.pending.get(owned.slot_id) is owned
 
         for owned in slots.values():
-            await owned.state.take()  # or the former owner could still let a run wait
+            await owned.state.take()  # fence off the former owner, which could otherwise still make a run wait
         scan = scan_keys(lambda start, limit: self._store.keys(self._name, start, limit), b"", PAGE_KEYS)
         size = 1 if is_one_at_a_time else BATCH_RUNS
         async for keys in scan:
@@ -219,7 +223,7 @@ class _WorkflowCheck:
 
     @contextlib.asynccontextmanager
     async def _holding_mark(self, worker: str, run: str | None) -> AsyncIterator[None]:
-        """Keep a mark during a block. It stays if the worker does not survive the block with its session."""
+        """Hold a mark while the block runs. The mark remains if the worker dies or loses its session meanwhile."""
         if (own := self._table.workers.get(worker)) is None or not self._host.is_alive():
             raise SessionLost("the worker has lost its session and is rejoining")
         row = f"{MARKS}{self._name}/{own.session}"
@@ -231,7 +235,7 @@ class _WorkflowCheck:
                 await self._client.delete(row)
 
     async def _find_marks_of_dead_workers(self) -> list[_ReplayMark]:
-        """Return the marks that workers of this version have left. Deletes those of versions that no longer run."""
+        """Return the marks left by dead workers of this version. Deletes the marks of versions that no longer run."""
         marks = []
         for row in await self._client.range(prefix=f"{MARKS}{self._name}/"):
             mark, workers = msgspec.json.decode(row.value, type=_ReplayMark), self._table.workers.values()

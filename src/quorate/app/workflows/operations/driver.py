@@ -1,7 +1,8 @@
-"""The shell of a run's machine. It turns what happens into events, performs the decisions, and decides nothing.
+"""The shell around a run's machine. It feeds events to the machine and performs its decisions, but decides nothing.
 
-It has no task. A request is decided in its call. All other events are decided in :meth:`Driver.advance`, outside of any
-task, where an attempt can start without one. Only a read, a busy key and a write that is not prepared need a task.
+The driver has no task of its own. A request is decided inside the call that delivers it. All other events are decided
+in :meth:`Driver.advance`, outside of any task, so that an attempt can start eagerly, without a task. The driver starts
+a task only to read, to wait for a busy key, or to prepare a write.
 """
 
 from __future__ import annotations
@@ -44,7 +45,7 @@ __all__ = ["Driver", "Probe"]
 TRANSACTION_SECONDS: Final = 120.0
 """The time limit of a turn, which may have to read a whole journal."""
 FINISH_SECONDS: Final = 2.0
-"""How long a deactivation waits for the attempts that it cannot hand over. The next owner repeats the others."""
+"""How long a deactivation waits for attempts that it cannot hand over. The next owner repeats the unfinished ones."""
 ALARM_SECONDS_MAX: Final = 86_400.0
 
 _TICK: Final = events.Tick()
@@ -58,14 +59,14 @@ class Probe(Protocol):
         """Called before each decision of a run is performed."""
 
     def delay_turn(self, activation: Activation) -> asyncio.Future[Any] | None:
-        """Return what has to end before a run gets its next turn. A run needs one to end a wait, or to end itself."""
+        """Return a future that delays the run's next turn, or None. A run needs a turn to end a wait, and to end."""
 
     async def around(self, activation: Activation, step: Step, proceed: Callable[[], Awaitable[Any]]) -> Any:
         """Run the code of a step, or make a call, by awaiting ``proceed()``. RetryAfter repeats the attempt."""
 
 
 class Driver:
-    """The machine of one key, for as long as that is active."""
+    """Drives the machine of one run, for as long as the run's key is active."""
 
     __slots__ = (
         "_activation",
@@ -100,9 +101,9 @@ class Driver:
         self._events: list[RunEvent] = []
         self._is_scheduled = self._is_closing = self._has_turn = self._wants_turn = False
         self._commit: RunCommit | None = None
-        """The commit of a request that the machine awaits, until its call has ended."""
+        """A request's commit that the machine awaits. It is kept here until the request's call has ended."""
         self._became_inactive: asyncio.Future[None] | None = None
-        # What the run holds, and the objects that stand for that.
+        # The run's current holdings, and the objects that implement them.
         self._held = holdings_of(self.run)
         self._hold: Hold | None = None
         self._attempts: RunningAttempts | None = None
@@ -111,7 +112,7 @@ class Driver:
     # Requests
 
     async def request(self, event: events.Request) -> None:
-        """Decide a request in its call, and add the commit to that call. Raises the error that refuses it."""
+        """Decide a request inside its call, and add the commit to that call's transaction. Raises if it is refused."""
         decision = self._decide(event)
         self._perform(decision)
         if (commit := decision.commit) is not None:
@@ -144,13 +145,13 @@ class Driver:
         self._schedule()
 
     def advance(self) -> None:
-        """Decide all events that have happened. No task may be running."""
+        """Decide all pending events. Call this only outside of any task."""
         if self._extensions.injectors:
             self._extensions.resume(self.run.record.headers)
         if self._commit is not None:
             self._watch_request_commit()
         while (event := self._next_event()) is not None:
-            if self._has_turn and type(event) is Committed:  # only now, so that no request overtakes this event
+            if self._has_turn and type(event) is Committed:  # end the turn only now, so no request overtakes this event
                 self._engine.failing_since = None
                 self._end_turn()
             try:
@@ -185,7 +186,10 @@ class Driver:
         return self._take_turn() if self._wants_turn else None
 
     def _closing_event(self, attempts: RunningAttempts) -> RunEvent | None:
-        """Return the first event of a deactivation. If a commit may have caused it, wait for that commit's error."""
+        """Return the first event of a deactivation.
+
+        If a failed commit may have caused the deactivation, return None until that commit's error has arrived.
+        """
         if self.stored.state.refusal is None:
             self._is_closing = True
             return events.Close(attempts.executing(), self._may_hand_over())
@@ -217,7 +221,7 @@ class Driver:
             self._update_holdings(holds)
 
     def _start(self, work: Coroutine[Any, Any, object]) -> None:
-        """Do something that waits in a task. If it fails, the machine is told."""
+        """Run a coroutine in a task. If it fails, send ``Abort`` to the machine."""
 
         async def run() -> None:
             self.run.program.extensions.resume(self.run.record.headers)
@@ -225,7 +229,7 @@ class Driver:
                 await work
             except BaseException as error:
                 is_closing = self._activation.ending is not None and self.stored.state.refusal is None
-                if not (is_closing and isinstance(error, Moved)):  # otherwise it has lost its turn, and changed nothing
+                if not (is_closing and isinstance(error, Moved)):  # losing a turn to a deactivation changes nothing
                     self._log_failure(error)
                     self._send(events.Abort(error))
 
@@ -238,7 +242,7 @@ class Driver:
     # Holdings
 
     def _update_holdings(self, holds: Holdings) -> None:
-        """Release what the run has held, and does not hold any more."""
+        """Apply the run's new holdings, and release whatever it no longer holds."""
         held, self._held = self._held, holds
         engine, activation = self._engine, self._activation
         if holds.is_busy and not held.is_busy:
@@ -258,7 +262,7 @@ class Driver:
             if self._attempts.permits is not None:
                 self._attempts.park_permits(holds.permits or ())
             self._activation.release_hold(self._hold)
-            self._attempts = self._hold = None  # leaves no cycle
+            self._attempts = self._hold = None  # break the reference cycle
             if self._became_inactive is not None and not self._became_inactive.done():
                 self._became_inactive.set_result(None)
             if self.waiters is not None and self.waiters.answer(self._durable_outcome()):
@@ -298,10 +302,10 @@ class Driver:
         self._on_commit(commit, None)
 
     def _after_write(self, commit: RunCommit) -> None:
-        if commit.record is not None and commit.record.ended is not None:  # a stream waits until that is durable
+        if commit.record is not None and commit.record.ended is not None:  # woken streams wait until the end is durable
             if self.waiters is not None:
                 self.waiters.wake()
-                if self._attempts is None:  # it has ended in its queue
+                if self._attempts is None:  # the run has ended while it was queued
                     self.waiters.answer(None)
             if self.stored.outputs is not None:
                 self.stored.outputs.wake_readers()
@@ -335,7 +339,7 @@ class Driver:
         self._ask_for_turn(action)
 
     def _take_turn(self) -> RunEvent | None:
-        """Return the turn at once if the key is idle and nothing has to be read. Otherwise queue for it."""
+        """Return a ``Turn`` event at once if the key is idle and no rows are needed. Otherwise queue for the turn."""
         activation, self._wants_turn = self._activation, False
         is_first = not (activation.waiting or activation.messages) or activation.ending is not None
         if is_first and wanted_rows(self.run) is None and activation.begin_own_turn():
@@ -344,7 +348,8 @@ class Driver:
         if activation.ending is None:
             self._start(self._queue_for_turn())
         else:
-            self._wants_turn = self._became_inactive is None  # finish() is called when the key's last call has ended
+            # try again when finish() is called, after the key's last call has ended
+            self._wants_turn = self._became_inactive is None
         return None
 
     def _end_turn(self) -> None:
@@ -387,7 +392,7 @@ class Driver:
     # The journal
 
     async def replay(self, seen: int = -1) -> tuple[Replay, dict[str, JournalEntry]]:
-        """Return the code after a replay of the journal, and the entries. Must run in a turn of the key."""
+        """Replay the journal, and return the code and the entries. Must run in a turn of the key."""
         async with self._engine.loading:
             with contextlib.closing(await self.stored.reader(self._engine.budget)) as reader:
                 entries = await reader.read()
@@ -402,7 +407,8 @@ class Driver:
                             fetched.value = await reader.value(key)
                         elif number:
                             await asyncio.sleep(0)
-                        self.run.now = self._engine.now()  # the code must not complete after the deadline
+                        # keep the time current: the code must not complete past the deadline
+                        self.run.now = self._engine.now()
                 except BaseException:
                     code.unload()
                     raise
@@ -464,7 +470,7 @@ class Driver:
         self._attempts.start(action.step, action.code.instance, action.entry, action.is_inherited)
 
     def _interrupt(self, action: actions.AbandonAttempt | actions.StopAttempt) -> None:
-        if (attempt := self._running.by_key.get(action.key)) is not None:  # otherwise it has just ended
+        if (attempt := self._running.by_key.get(action.key)) is not None:  # otherwise the attempt has just ended
             attempt.stop() if isinstance(action, actions.StopAttempt) else attempt.abandon()
 
     def _forget_attempt(self, action: actions.ForgetAttempt) -> None:
@@ -507,11 +513,14 @@ class Driver:
     # For the activation
 
     def close(self) -> None:
-        """The key is being deactivated."""
+        """Tell the driver that the key is being deactivated."""
         self._schedule()
 
     async def finish(self, deadline: float) -> None:
-        """Give the attempts that stay a moment to finish. Then interrupt them, and let them remove their marks."""
+        """Give the attempts that were not handed over a moment to finish.
+
+        Then interrupt them, and wait briefly so that they can remove the marks of their trials.
+        """
         gone = self._became_inactive = asyncio.Future()
         seconds = min(FINISH_SECONDS, max(deadline - time.monotonic() - 0.5, 0.0))
         for event, timeout in ((_TICK, seconds), (events.CloseOverdue(), 0.25)):
@@ -524,7 +533,7 @@ class Driver:
     # For the component, the engine and tests
 
     async def inject(self, event: events.Request) -> None:
-        """Decide a request that no call has brought, in a turn of the key."""
+        """Decide a request that did not arrive in a call. This takes a turn of the key."""
         await self._in_turn(partial(self.request, event))
 
     @property
@@ -543,7 +552,7 @@ class Driver:
 
     @property
     def has_attempts(self) -> bool:
-        """Whether the code of a step is running, here or elsewhere, or its outcome has not been stored yet."""
+        """Whether a step's code is running, here or in another worker, or has a result that is not stored yet."""
         attempts = self._running
         has_results = attempts.ended or self.run.steps.finished or self.run.storing
         return bool(has_results) or any(attempt.is_executing for attempt in attempts.by_key.values())

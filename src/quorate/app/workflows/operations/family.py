@@ -1,8 +1,10 @@
-"""What a repair has to know of a run and its children before the machine gets it. Nothing here writes.
+"""Checks and previews a repair of a run and its children, before the machine gets the request. Nothing here writes.
 
-A parent *subscribes* to the outcome of a child with a ``start``, or with the ``follow`` of a lone ``result()``. The
-child sends the outcome under the name of that call. A repair of the parent either makes the call again, or *rejoins*
-the child: it asks for the present outcome, and gets its own copy back if the child is gone.
+A parent *subscribes* to a child's outcome with a ``start`` call. If it calls ``result()`` without starting the child,
+it subscribes with a ``follow`` call. The child sends its outcome under the name of that call.
+
+A repair of the parent either makes the call again, or *rejoins* the child. To rejoin, the parent asks for the child's
+current outcome, and gets its own copy back if the child is gone.
 """
 
 from __future__ import annotations
@@ -36,7 +38,7 @@ __all__ = ["RepairPreview", "check_child", "check_repair", "is_same_run", "previ
 T = TypeVar("T")
 
 CONCURRENT_REQUESTS_MAX: Final = 16
-"""How many children a run asks at a time."""
+"""How many children a run queries at a time."""
 REQUEST_SECONDS: Final = 5.0
 
 
@@ -55,17 +57,17 @@ class RepairPreview(msgspec.Struct, frozen=True):
 
 
 def is_same_run(stored: StoredRun, outcome: JournalEntry) -> bool:
-    """Return whether the run is the one that has sent an outcome. A later one has started after that."""
+    """Return whether this run is the one that sent ``outcome``. A later run with the same id started after it."""
     return stored.record is not None and stored.record.started <= outcome.started
 
 
 def _is_own_child(record: RunRecord, parent: Parent, *, was_new: bool) -> bool:
-    """Return whether a parent has created a run. ``was_new`` is its own word, for a run without a ``creator``."""
+    """Return whether ``parent`` created this run. If the record has no ``creator``, trust the parent's ``was_new``."""
     return was_new if record.creator is None else identity_of(record.creator[0]) == identity_of(parent.incarnation)
 
 
 async def check_child(driver: Driver, engine: Engine, parent: Parent, outcome: JournalEntry, was_new: bool) -> str:
-    """Return why the repair of a parent cannot go on with this run, or an empty text."""
+    """Return why this child prevents its parent's repair, or an empty string."""
     stored, shown = driver.stored, driver.run.shown
     if not is_same_run(stored, outcome):
         return f"{shown} has been erased"
@@ -85,9 +87,9 @@ async def check_child(driver: Driver, engine: Engine, parent: Parent, outcome: J
 
 
 async def check_repair(driver: Driver, engine: Engine, from_step: int | None, *, has_deadline: bool) -> int:
-    """Return the position of a repair if the run, and each child that it needs, can go on. It changes nothing.
+    """Check that the run, and each child that it depends on, can be repaired, and return the repair's position.
 
-    Raises InvalidArgument, Unsupported, Overloaded, or the error with which a child could not be asked.
+    Changes nothing. Raises InvalidArgument, Unsupported, Overloaded, or the error of a failed request to a child.
     """
     stored, run, shown = driver.stored, driver.run, driver.run.shown
     entries = await (await stored.reader()).read()
@@ -142,7 +144,7 @@ async def preview_repair(driver: Driver, engine: Engine, from_step: int | None) 
 
     async def begins_again(key: str) -> bool:
         definition = engine.definitions.get(key.rpartition(".start@")[0])
-        if definition is None or not definition.is_workflow:  # a component has a method of that name
+        if definition is None or not definition.is_workflow:  # the call went to a component's method named start
             return False
         parent = Parent.of(run.program.name, run.id, renewed, key)
         return bool(entries[key].value) and await _ask(engine, entries[key], "begins_again", parent)

@@ -1,6 +1,7 @@
-"""Finds what a run has stored and the present code would ignore, for ``quorate app runs check``. Nothing is written.
+"""Finds stored values of a run that the current code would ignore, for ``quorate app runs check``. Writes nothing.
 
-A renamed signal, or a renamed field with a default, fits every journal. The run then goes on without that value.
+A replay does not notice a renamed signal, or a renamed field that has a default. The run would silently continue
+without that value.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ from quorate.errors import QuorateError
 __all__ = ["find_ignored"]
 
 SIGNALS: Final = "signals"
-"""The map of a run with its unread signals."""
+"""The name of the map that holds a run's unread signals."""
 PAGE_ROWS: Final = 16
 
 Decode: TypeAlias = Callable[[bytes], Any]
@@ -55,7 +56,7 @@ def _decoder(program: Program, type: Any) -> Decode:
 def _stored_values(
     journal: Journal, program: Program, definitions: Mapping[str, Definition]
 ) -> Iterator[tuple[str, Decode, bytes]]:
-    """Yield the values that a replay gives to the code, each with its name and the function that reads it."""
+    """Yield (description, decoder, data) for each value that a replay passes to the code."""
     steps = {method.name: method for method in program.methods.values()}
     for key, entry in journal.entries.items():
         if not entry.value or entry.error is not None:
@@ -79,7 +80,7 @@ def _stored_values(
 
 
 def _ignored_fields(role: str, decode: Decode, data: bytes) -> list[str]:
-    """Return a sentence about each field of a value that its type does not have. Raises if it does not fit."""
+    """Return a sentence about each stored field that the value's type lacks. Raises if the value cannot be decoded."""
     paths = dropped_arguments([""], [decode(data)], msgspec.msgpack.encode([msgspec.Raw(data)]))
     advice = "if it was renamed, keep the old field until these runs have ended"
     return [f"{role} has the field {path.removeprefix('.')}, which its type lacks: {advice}" for path in paths]

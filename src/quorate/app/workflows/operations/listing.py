@@ -27,7 +27,7 @@ class RunListing(Listing[WorkflowStatus]):
 
     @property
     def cursor(self) -> str:
-        """A string that lets ``app.runs(cursor=)`` continue after the last run so far, even in another process."""
+        """A string with which ``app.runs(cursor=)`` continues after the last run returned, even in another process."""
         return self._matches.cursor
 
     async def aclose(self) -> None:

@@ -20,7 +20,7 @@ class _Started(msgspec.Struct):
 
 
 async def count_stuck_runs(table: Table, runtime: Runtime) -> dict[str, WorkCount | str]:
-    """Return the stuck runs of each workflow, or why they are not known. Their age counts from their start."""
+    """Return the count of stuck runs for each workflow, or why it is unknown. A run's age counts from its start."""
     return {workflow: await _count(workflow, runtime) for workflow in workflows_of(table)}
 
 
