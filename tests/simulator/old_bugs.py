@@ -184,7 +184,11 @@ TIME = (
         "32b1ec30",
         (
             Edit(REPAIR, "record.deadline is not None and record.deadline <= now", "False"),
-            Edit("quorate.app.workflows.machine.run", "self.is_late = record.deadline <= now", "self.is_late = False"),
+            Edit(
+                "quorate.app.workflows.machine.run",
+                "self.is_past_deadline = record.deadline <= now",
+                "self.is_past_deadline = False",
+            ),
         ),
     ),
     Mutation(

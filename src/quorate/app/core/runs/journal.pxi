@@ -17,9 +17,9 @@ cpdef pack_entry(str name, JournalEntry entry, RunRecord record):
 cdef bint is_usual_step(JournalEntry entry) except -1:
     """Return whether every field that the short form omits has the value that the decoder assumes."""
     cdef PyObject **usual = slots_of(USUAL_STEP)
-    cdef PyObject **given = slots_of(entry)
+    cdef PyObject **actual = slots_of(entry)
     for at in range(ENTRY_FIELDS):
-        if given[at] != usual[at] and <object>usual[at] is not ... and <object>given[at] != <object>usual[at]:
+        if actual[at] != usual[at] and <object>usual[at] is not ... and <object>actual[at] != <object>usual[at]:
             return False
     return True
 

@@ -59,7 +59,7 @@ class JournalReader:
         self._budget = budget
         self._bytes_held = 0
 
-    def in_head(self) -> dict[str, JournalEntry]:
+    def entries_in_head(self) -> dict[str, JournalEntry]:
         """Return the entries that are stored in the key's head, and not in rows."""
         return short_journal.unpack(self._head.journal, self._record)
 
@@ -82,7 +82,7 @@ class JournalReader:
 
     async def read(self) -> dict[str, JournalEntry]:
         """Return all entries."""
-        entries = self.in_head()
+        entries = self.entries_in_head()
         async for page in self.pages():
             entries.update(page)
             if self._budget is not None:

@@ -131,7 +131,7 @@ class StartOptions(msgspec.Struct, frozen=True, omit_defaults=True):
     """For a start from an outbox: when its row was written, in seconds since 1970. ``after`` and ``deadline`` count
     from this time."""
 
-    def left_at(self, now: float) -> StartOptions:
+    def counted_from(self, now: float) -> StartOptions:
         """Return these options with durations that count from now."""
         elapsed = 0.0 if self.since is None else max(now - self.since, 0.0)
         deadline = None if self.deadline is None else max(self.deadline - elapsed, 0.0)

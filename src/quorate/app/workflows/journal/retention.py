@@ -46,13 +46,13 @@ SWEEP_SECONDS: Final = 60.0
 CALLERS_MAX: Final = 10_000
 
 
-class _Record(msgspec.Struct, gc=False):
+class _RecordFields(msgspec.Struct, gc=False):
     ended: float | None = None
     parents: int = 0
     has_results: bool = False
 
 
-_decode: Final = msgspec.msgpack.Decoder(_Record).decode
+_decode: Final = msgspec.msgpack.Decoder(_RecordFields).decode
 
 
 @final
@@ -156,8 +156,10 @@ class Retention(WorkKind):
                 rows += await state.scan("result", b"", b"\xff", limit)
             await state.load()
             soon = self._clock.now() + SWEEP_SECONDS
-            is_simple = len(rows) < limit and not any(row.kind == "result" and (row.due or 0.0) < soon for row in rows)
-            await self._erase(state, name, retention, rows if is_simple else None).wait()
+            can_delete_rows = len(rows) < limit and not any(
+                row.kind == "result" and (row.due or 0.0) < soon for row in rows
+            )
+            await self._erase(state, name, retention, rows if can_delete_rows else None).wait()
 
         await state.load()
         if self._is_due(state.latest, retention):
@@ -184,11 +186,11 @@ class Retention(WorkKind):
             return state.submit(changes)
         marks = tuple([result.without_contents() for result in head.results if self._may_be_repeated(result, now)])
         generations = head.generations
-        has_more = head.incarnation or head.spilled_until or (generations and any(generations.values()))
+        has_leftovers = head.incarnation or head.spilled_until or (generations and any(generations.values()))
         # A run's messages are never set aside, so its message counters can be dropped by the same rule as in
         # ``compact``.
-        needs_numbers = head.unsent or (head.sent and not state.slot.storage.formats.releases_receipts)
-        if rows is None or has_more or needs_numbers:
+        needs_counters = head.unsent or (head.sent and not state.slot.storage.formats.releases_receipts)
+        if rows is None or has_leftovers or needs_counters:
             erasure = Changes(results=marks)
             erasure.erase(head)
             # the run has no other reminder, and a search for one would read the whole slot
@@ -210,8 +212,8 @@ def _may_have_rows(head: Head) -> bool:
     return bool(head.generations or head.has_bundle or _record_of(head).has_results)
 
 
-def _record_of(head: Head) -> _Record:
+def _record_of(head: Head) -> _RecordFields:
     try:
-        return _decode(head.value[0]) if head.value else _Record()
+        return _decode(head.value[0]) if head.value else _RecordFields()
     except msgspec.DecodeError:  # the key belongs to a component that once had this workflow's name
-        return _Record()
+        return _RecordFields()

@@ -9,7 +9,7 @@ cdef class HeldAnswer:
     cdef bint _has_middleware
     cdef double _until
     cdef Deadlines _deadlines
-    cdef object _activation, _headers, _outcome, _reading, _reply, _send
+    cdef object _activation, _headers, _outcome, _result_invocation, _reply, _send
 
     cpdef send(self, outcome)
     cpdef release(self, outcome)

@@ -163,7 +163,7 @@ class Runs(Component[str]):
             digest, shape = program.describe_input(input)
             headers = program.extensions.outgoing_headers()
             if options is not None and options.since is not None:
-                options = options.left_at(self.engine.clock.now())
+                options = options.counted_from(self.engine.clock.now())
             await driver.request(events.Start(data, digest, shape, headers, options, parent))
         return True
 
@@ -385,7 +385,7 @@ class Runs(Component[str]):
         """Return a page of the journal."""
         page = JournalPage(await self._record(), {}, dict(self._driver.open_entries()), False)
         reader = await self._driver.stored.reader()
-        entries, size = {name: entry for name, entry in reader.in_head().items() if name > (after or "")}, 0
+        entries, size = {name: entry for name, entry in reader.entries_in_head().items() if name > (after or "")}, 0
         async for rows in reader.pages(after):
             entries.update(rows)
             size += sum(entry.size for entry in rows.values())
