@@ -177,8 +177,8 @@ cdef class BaseRunLoop:
         """Start a task in this loop."""
         if self.tasks:
             task = self._create_other_task(coroutine, options)
-        # the task of run() is never in a set with other tasks, so it can be a plain asyncio.Task, which is faster
         else:
+            # The task of run() is never in a set with other tasks, so it can be a plain asyncio.Task, which is faster.
             task = asyncio.Task(coroutine, loop=self, **options)
         self.tasks[task] = None
         task.add_done_callback(self._remove_task)

@@ -211,7 +211,7 @@ def _store_progress(run: RunState, code: Replay, queued: Sequence[JournalEntry])
     run.phase = "resting" if is_waiting else "running"
     if is_waiting:
         run.rests_until = run.now + _seconds_to_linger(run)
-        if steps.queued and run.record.timer is not None:  # no reminder is set for that time, so the alarm must wake it
+        if steps.queued and run.record.timer is not None:  # no reminder is set for this timer
             run.rests_until = min(run.rests_until, run.record.timer)
 
 

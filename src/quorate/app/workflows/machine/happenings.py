@@ -162,7 +162,7 @@ def _abort(run: RunState, event: Abort) -> None:
     """Drop the run's state in memory, because it may now differ from the store. The run will be loaded again."""
     if run.phase in _IDLE and run.awaits is None:
         return
-    # the hand-over may not be stored, so the next owner will repeat these steps
+    # Release the detached attempts whose hand-over may not be stored. The next owner repeats their steps.
     for open in run.steps.in_state("finished", "storing"):
         if open.entry.runner is not None and (open.state == "finished" or event.error is not None):
             run.actions.append(ForgetAttempt(open.entry.runner))

@@ -168,8 +168,9 @@ class Surroundings(Protocol):
 class RunState:
     """The state of one run under one owner.
 
-    ``shown`` is the run's name in messages. ``code`` is the execution of ``run()`` while it is loaded. ``value_max`` is
-    the largest size of a value in bytes, and ``entries_max`` the most journal entries in one commit.
+    ``world`` answers questions about the worker and the app. ``shown`` is the run's name in messages. ``code`` is the
+    execution of ``run()`` while it is loaded. ``value_max`` is the largest size of a value in bytes, and
+    ``entries_max`` the most journal entries in one commit.
     """
 
     __slots__ = (
@@ -267,7 +268,8 @@ class RunState:
     def new_code(self) -> Replay:
         """Return a new execution of ``run`` that has not started yet."""
         code = self.world.new_code(self.program, self.id, self.record)
-        if self.record.cancel or self.record.deadline is not None:  # a later cancel is ordered by the key's turn
+        # A cancel that arrives after this load needs no such check: the key's turn orders it with the run's end.
+        if self.record.cancel or self.record.deadline is not None:
             code.must_not_complete = self._must_not_complete
         return code
 

@@ -107,7 +107,7 @@ class OpenSteps:
         if open.state == "running":
             actions.append(AbandonAttempt(open.key))
         elif open.state == "queued" or (open.state == "paused" and open.entry.error is None):
-            self.make_due(open)  # this ends the pause before a retry, but not the pause before skipping a failed call
+            self.make_due(open)  # a pause before a retry ends now; one before a call is marked as skipped does not
 
     def make_due(self, open: OpenStep) -> None:
         """Make a queued or paused step due for an attempt."""

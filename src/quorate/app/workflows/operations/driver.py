@@ -519,7 +519,7 @@ class Driver:
     async def finish(self, deadline: float) -> None:
         """Give the attempts that were not handed over a moment to finish.
 
-        Then interrupt them, and wait briefly so that they can remove the marks of their trials.
+        Then interrupt them, and wait briefly so that they can remove their stored marks.
         """
         gone = self._became_inactive = asyncio.Future()
         seconds = min(FINISH_SECONDS, max(deadline - time.monotonic() - 0.5, 0.0))
