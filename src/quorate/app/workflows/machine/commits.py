@@ -1,7 +1,7 @@
-"""The commits by which the code of a run goes on, waits, is stuck, restarts or ends.
+"""Builds the commits with which a run makes progress, waits, becomes stuck, restarts or ends.
 
 Only the machine assigns positions to outcomes. A commit that changes the record is made in the key's turn, so it never
-overlaps a signal or a cancel. One that only has the results of attempts needs no turn.
+overlaps a signal or a cancel. A commit that holds only the results of attempts needs no turn.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from quorate.app.core._core import Ending
 from quorate.app.core.records.runs import END, INPUT, Error, JournalEntry
 from quorate.app.limits.records import PREFIX, name_run
 from quorate.app.workflows.journal.commit import DEADLINE, PARENTS, SIGNALS, START, Message, ReadRows, RunCommit
-from quorate.app.workflows.journal.earlier import add_earlier
+from quorate.app.workflows.journal.earlier import keep_earlier_outcomes
 from quorate.app.workflows.journal.records import STEPS_MAX, Parent, identity_of
 from quorate.app.workflows.machine.decision import CountEnd, DropAttempts, ForgetAttempt, LogStuck, Warn
 from quorate.app.workflows.machine.events import Turn
@@ -27,18 +27,34 @@ from quorate.app.workflows.machine.waits import entry_of
 from quorate.app.workflows.replay.replay import Fault, Replay
 
 __all__ = [
-    "become_stuck", "commit_turn", "drop_steps", "end", "enqueue", "erasure_time", "is_cancel_due", "leave_limit",
-    "must_leave_limit", "must_queue", "pending_cancel", "send_outcome", "set_position", "store_cancel", "store_results",
-    "tell_limit", "tell_parents",
+    "become_stuck",
+    "commit_turn",
+    "drop_steps",
+    "end",
+    "enqueue",
+    "erasure_time",
+    "is_cancel_due",
+    "leave_limit",
+    "must_leave_limit",
+    "must_queue",
+    "notify_parents",
+    "pending_cancel_fields",
+    "send_outcome",
+    "send_to_limit",
+    "set_position",
+    "store_cancel",
+    "store_results",
 ]  # fmt: skip
 
 LINGER_STEPS: Final = 32
 LINGER_SECONDS: Final = 10.0
-"""A run with a longer journal stays loaded this long, so that frequent signals do not each cause a replay."""
-CHILD_SECONDS: Final = 1.0
-"""How long any other run stays loaded if it waits for a child. Many children are that quick."""
+"""A waiting run with at least ``LINGER_STEPS`` outcomes stays loaded this long, so that frequent signals do not each
+cause a replay."""
+CHILD_LINGER_SECONDS: Final = 1.0
+"""How long a run with fewer outcomes stays loaded while it waits for a child. Many children end within this time."""
 WAITS_SHOWN: Final = 5
-_NO_NOTE: Final = Fault("", "")
+"""How many of a run's waits its record lists for operators."""
+_NO_WARNING: Final = Fault("", "")
 _IGNORED_CANCEL: Final = Fault("the run was canceled, but has caught q.Canceled and restarted", "")
 _LONG_JOURNAL: Final = (
     f"the run has used half of its {STEPS_MAX:,} steps, and replays them whenever it wakes: call self.restart()"
@@ -46,12 +62,12 @@ _LONG_JOURNAL: Final = (
 
 
 def is_cancel_due(run: RunState, code: Replay) -> bool:
-    """Return whether the next outcome has to be the cancel."""
+    """Return whether a pending cancel must become the run's next outcome."""
     return run.has_pending_cancel(run.now) and not code.is_ending
 
 
 def commit_turn(run: RunState, code: Replay, turn: Turn) -> None:
-    """Store what the code has come to."""
+    """Use the key's turn to store the code's current state: stuck, running, waiting, restarting or ended."""
     ending = code.ending
     if ending is not None and ending.size > run.value_max:
         reason = f"the result, error or new input has over {run.value_max:,} bytes: store the data elsewhere"
@@ -92,7 +108,10 @@ def _add_outcome(run: RunState, key: str, entry: JournalEntry, has_scalars: bool
 
 
 def store_results(run: RunState, is_code_behind: bool = False) -> None:
-    """Add the results of as many finished steps as fit. ``is_code_behind``: it has not got all earlier outcomes."""
+    """Add the results of as many finished steps as fit into the commit.
+
+    ``is_code_behind`` says that the code has not received all earlier outcomes.
+    """
     commit: RunCommit = run.write()
     finished, entries = run.steps.finished, commit.entries
     size = sum([entry.size for _, entry, _ in entries]) if entries else 0
@@ -112,16 +131,19 @@ def store_results(run: RunState, is_code_behind: bool = False) -> None:
             _add_outcome(run, open.key, entry, step is not None and step.scalars is not None and open.runner is None)
 
 
-def pending_cancel(run: RunState) -> dict[str, Any]:
-    """Return the fields for a cancel that has not reached the code, unless a new deadline has taken its cause away."""
+def pending_cancel_fields(run: RunState) -> dict[str, Any]:
+    """Return the record's fields that make a cancel pending again.
+
+    If only the deadline caused the cancel, and a repair has set a new deadline, the fields withdraw the cancel instead.
+    """
     record = run.record
-    is_void = record.is_cancel_by_deadline and record.deadline is not None and run.now < record.deadline
-    return {"cancel": "", "is_cancel_by_deadline": False} if is_void else {"cancel": "requested"}
+    is_obsolete = record.is_cancel_by_deadline and record.deadline is not None and run.now < record.deadline
+    return {"cancel": "", "is_cancel_by_deadline": False} if is_obsolete else {"cancel": "requested"}
 
 
 def store_cancel(run: RunState, code: Replay, *, is_code_behind: bool = False) -> None:
     """Add the cancel as the next outcome."""
-    if not run.record.cancel:  # the deadline has passed, and its reminder must not cancel the run again
+    if not run.record.cancel:  # the deadline caused this cancel, so its reminder must not cancel the run again
         run.change(is_cancel_by_deadline=True).reminders += ((DEADLINE, None),)
     run.change(cancel="raised")
     entry = code.cancel_entry(run.now, cancels_tasks=run.world.is_finalized)
@@ -130,7 +152,10 @@ def store_cancel(run: RunState, code: Replay, *, is_code_behind: bool = False) -
 
 
 def _store_events(run: RunState, code: Replay, rows: ReadRows) -> None:
-    """An event comes before the results of attempts, because one of them may end its wait."""
+    """Add a due cancel, or else the waits that have ended, and then the results of attempts.
+
+    The results come last, because one of them could make the code abandon a wait that has already ended.
+    """
     if is_cancel_due(run, code):
         store_cancel(run, code)
     elif run.waits is not None:
@@ -151,20 +176,20 @@ def _remove_signal(run: RunState, name: str) -> None:
     commit.rows += ((SIGNALS, f"{name}/{first}", None),)
 
 
-# Going on, and waiting
+# Making progress, and waiting
 
 
-def _note_of(run: RunState, code: Replay) -> Fault:
-    """Return what the status of an open run says about a mistake that does no harm."""
+def _warning_of(run: RunState, code: Replay) -> Fault:
+    """Return the warning that an open run's status shows about a harmless mistake, or ``_NO_WARNING``."""
     if code.warning is not None or run.record.has_ignored_cancel:
         return code.warning or _IGNORED_CANCEL
     is_long = code.ending is None and run.position >= STEPS_MAX // 2
-    return Fault(_LONG_JOURNAL, run.program.first_line) if is_long else _NO_NOTE
+    return Fault(_LONG_JOURNAL, run.program.first_line) if is_long else _NO_WARNING
 
 
 def _store_progress(run: RunState, code: Replay, queued: Sequence[JournalEntry]) -> None:
-    """Record whether the run has work to do or waits. Only a run that waits stores the time of its next event."""
-    steps, note = run.steps, _note_of(run, code)
+    """Record whether the run has work to do or waits. Only a waiting run stores the time of its next event."""
+    steps, note = run.steps, _warning_of(run, code)
     if note.reason:
         run.actions.append(Warn(note))
     for open in run.storing:
@@ -177,7 +202,8 @@ def _store_progress(run: RunState, code: Replay, queued: Sequence[JournalEntry])
     }  # fmt: skip
     if is_waiting:
         fields |= _describe_waits(run, code, queued)
-    if run.phase != "running":  # this code may start the old step of a patch that it lacks, and store nothing
+    # Drop the known patches that the newly loaded code lacks: it may start a step of the old branch without a commit.
+    if run.phase != "running":
         fields["known_patches"] = tuple(name for name in run.record.known_patches if name in run.program.patches)
     is_changed = run.commit is not None and run.commit.record is not None
     if run.phase != "running" or is_changed or any(getattr(run.record, name) != fields[name] for name in fields):
@@ -185,7 +211,7 @@ def _store_progress(run: RunState, code: Replay, queued: Sequence[JournalEntry])
     run.phase = "resting" if is_waiting else "running"
     if is_waiting:
         run.rests_until = run.now + _seconds_to_linger(run)
-        if steps.queued and run.record.timer is not None:  # no reminder has that time
+        if steps.queued and run.record.timer is not None:  # no reminder is set for this timer
             run.rests_until = min(run.rests_until, run.record.timer)
 
 
@@ -194,7 +220,7 @@ def _seconds_to_linger(run: RunState) -> float:
         return -math.inf
     if run.position >= LINGER_STEPS:
         return LINGER_SECONDS
-    return CHILD_SECONDS if any(wait.kind == "child" for wait in run.record.waits) else -math.inf
+    return CHILD_LINGER_SECONDS if any(wait.kind == "child" for wait in run.record.waits) else -math.inf
 
 
 def _describe_waits(run: RunState, code: Replay, queued: Sequence[JournalEntry]) -> dict[str, Any]:
@@ -202,7 +228,7 @@ def _describe_waits(run: RunState, code: Replay, queued: Sequence[JournalEntry])
     shown = itertools.chain(queued, steps.paused.values(), map(entry_of, code.waits.values()))
     timer = min(math.inf if run.waits is None else run.waits.next_time, steps.next_time)
     return {
-        "is_waiting": not steps.queued,  # otherwise the next owner has to load the run, to ask for the permits again
+        "is_waiting": not steps.queued,  # with queued steps, the next owner must load the run to request their permits
         "waits": tuple(entry.summary() for entry in itertools.islice(shown, WAITS_SHOWN)),
         "timer": None if timer == math.inf else timer,
         "passed": run.position,
@@ -219,10 +245,10 @@ def become_stuck(run: RunState, fault: Fault) -> None:
         status="stuck", reason=fault.reason, line=fault.line, is_waiting=False, steps=run.position, epoch=run.epoch,
         timer=None, waits=(), stuck_at=record.stuck_at if record.status == "stuck" else run.now,
     )  # fmt: skip
-    for open in steps.finished:  # the first repair has to see that a compensation has run
+    for open in steps.finished:  # a repair must see that a compensation has run, even one without an outcome
         if open.entry.is_compensation and open.entry.ended is None:
             commit.entries.append((open.key, open.entry, False))
-    # A call goes on in its receiver anyway, and so does an attempt in another worker.
+    # Calls and attempts in other workers are not stopped, because they would continue there anyway.
     run.actions += [
         steps.stop(open) for open in steps.in_state("running") if open.runner is None and open.kind != "call"
     ]
@@ -238,8 +264,8 @@ def _restart(run: RunState, input: bytes, rows: ReadRows) -> None:
     record, entry = run.record, JournalEntry("input", INPUT, run.now, value=input)
     commit = run.change(
         incarnation=run.world.new_id(8) + identity_of(record.incarnation),
-        earlier=add_earlier(run.write(), record.earlier, rows.children), status="running", is_waiting=False, steps=0,
-        passed=-1, patches=(),
+        earlier=keep_earlier_outcomes(run.write(), record.earlier, rows.children), status="running",
+        is_waiting=False, steps=0, passed=-1, patches=(),
         known_patches=run.program.patches, cancel="requested" if record.cancel == "requested" else "", timer=None,
         waits=(), reason="", line="", patch_marks={}, generation=0, repairs=(), left_limit_at=None,
         has_ignored_cancel=record.has_ignored_cancel or record.cancel == "raised",
@@ -250,7 +276,7 @@ def _restart(run: RunState, input: bytes, rows: ReadRows) -> None:
     if run.record.has_ignored_cancel:
         run.actions.append(Warn(_IGNORED_CANCEL))
     run.unload()
-    run.is_late = False  # a run that has caught its cancel and restarted gets no second one
+    run.is_past_deadline = False  # a run that caught its cancel and restarted is not canceled a second time
     if (record.admitted or record.left_limit_at is not None) and run.world.has_newest_forms and must_queue(run):
         enqueue(run, run.now)
     else:
@@ -258,11 +284,11 @@ def _restart(run: RunState, input: bytes, rows: ReadRows) -> None:
 
 
 def _end_by_code(run: RunState, code: Replay, ending: Ending, rows: ReadRows) -> None:
-    if run.steps.finished:  # the code has got this outcome early
+    if run.steps.finished:  # this outcome was delivered early, and is not stored yet
         store_results(run)
     error, record = ending.error, run.record
-    has_gone_on = error is None and (record.cancel == "raised" or record.has_ignored_cancel)
-    note = _note_of(run, code) if has_gone_on else None
+    has_survived_cancel = error is None and (record.cancel == "raised" or record.has_ignored_cancel)
+    note = _warning_of(run, code) if has_survived_cancel else None
     end(run, ending.value, error, rows.parents or run.first_parent, note)
     has_failed = error is not None and error.kind != "declared" and run.phase == "failed"
     run.actions.append(CountEnd(error.message if error is not None and has_failed else ""))
@@ -275,7 +301,10 @@ def end(
     parents: Sequence[tuple[str, Parent]] = (),
     note: Fault | None = None,
 ) -> None:
-    """Store the outcome, and give up all that the run holds. Its timer is due at once if further parents wait."""
+    """Store the run's outcome, and release everything that the run holds.
+
+    If some waiting parents are not notified by this commit, the run's timer is due at once, to notify them.
+    """
     commit: RunCommit = run.write()
     record, now = run.record, run.now
     outcome = JournalEntry("end", END, now, ended=now, value=value, error=error)
@@ -287,9 +316,9 @@ def end(
         commit.reminders += ((DEADLINE, None),) * (record.deadline is not None)
     waiting, run.first_parent = record.parents, ()
     if parents and outcome.size < run.value_max // 2:
-        waiting -= tell_parents(run, parents, outcome)
+        waiting -= notify_parents(run, parents, outcome)
     status = "completed" if error is None else "canceled" if error.kind == "Canceled" and record.cancel else "failed"
-    reason, line, _ = note or _NO_NOTE
+    reason, line, _ = note or _NO_WARNING
     run.change(
         status=status, ended=now, reason=reason if error is None else error.message[:500], line=line, waits=(),
         is_waiting=False, parents=waiting, steps=run.position if run.code is not None else record.steps,
@@ -303,18 +332,21 @@ def end(
         drop_steps(run)
     if not isinstance(run.awaits, RunCommit):
         run.awaits = None
-    if run.code is not None and not (run.code.held and run.storing):  # those lines wait for their outcome's commit
+    if run.code is not None and not (run.code.held and run.storing):  # held log records need their commit first
         run.unload()
 
 
 def drop_steps(run: RunState) -> None:
-    """Give up all open steps, and their attempts."""
+    """Drop all open steps, and stop their attempts."""
     run.actions.append(DropAttempts())
     run.steps = OpenSteps()
 
 
 def erasure_time(run: RunState) -> float | None:
-    """Return when the reminder of an ended run erases it. ``journal/retention.py`` erases those of later versions."""
+    """Return when an ended run's own reminder erases it, or None.
+
+    That applies only to journals of version 1. ``journal/retention.py`` erases the runs of later versions.
+    """
     record = run.record
     return record.ended + run.program.retention if record.version == 1 and record.ended is not None else None
 
@@ -322,13 +354,13 @@ def erasure_time(run: RunState) -> float | None:
 # Messages
 
 
-def tell_parents(run: RunState, parents: Sequence[tuple[str, Parent]], outcome: JournalEntry) -> int:
-    """Send the outcome to as many of these waiting parents as fit into the commit, and return their number."""
-    told = parents[: max(min(run.value_max // 2 // outcome.size, run.entries_max // 2), 1)]
-    for name, parent in told:
+def notify_parents(run: RunState, parents: Sequence[tuple[str, Parent]], outcome: JournalEntry) -> int:
+    """Send the outcome to as many of these waiting parents as fit into the commit, and return how many."""
+    notified = parents[: max(min(run.value_max // 2 // outcome.size, run.entries_max // 2), 1)]
+    for name, parent in notified:
         send_outcome(run, parent, outcome)
         run.write().rows += ((PARENTS, name, None),)
-    return len(told)
+    return len(notified)
 
 
 def send_outcome(run: RunState, parent: Parent, outcome: JournalEntry) -> None:
@@ -340,26 +372,26 @@ def send_outcome(run: RunState, parent: Parent, outcome: JournalEntry) -> None:
     run.write().messages += (Message(parent.workflow, parent.key, "child_ended", arguments, headers),)
 
 
-def tell_limit(run: RunState, method: str, *arguments: object) -> None:
+def send_to_limit(run: RunState, method: str, *arguments: object) -> None:
     """Send a message about this run to the server of its limit."""
     name = name_run(run.program.name, run.record.token, run.id)
     run.write().messages += (Message(PREFIX + run.record.limit, b"", method, (name, *arguments)),)
 
 
 def must_queue(run: RunState) -> bool:
-    """Return whether a run that goes on after a restart or a repair needs a permit. A pending cancel needs none."""
+    """Return whether a run must queue for its limit after a restart or a repair. A pending cancel exempts it."""
     is_exempt = run.record.cancel == "requested" and run.world.has_newest_forms
     return run.program.limit is not None and not run.record.limit and not is_exempt
 
 
 def enqueue(run: RunState, since: float) -> None:
-    """Ask the workflow's limit for a permit. A queued run waits without a timer, so nothing loads its code."""
+    """Ask the workflow's limit for a permit. A queued run has no timer, so nothing loads its code."""
     assert run.program.limit is not None, "the workflow has a limit"
     run.phase = "queued"
     run.change(
         is_queued=True, is_waiting=True, limit=run.program.limit.name, token=run.world.new_id(4), queued_at=since
     )
-    tell_limit(run, "enqueue", run.record.group, run.record.priority, since)
+    send_to_limit(run, "enqueue", run.record.group, run.record.priority, since)
 
 
 def must_leave_limit(run: RunState, code: Replay) -> bool:
@@ -368,7 +400,7 @@ def must_leave_limit(run: RunState, code: Replay) -> bool:
 
 
 def leave_limit(run: RunState) -> None:
-    """Return the permit of the run's limit, or leave its queue."""
+    """Give the run's permit back to its limit, or leave the limit's queue."""
     if run.record.limit:
-        tell_limit(run, "leave")
+        send_to_limit(run, "leave")
     run.change(is_queued=False, limit="", token="", queued_at=0.0)

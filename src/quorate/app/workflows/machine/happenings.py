@@ -1,6 +1,7 @@
-"""What each happening does to a run in each of its phases. Afterward the run goes on as ``advancing.py`` says.
+"""How a run handles each happening (see ``events.py``) in each phase. It then advances as ``advancing.py`` says.
 
-The answer to a commit or an action names it, and counts only if the run still awaits that one.
+An event that reports the end of a commit or an action refers to it. The event is ignored unless the run still awaits
+that commit or action.
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ from typing import Final
 from quorate.app.core.records.runs import JournalEntry
 from quorate.app.stats.problems import FailingStep
 from quorate.app.workflows.journal.kept import find_kept
-from quorate.app.workflows.journal.output_log import TOO_MANY
+from quorate.app.workflows.journal.output_log import TOO_MANY_ITEMS
 from quorate.app.workflows.journal.records import CHILD
 from quorate.app.workflows.machine import repairing
 from quorate.app.workflows.machine.advancing import advance, is_code_behind, leave, waits_of
@@ -35,9 +36,9 @@ from quorate.app.workflows.machine.run import (
     ACTIVE,
     ASK_FOR_TURN,
     LOADED,
-    LOOK_AGAIN,
-    OVER,
     QUEUED,
+    SCHEDULE_TICK,
+    TERMINAL,
     Phase,
     RunState,
     ignore,
@@ -48,11 +49,11 @@ from quorate.app.workflows.replay.replay import Replay
 
 __all__: list[str] = []
 
-_IDLE: Final[tuple[Phase, ...]] = ("absent", *QUEUED, "asleep", "stuck", *OVER, "closed")
+_IDLE: Final[tuple[Phase, ...]] = ("absent", *QUEUED, "asleep", "stuck", *TERMINAL, "closed")
 """The phases that are not ``ACTIVE``."""
 
 
-def _active_but(*phases: Phase) -> tuple[Phase, ...]:
+def _active_except(*phases: Phase) -> tuple[Phase, ...]:
     return tuple(phase for phase in ACTIVE if phase not in phases)
 
 
@@ -62,7 +63,7 @@ ignore(Tick, *_IDLE)
 
 
 @on(Tick, *ACTIVE)
-def _look_again(run: RunState, event: Tick) -> None:
+def _advance_on_tick(run: RunState, event: Tick) -> None:
     advance(run)
 
 
@@ -92,8 +93,8 @@ def _use_turn_for_cancel(run: RunState, event: Turn) -> None:
 
 
 @on(Turn, *_IDLE, "starting", "loading", "settling", "reopening")
-def _waive_turn(run: RunState, event: Turn) -> None:
-    """A request that came first has made it useless."""
+def _skip_turn(run: RunState, event: Turn) -> None:
+    """Give the turn back unused: an earlier request has changed the phase, and the run no longer needs the turn."""
     if run.awaits is ASK_FOR_TURN:
         _end_turn(run)
 
@@ -101,15 +102,15 @@ def _waive_turn(run: RunState, event: Turn) -> None:
 def _end_turn(run: RunState) -> None:
     run.awaits = run.commit
     if run.commit is None:
-        run.actions.append(LOOK_AGAIN)
+        run.actions.append(SCHEDULE_TICK)
 
 
 # Commits
 
 
 @on(Committed, *ACTIVE, *_IDLE)
-def _follow_commit(run: RunState, event: Committed) -> None:
-    """Everything that follows from an outcome begins here."""
+def _act_on_commit(run: RunState, event: Committed) -> None:
+    """Act on a commit that has become durable. Every effect of an outcome begins here."""
     if run.awaits is not event.commit:
         return
     stored, outcomes, code = run.storing, run.outcomes, run.code
@@ -125,11 +126,11 @@ def _follow_commit(run: RunState, event: Committed) -> None:
             run.actions.append(RemoveMark(*open.entry.mark))
     if run.phase == "starting":
         _begin_code(run, outcomes[0][1])
-    elif code is not None and code.held is not None:  # it has got its outcome early
+    elif code is not None and code.held is not None:  # the outcome was delivered before its commit
         if code.held:
             run.actions.append(ReleaseLogs(code.held))
         code.held = None
-        if run.phase in OVER:
+        if run.phase in TERMINAL:
             run.unload()
     elif code is not None and run.phase == "running":
         for key, entry in outcomes:
@@ -139,7 +140,7 @@ def _follow_commit(run: RunState, event: Committed) -> None:
 
 
 def _begin_code(run: RunState, input: JournalEntry) -> None:
-    run.phase, run.position, run.loaded_at = "running", 0, 0
+    run.phase, run.position, run.loaded_position = "running", 0, 0
     if run.steps.by_key or run.steps.kept:
         run.steps = OpenSteps()
     code = run.code = run.new_code()
@@ -148,20 +149,21 @@ def _begin_code(run: RunState, input: JournalEntry) -> None:
 
 
 @on(ItemsStored, *ACTIVE, *_IDLE)
-def _go_on_after_items(run: RunState, event: ItemsStored) -> None:
+def _advance_after_items(run: RunState, event: ItemsStored) -> None:
     if run.awaits is event.action:
         run.awaits = None
         if event.excess and run.code is not None:
-            run.code.refuse(TOO_MANY, event.excess)
+            run.code.refuse(TOO_MANY_ITEMS, event.excess)
         advance(run)
 
 
 @on(Abort, *ACTIVE, *_IDLE)
 def _abort(run: RunState, event: Abort) -> None:
-    """What is in memory may differ from the store now, so all of it is dropped. The run is loaded again."""
+    """Drop the run's state in memory, because it may now differ from the store. The run will be loaded again."""
     if run.phase in _IDLE and run.awaits is None:
         return
-    for open in run.steps.in_state("finished", "storing"):  # the next owner repeats the steps that were not handed over
+    # Release the detached attempts whose hand-over may not be stored. The next owner repeats their steps.
+    for open in run.steps.in_state("finished", "storing"):
         if open.entry.runner is not None and (open.state == "finished" or event.error is not None):
             run.actions.append(ForgetAttempt(open.entry.runner))
     drop_steps(run)
@@ -172,28 +174,28 @@ def _abort(run: RunState, event: Abort) -> None:
 # Loading
 
 
-@on(Loaded, *_IDLE, *_active_but("loading"))
+@on(Loaded, *_IDLE, *_active_except("loading"))
 def _discard_code(run: RunState, event: Loaded) -> None:
     run.actions.append(Unload(event.code))
 
 
 @on(Loaded, "loading")
-def _take_code(run: RunState, event: Loaded) -> None:
+def _adopt_code(run: RunState, event: Loaded) -> None:
     if run.awaits is not event.action:
         _discard_code(run, event)
         return
     code, entries = event.code, event.entries
     run.awaits, run.code = None, code
     run.phase = "retrying" if run.record.status == "stuck" else "resuming"
-    run.position = run.loaded_at = max(entry.position for entry in entries.values())
+    run.position = run.loaded_position = max(entry.position for entry in entries.values())
     _restore_steps(run, code, entries)
     for name, entry in entries.items():
         if name.startswith(CHILD):
             waits_of(run).add_child(name[len(CHILD) :], entry)
     run.permits = code.steps
-    # A failure whose commit was lost is not in the step's entry, and is not listed any more.
+    # Rebuild the problems from the stored entries. This drops any failure whose commit was lost.
     run.problems = {entry.name: _problem_of(entry) for entry in run.steps.paused.values() if entry.failures}
-    run.actions.append(LOOK_AGAIN)
+    run.actions.append(SCHEDULE_TICK)
 
 
 def _restore_steps(run: RunState, code: Replay, entries: dict[str, JournalEntry]) -> None:
@@ -214,7 +216,7 @@ def _restore_steps(run: RunState, code: Replay, entries: dict[str, JournalEntry]
                 steps.due.append(open)
 
 
-ignore(JournalRead, *_IDLE, *_active_but("repairing"))
+ignore(JournalRead, *_IDLE, *_active_except("repairing"))
 
 
 @on(JournalRead, "repairing")
@@ -227,11 +229,11 @@ def _plan_repair(run: RunState, event: JournalRead) -> None:
 
 # Attempts
 
-ignore(AttemptsEnded, *_IDLE, "starting", "loading")  # the run has dropped them
+ignore(AttemptsEnded, *_IDLE, "starting", "loading")  # in these phases, the run has dropped its attempts
 ignore(PermitsChanged, *_IDLE, "starting", "loading")
 
 
-@on(AttemptsEnded, *_active_but("starting", "loading"))
+@on(AttemptsEnded, *_active_except("starting", "loading"))
 def _note_results(run: RunState, event: AttemptsEnded) -> None:
     result: AttemptResult
     for result in event.results:
@@ -249,7 +251,7 @@ def _note_result(run: RunState, open: OpenStep, result: AttemptResult) -> None:
             _list_problem(run, entry)
         return
     steps.running -= 1
-    if fault is None and open.state == "running":  # its worker is gone or is stopping, so it needs another attempt
+    if fault is None and open.state == "running":  # its worker is gone or stopping, so try the step again
         open.is_inherited, open.runner = result.is_inherited, None
         steps.pause(open, entry)
     else:
@@ -257,7 +259,7 @@ def _note_result(run: RunState, open: OpenStep, result: AttemptResult) -> None:
 
 
 def _list_problem(run: RunState, entry: JournalEntry) -> None:
-    """A failing step is among the worker's problems until it has an outcome."""
+    """List a failing step among the worker's problems, or remove it once it has an outcome."""
     problems = {name: problem for name, problem in (run.problems or {}).items() if name != entry.name}
     run.problems = problems if entry.ended is not None else problems | {entry.name: _problem_of(entry)}
 
@@ -266,7 +268,7 @@ def _problem_of(entry: JournalEntry) -> FailingStep:
     return FailingStep(entry.failures[-1].text, entry.attempts + entry.prevented, entry.until)
 
 
-@on(PermitsChanged, *_active_but("starting", "loading"))
+@on(PermitsChanged, *_active_except("starting", "loading"))
 def _note_permits(run: RunState, event: PermitsChanged) -> None:
     steps = run.steps
     steps.expects_grant = event.expects_grant
@@ -281,13 +283,16 @@ def _note_permits(run: RunState, event: PermitsChanged) -> None:
 # Deactivation, as when the slot moves
 
 ignore(Close, *_IDLE, "closing")
-ignore(Detached, *_IDLE, *_active_but("closing"))
-ignore(CloseOverdue, *_IDLE, *_active_but("closing"))
+ignore(Detached, *_IDLE, *_active_except("closing"))
+ignore(CloseOverdue, *_IDLE, *_active_except("closing"))
 
 
-@on(Close, *_active_but("closing"))
+@on(Close, *_active_except("closing"))
 def _begin_to_close(run: RunState, event: Close) -> None:
-    """Steps that are executing go on. Calls do too, unless the next owner takes over at once and sends them again."""
+    """Stop the attempts that need not finish before the key is deactivated.
+
+    Executing steps continue. Calls continue too, except in a hand-over, where the next owner sends them again at once.
+    """
     run.phase, run.permits = "closing", ()
     if run.awaits is ASK_FOR_TURN or isinstance(run.awaits, (LoadCode, ReadJournal)):
         run.awaits = None

@@ -1,11 +1,11 @@
-"""The entrance of the machine."""
+"""The entry point of the state machine."""
 
 from __future__ import annotations
 
 from typing import Final
 
-from quorate.app.workflows.journal.commit import Wanted
-from quorate.app.workflows.machine import happenings, requests  # noqa: F401  # they fill DECISIONS
+from quorate.app.workflows.journal.commit import WantedRows
+from quorate.app.workflows.machine import happenings, requests  # noqa: F401  # importing them fills DECISIONS
 from quorate.app.workflows.machine.advancing import waits_of
 from quorate.app.workflows.machine.decision import Decision, Holdings
 from quorate.app.workflows.machine.events import RunEvent
@@ -13,19 +13,19 @@ from quorate.app.workflows.machine.run import ACTIVE, DECISIONS, RunState
 
 __all__ = ["holdings_of", "step", "wanted_rows"]
 
-PARENTS_AT_ONCE: Final = 100
+PARENTS_PER_READ: Final = 100
 _ACTIVE: Final = frozenset(ACTIVE)
 
 
 def step(run: RunState, event: RunEvent, now: float) -> Decision:
-    """Decide an event at a time. A request that is refused raises its error, and changes nothing."""
+    """Apply an event to a run at the time ``now``. A refused request raises its error, and changes nothing."""
     run.now, run.commit, run.actions = now, None, []
     DECISIONS[type(event)][run.phase](run, event)
     return Decision(run.commit, run.actions, holdings_of(run))
 
 
 def holdings_of(run: RunState) -> Holdings:
-    """Return what a run holds. It is the same object as long as that stays the same."""
+    """Return the run's holdings. The same object is returned until they change."""
     is_active = run.awaits is not None or run.phase in _ACTIVE
     is_busy = is_active and (run.awaits is not None or run.phase != "resting")
     held = run.holdings
@@ -38,15 +38,17 @@ def holdings_of(run: RunState) -> Holdings:
     return held
 
 
-def wanted_rows(run: RunState) -> Wanted | None:
-    """Return the rows that the next ``Turn`` or ``Remind`` has to bring, if any."""
+def wanted_rows(run: RunState) -> WantedRows | None:
+    """Return the rows that must be read for the next ``Turn`` or ``Remind`` event, if any."""
     record, code = run.record, run.code
     if record.ended is not None:
-        return Wanted(parents=PARENTS_AT_ONCE, outcome=True) if record.parents else None
+        return WantedRows(parents=PARENTS_PER_READ, outcome=True) if record.parents else None
     if code is None or run.phase == "closing":
         return None
     if code.ending is not None and code.ending.is_restart:
-        return Wanted(children_bytes=max(run.value_max - code.ending.size, 0)) if run.world.has_newest_forms else None
+        return (
+            WantedRows(children_bytes=max(run.value_max - code.ending.size, 0)) if run.world.has_newest_forms else None
+        )
     if code.ending is not None:
-        return Wanted(parents=1) if record.parents and not run.first_parent else None
+        return WantedRows(parents=1) if record.parents and not run.first_parent else None
     return waits_of(run).wanted_rows(record) if code.waits else None

@@ -1,7 +1,7 @@
-"""What each request does to a run in each of its phases; ``run.py`` explains them.
+"""How a run handles each request in each phase. ``run.py`` explains the phases.
 
-A request is decided in the key's turn. It is refused by an exception, before anything has changed. It starts no attempt
-and runs no code: it changes the record, and the run acts on that when the commit is durable.
+A request is decided in the key's turn. To refuse it, a handler raises an exception before changing anything. A request
+starts no attempt and runs no code: it changes the record, and the run acts on that once the commit is durable.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from quorate.app.core._core import TooLarge
 from quorate.app.core.records.runs import END, INPUT, VERSION, Error, JournalEntry, Repair, RunRecord
 from quorate.app.limits.records import PREFIX, name_run
 from quorate.app.workflows.journal.commit import DEADLINE, PARENTS, SIGNALS, START, Message, RunCommit
-from quorate.app.workflows.journal.earlier import add_earlier, earlier_maps
+from quorate.app.workflows.journal.earlier import earlier_map_names, keep_earlier_outcomes
 from quorate.app.workflows.journal.records import CHILD, Parent, StartOptions, identity_of, split_subscription
 from quorate.app.workflows.machine.advancing import waits_of
 from quorate.app.workflows.machine.commits import (
@@ -21,10 +21,10 @@ from quorate.app.workflows.machine.commits import (
     erasure_time,
     leave_limit,
     must_queue,
-    pending_cancel,
+    notify_parents,
+    pending_cancel_fields,
     send_outcome,
-    tell_limit,
-    tell_parents,
+    send_to_limit,
 )
 from quorate.app.workflows.machine.decision import CountDropped
 from quorate.app.workflows.machine.events import (
@@ -44,10 +44,10 @@ from quorate.app.workflows.machine.events import (
 )
 from quorate.app.workflows.machine.run import (
     CLOSING,
-    LOOK_AGAIN,
-    OVER,
     QUEUED,
+    SCHEDULE_TICK,
     STUCK,
+    TERMINAL,
     WORKING,
     RunState,
     ignore,
@@ -55,22 +55,22 @@ from quorate.app.workflows.machine.run import (
 )
 from quorate.errors import InvalidArgument, Moved, NoSuchRun, Overloaded, RunEnded
 
-__all__ = ["check_parents", "is_crowded", "refuse_absent", "refuse_ended", "would_begin_again"]
+__all__ = ["check_parents_notified", "has_many_parents", "refuse_absent", "refuse_ended", "would_replace_run"]
 
-UNREAD_MAX: Final = 1000
+UNREAD_SIGNALS_MAX: Final = 1000
 PARENTS_MAX: Final = 10_000
 REPAIRS_KEPT: Final = 20
 
 
 def _wake(run: RunState) -> None:
-    """Let an open run act on a change. A stuck run acts on it when it is resumed, and a queued one when it begins."""
+    """Let an open run act on a change. A stuck run does so only when it is resumed, and a queued run when it begins."""
     if run.phase == "asleep":
         run.load()
     elif run.phase == "resting":
         run.phase = "resuming"
     if run.phase not in QUEUED:
         run.change(is_waiting=False)
-        run.actions.append(LOOK_AGAIN)
+        run.actions.append(SCHEDULE_TICK)
 
 
 def _check_size(run: RunState, data: bytes, role: str) -> None:
@@ -95,7 +95,7 @@ def refuse_absent(run: RunState, event: object = None) -> None:
 
 
 @on(Resume, "ended")
-@on(Terminate, *OVER)
+@on(Terminate, *TERMINAL)
 def refuse_ended(run: RunState, event: object = None) -> None:
     """Raise RunEnded."""
     raise RunEnded(f"{run.shown} has ended as {run.record.status}, so nothing was changed")
@@ -114,17 +114,20 @@ def refuse_ended(run: RunState, event: object = None) -> None:
 @on(DelayEnded, *CLOSING)
 @on(DeadlinePassed, *CLOSING)
 def _refuse_while_moving(run: RunState, event: Request) -> None:
-    """A run that is moving takes no request, not even a cancel. The sender repeats it, and the next owner decides."""
+    """Refuse every request to a moving run, even a cancel. The sender retries, and the next owner decides."""
     raise Moved(f"{run.shown} is being deactivated")
 
 
 # Start, and the time until a run begins
 
-ignore(Start, *QUEUED, "asleep", *WORKING, *STUCK)  # it keeps its first input and options
+ignore(Start, *QUEUED, "asleep", *WORKING, *STUCK)  # the run keeps its first input and options
 
 
-def would_begin_again(record: RunRecord, parent: Parent | None) -> bool:
-    """Return whether a start replaces a run. It does if a repair has forgotten the start that has created the run."""
+def would_replace_run(record: RunRecord, parent: Parent | None) -> bool:
+    """Return whether a parent's start replaces a failed or canceled run with a new one.
+
+    It does if a repair of the parent has forgotten the start that created the existing run.
+    """
     if parent is None or record.creator is None or record.status not in ("failed", "canceled"):
         return False
     incarnation, number, renewals = _creator_of(parent)
@@ -137,20 +140,20 @@ def _creator_of(parent: Parent) -> tuple[str, int, int]:
     return parent.incarnation, int(key.rpartition("#")[2]), renewals
 
 
-def check_parents(run: RunState) -> None:
-    """Raise Overloaded if an ended run may not go on or be replaced yet."""
+def check_parents_notified(run: RunState) -> None:
+    """Raise Overloaded if an ended run has parents left to notify. Until then it cannot be resumed or replaced."""
     if run.record.ended is not None and run.record.parents:
         raise Overloaded(f"{run.shown} is still sending its failure to the runs that wait for it: try again")
 
 
-@on(Start, *OVER)
-def _begin_again(run: RunState, event: Start) -> None:
-    if not would_begin_again(run.record, event.parent):
+@on(Start, *TERMINAL)
+def _replace_ended_run(run: RunState, event: Start) -> None:
+    if not would_replace_run(run.record, event.parent):
         return
-    check_parents(run)
+    check_parents_notified(run)
     if run.awaits is not None:
         raise Overloaded(f"{run.shown} has only just ended: try again")
-    cleared = (SIGNALS, *earlier_maps(run.record.earlier))
+    cleared = (SIGNALS, *earlier_map_names(run.record.earlier))
     _start(run, event)
     commit = run.change(has_replaced=True)
     commit.clears_journal, commit.cleared = True, cleared
@@ -166,7 +169,7 @@ def _start(run: RunState, event: Start) -> None:
         waits_for_clean_up=world.has_newest_forms,
     )  # fmt: skip
     input = JournalEntry("input", INPUT, now, value=event.input)
-    run.phase, run.is_late = "starting", False
+    run.phase, run.is_past_deadline = "starting", False
     run.commit = RunCommit(record=run.record, entries=[(INPUT, input, False)])
     if event.parent is not None and world.has_newest_forms:
         run.change(creator=_creator_of(event.parent))
@@ -190,7 +193,10 @@ def _apply_options(run: RunState, options: StartOptions) -> None:
 
 
 def _awaits_deadline_reminder(run: RunState) -> bool:
-    """Return whether the deadline has passed, and its reminder has yet to cancel the run, which must not begin."""
+    """Return whether the deadline has passed, but its reminder has not canceled the run yet.
+
+    Such a run must not begin.
+    """
     record = run.record
     has_passed = record.deadline is not None and record.deadline <= run.now
     return has_passed and not (record.cancel or record.has_ignored_cancel)
@@ -207,14 +213,17 @@ def _end_delay(run: RunState, event: DelayEnded) -> None:
         enqueue(run, run.record.begins or run.now)
 
 
-@on(DelayEnded, "absent", "queued", "asleep", *WORKING, *STUCK, *OVER)
+@on(DelayEnded, "absent", "queued", "asleep", *WORKING, *STUCK, *TERMINAL)
 def _forget_delay(run: RunState, event: DelayEnded) -> None:
     run.write().reminders += ((START, None),)
 
 
-@on(Admit, "absent", "delayed", "asleep", *WORKING, *STUCK, *OVER)
+@on(Admit, "absent", "delayed", "asleep", *WORKING, *STUCK, *TERMINAL)
 def _return_stray_permit(run: RunState, event: Admit) -> None:
-    """The run has left that queue, and said so. But a late copy of its request may have queued it again."""
+    """Give back a permit for a request that the run has withdrawn.
+
+    The run has already told the limit that it left, but a late duplicate of its request may have queued it again.
+    """
     is_stray = run.phase == "absent" or run.record.token != event.token
     if is_stray and event.limit:
         name = name_run(run.program.name, event.token, run.id)
@@ -228,11 +237,11 @@ def _admit(run: RunState, event: Admit) -> None:
         _return_stray_permit(run, event)
         return
     if limit is not None and limit.name != record.limit:  # a deployment has given the workflow another limit
-        tell_limit(run, "leave")
+        send_to_limit(run, "leave")
         enqueue(run, record.queued_at)
         return
     if event.must_confirm:
-        tell_limit(run, "confirm")
+        send_to_limit(run, "confirm")
     if event.input is None or run.awaits is not None:
         _begin(run)
         return
@@ -243,7 +252,7 @@ def _admit(run: RunState, event: Admit) -> None:
 
 
 def _begin(run: RunState) -> None:
-    # The code of a run that was resumed has seen the time of its first admission, or of its start.
+    # A resumed run keeps its admission time, because its code has already seen that time (or the start time).
     run.change(is_queued=False, admitted=run.record.admitted if run.record.repairs else run.now)
     run.phase = "asleep"
     _wake(run)
@@ -251,19 +260,20 @@ def _begin(run: RunState) -> None:
 
 # Cancel, and the deadline
 
-ignore(CancelRequest, *OVER)
+ignore(CancelRequest, *TERMINAL)
 
 
 @on(CancelRequest, *QUEUED)
 def _cancel_queued(run: RunState, event: CancelRequest | DeadlinePassed) -> None:
-    """A run that has never begun ends at once, without running any code.
+    """Cancel a queued run. If it has never begun, it ends at once, without running any code.
 
-    One that is queued again, after a repair or a restart, may have something to undo. It leaves the queue, and gets the
-    cancel as a running one does, without a permit. Until the app has the newest forms, it ends at once too.
+    A run that is queued again after a repair or a restart may have something to undo. It leaves the queue without a
+    permit, and receives the cancel like a running run. Until the app is finalized for Quorate 0.5, such a run also ends
+    at once.
     """
     has_begun = run.record.admitted or run.record.repairs
     if has_begun and run.world.has_newest_forms:
-        if not run.record.cancel:  # a run that has caught its cancel must not escape its limit by a second one
+        if not run.record.cancel:  # a run that has caught a cancel must not bypass its limit through a second one
             leave_limit(run)
             _begin(run)
         _request_cancel(run, event)
@@ -275,19 +285,19 @@ def _cancel_queued(run: RunState, event: CancelRequest | DeadlinePassed) -> None
 
 @on(CancelRequest, "asleep", *WORKING, *STUCK)
 def _request_cancel(run: RunState, event: CancelRequest | DeadlinePassed) -> None:
-    """The request is stored, once. It becomes the run's next outcome, which raises ``q.Canceled`` in its code.
+    """Store the cancel request, once. It becomes the run's next outcome, which raises ``q.Canceled`` in its code.
 
-    A stuck run stays stuck, and gets that outcome when it is resumed or when a new owner tries it. The request is in
-    the record, so it also reaches the next owner of a run that begins to move before its code has got it.
+    A stuck run stays stuck, and gets that outcome when it is resumed or when a new owner retries it. The request is in
+    the record, so it also reaches the next owner if the run moves before its code has received the cancel.
     """
     if not run.record.cancel:
         run.change(cancel="requested", is_cancel_by_deadline=isinstance(event, DeadlinePassed))
         _wake(run)
     elif run.record.is_cancel_by_deadline and isinstance(event, CancelRequest):
-        run.change(is_cancel_by_deadline=False)  # so that a new deadline does not take it back
+        run.change(is_cancel_by_deadline=False)  # so that a new deadline does not withdraw the cancel
 
 
-@on(DeadlinePassed, "absent", *OVER)
+@on(DeadlinePassed, "absent", *TERMINAL)
 def _forget_deadline(run: RunState, event: DeadlinePassed) -> None:
     run.write().reminders += ((DEADLINE, None),)
 
@@ -321,13 +331,15 @@ def _signal(run: RunState, event: SignalRequest) -> None:
 
 @on(SignalRequest, "failed")
 def _signal_failed_run(run: RunState, event: SignalRequest) -> None:
-    """The run may be resumed, and then needs the signals whose senders could not be told that it has failed."""
+    """Keep a signal that arrived as a message: its sender cannot be sent an error, and the run may be resumed."""
     if not event.is_message:
         refuse_ended(run)
     try:
         _keep_signal(run, event)
     except Overloaded:
-        run.actions.append(CountDropped(f"its run has failed, and has {UNREAD_MAX:,} unread signals {event.name}"))
+        run.actions.append(
+            CountDropped(f"its run has failed, and has {UNREAD_SIGNALS_MAX:,} unread signals {event.name}")
+        )
 
 
 @on(SignalRequest, "ended")
@@ -344,8 +356,10 @@ def _keep_signal(run: RunState, event: SignalRequest) -> None:
     _check_size(run, event.value, f"the signal {name}")
     program.decode(event.value, program.signals[name], f"the signal {name}")
     first, last = signals.get(name, (0, 0))
-    if last - first >= UNREAD_MAX:  # per name, so that other signals cannot crowd out the awaited one
-        raise Overloaded(f"{run.shown} has {UNREAD_MAX:,} unread signals {name}: try again when it has read some")
+    if last - first >= UNREAD_SIGNALS_MAX:  # per name, so that other signals cannot crowd out the awaited one
+        raise Overloaded(
+            f"{run.shown} has {UNREAD_SIGNALS_MAX:,} unread signals {name}: try again when it has read some"
+        )
     commit = run.change(signals={**signals, name: (first, last + 1)})
     commit.rows += ((SIGNALS, f"{name}/{last}", JournalEntry("signal", name, run.now, value=event.value)),)
 
@@ -353,8 +367,11 @@ def _keep_signal(run: RunState, event: SignalRequest) -> None:
 # Parents and children
 
 
-def is_crowded(record: RunRecord) -> bool:
-    """Return whether a further start must not subscribe, so as to leave room for the runs that ask for the result."""
+def has_many_parents(record: RunRecord) -> bool:
+    """Return whether half of ``PARENTS_MAX`` parents already wait for an open run.
+
+    Further starts then do not subscribe, which leaves room for the parents that really ask for the result.
+    """
     return record.ended is None and record.parents >= PARENTS_MAX // 2
 
 
@@ -369,13 +386,13 @@ def _add_parent(run: RunState, event: Follow) -> None:
         run.first_parent = ((name, event.parent),)
 
 
-@on(Follow, *OVER)
+@on(Follow, *TERMINAL)
 def _answer_parent(run: RunState, event: Follow) -> None:
     assert event.outcome is not None, "the run has ended"
     send_outcome(run, event.parent, event.outcome)
 
 
-@on(ReturnOutcome, "absent", *QUEUED, "asleep", *WORKING, *STUCK, *OVER)
+@on(ReturnOutcome, "absent", *QUEUED, "asleep", *WORKING, *STUCK, *TERMINAL)
 def _return_outcome(run: RunState, event: ReturnOutcome) -> None:
     send_outcome(run, event.parent, event.outcome)
 
@@ -385,12 +402,12 @@ ignore(ChildEnded, "absent", "ended")
 
 @on(ChildEnded, *QUEUED, "asleep", *WORKING, *STUCK, "failed")
 def _keep_outcome_of_child(run: RunState, event: ChildEnded) -> None:
-    """A failed run keeps it too: it may be resumed, and the child sends its outcome only once."""
+    """Store a child's outcome. A failed run stores it too: it may be resumed, and the child sends it only once."""
     record = run.record
     if event.incarnation != record.incarnation:
         has_restarted = identity_of(event.incarnation) == identity_of(record.incarnation)
         if has_restarted and run.world.has_newest_forms:
-            run.change(earlier=add_earlier(run.write(), record.earlier, {event.subscription: event.outcome}))
+            run.change(earlier=keep_earlier_outcomes(run.write(), record.earlier, {event.subscription: event.outcome}))
         return
     key, renewals = split_subscription(event.subscription)
     if renewals < event.forgotten_before:
@@ -409,10 +426,10 @@ ignore(Remind, "absent", *QUEUED)
 
 @on(Remind, "asleep", "stuck")
 def _load_for_reminder(run: RunState, event: Remind) -> None:
-    """Each owner tries a stuck run once, because its code may be another one."""
+    """Load the run. A stuck run is retried once by each owner, because that owner may have corrected code."""
     if run.phase == "asleep" or run.record.epoch != run.epoch:
         if event.is_store_failing:
-            run.change()  # if this fails too, the reminder backs off before a useless replay
+            run.change()  # a trial write: if it fails too, the reminder backs off without a wasted replay
         run.load(is_in_request=True)
 
 
@@ -420,17 +437,17 @@ def _load_for_reminder(run: RunState, event: Remind) -> None:
 def _look_for_due_timers(run: RunState, event: Remind) -> None:
     if run.phase == "resting":
         run.phase = "resuming"
-    run.actions.append(LOOK_AGAIN)
+    run.actions.append(SCHEDULE_TICK)
 
 
-@on(Remind, *OVER)
+@on(Remind, *TERMINAL)
 def _clean_up(run: RunState, event: Remind) -> None:
-    """Send the outcome to further parents. The reminder also erases a run whose journal has version 1."""
+    """Send the outcome to the remaining parents. Then, if the journal has version 1, erase the run when that is due."""
     erase_at = erasure_time(run)
     if run.record.parents:
         assert event.rows.outcome is not None, "the run has wanted it"
-        has_told = tell_parents(run, event.rows.parents, event.rows.outcome)
-        run.change(**{"timer": run.now} if has_told else {"parents": 0, "timer": erase_at})
+        notified_count = notify_parents(run, event.rows.parents, event.rows.outcome)
+        run.change(**{"timer": run.now} if notified_count else {"parents": 0, "timer": erase_at})
     elif erase_at is not None and run.now < erase_at:  # the retention has been raised
         run.change(timer=erase_at)
     elif erase_at is not None:
@@ -446,8 +463,8 @@ def _refuse_resume(run: RunState, event: Resume) -> None:
 
 
 @on(Resume, "asleep")
-def _repair_waiting(run: RunState, event: Resume) -> None:
-    """A run that would be stuck when it wakes can be repaired before that."""
+def _repair_waiting_run(run: RunState, event: Resume) -> None:
+    """Repair a waiting run whose journal does not match the code, before it wakes and becomes stuck."""
     if not event.position:
         _refuse_resume(run, event)
     _begin_repair(run, event)
@@ -458,14 +475,14 @@ def _repair_waiting(run: RunState, event: Resume) -> None:
 def _resume_stuck(run: RunState, event: Resume) -> None:
     if event.from_step is None:
         _move_deadline(run, event)
-        run.change(repairs=_with_repair(run, None, run.record.steps + 1), status="running", reason="", line="")
+        run.change(repairs=_append_repair(run, None, run.record.steps + 1), status="running", reason="", line="")
     else:
         _begin_repair(run, event)
     if run.phase == "stuck":
         run.phase = "asleep"
     elif run.phase == "retrying" and event.from_step is None:
         run.phase = "resuming"
-    else:  # it is loaded again when its attempts have ended, and then collects those in other workers
+    else:  # reload once the local attempts have ended; the reload collects the attempts in other workers
         run.phase = "reopening"
         run.unload()
         run.actions += [run.steps.stop(step) for step in run.steps.in_state("running") if step.runner is not None]
@@ -475,9 +492,9 @@ def _resume_stuck(run: RunState, event: Resume) -> None:
 @on(Resume, "failed")
 def _resume_failed(run: RunState, event: Resume) -> None:
     _begin_repair(run, event)
-    run.is_late = False
+    run.is_past_deadline = False
     if run.record.cancel == "requested":
-        run.change(**pending_cancel(run))
+        run.change(**pending_cancel_fields(run))
     if run.record.deadline is not None:
         run.write().reminders += ((DEADLINE, run.record.deadline),)
     if run.record.left_limit_at is None and must_queue(run):
@@ -488,7 +505,7 @@ def _resume_failed(run: RunState, event: Resume) -> None:
 
 
 def _move_deadline(run: RunState, event: Resume) -> None:
-    """An open run keeps a deadline that has passed, and so gets its cancel."""
+    """Apply ``resume(deadline=)``, unless the run is open and past its deadline. That run is still canceled."""
     record = run.record
     if event.deadline is not None and (
         record.ended is not None or record.deadline is None or run.now < record.deadline
@@ -497,20 +514,23 @@ def _move_deadline(run: RunState, event: Resume) -> None:
 
 
 def _begin_repair(run: RunState, event: Resume) -> None:
-    """Only note the repair, because a journal may be too long for one commit. The run's retention stops."""
-    check_parents(run)
+    """Note the repair in the record, which also stops the retention period.
+
+    The journal is changed later, because it may be too long for one commit.
+    """
+    check_parents_notified(run)
     _move_deadline(run, event)
     record, position = run.record, event.position
     marks = record.patch_marks
-    if event.from_step is None:  # without the failure, the code does not reach the patches in its handlers
+    if event.from_step is None:  # drop the patches in the failure's handlers, which the code will no longer reach
         marks = {name: mark for name, mark in marks.items() if mark.position < position}
     commit = run.change(
-        repairs=_with_repair(run, event.from_step, position), is_repairing=True, generation=record.generation + 1,
+        repairs=_append_repair(run, event.from_step, position), is_repairing=True, generation=record.generation + 1,
         status="running", ended=None, timer=None, reason="", line="", patch_marks=marks,
     )  # fmt: skip
     if record.ended is not None:
         commit.replaced += ((END, None),)
 
 
-def _with_repair(run: RunState, from_step: int | None, position: int) -> tuple[Repair, ...]:
+def _append_repair(run: RunState, from_step: int | None, position: int) -> tuple[Repair, ...]:
     return (*run.record.repairs[1 - REPAIRS_KEPT :], Repair(run.now, run.record.status, from_step, position))

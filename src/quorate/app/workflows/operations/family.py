@@ -1,8 +1,10 @@
-"""What a repair has to know of a run and its children before the machine gets it. Nothing here writes.
+"""Checks and previews a repair of a run and its children, before the machine gets the request. Nothing here writes.
 
-A parent *subscribes* to the outcome of a child with a ``start``, or with the ``follow`` of a lone ``result()``. The
-child sends the outcome under the name of that call. A repair of the parent either makes the call again, or *rejoins*
-the child: it asks for the present outcome, and gets its own copy back if the child is gone.
+A parent *subscribes* to a child's outcome with a ``start`` call. If it calls ``result()`` without starting the child,
+it subscribes with a ``follow`` call. The child sends its outcome under the name of that call.
+
+A repair of the parent either makes the call again, or *rejoins* the child. To rejoin, the parent asks for the child's
+current outcome, and gets its own copy back if the child is gone.
 """
 
 from __future__ import annotations
@@ -20,8 +22,13 @@ from quorate.app.runtime.invocation import Refused
 from quorate.app.workflows.attempts.engine import Engine
 from quorate.app.workflows.journal.records import CHILD, Parent, find_child, identity_of
 from quorate.app.workflows.journal.stored import StoredRun
-from quorate.app.workflows.machine.repair import check_deadline, find_forgotten, find_position, find_starts
-from quorate.app.workflows.machine.requests import check_parents
+from quorate.app.workflows.machine.repair import (
+    check_deadline,
+    find_forgotten,
+    find_repair_position,
+    find_repeated_starts,
+)
+from quorate.app.workflows.machine.requests import check_parents_notified
 from quorate.app.workflows.operations.driver import Driver
 from quorate.app.workflows.replay.trial import Retries
 from quorate.errors import InvalidArgument, QuorateError, Unreachable
@@ -30,9 +37,9 @@ __all__ = ["RepairPreview", "check_child", "check_repair", "is_same_run", "previ
 
 T = TypeVar("T")
 
-ASKS_MAX: Final = 16
-"""How many children a run asks at a time."""
-ASK_SECONDS: Final = 5.0
+CONCURRENT_REQUESTS_MAX: Final = 16
+"""How many children a run queries at a time."""
+REQUEST_SECONDS: Final = 5.0
 
 
 class RepairPreview(msgspec.Struct, frozen=True):
@@ -50,17 +57,17 @@ class RepairPreview(msgspec.Struct, frozen=True):
 
 
 def is_same_run(stored: StoredRun, outcome: JournalEntry) -> bool:
-    """Return whether the run is the one that has sent an outcome. A later one has started after that."""
+    """Return whether this run is the one that sent ``outcome``. A later run with the same id started after it."""
     return stored.record is not None and stored.record.started <= outcome.started
 
 
 def _is_own_child(record: RunRecord, parent: Parent, *, was_new: bool) -> bool:
-    """Return whether a parent has created a run. ``was_new`` is its own word, for a run without a ``creator``."""
+    """Return whether ``parent`` created this run. If the record has no ``creator``, trust the parent's ``was_new``."""
     return was_new if record.creator is None else identity_of(record.creator[0]) == identity_of(parent.incarnation)
 
 
 async def check_child(driver: Driver, engine: Engine, parent: Parent, outcome: JournalEntry, was_new: bool) -> str:
-    """Return why the repair of a parent cannot go on with this run, or an empty text."""
+    """Return why this child prevents its parent's repair, or an empty string."""
     stored, shown = driver.stored, driver.run.shown
     if not is_same_run(stored, outcome):
         return f"{shown} has been erased"
@@ -80,17 +87,17 @@ async def check_child(driver: Driver, engine: Engine, parent: Parent, outcome: J
 
 
 async def check_repair(driver: Driver, engine: Engine, from_step: int | None, *, has_deadline: bool) -> int:
-    """Return the position of a repair if the run, and each child that it needs, can go on. It changes nothing.
+    """Check that the run, and each child that it depends on, can be repaired, and return the repair's position.
 
-    Raises InvalidArgument, Unsupported, Overloaded, or the error with which a child could not be asked.
+    Changes nothing. Raises InvalidArgument, Unsupported, Overloaded, or the error of a failed request to a child.
     """
     stored, run, shown = driver.stored, driver.run, driver.run.shown
     entries = await (await stored.reader()).read()
-    position = find_position(shown, entries, from_step, has_newest_forms=engine.has_newest_forms)
+    position = find_repair_position(shown, entries, from_step, has_newest_forms=engine.has_newest_forms)
     if not has_deadline:
         check_deadline(shown, stored.record, engine.clock.now())
     await stored.state.key.slot.storage.formats.require_finalized("resuming a failed run or from a step")
-    check_parents(run)
+    check_parents_notified(run)
     if from_step is not None or not any(name.startswith(CHILD) and entry.error for name, entry in entries.items()):
         return position
     children = _find_forgotten(driver, engine, entries, None, position).children
@@ -122,18 +129,22 @@ async def preview_repair(driver: Driver, engine: Engine, from_step: int | None) 
     stored, run = driver.stored, driver.run
     if from_step is None and stored.record.status != "failed":
         return RepairPreview()
-    entries, is_newest = await (await stored.reader()).read(), engine.has_newest_forms
+    entries, has_newest_forms = await (await stored.reader()).read(), engine.has_newest_forms
     try:
-        position = find_position("", entries, from_step, has_newest_forms=is_newest)
+        position = find_repair_position("", entries, from_step, has_newest_forms=has_newest_forms)
     except InvalidArgument:
         return RepairPreview()
     retries = _find_forgotten(driver, engine, entries, from_step, position)
-    starts = [key for key in find_starts(entries, retries.forgotten, from_step) if is_newest and key in entries]
+    starts = [
+        key
+        for key in find_repeated_starts(entries, retries.forgotten, from_step)
+        if has_newest_forms and key in entries
+    ]
     renewed = msgspec.structs.replace(stored.record, renewals=stored.record.renewals + 1)
 
     async def begins_again(key: str) -> bool:
         definition = engine.definitions.get(key.rpartition(".start@")[0])
-        if definition is None or not definition.is_workflow:  # a component has a method of that name
+        if definition is None or not definition.is_workflow:  # the call went to a component's method named start
             return False
         parent = Parent.of(run.program.name, run.id, renewed, key)
         return bool(entries[key].value) and await _ask(engine, entries[key], "begins_again", parent)
@@ -165,7 +176,7 @@ async def _ask(engine: Engine, call: JournalEntry, method: str, *arguments: Any)
         raise InvalidArgument(
             f"the child {call.name.rpartition('.')[0]} has no workflow in this code: declare it again"
         )
-    reference = engine.caller.reference(definition, key, definition.slot_of(key), ASK_SECONDS)
+    reference = engine.caller.reference(definition, key, definition.slot_of(key), REQUEST_SECONDS)
     try:
         return await engine.caller.call(reference, definition.methods[method], arguments, {})
     except QuorateError as error:
@@ -178,6 +189,6 @@ async def _ask(engine: Engine, call: JournalEntry, method: str, *arguments: Any)
 
 async def _ask_all(ask: Callable[[str], Awaitable[T]], keys: Sequence[str]) -> list[T]:
     answers: list[T] = []
-    for start in range(0, len(keys), ASKS_MAX):
-        answers += await asyncio.gather(*map(ask, keys[start : start + ASKS_MAX]))
+    for start in range(0, len(keys), CONCURRENT_REQUESTS_MAX):
+        answers += await asyncio.gather(*map(ask, keys[start : start + CONCURRENT_REQUESTS_MAX]))
     return answers
