@@ -70,7 +70,7 @@ CANCELS = (
         "canceled-bug-forgets-its-progress",
         "A run that a cancel ends behind a bug runs other compensations, or is stuck, once the bug has been fixed.",
         "83f9c3f3",
-        (Edit(REPLAY, "entry.value = msgspec.msgpack.encode(self._progress())", "pass"),),
+        (Edit(REPLAY, "entry.value = msgspec.msgpack.encode(self._describe_progress())", "pass"),),
         WORKFLOW_TESTS + "test_cancel.py::test_canceled_bug_ends_the_same_way_after_any_fix",
     ),
     Mutation(
@@ -214,7 +214,7 @@ DEPLOYMENTS = (
                 "for name in run.record.known_patches if name in run.program.patches",
                 "for name in run.record.known_patches",
             ),
-            Edit(REPLAY, "self.position <= self._stored and not self.steps.keys() >= self._open_steps", "False"),
+            Edit(REPLAY, "self.position <= self._last_stored_position and not self.steps.keys() >= self._open_steps", "False"),
         ),
         WORKFLOW_TESTS + "test_moves.py::test_patched_code_follows_the_old_branch_that_a_rollback_has_taken",
     ),
@@ -583,7 +583,7 @@ LIMITS = (
         "holders-use-up-new-rate",
         "After a deployment has added a rate, steps wait for it as long as the holders from before run.",
         "91603a12",
-        (Edit("quorate.app.limits.client", "if self._has_rate and self._starts:", "if False:"),),
+        (Edit("quorate.app.limits.client", "if self._has_rate and self._unsent_starts:", "if False:"),),
         LIMIT_TESTS + "test_limit.py::test_holder_from_before_a_new_rate_does_not_use_it_up",
     ),
     Mutation(
@@ -607,8 +607,8 @@ LIMITS = (
             Edit(LIMIT_SERVER, "self._hold = self._activation.hold(self)", "pass"),
             Edit(
                 LIMIT_SERVER,
-                "self._checking = environment",
-                "self._hold = self._activation.hold(self); self._checking = environment",
+                "self._removed_runs_check = environment",
+                "self._hold = self._activation.hold(self); self._removed_runs_check = environment",
             ),
         ),
     ),

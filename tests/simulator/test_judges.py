@@ -89,7 +89,7 @@ NEW_BUGS = {
         story([Node("step"), Node("step")], START),
     ),
     "a call that is given up is not settled": (
-        (f"{WORKFLOWS}.attempts.attempt.Attempt._skip", leave_call_open),
+        (f"{WORKFLOWS}.attempts.attempt.Attempt._skip_call", leave_call_open),
         "once",
         story([Node("call", seconds=1.0)], START, Event(0.5, "cancel", run="A/r1"), accounts={}),
     ),

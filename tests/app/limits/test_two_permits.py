@@ -27,13 +27,13 @@ async def waits_of(run):
 @pytest.fixture
 def grants(monkeypatch):
     """The numbers of the tickets that a limit has granted."""
-    numbers, send = [], LimitServer._send
+    numbers, send = [], LimitServer._send_grants
 
     def note(self, tickets, error):
         numbers.extend(number for _, number in tickets)
         send(self, tickets, error)
 
-    monkeypatch.setattr(LimitServer, "_send", note)
+    monkeypatch.setattr(LimitServer, "_send_grants", note)
     return numbers
 
 
@@ -101,7 +101,7 @@ async def test_returned_grant_is_no_start_and_keeps_its_position(world, grants):
 
 @limited({"concurrency": 50})
 async def test_full_worker_asks_for_nothing_and_then_for_one_step_at_a_time(world, grants, monkeypatch):
-    monkeypatch.setattr("quorate.app.limits.joint.ANSWER_SECONDS", 1000.0)  # however slow this machine is
+    monkeypatch.setattr("quorate.app.limits.joint.EXPECTED_GRANT_SECONDS", 1000.0)  # however slow this machine is
     runs = [await world.start(world.Flow, "first", ["gate"], one_at_once)]
     await world.gates["gate"].reached()
     for number in range(30):

@@ -98,5 +98,5 @@ async def test_execute_waits_for_middleware_that_is_slower_than_one_poll(world, 
         await proceed()
 
     monkeypatch.setattr(answers, "HOLD_SECONDS", 0.0)
-    monkeypatch.setattr(handle, "ANSWER_SECONDS", handle.PAUSE_SECONDS)
+    monkeypatch.setattr(handle, "REPLY_MARGIN_SECONDS", handle.PAUSE_SECONDS)
     assert await wrap_result(world, check_slowly).execute(None, timeout=PATIENCE) == "A"

@@ -75,7 +75,7 @@ async def test_run_that_an_operator_ends_leaves_no_problem(world):
 @limited(workers=2)
 async def test_result_keeps_waiting_after_the_worker_is_killed(world, monkeypatch):
     monkeypatch.setattr(handle, "POLL_SECONDS", 1.0)
-    monkeypatch.setattr(handle, "ANSWER_SECONDS", 0.0)  # so the request that is sent again outlasts its deadline
+    monkeypatch.setattr(handle, "REPLY_MARGIN_SECONDS", 0.0)  # so the request that is sent again outlasts its deadline
     run = await world.start(world.Flow, "run", script=wait_for_go)
     await world.rig.settle()
     owner, patient = world.rig.worker_of(run), asyncio.ensure_future(run.result())

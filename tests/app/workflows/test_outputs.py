@@ -196,7 +196,7 @@ async def test_readers_end_with_a_run_that_is_canceled_or_fails(world):
 
 @scenario(Streaming, workers=1)
 async def test_reader_gives_up_when_no_worker_serves_the_run(world, monkeypatch):
-    monkeypatch.setattr(outputs, "OUTAGE_SECONDS", 0.0)
+    monkeypatch.setattr(outputs, "OUTAGE_SECONDS_MAX", 0.0)
     monkeypatch.setattr(outputs, "POLL_SECONDS", 0.0)
     await world.start(lambda self, input: self.go.wait())
     await world.rig.kill(world.rig.workers[0])

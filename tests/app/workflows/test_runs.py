@@ -306,7 +306,7 @@ async def test_takeover_replays_a_bounded_number_of_runs_at_a_time(world, monkey
     heir.store.scan = held_scan
     await world.rig.kill(dying)
     await until(lambda: bool(heir.engine.loading._waiters))
-    assert gate.arrivals == engine.LOADING_MAX
+    assert gate.arrivals == engine.LOADING_RUNS_MAX
     gate.open()
     world.gates["gate"].open()
     assert {await run.result(timeout=PATIENCE) for run in runs} == {"GATE"}

@@ -168,7 +168,7 @@ async def test_run_starts_no_step_and_leaves_no_ticket_right_after_its_slot_is_l
 
 @limited({"concurrency": 1})
 async def test_permit_is_not_kept_for_a_run_that_takes_long_to_load(world, monkeypatch):
-    monkeypatch.setattr(permits, "CLAIM_SECONDS", 0.01)
+    monkeypatch.setattr(permits, "PERMIT_HOLD_SECONDS", 0.01)
     engine = world.rig.running.engine
     async with world.model.acquire():
         run = await world.start(world.Flow, "slow")

@@ -30,10 +30,10 @@ __all__ = ["HEARTBEAT_SECONDS", "LimitClients", "LocalClient", "PermitClient", "
 
 HEARTBEAT_SECONDS: Final = 10.0
 """The server sends a value at least this often, so that a stream that has gone silent is noticed."""
-UPDATE_SECONDS: Final = 5.0
+UPDATE_TIMEOUT_SECONDS: Final = 5.0
 RETRY_SECONDS: Final = 0.05
 RETRY_SECONDS_MAX: Final = 1.0
-ASKS_MAX: Final = 1000
+NEW_TICKETS_MAX: Final = 1000
 """The most new tickets in one request. Each has less than 1 KiB."""
 
 
@@ -135,7 +135,7 @@ class LocalClient(PermitClient):
     def _grant(self) -> None:
         now = time.monotonic()
         if granted := self._queue.grant(sys.maxsize, now):
-            for waiter in (*granted, *self._queue.soon(now)):
+            for waiter in (*granted, *self._queue.take_upcoming(now)):
                 if (ticket := self.tickets.get(waiter.number)) is not None:
                     ticket.notify()
 
@@ -149,51 +149,51 @@ class RemoteClient(PermitClient):
         self._clients = clients
         self._definition = definition
         self.bounds: Final = bounds
-        self.users: Final[list[PermitClient]] = []
+        self.joint_clients: Final[list[PermitClient]] = []
         """The clients that ask this one: one for each step that also has ``concurrency=``."""
-        self._asks: dict[int, Waiter] = {}
-        self._starts: list[int] = []
-        self._releases: list[int] = []
-        self._has_news = asyncio.Event()
+        self._unsent_asks: dict[int, Waiter] = {}
+        self._unsent_starts: list[int] = []
+        self._unsent_releases: list[int] = []
+        self._must_send_update = asyncio.Event()
         self._must_reopen = asyncio.Event()
-        self._opened_for: object = None
-        self._links = itertools.count(1)
-        self._received = 0
+        self._link_session_and_claim: object = None
+        self._link_numbers = itertools.count(1)
+        self._received_count = 0
         self._is_open = self._is_sending = self._has_rate = False
         clients.watcher.listen(self._check_link)
 
     @property
     def is_busy(self) -> bool:
         """See :class:`PermitClient`."""
-        has_news = self._is_sending or self._has_news.is_set()
-        return not self._is_open or has_news or any(user.is_busy for user in self.users)
+        has_pending_update = self._is_sending or self._must_send_update.is_set()
+        return not self._is_open or has_pending_update or any(user.is_busy for user in self.joint_clients)
 
     def note_ask(self, waiter: Waiter) -> None:
         """See :class:`PermitClient`."""
-        self._asks[waiter.number] = waiter
-        self._has_news.set()
+        self._unsent_asks[waiter.number] = waiter
+        self._must_send_update.set()
 
     def note_start(self, waiter: Waiter) -> None:
         """See :class:`PermitClient`. Without a rate, the news can wait for the next update."""
-        self._starts.append(waiter.number)
+        self._unsent_starts.append(waiter.number)
         if self._has_rate:
-            self._has_news.set()
+            self._must_send_update.set()
 
     def note_release(self, waiter: Waiter) -> None:
         """See :class:`PermitClient`."""
         waiter.state = RELEASED
-        if self._asks.pop(waiter.number, None) is None:
-            self._releases.append(waiter.number)
-            self._has_news.set()
+        if self._unsent_asks.pop(waiter.number, None) is None:
+            self._unsent_releases.append(waiter.number)
+            self._must_send_update.set()
 
-    def _parties(self) -> tuple[int, object]:
+    def _find_session_and_claim(self) -> tuple[int, object]:
         """Return this worker's session, or 0, and the claim of the server."""
         table = self._clients.watcher.table
         worker = table.workers.get(self._clients.worker_name())
         return 0 if worker is None else worker.session, table.claim(self._definition.name, 0)
 
     def _check_link(self) -> None:
-        if self._opened_for != self._parties():
+        if self._link_session_and_claim != self._find_session_and_claim():
             self._must_reopen.set()
 
     async def run(self) -> None:
@@ -201,8 +201,8 @@ class RemoteClient(PermitClient):
         tasks, pause = self._clients.host.environment.tasks, RETRY_SECONDS
         while True:
             self._must_reopen.clear()
-            session, _ = self._opened_for = self._parties()
-            link = tasks.start(self._listen(session, next(self._links), pause))
+            session, _ = self._link_session_and_claim = self._find_session_and_claim()
+            link = tasks.start(self._listen(session, next(self._link_numbers), pause))
             link.add_done_callback(lambda _: self._must_reopen.set())
             try:
                 await self._must_reopen.wait()
@@ -212,17 +212,17 @@ class RemoteClient(PermitClient):
             pause = RETRY_SECONDS if self._is_open else min(2 * pause, RETRY_SECONDS_MAX)
             self._is_open = False
 
-    def _arguments(self, method: str, seconds: float, *arguments: Any) -> Any:
+    def _call_arguments(self, method: str, seconds: float, *arguments: Any) -> Any:
         reference = self._clients.caller.reference(self._definition, b"", 0, seconds)
         return reference, self._definition.methods[method], arguments, {}
 
     async def _listen(self, session: int, link: int, pause: float) -> None:
         host, waiters = self._clients.host, [ticket.waiter for ticket in self.tickets.values()]
         waiters.sort(key=lambda waiter: (waiter.state == WAITING, -waiter.priority, waiter.since))
-        first = sum(waiter.state != WAITING for waiter in waiters) + ASKS_MAX
-        self._asks = {waiter.number: waiter for waiter in waiters[first:]}
-        self._starts, self._releases, self._received = [], [], 0
-        arguments = self._arguments("attend", 3 * HEARTBEAT_SECONDS, session, link, self.bounds, waiters[:first])
+        first = sum(waiter.state != WAITING for waiter in waiters) + NEW_TICKETS_MAX
+        self._unsent_asks = {waiter.number: waiter for waiter in waiters[first:]}
+        self._unsent_starts, self._unsent_releases, self._received_count = [], [], 0
+        arguments = self._call_arguments("attend", 3 * HEARTBEAT_SECONDS, session, link, self.bounds, waiters[:first])
         with contextlib.suppress(QuorateError), contextlib.ExitStack() as stack:
             async with contextlib.aclosing(self._clients.caller.stream(*arguments)) as stream:  # type: ignore[type-var]
                 async for turns in stream:
@@ -230,17 +230,17 @@ class RemoteClient(PermitClient):
                         break
                     if not self._is_open:
                         self._is_open = True
-                        self._has_news.set()
+                        self._must_send_update.set()
                         stack.callback(host.environment.tasks.start(self._send_updates(session, link)).cancel)
                     self._receive(turns)
         if not self._is_open:
             await asyncio.sleep(pause)
 
     def _receive(self, turns: Turns) -> None:
-        self._received += 1
+        self._received_count += 1
         self._has_rate = turns.has_rate
-        if self._has_rate and self._starts:  # a deployment has added the rate, and these grants count against it
-            self._has_news.set()
+        if self._has_rate and self._unsent_starts:  # a deployment has added the rate, and these grants count against it
+            self._must_send_update.set()
         for number in turns.granted:
             if (ticket := self.tickets.get(number)) is not None:
                 ticket.waiter.state = GRANTED
@@ -249,26 +249,26 @@ class RemoteClient(PermitClient):
             if (ticket := self.tickets.get(number)) is not None:
                 ticket.notify()
         if self._clients.host.environment.runtime.clock.is_manual:  # a test waits until each value has arrived
-            self._has_news.set()
+            self._must_send_update.set()
 
     async def _send_updates(self, session: int, link: int) -> None:
         for sequence in itertools.count(1):
             self._is_sending = False
-            await self._has_news.wait()
+            await self._must_send_update.wait()
             self._is_sending = True
-            asks = [self._asks.pop(number) for number in list(itertools.islice(self._asks, ASKS_MAX))]
-            news = (asks, self._starts, self._releases, self._received)
-            self._starts, self._releases = [], []
-            if not self._asks:
-                self._has_news.clear()
-            is_known = None
-            while is_known is None:
+            asks = [self._unsent_asks.pop(number) for number in list(itertools.islice(self._unsent_asks, NEW_TICKETS_MAX))]
+            news = (asks, self._unsent_starts, self._unsent_releases, self._received_count)
+            self._unsent_starts, self._unsent_releases = [], []
+            if not self._unsent_asks:
+                self._must_send_update.clear()
+            is_link_current = None
+            while is_link_current is None:
                 try:
-                    arguments = self._arguments("update", UPDATE_SECONDS, session, link, sequence, *news)
-                    is_known = await self._clients.caller.call(*arguments)
+                    arguments = self._call_arguments("update", UPDATE_TIMEOUT_SECONDS, session, link, sequence, *news)
+                    is_link_current = await self._clients.caller.call(*arguments)
                 except QuorateError:  # any error, because a lost release would leak a permit  # noqa: PERF203
                     await asyncio.sleep(RETRY_SECONDS)
-            if not is_known:
+            if not is_link_current:
                 self._must_reopen.set()
                 return
 
@@ -296,7 +296,7 @@ class LimitClients:
         self.waiting_contexts: Final[list[object]] = []
         """The invocations that wait in ``acquire()``. A test's clock may advance meanwhile."""
         self._tasks: list[asyncio.Task[None]] | None = None
-        watcher.listen(self._tell_servers)
+        watcher.listen(self._notify_servers)
 
     def add(self, definition: Definition, bounds: Bounds) -> None:
         """Add the client of a limit. After :meth:`start`, it connects at once."""
@@ -323,6 +323,6 @@ class LimitClients:
         statuses = [server.summary() for server in self.servers]
         return {one.name: msgspec.convert(one, LimitLoad, from_attributes=True) for one in statuses}
 
-    def _tell_servers(self) -> None:
+    def _notify_servers(self) -> None:
         for server in list(self.servers):
             server.check_table()

@@ -28,7 +28,7 @@ from quorate.app.limits.records import GRANTED, RELEASED, Bounds, Waiter
 
 __all__ = ["JointClient"]
 
-ANSWER_SECONDS: Final = 0.02
+EXPECTED_GRANT_SECONDS: Final = 0.02
 """A ticket that the limit has not granted after this long is taken to wait there. A wrong guess costs one grant."""
 
 
@@ -42,25 +42,25 @@ class JointClient(PermitClient):
         self._remote = remote
         self._backlog = WaitQueue(Bounds(per_group=min(concurrency, remote.bounds.per_group or concurrency)))
         """Chooses the next ticket to ask for. Its holders are the asked ones: no more of a lane than could start."""
-        self._entries: dict[int, Waiter] = {}
+        self._backlog_entries: dict[int, Waiter] = {}
         """The backlog's entry of each ticket that waits. Here and below, the key is the ticket's number."""
         self._asked: dict[int, Ticket] = {}
         self._held: dict[int, Ticket] = {}
         """The tickets of the limit that wait, and those that are granted."""
-        self._expected: dict[int, float] = {}
+        self._expected_until: dict[int, float] = {}
         """The asked tickets whose grant may be on its way, each with the time until which it is expected."""
-        self._misses = 0
+        self._missed_grants = 0
         """How many expected grants have not come since the last one that has."""
         self._next_pass: asyncio.Handle | None = None
-        remote.users.append(self)
+        remote.joint_clients.append(self)
 
     @property
     def waits_for_worker(self) -> bool:
         """See :class:`PermitClient`."""
-        return not self._room
+        return not self._free_permits
 
     @property
-    def _room(self) -> int:
+    def _free_permits(self) -> int:
         return self._concurrency - len(self._held)
 
     @property
@@ -72,7 +72,7 @@ class JointClient(PermitClient):
         """See :class:`PermitClient`."""
         # Each lane is a group of its own, so that the asked tickets of a group do not hold back a more urgent one.
         lane = f"{waiter.priority} {waiter.group}"
-        entry = self._entries[waiter.number] = Waiter("", lane, waiter.priority, waiter.since, waiter.number)
+        entry = self._backlog_entries[waiter.number] = Waiter("", lane, waiter.priority, waiter.since, waiter.number)
         self._backlog.add(entry)
         self._ask_soon()
 
@@ -84,14 +84,14 @@ class JointClient(PermitClient):
         """See :class:`PermitClient`."""
         waiter.state, number = RELEASED, waiter.number
         self._ask_soon()  # first, so that the server hears of the next ticket when it hears of this release
-        if number in self._entries:
+        if number in self._backlog_entries:
             self._leave_backlog(number)
         if (ticket := self._held.pop(number, None) or self._asked.pop(number, None)) is not None:
             ticket.release()
 
     def _leave_backlog(self, number: int) -> None:
-        self._backlog.remove(self._entries.pop(number))
-        self._expected.pop(number, None)
+        self._backlog.remove(self._backlog_entries.pop(number))
+        self._expected_until.pop(number, None)
 
     def _ask_soon(self) -> None:
         if self._next_pass is not None:
@@ -100,46 +100,46 @@ class JointClient(PermitClient):
 
     def _ask_next(self) -> None:
         self._next_pass = None
-        if not self._room:
+        if not self._free_permits:
             return
         now = time.monotonic()
-        for number in [number for number, until in self._expected.items() if until <= now]:
-            del self._expected[number]
-            self._misses += 1
+        for number in [number for number, until in self._expected_until.items() if until <= now]:
+            del self._expected_until[number]
+            self._missed_grants += 1
         # The misses double the number of asks in each round, so a thousand full groups are passed in ten rounds.
-        wanted = max(self._room, self._misses)
-        for entry in self._backlog.grant(wanted - len(self._expected), now):
-            waiter, notify = self.tickets[entry.number].waiter, functools.partial(self._on_turn, entry.number)
+        wanted = max(self._free_permits, self._missed_grants)
+        for entry in self._backlog.grant(wanted - len(self._expected_until), now):
+            waiter, notify = self.tickets[entry.number].waiter, functools.partial(self._on_limit_notice, entry.number)
             ticket = self._remote.ask(waiter.name, waiter.group, waiter.priority, waiter.since, notify)
             self._asked[entry.number] = ticket
-            self._expected[entry.number] = now + ANSWER_SECONDS
-        if self._expected and self._backlog.lanes:
-            seconds = max(next(iter(self._expected.values())) - now, 0.001)
+            self._expected_until[entry.number] = now + EXPECTED_GRANT_SECONDS
+        if self._expected_until and self._backlog.lanes:
+            seconds = max(next(iter(self._expected_until.values())) - now, 0.001)
             self._next_pass = asyncio.get_running_loop().call_later(seconds, self._ask_next)
 
-    def _on_turn(self, number: int) -> None:
+    def _on_limit_notice(self, number: int) -> None:
         ticket = self.tickets[number]
         if number not in self._asked:  # a late notice that its turn was near
             return
         if not self._asked[number].is_granted:
-            if self._room:
+            if self._free_permits:
                 ticket.notify()
-        elif not self._room:
-            self._withdraw()
+        elif not self._free_permits:
+            self._withdraw_asked()
         else:
-            self._held[number], self._misses = self._asked.pop(number), 0
+            self._held[number], self._missed_grants = self._asked.pop(number), 0
             self._leave_backlog(number)
             self._ask_soon()
             ticket.waiter.state = GRANTED
             ticket.notify()
-            for entry in () if self._room else self._backlog.soon(time.monotonic()):
+            for entry in () if self._free_permits else self._backlog.take_upcoming(time.monotonic()):
                 if (near := self.tickets.get(entry.number)) is not None:
                     near.notify()
 
-    def _withdraw(self) -> None:
+    def _withdraw_asked(self) -> None:
         """Take all asked tickets back, because the limit would grant them one after another."""
         while self._asked:
             number, ticket = self._asked.popitem()  # the last one first, so the first one ends up in front
             ticket.release()
-            self._entries[number] = self._backlog.put_back(self._entries[number])
-        self._expected.clear()
+            self._backlog_entries[number] = self._backlog.put_back(self._backlog_entries[number])
+        self._expected_until.clear()

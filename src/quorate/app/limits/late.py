@@ -40,9 +40,9 @@ class LateLimits:
         offer: Callable[[list[Definition]], Awaitable[None]],
     ) -> None:
         self._clients = clients
-        self._find = find
-        self._host = host
-        self._offer = offer
+        self._find_unknown = find
+        self._host_limit = host
+        self._offer_limits = offer
         self._added: list[Definition] = []
         self._checked_changes = -1
         self._changed = asyncio.Event()
@@ -63,8 +63,8 @@ class LateLimits:
         if self._is_closed or self._checked_changes == table.worker_changes:
             return
         self._checked_changes = table.worker_changes
-        for definition in self._find().values():
-            self._host(definition)
+        for definition in self._find_unknown().values():
+            self._host_limit(definition)
             self._clients.add(definition, Bounds())
             self._added.append(definition)
         if self._added:
@@ -75,7 +75,7 @@ class LateLimits:
         worker = self._clients.watcher.table.workers.get(self._clients.worker_name())
         if worker is not None and (missing := [one for one in self._added if one.name not in worker.offers]):
             try:
-                await self._offer(missing)
+                await self._offer_limits(missing)
             except QuorateError as error:
                 _log.info("the worker %s cannot offer %s yet: %s", worker.name, missing[0].name, error)
                 return RETRY_SECONDS

@@ -22,7 +22,7 @@ from quorate.errors import ConfigError, InvalidArgument, WaitTimeout
 
 __all__ = ["Limit", "LimitBlock", "Rate", "define_server", "open_clients", "retired_limits"]
 
-COUNT_MAX: Final = 1_000_000_000
+BOUND_MAX: Final = 1_000_000_000
 TIMEOUT_SECONDS_MIN: Final = 0.25
 """Even a free permit takes a request to the server."""
 
@@ -48,7 +48,7 @@ class Rate:
 
 
 def _is_count(value: object) -> bool:
-    return type(value) is int and 1 <= value <= COUNT_MAX
+    return type(value) is int and 1 <= value <= BOUND_MAX
 
 
 @final
@@ -114,8 +114,8 @@ class LimitBlock:
 
     def __init__(self, limit: Limit, group: str, priority: int, seconds: float) -> None:
         self._limit = limit
-        self._order = group, priority
-        self._seconds = seconds
+        self._group_and_priority = group, priority
+        self._timeout_seconds = seconds
         self._ticket: Ticket | None = None
 
     async def __aenter__(self) -> None:
@@ -139,13 +139,13 @@ class LimitBlock:
                 clients.waiting_contexts.remove(context)
 
         name = "acquire()" if context is None else ": ".join([*context.chain[-1:], context.name])
-        ticket = clients.by_component[limit.definition.name].ask(name, *self._order, runtime.clock.now(), notify)
+        ticket = clients.by_component[limit.definition.name].ask(name, *self._group_and_priority, runtime.clock.now(), notify)
         self._ticket = ticket
         clients.waiting_contexts.append(context)
         try:
-            seconds = None if self._seconds == math.inf else max(self._seconds, TIMEOUT_SECONDS_MIN)
+            seconds = None if self._timeout_seconds == math.inf else max(self._timeout_seconds, TIMEOUT_SECONDS_MIN)
             if not (await asyncio.wait([granted], timeout=seconds))[0] and not granted.done():
-                raise WaitTimeout(f"the limit {limit.name} had no free permit within {self._seconds:g} s")
+                raise WaitTimeout(f"the limit {limit.name} had no free permit within {self._timeout_seconds:g} s")
         except BaseException:
             if not granted.done():
                 clients.waiting_contexts.remove(context)

@@ -60,13 +60,13 @@ from quorate.errors import Moved, Overloaded, QuorateError, Unsupported
 
 __all__ = ["LimitServer"]
 
-GRANTS_MAX: Final = 200
+GRANTS_PER_PASS_MAX: Final = 200
 """How many permits are granted in one pass of the event loop."""
-SHOWN_MAX: Final = 100
-RIVALS_MAX: Final = 1000
-ASK_SECONDS: Final = 2.0
+LISTED_MAX: Final = 100
+BLOCKING_RUNS_MAX: Final = 1000
+RUN_CHECK_SECONDS: Final = 2.0
 _RUNS: Final = "runs"
-_FOREVER: Final = Retry(attempts=None)
+_RETRY_FOREVER: Final = Retry(attempts=None)
 
 _encode: Final = msgspec.msgpack.Encoder().encode
 
@@ -105,10 +105,10 @@ class LimitServer(Component[None]):
         self._queue = WaitQueue(Bounds())
         self._links: dict[int, _Link] = {}
         self._runs: dict[str, Waiter] = {}
-        self._workflows = Counter[str]()
+        self._runs_per_workflow = Counter[str]()
         self._unstarted: set[Waiter] = set()
-        self._missing: list[str] = []
-        self._has_heard_all = self._is_pass_due = False
+        self._missing_workers: list[str] = []
+        self._knows_all_holders = self._is_pass_due = False
         self._alarm: tuple[float, Alarm] | None = None
         self._checked_changes = -1
         while state.key.queue:  # the last writes of an earlier instance
@@ -124,8 +124,8 @@ class LimitServer(Component[None]):
             runs.sort(key=operator.attrgetter(field_name))
         for run in runs:
             self._add_run(run)
-        self._last = runs[-1] if runs else None
-        self._checking = environment.tasks.start(self._forget_removed_runs(runs))
+        self._last_queued = runs[-1] if runs else None
+        self._removed_runs_check = environment.tasks.start(self._forget_removed_runs(runs))
         self.clients.servers[self] = None
         self._hold = self._activation.hold(self)  # last, because it may call close() at once
         self.check_table()
@@ -135,29 +135,29 @@ class LimitServer(Component[None]):
 
         They are older than all others of a workflow with that name, so the first run that exists ends the search.
         """
-        unchecked = self._workflows.keys() & self.clients.host.definitions.keys()
+        unchecked = self._runs_per_workflow.keys() & self.clients.host.definitions.keys()
         for run in runs:
             if not unchecked:
                 return
             if (workflow := split_run(run.name)[0]) not in unchecked:
                 continue
-            if await self._exists(run):
+            if await self._run_exists(run):
                 unchecked.remove(workflow)
-            elif run.name in self._runs and self._may_act():
+            elif run.name in self._runs and self._is_in_charge():
                 self._count_start(run)  # it may just have ended, with its messages still on their way
                 self._remove_run(run.name)
                 self._write(self._with_record(Changes()))
                 self._grant_soon()
 
-    async def _exists(self, run: Waiter) -> bool:
+    async def _run_exists(self, run: Waiter) -> bool:
         workflow, token, id = split_run(run.name)
         definition, key = self.clients.host.definitions[workflow], id.encode()
-        reference = self.clients.caller.reference(definition, key, definition.slot_of(key), ASK_SECONDS)
+        reference = self.clients.caller.reference(definition, key, definition.slot_of(key), RUN_CHECK_SECONDS)
         while run.name in self._runs:
             try:
                 return bool(await self.clients.caller.call(reference, definition.methods["has_token"], (token,), {}))
             except QuorateError:  # noqa: PERF203
-                await asyncio.sleep(ASK_SECONDS)
+                await asyncio.sleep(RUN_CHECK_SECONDS)
         return False
 
     # For the activation and the worker
@@ -165,7 +165,7 @@ class LimitServer(Component[None]):
     def close(self) -> None:
         """Grant nothing more, because the instance is being deactivated."""
         self.clients.servers.pop(self, None)
-        self._checking.cancel()
+        self._removed_runs_check.cancel()
         if self._alarm is not None:
             self._alarm[1].cancel()
 
@@ -188,10 +188,10 @@ class LimitServer(Component[None]):
         self._checked_changes = table.placement_changes
         for session in self._links.keys() - {worker.session for worker in table.workers.values()}:
             self._drop_link(session)
-        if removed := self._workflows.keys() - table.declarations.keys():
+        if removed := self._runs_per_workflow.keys() - table.declarations.keys():
             for name in [name for name in self._runs if split_run(name)[0] in removed]:
                 self._remove_run(name)
-        self._count_links()
+        self._update_from_links()
 
     # For workers
 
@@ -206,7 +206,7 @@ class LimitServer(Component[None]):
             self._drop_link(session)
         link = self._links[session] = _Link(number, bounds)
         self._add_tickets(link, session, tickets)
-        self._count_links()
+        self._update_from_links()
         deadlines = self._activation.environment.deadlines
         try:
             while self._links.get(session) is link:
@@ -243,7 +243,7 @@ class LimitServer(Component[None]):
                 self._unstarted.discard(ticket)
                 self._queue.remove(ticket)
             self._grant()
-            if self._record.unstarted and not self._unstarted and self._may_act():  # or a move would count them again
+            if self._record.unstarted and not self._unstarted and self._is_in_charge():  # or a move would count them again
                 self._write(self._with_record(Changes()))
         return True
 
@@ -263,39 +263,39 @@ class LimitServer(Component[None]):
         link.tickets.clear()
         link.wakeup.set()
 
-    def _count_links(self) -> None:
+    def _update_from_links(self) -> None:
         workers = [worker for worker in self._table.workers.values() if self._name in worker.offers]
         self._queue.set_bounds(Bounds.strictest(link.bounds for link in self._links.values()))
-        if not self._has_heard_all:
-            self._missing = sorted(worker.name for worker in workers if worker.session not in self._links)
-            if not self._missing:
-                self._has_heard_all = True
+        if not self._knows_all_holders:
+            self._missing_workers = sorted(worker.name for worker in workers if worker.session not in self._links)
+            if not self._missing_workers:
+                self._knows_all_holders = True
                 self._add_starts(self._record.unstarted)  # each has started by now, or is a ticket again
         self._grant_soon()
 
     # For runs
 
-    @call(idempotent=True, retry=_FOREVER)
+    @call(idempotent=True, retry=_RETRY_FOREVER)
     @tolerates_duplicates
     async def enqueue(self, name: str, group: str, priority: int, since: float) -> None:
         """Let a run wait for its permit."""
         if name not in self._runs:
-            number = self._last.number + 1 if self._last is not None and self._last.since == since else 0
-            run = self._last = Waiter(name, group, priority, since, number)
+            number = self._last_queued.number + 1 if self._last_queued is not None and self._last_queued.since == since else 0
+            run = self._last_queued = Waiter(name, group, priority, since, number)
             self._add_run(run)
-            self._write(self._changes(run))
+            self._write(self._changes_for_run(run))
             self._grant_soon()
 
-    @call(idempotent=True, retry=_FOREVER)
+    @call(idempotent=True, retry=_RETRY_FOREVER)
     @tolerates_duplicates
     async def confirm(self, name: str) -> None:
         """Count the start of a run that was admitted."""
         if (run := self._runs.get(name)) is not None and run.state == GRANTED:
             self._count_start(run)
-            self._write(self._with_record(self._changes(run)))
+            self._write(self._with_record(self._changes_for_run(run)))
             self._grant_soon()
 
-    @call(idempotent=True, retry=_FOREVER)
+    @call(idempotent=True, retry=_RETRY_FOREVER)
     @tolerates_duplicates
     async def leave(self, name: str) -> None:
         """Free the permit of a run, or end its wait."""
@@ -305,25 +305,25 @@ class LimitServer(Component[None]):
 
     def _add_run(self, run: Waiter) -> None:
         self._runs[run.name] = run
-        self._workflows[split_run(run.name)[0]] += 1
+        self._runs_per_workflow[split_run(run.name)[0]] += 1
         self._queue.add(run)
         if run.state == GRANTED:
             self._unstarted.add(run)
 
     def _remove_run(self, name: str) -> None:
         run = self._runs.pop(name)
-        self._workflows[workflow := split_run(name)[0]] -= 1
-        if not self._workflows[workflow]:
-            del self._workflows[workflow]
+        self._runs_per_workflow[workflow := split_run(name)[0]] -= 1
+        if not self._runs_per_workflow[workflow]:
+            del self._runs_per_workflow[workflow]
         self._unstarted.discard(run)  # one that has started has said so before
         self._queue.remove(run)
-        self._write(self._changes(run))
+        self._write(self._changes_for_run(run))
 
     def _admit(self, run: Waiter) -> None:
         workflow, token, id = split_run(run.name)
         if not self._queue.bounds.rates:
             self._count_start(run)
-        changes, arguments = self._changes(run), _encode((token, run.state == GRANTED))
+        changes, arguments = self._changes_for_run(run), _encode((token, run.state == GRANTED))
         changes.messages.append(
             StoredMessage(new_message_id(), workflow, id.encode(), "", "admit", arguments, self._clock.now())
         )
@@ -350,10 +350,10 @@ class LimitServer(Component[None]):
         workers, now = {worker.session: worker.name for worker in self._table.workers.values()}, self._clock.now()
         holders = (
             LimitHolder(one.name if one.session else _describe_run(one.name), one.group, one.priority, worker)
-            for one in itertools.islice(self._queue.holders, SHOWN_MAX)
+            for one in itertools.islice(self._queue.holders, LISTED_MAX)
             for worker in [workers.get(one.session, "")]
         )
-        first = heapq.nlargest(SHOWN_MAX, self._queue.lanes.values(), key=lambda lane: (lane.priority, lane.size))
+        first = heapq.nlargest(LISTED_MAX, self._queue.lanes.values(), key=lambda lane: (lane.priority, lane.size))
         lanes = (Lane(lane.group, lane.priority, lane.size, max(now - lane.oldest.since, 0.0)) for lane in first)
         return msgspec.structs.replace(self.summary(), holders=tuple(holders), lanes=tuple(lanes))
 
@@ -367,15 +367,15 @@ class LimitServer(Component[None]):
         is_full, by_group = len(queue.holders) >= (queue.bounds.concurrency or math.inf), dict[str, list[Waiter]]()
         for holder in queue.holders if group is None else [one for one in queue.holders if one.group == group]:
             by_group.setdefault(holder.group, []).append(holder)
-        found = (
+        blocked = (
             (one, by_group[one] if queue.is_full(one) else list(queue.holders))
             for one in groups
             if is_full or queue.is_full(one)
         )
         return [
             (one, [holder.name for holder in holders])
-            for one, holders in itertools.islice(found, SHOWN_MAX if queue.bounds.per_group else 1)
-            if len(holders) <= RIVALS_MAX and not any(holder.session for holder in holders)
+            for one, holders in itertools.islice(blocked, LISTED_MAX if queue.bounds.per_group else 1)
+            if len(holders) <= BLOCKING_RUNS_MAX and not any(holder.session for holder in holders)
         ]
 
     def summary(self) -> LimitStatus:
@@ -386,8 +386,8 @@ class LimitServer(Component[None]):
         since = min((lane.oldest.since for lane in queue.lanes.values()), default=now)
         return LimitStatus(
             self._name.removeprefix(PREFIX), queue.bounds, running, tickets - running, admitted,
-            len(self._runs) - admitted, max(now - since, 0.0), queue.pace(time.monotonic()),
-            max(self._paused_until - now, 0.0), tuple(self._missing),
+            len(self._runs) - admitted, max(now - since, 0.0), queue.grants_per_second(time.monotonic()),
+            max(self._paused_until - now, 0.0), tuple(self._missing_workers),
         )  # fmt: skip
 
     # Granting
@@ -395,7 +395,7 @@ class LimitServer(Component[None]):
     @property
     def _paused_until(self) -> float:
         """A limit that no worker declares any more lets its runs go, also if it was paused."""
-        is_retired = self._has_heard_all and self._queue.bounds == Bounds()
+        is_retired = self._knows_all_holders and self._queue.bounds == Bounds()
         return 0.0 if is_retired else self._record.paused_until
 
     def _grant_soon(self) -> None:
@@ -409,36 +409,36 @@ class LimitServer(Component[None]):
 
     def _grant(self) -> None:
         queue, now = self._queue, self._clock.now()
-        if not (queue.lanes and self._has_heard_all and self._may_act()):
+        if not (queue.lanes and self._knows_all_holders and self._is_in_charge()):
             return
         if now < self._paused_until:
             self._set_alarm(self._paused_until)
             return
-        rooms = [
+        starts_left = [
             (count - len(self._unstarted) - self._starts.count(now, per), per) for count, per in queue.bounds.rates
         ]
-        granted = queue.grant(min([GRANTS_MAX, *(room for room, _ in rooms)]), time.monotonic())
-        if full := [per for room, per in rooms if room <= len(granted)]:
-            self._set_alarm(min(self._starts.next_room(now, per) for per in full))
-        elif len(granted) == GRANTS_MAX:
+        granted = queue.grant(min([GRANTS_PER_PASS_MAX, *(left for left, _ in starts_left)]), time.monotonic())
+        if full := [per for left, per in starts_left if left <= len(granted)]:
+            self._set_alarm(min(self._starts.next_expiry(now, per) for per in full))
+        elif len(granted) == GRANTS_PER_PASS_MAX:
             self._grant_soon()
         self._unstarted.update(granted)
         for run in [waiter for waiter in granted if not waiter.session]:
             self._admit(run)
         if not (tickets := [(self._links[one.session], one.number) for one in granted if one.session]):
             return
-        send = functools.partial(self._send, tickets)
-        if not rooms:
+        send = functools.partial(self._send_grants, tickets)
+        if not starts_left:
             send(None)
         elif (batch := self._write(self._with_record(Changes()))) is not None:
             batch.callbacks.append(send)
 
-    def _send(self, tickets: list[tuple[_Link, int]], error: QuorateError | None) -> None:
+    def _send_grants(self, tickets: list[tuple[_Link, int]], error: QuorateError | None) -> None:
         if error is None:
             for link, number in tickets:
                 link.turns.granted.append(number)
                 link.wakeup.set()
-            for ticket in self._queue.soon(time.monotonic()):
+            for ticket in self._queue.take_upcoming(time.monotonic()):
                 if ticket.session:
                     self._links[ticket.session].turns.soon.append(ticket.number)
                     self._links[ticket.session].wakeup.set()
@@ -460,19 +460,19 @@ class LimitServer(Component[None]):
             self._add_starts(1)
 
     def _add_starts(self, count: int) -> None:
-        if not self._has_heard_all:  # the rate may not be known yet
+        if not self._knows_all_holders:  # the rate may not be known yet
             self._record.unstarted += count
         elif count and (windows := [per for _, per in self._queue.bounds.rates]):
             self._starts.add(self._clock.now(), count, shortest=min(windows), longest=max(windows))
 
     # Storing
 
-    def _may_act(self) -> bool:
+    def _is_in_charge(self) -> bool:
         # The table may show the end of this worker's session first, and then has nobody who declares the limit.
         is_member = self.clients.worker_name() in self._table.workers
         return self._activation.ending is None and self.clients.host.is_alive() and is_member
 
-    def _changes(self, run: Waiter) -> Changes:
+    def _changes_for_run(self, run: Waiter) -> Changes:
         head = self._activation.state.key.latest
         generation = head.generation(_RUNS)
         value = _encode(msgspec.structs.replace(run, name="")) if run.name in self._runs else None
@@ -484,7 +484,7 @@ class LimitServer(Component[None]):
     def _with_record(self, changes: Changes) -> Changes:
         record = self._record
         record.starts = list(self._starts.buckets)
-        if self._has_heard_all:
+        if self._knows_all_holders:
             record.unstarted = sum(waiter.session != 0 for waiter in self._unstarted)
         changes.fields.update(schema=VERSION, value=(msgspec.Raw(_encode(record)),))
         return changes

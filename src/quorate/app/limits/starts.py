@@ -9,7 +9,7 @@ from typing import Final, final
 
 __all__ = ["Starts"]
 
-BUCKETS: Final = 100
+BUCKETS_PER_WINDOW: Final = 100
 
 
 @final
@@ -19,21 +19,21 @@ class Starts:
     >>> starts = Starts()
     >>> for now in (0.0, 0.001, 0.5):
     ...     starts.add(now, 1, shortest=1.0, longest=1.0)
-    >>> starts.count(1.0, 1.0), starts.next_room(1.0, 1.0), starts.count(1.001, 1.0)
+    >>> starts.count(1.0, 1.0), starts.next_expiry(1.0, 1.0), starts.count(1.001, 1.0)
     (3, 1.001, 1)
     """
 
     def __init__(self, buckets: Iterable[tuple[float, int]] = ()) -> None:
         self.buckets: Final = deque(buckets)
-        self._opened_at = -math.inf
+        self._bucket_opened_at = -math.inf
 
     def add(self, now: float, count: int, *, shortest: float, longest: float) -> None:
         """Add starts, given the seconds of the shortest and of the longest window that will be asked for."""
         buckets = self.buckets
-        if buckets and now < self._opened_at + shortest / BUCKETS:
+        if buckets and now < self._bucket_opened_at + shortest / BUCKETS_PER_WINDOW:
             buckets[-1] = max(now, buckets[-1][0]), buckets[-1][1] + count
             return
-        self._opened_at = now
+        self._bucket_opened_at = now
         buckets.append((max(now, buckets[-1][0]) if buckets else now, count))
         while buckets[0][0] + longest < now:
             buckets.popleft()
@@ -47,6 +47,6 @@ class Starts:
             total += count
         return total
 
-    def next_room(self, now: float, seconds: float) -> float:
+    def next_expiry(self, now: float, seconds: float) -> float:
         """Return when the oldest start leaves the window."""
         return next((at + seconds for at, _ in self.buckets if at + seconds > now), math.inf)

@@ -29,13 +29,13 @@ __all__ = ["define_workflow"]
 
 IDLE_SECONDS: Final = 10.0
 """How long the record of a run that is not loaded stays in memory."""
-_INTERNAL: Final = (
+_INTERNAL_METHODS: Final = (
     "on_reminder", "child_ended", "entries", "resume", "repair", "terminate", "add_items", "last_items", "admit",
     "record", "has_token", "resume_with", "preview", "rejoin", "check_child", "begins_again", "has_input",
     "needs_mark",
 )  # fmt: skip
 """Middleware and observers do not see these."""
-_LATER_NAMES: Final = {"leave_limit", "resume", "events", "execute", "_execute", "__getattr__"}
+_UNRESERVED_NAMES: Final = {"leave_limit", "resume", "events", "execute", "_execute", "__getattr__"}
 """Methods of the handle and of workflows that Quorate 0.3 did not have, so that a step may have their names."""
 
 
@@ -89,7 +89,7 @@ def define_workflow(
     definition.key_scopes["signal"] = lambda head, signal, value: scope_of_signal(head, signal.name)
     pairs = {name: GenericAlias(tuple, (Any, type)) for name, type in signals.items()}
     definition.methods["signal"].mark_arguments(lambda signal, value: pairs.get(getattr(signal, "name", ""), Any))
-    app.extensions.hidden.update((definition.name, method) for method in _INTERNAL)
+    app.extensions.hidden.update((definition.name, method) for method in _INTERNAL_METHODS)
     cls.__quorate__ = definition
     return definition
 
@@ -123,13 +123,13 @@ def _check_class(cls: type[Workflow[Any, Any]]) -> tuple[Any, ...]:
         raise ConfigError(f"{cls!r} is not a workflow: derive the class from q.Workflow[Input, Result]")
     if cls.run is Workflow.run or not inspect.iscoroutinefunction(inspect.unwrap(cls.run)):
         raise ConfigError(f"{cls.__name__} has nothing to run: write `async def run(self, input)`")
-    reserved = {*dir(Workflow), *vars(WorkflowHandle)} - _LATER_NAMES
+    reserved = {*dir(Workflow), *vars(WorkflowHandle)} - _UNRESERVED_NAMES
     for name, member in inspect.getmembers(cls, inspect.isfunction):
         if hasattr(member, POLICY) and name in reserved:
             raise ConfigError(f"{cls.__name__}.{name} cannot be a step, because workflows use that name: rename it")
         if get_mark(member) is not None:
             raise ConfigError(f"{cls.__name__}.{name} cannot be called from outside: use @q.step or a q.Signal")
-    for name in sorted({*dir(Workflow)} - _LATER_NAMES):
+    for name in sorted({*dir(Workflow)} - _UNRESERVED_NAMES):
         if isinstance(getattr(cls, name, None), (Signal, Output)):
             role = "a signal" if isinstance(getattr(cls, name), Signal) else "an output"
             raise ConfigError(f"{cls.__name__}.{name} cannot be {role}, because workflows use that name: rename it")

@@ -52,9 +52,9 @@ Out = TypeVar("Out")
 
 POLL_SECONDS: Final = 30.0
 """How long one request waits for the end of a run."""
-ANSWER_SECONDS: Final = 1.0
+REPLY_MARGIN_SECONDS: Final = 1.0
 PAUSE_SECONDS: Final = 0.05
-MISSING_SECONDS: Final = (0.005, 0.5)
+MISSING_RUN_PAUSE_SECONDS: Final = (0.005, 0.5)
 """The first and the longest pause while a run is not started."""
 
 
@@ -367,7 +367,7 @@ class WorkflowHandle(_Reference, Generic[In, Out]):
     def _decode(self, data: bytes, type: Any, role: str) -> Any:
         return self._program.decode(data, type, role)
 
-    async def _check_sender(self, answer: JournalEntry, identity: str | None, input: Any) -> None:
+    async def _check_same_run(self, answer: JournalEntry, identity: str | None, input: Any) -> None:
         """Raise NoSuchRun if an answer is from another run than the last one, or from a run with another input."""
         if not answer.line or answer.line == identity:  # the app has to be finalized for that line
             return
@@ -387,22 +387,22 @@ class WorkflowHandle(_Reference, Generic[In, Out]):
         identity: str | None = None
         misses = 0
         while True:
-            is_unknown = started_with is not None and identity is None  # so the first answer has to come soon
-            wait = min(max(deadline - time.monotonic(), 0.0), PAUSE_SECONDS if is_unknown else POLL_SECONDS)
-            for_middleware = float(min(self.timeout, deadline - time.monotonic()))
+            needs_identity = started_with is not None and identity is None  # so the first answer has to come soon
+            wait = min(max(deadline - time.monotonic(), 0.0), PAUSE_SECONDS if needs_identity else POLL_SECONDS)
+            middleware_seconds = float(min(self.timeout, deadline - time.monotonic()))
             try:
                 entry: JournalEntry = await self.caller.call(
-                    self._with(max(wait + ANSWER_SECONDS, for_middleware), None), method, (wait,), {}
+                    self._with(max(wait + REPLY_MARGIN_SECONDS, middleware_seconds), None), method, (wait,), {}
                 )
                 if started_with is not None:
-                    await self._check_sender(entry, identity, *started_with)
+                    await self._check_same_run(entry, identity, *started_with)
                     identity = entry.line
             except QuorateError as error:
                 if may_be_missing and isinstance(error, NoSuchRun):
                     if (left := deadline - time.monotonic()) <= 0:
                         text = "has not been started within the timeout: its row may wait, or have been rolled back"
                         raise RequestTimeout(f"{self!r} {text}") from None
-                    await asyncio.sleep(min(backoff(misses := misses + 1, *MISSING_SECONDS), left))
+                    await asyncio.sleep(min(backoff(misses := misses + 1, *MISSING_RUN_PAUSE_SECONDS), left))
                     continue
                 if not is_transient(error):
                     raise

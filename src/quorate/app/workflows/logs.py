@@ -35,7 +35,7 @@ def logger(name: str | None = None) -> logging.Logger:
     attributes ``workflow`` and ``run_id``, which are empty outside of runs.
     """
     log = logging.getLogger(name)
-    log.addFilter(_add_run)
+    log.addFilter(_filter_record)
     return log
 
 
@@ -47,7 +47,7 @@ def _postpone(record: logging.LogRecord) -> Callable[[], object]:
     return functools.partial(contextvars.copy_context().run, logging.getLogger(record.name).handle, record)
 
 
-def _add_run(record: logging.LogRecord) -> bool:
+def _filter_record(record: logging.LogRecord) -> bool:
     if is_replaying():
         return False
     context, workflow, id = current.get(), "", ""

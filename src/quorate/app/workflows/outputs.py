@@ -34,7 +34,7 @@ T = TypeVar("T")
 POLL_SECONDS: Final = 30.0
 """How long one request waits for the next item."""
 PAUSE_SECONDS: Final = 0.05
-OUTAGE_SECONDS: Final = 60.0
+OUTAGE_SECONDS_MAX: Final = 60.0
 """How long a reader waits for a run that no worker serves."""
 
 
@@ -133,8 +133,8 @@ async def read_events(
         except QuorateError as error:
             now = time.monotonic()
             failing_since = failing_since or now
-            is_late = now > failing_since + OUTAGE_SECONDS or (deadline is not None and now > deadline)
-            if is_late or not is_transient(error):
+            has_timed_out = now > failing_since + OUTAGE_SECONDS_MAX or (deadline is not None and now > deadline)
+            if has_timed_out or not is_transient(error):
                 raise
             await asyncio.sleep(PAUSE_SECONDS)
             continue

@@ -39,11 +39,11 @@ from quorate.errors import CallFailed, ConfigError
 
 __all__ = ["Processes", "run_in_process"]
 
-FIELD_MAX: Final = 16_000
+MESSAGE_CHARACTERS_MAX: Final = 16_000
 """The most characters of a log message that a child passes on."""
 RECORD_BYTES_MAX: Final = 100_000
 
-_reserved: Final[ContextVar[Processes]] = ContextVar("quorate.processes")
+_acquired_pool: Final[ContextVar[Processes]] = ContextVar("quorate.processes")
 
 
 class ProcessDied(Exception):
@@ -60,7 +60,7 @@ class _Request(NamedTuple):
     headers: dict[str, str]
 
 
-class _Django(NamedTuple):
+class _DjangoState(NamedTuple):
     """What Django's test runner changes in a process. A child that only read the settings would use the real data."""
 
     database_names: dict[str, Any]
@@ -98,13 +98,13 @@ class Processes:
                 )
         self._modules = sorted({task.__module__ for task in tasks})
         self._count = count or count_cores()
-        self._free = asyncio.Semaphore(self._count)
+        self._free_children = asyncio.Semaphore(self._count)
         self._pool: Any = None
-        self._records, self._children_records = socket.socketpair(socket.AF_UNIX, socket.SOCK_DGRAM)
-        self._records.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 2 * RECORD_BYTES_MAX)
-        self._children_records.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 2 * RECORD_BYTES_MAX)
-        self._records.setblocking(False)
-        asyncio.get_running_loop().add_reader(self._records, self._log_record)
+        self._log_receiver, self._log_sender = socket.socketpair(socket.AF_UNIX, socket.SOCK_DGRAM)
+        self._log_receiver.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 2 * RECORD_BYTES_MAX)
+        self._log_sender.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 2 * RECORD_BYTES_MAX)
+        self._log_receiver.setblocking(False)
+        asyncio.get_running_loop().add_reader(self._log_receiver, self._log_record)
 
     async def close(self) -> None:
         """Kill the children."""
@@ -112,14 +112,14 @@ class Processes:
             await asyncio.to_thread(_stop_pool, self._pool)
         while self._log_record():
             pass
-        asyncio.get_running_loop().remove_reader(self._records)
-        self._records.close()
-        self._children_records.close()
+        asyncio.get_running_loop().remove_reader(self._log_receiver)
+        self._log_receiver.close()
+        self._log_sender.close()
 
     async def acquire(self, step: str) -> None:
         """Wait until a child is free and has imported the program, which does not count toward the task's timeout."""
-        await self._free.acquire()
-        _reserved.set(self)
+        await self._free_children.acquire()
+        _acquired_pool.set(self)
         try:
             for _ in range(2):  # the first call may find a broken pool, and the attempt reports what lasts longer
                 with contextlib.suppress(ProcessDied, OSError):
@@ -131,17 +131,17 @@ class Processes:
 
     def release(self) -> None:
         """End the attempt of the current task."""
-        self._free.release()
+        self._free_children.release()
 
     async def call(self, function: Callable[..., Any], *arguments: Any) -> Any:
         """Call a function in a child. A cancellation kills the child. Raises ProcessDied."""
         if self._pool is None:
             levels = {logger.name: logger.level for logger in _loggers()}
-            setup = (os.getpid(), self._modules, self._children_records, levels, _describe_django())
+            setup = (os.getpid(), self._modules, self._log_sender, levels, _describe_django())
             # Python forbids a daemon to have children because they would outlive it, but these do not.
             multiprocessing.current_process().daemon = False
             context = multiprocessing.get_context("spawn")  # a fork would inherit the locks of the native threads
-            self._pool = self._pebble.ProcessPool(self._count, initializer=_prepare, initargs=setup, context=context)
+            self._pool = self._pebble.ProcessPool(self._count, initializer=_prepare_child, initargs=setup, context=context)
         pool = self._pool
         try:
             return await asyncio.wrap_future(pool.schedule(function, arguments))
@@ -159,7 +159,7 @@ class Processes:
     def _log_record(self) -> bool:
         """Pass a record of a child to the handlers of this process. Return whether there was one."""
         try:
-            record = logging.makeLogRecord(msgspec.msgpack.decode(self._records.recv(RECORD_BYTES_MAX)))
+            record = logging.makeLogRecord(msgspec.msgpack.decode(self._log_receiver.recv(RECORD_BYTES_MAX)))
         except BlockingIOError:
             return False
         logging.getLogger(record.name).handle(record)
@@ -173,7 +173,7 @@ async def run_in_process(task: Any, input: bytes) -> Any:
     request = _Request(
         task.__module__, task.__qualname__, input, context.run_id, context.step, context.attempt, headers
     )
-    outcome: _Outcome = await _reserved.get().call(_attempt, request)
+    outcome: _Outcome = await _acquired_pool.get().call(_run_attempt, request)
     if outcome.kind == "result":
         return task.method.decode_result(outcome.value)
     if outcome.kind == "mistake":
@@ -203,12 +203,12 @@ def _has_django() -> bool:
     return "django.apps" in sys.modules and bool(sys.modules["django.apps"].apps.ready)
 
 
-def _describe_django() -> _Django | None:
+def _describe_django() -> _DjangoState | None:
     if not (_has_django() and "DJANGO_SETTINGS_MODULE" in os.environ):
         return None
     databases = importlib.import_module("django.db").connections.settings
     test_state = getattr(sys.modules.get("django.test.utils"), "_TestState", None)  # there is no public name for this
-    return _Django({alias: entry["NAME"] for alias, entry in databases.items()}, hasattr(test_state, "saved_data"))
+    return _DjangoState({alias: entry["NAME"] for alias, entry in databases.items()}, hasattr(test_state, "saved_data"))
 
 
 def _loggers() -> list[logging.Logger]:
@@ -225,14 +225,14 @@ class _RecordSender(logging.handlers.QueueHandler):
     queue: Any
 
     def enqueue(self, record: logging.LogRecord) -> None:
-        fields = vars(record) | {"msg": record.msg[:FIELD_MAX].encode(errors="replace").decode(), "message": None}
+        fields = vars(record) | {"msg": record.msg[:MESSAGE_CHARACTERS_MAX].encode(errors="replace").decode(), "message": None}
         data = msgspec.msgpack.encode(fields, enc_hook=repr)
         if len(data) > RECORD_BYTES_MAX:
             raise ValueError(f"a log record has {len(data):,} bytes: pass less as extra=")  # logging prints this
         self.queue.send(data)
 
 
-def _prepare(worker: int, modules: list[str], records: Any, levels: dict[str, int], django: _Django | None) -> None:
+def _prepare_child(worker: int, modules: list[str], records: Any, levels: dict[str, int], django: _DjangoState | None) -> None:
     die_with_parent(worker)
     threading.Thread(target=_exit_with_worker, daemon=True).start()  # for other systems than Linux
     if django is not None:  # models cannot be imported before this
@@ -248,7 +248,7 @@ def _prepare(worker: int, modules: list[str], records: Any, levels: dict[str, in
     logging.root.addHandler(_RecordSender(records))
 
 
-def _set_up_django(django: _Django) -> None:
+def _set_up_django(django: _DjangoState) -> None:
     databases = importlib.import_module("django.db").connections.settings
     for alias in databases.keys() & django.database_names.keys():
         databases[alias]["NAME"] = django.database_names[alias]
@@ -267,7 +267,7 @@ def _refuse_call(*_: object) -> NoReturn:
     raise ConfigError("a task with process=True cannot make calls: return a value, and let a workflow make them")
 
 
-def _attempt(request: _Request) -> _Outcome:
+def _run_attempt(request: _Request) -> _Outcome:
     try:
         task = getattr(importlib.import_module(request.module), request.attribute)
     except Exception as error:

@@ -102,7 +102,7 @@ class Task(Generic[P, R]):
             )
         self._in_process: Final = in_process
         unsent = [parameters[0].name, *self._resources] if has_connection else self._resources
-        self._by_position: Final = [
+        self._positional_names: Final = [
             one.name for one in parameters if one.kind is one.POSITIONAL_ONLY and one.name not in unsent
         ]
         self.method: Final = Method(name, "start", call(without_parameters(function, unsent)), codec)
@@ -143,7 +143,7 @@ class Task(Generic[P, R]):
     def _apply(self, input: bytes, connection: tuple[Any, ...], resources: dict[str, Any]) -> Any:
         """Call the function with an encoded input."""
         named = msgspec.structs.asdict(self._codec.decode(input, self._input_type))
-        return self.function(*connection, *map(named.pop, self._by_position), **named, **resources)
+        return self.function(*connection, *map(named.pop, self._positional_names), **named, **resources)
 
     def __call__(self, *arguments: Any, **named: Any) -> Any:
         """Call the function."""
@@ -173,8 +173,8 @@ class Task(Generic[P, R]):
 
         Raises InvalidArgument for an invalid id or option.
         """
-        given: dict[str, Any] = {"group": group, "priority": priority, "after": after, "deadline": deadline}
-        if options := {name: value for name, value in given.items() if value is not None}:
+        passed: dict[str, Any] = {"group": group, "priority": priority, "after": after, "deadline": deadline}
+        if options := {name: value for name, value in passed.items() if value is not None}:
             start_options(**options)
         return TaskHandle(self, id, timeout, options)
 
@@ -216,7 +216,7 @@ def _field(parameter: Field, codec: Codec) -> tuple[Any, ...]:
     return name, annotation, msgspec.field(default_factory=lambda: default) if is_mutable and default else default
 
 
-def _same_as_of_run(method: T) -> T:
+def _delegates_to_run(method: T) -> T:
     """Let ``send`` and ``on_failure`` take a method of a task's handle for the same one of its run."""
     name = method.__name__  # type: ignore[attr-defined]
 
@@ -243,9 +243,9 @@ class TaskHandle(Generic[P, R]):
         if id is not None:
             self._run = task.workflow.at(id, timeout=timeout)
         elif type(self._context) is not StepContext:  # there, the id depends on the arguments if nobody asks earlier
-            self._find_run()
+            self._get_or_create_run()
 
-    def _find_run(self, input: Any = None) -> WorkflowHandle[Any, R]:
+    def _get_or_create_run(self, input: Any = None) -> WorkflowHandle[Any, R]:
         if self._run is None:
             self._run = self._task.workflow.at(_new_id(self._context, self._task, input), timeout=self._timeout)
         return self._run
@@ -253,7 +253,7 @@ class TaskHandle(Generic[P, R]):
     @property
     def run(self) -> WorkflowHandle[Any, R]:
         """The same run as that of a workflow."""
-        return self._find_run()
+        return self._get_or_create_run()
 
     @property
     def id(self) -> str:
@@ -265,13 +265,13 @@ class TaskHandle(Generic[P, R]):
 
         Raises as :meth:`Task.start` does, and InvalidArgument if the run was started with other arguments.
         """
-        run = self._find_run(input := self._task.input(*arguments, **named))
-        return _started(run.start(input, **self._options), run)
+        run = self._get_or_create_run(input := self._task.input(*arguments, **named))
+        return _start_and_return(run.start(input, **self._options), run)
 
     def execute(self, /, *arguments: P.args, **named: P.kwargs) -> Coroutine[Any, Any, R]:
         """Do what :meth:`start` and then :meth:`result` do, with ``arguments`` and ``named``. Raises their errors."""
-        run = self._find_run(input := self._task.input(*arguments, **named))
-        return _with_advice(run.execute(input, **self._options))
+        run = self._get_or_create_run(input := self._task.input(*arguments, **named))
+        return _add_worker_advice(run.execute(input, **self._options))
 
     def result(
         self, *, timeout: Duration | None = None, missing: Literal["raise", "wait"] | None = None
@@ -283,23 +283,23 @@ class TaskHandle(Generic[P, R]):
         """Return the state of the run. Raises NoSuchRun."""
         return self.run.status()
 
-    @_same_as_of_run
+    @_delegates_to_run
     def cancel(self) -> Coroutine[Any, Any, None]:
         """Cancel the run. Does nothing if it has ended, and raises NoSuchRun."""
         return self.run.cancel()
 
-    @_same_as_of_run
+    @_delegates_to_run
     def resume(self, *, from_step: int | None = None, deadline: Duration | None = None) -> Coroutine[Any, Any, None]:
         """See :meth:`WorkflowHandle.resume`, also for ``from_step``, ``deadline`` and what it raises."""
         return self.run.resume(from_step=from_step, deadline=deadline)
 
     def _message(self, sender: Any, /, *arguments: Any, **named: Any) -> StoredMessage:
-        run = self._find_run(input := self._task.input(*arguments, **named))
+        run = self._get_or_create_run(input := self._task.input(*arguments, **named))
         return start_message(run, sender, input, **self._options)
 
     def _call(self, arguments: tuple[Any, ...], named: dict[str, Any]) -> tuple[Any, tuple[Any], dict[str, Any]]:
         """Return the same start as a method of the workflow, with its arguments."""
-        run = self._find_run(input := self._task.input(*arguments, **named))
+        run = self._get_or_create_run(input := self._task.input(*arguments, **named))
         return run.start, (input,), self._options
 
     start.__quorate_message__ = _message  # type: ignore[attr-defined]
@@ -327,12 +327,12 @@ def _new_id(context: Context | None, task: Task[Any, Any], input: Any) -> str:
     return new_message_id()
 
 
-async def _started(start: Coroutine[Any, Any, None], run: T) -> T:
-    await _with_advice(start)
+async def _start_and_return(start: Coroutine[Any, Any, None], run: T) -> T:
+    await _add_worker_advice(start)
     return run
 
 
-async def _with_advice(request: Coroutine[Any, Any, T]) -> T:
+async def _add_worker_advice(request: Coroutine[Any, Any, T]) -> T:
     try:
         return await request
     except Unreachable as error:

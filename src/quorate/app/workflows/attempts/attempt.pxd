@@ -21,8 +21,8 @@ cdef class Attempt(AttemptResult):
     cdef public object task
     cdef readonly bint is_executing, is_stopped
     cdef Site _site
-    cdef object _id, _tickets, _trial, _threads, _finishes
-    cdef bint _is_abandoned, _is_interruptible, _is_late
+    cdef object _id, _tickets, _trial, _threads, _observer_callbacks
+    cdef bint _is_abandoned, _is_interruptible, _has_timed_out
 
     cdef _succeed(self, bytes value)
     cdef bint _needs_trial(self)

@@ -44,12 +44,12 @@ from quorate.errors import CallFailed, InvalidArgument, QuorateError, Unreachabl
 
 __all__ = ["Attempt", "Site"]
 
-FAILURES_KEPT: Final = 10
-PREVENTED_SECONDS_MAX: Final = 10.0
-TURN_SECONDS: Final = HOLD_SECONDS / 2
+FAILURES_KEPT_MAX: Final = 10
+PREVENTED_PAUSE_SECONDS_MAX: Final = 10.0
+TURN_WAIT_SECONDS: Final = HOLD_SECONDS / 2
 """How long a call keeps its position at a busy key. It must not outlive the result of a copy that ran before it."""
-_NONE: Final = msgspec.msgpack.encode(None)
-_UNSTORABLE: Final = (CallFailed, *ENCODING_ERRORS)
+_ENCODED_NONE: Final = msgspec.msgpack.encode(None)
+_UNSTORABLE_ERRORS: Final = (CallFailed, *ENCODING_ERRORS)
 
 
 class Site:
@@ -77,7 +77,7 @@ class Attempt(AttemptResult):
     """The next attempt at a step. Once it has ended, the machine reads its result."""
 
     __slots__ = (
-        "_finishes", "_id", "_is_abandoned", "_is_interruptible", "_is_late", "_site", "_threads", "_tickets", "_trial",
+        "_observer_callbacks", "_id", "_is_abandoned", "_is_interruptible", "_has_timed_out", "_site", "_threads", "_tickets", "_trial",
         "instance", "is_executing", "is_stopped", "step", "task",
     )  # fmt: skip
 
@@ -100,7 +100,7 @@ class Attempt(AttemptResult):
         self.step = step
         self.instance = instance
         self.is_inherited = is_inherited
-        self.has_result = self.is_executing = self.is_stopped = self._is_late = False
+        self.has_result = self.is_executing = self.is_stopped = self._has_timed_out = False
         self.fault = None
         self.task: Any = None
         """None until it has had to wait."""
@@ -111,7 +111,7 @@ class Attempt(AttemptResult):
         self._is_interruptible = False
         self._threads: Any = None
         """The workflow's threads or child processes, while the attempt holds one of them."""
-        self._finishes: Sequence[Finish] = ()
+        self._observer_callbacks: Sequence[Finish] = ()
         self._trial: Trial | None = None
 
     @property
@@ -122,7 +122,7 @@ class Attempt(AttemptResult):
     @property
     def is_interrupted(self) -> bool:
         """Whether it has been stopped, given up, or has passed its time limit."""
-        return self.is_stopped or self._is_abandoned or self._is_late
+        return self.is_stopped or self._is_abandoned or self._has_timed_out
 
     @property
     def step_id(self) -> str:
@@ -198,7 +198,7 @@ class Attempt(AttemptResult):
         if self._is_abandoned:
             entry.error = entry.error or Error("Canceled", "the run does not wait for this step any more")
         if entry.error is not None and self.step.kind == "call":
-            await self._skip(entry.error)
+            await self._skip_call(entry.error)
         elif entry.error is not None and entry.mark is not None:
             await self._settle_transaction()
         elif entry.error is not None:
@@ -209,10 +209,10 @@ class Attempt(AttemptResult):
         try:
             value = await StepTransaction(self._site, self, self.step_id).find_result()
         except Obstacle as obstacle:
-            self._prevent(obstacle)
+            self._record_prevented(obstacle)
         except StepMistake as mistake:
             self.entry.until = self._site.engine.now()
-            self._refuse(str(mistake))
+            self._make_stuck(str(mistake))
         else:
             self.entry.until = None
             if value is not None:
@@ -222,38 +222,38 @@ class Attempt(AttemptResult):
 
     def _succeed(self, value: bytes) -> None:
         if len(value) > self._site.stored.value_max:
-            self._refuse(self._too_large(value))
+            self._make_stuck(self._describe_too_large(value))
         else:
             self.entry.value, self.entry.error, self.entry.until = value, None, None
 
-    def _too_large(self, value: bytes) -> str:
+    def _describe_too_large(self, value: bytes) -> str:
         return (
             f"the result of {self.step.name} has {len(value):,} bytes, and at most {self._site.stored.value_max:,} "
             "fit: store the data elsewhere, and return a reference to it"
         )
 
-    def _refuse(self, reason: str, line: str = "") -> None:
+    def _make_stuck(self, reason: str, line: str = "") -> None:
         self.fault = Fault(reason, line or self.step.line)
 
-    def _note(self, text: str) -> float:
+    def _record_failure(self, text: str) -> float:
         entry, now = self.entry, self._site.engine.now()
-        entry.failures = (*entry.failures[1 - FAILURES_KEPT :], AttemptFailure(entry.started, now, shorten(text)[:500]))
+        entry.failures = (*entry.failures[1 - FAILURES_KEPT_MAX :], AttemptFailure(entry.started, now, shorten(text)[:500]))
         return now
 
-    def _prevent(self, error: QuorateError | Obstacle) -> None:
+    def _record_prevented(self, error: QuorateError | Obstacle) -> None:
         self.entry.prevented += 1
-        pause = backoff(self.entry.prevented, 1.0, PREVENTED_SECONDS_MAX)
+        pause = backoff(self.entry.prevented, 1.0, PREVENTED_PAUSE_SECONDS_MAX)
         if self._site.engine.probe is not None and self.entry.prevented == 1:
             pause = 0.0  # an injected fault may be the cause, and the test does not know that it must advance its clock
         text = f"{BLOCKED}{error}" if isinstance(error, Obstacle) else f"prevented: {error}"
-        self.entry.until = self._note(text) + pause
+        self.entry.until = self._record_failure(text) + pause
 
     def _fail(self, failure: CallFailed, policy: Retry, *, is_last: bool = False, is_declared: bool = False) -> None:
         step, entry, clock = self.step, self.entry, self._site.engine.clock
         name, text = failure.original.type, shorten(failure.original.text)
         is_declared = is_declared or bool(failure._declared)
         if is_declared and not step.is_compensation and not 0 < len(failure._declared) <= self._site.stored.value_max:
-            self._refuse(  # another attempt would repeat the step's effects, and raise it again
+            self._make_stuck(  # another attempt would repeat the step's effects, and raise it again
                 f"{step.name} raised {name}, which cannot be stored because its arguments or attributes are too large "
                 "or cannot be encoded: correct them, and resume the run"
             )
@@ -261,12 +261,12 @@ class Attempt(AttemptResult):
         entry.attempts += 1
         if (is_declared or is_last) and step.is_compensation:
             entry.until = clock.now()  # so that the entry is stored, and a repair sees that a compensation has run
-            self._refuse(f"the compensation {step.name} raised {name}: {text}; remove the cause, and resume the run")
+            self._make_stuck(f"the compensation {step.name} raised {name}: {text}; remove the cause, and resume the run")
             return
         if is_declared:
             entry.error = Error("declared", f"{name}: {text}", name, text, failure._declared)
             return
-        now = self._note(f"{name}: {text}")
+        now = self._record_failure(f"{name}: {text}")
         if step.is_compensation:
             policy = Retry(attempts=None, pause=policy.pause or 1.0, pause_max=policy.pause_max or 60.0)
         if not is_last and (policy.attempts is None or entry.attempts < policy.attempts):
@@ -275,7 +275,7 @@ class Attempt(AttemptResult):
         message = f"{step.name} failed after {entry.attempts} attempt{'s' * (entry.attempts > 1)}: {name}: {text}"
         if step.kind == "step" and step.policy.on_exhausted == "stuck" and not self._is_abandoned:
             entry.attempts, entry.until = 0, now
-            self._refuse(f"{message}; remove the cause, and resume the run")
+            self._make_stuck(f"{message}; remove the cause, and resume the run")
         else:
             entry.error = Error("StepFailed", message, name, text)
 
@@ -314,19 +314,19 @@ class Attempt(AttemptResult):
             return False
         if mark.is_alone:  # store that its worker has survived it, before another suspect can kill that worker
             self._set_mark(trial.mark._replace(epoch=0))
-            await self._store_mark_undisturbed()
+            await self._store_mark_uninterrupted()
             if self.is_stopped or self._is_abandoned:
                 return False
         await trial.begin(is_patient=True)
         self._trial, trial.on_cleared = trial, self._clear_mark
         try:
-            await self._store_mark_undisturbed()
+            await self._store_mark_uninterrupted()
         except BaseException:
             self.end_trial()
             raise
         return not (self.is_stopped or self._is_abandoned or site.engine.is_stopping)
 
-    async def _store_mark_undisturbed(self) -> None:
+    async def _store_mark_uninterrupted(self) -> None:
         self._is_interruptible = False  # interrupting a write would replace the instance
         await self._store_mark()
         self._is_interruptible = True
@@ -372,20 +372,20 @@ class Attempt(AttemptResult):
         self._site.engine.deadlines.remove(self)
         context.deadline = None  # tasks that the code leaves behind have none
         context.transaction = None  # leaves no cycle
-        for finish in self._finishes:
+        for finish in self._observer_callbacks:
             finish(failure)
 
     def _take_result(self, context: StepContext, result: Any) -> None:
         self._close_context(context, None)
         current.set(None)
         if context.mistake is not None:
-            self._refuse(*context.mistake)
+            self._make_stuck(*context.mistake)
         else:
             self.entry.attempts += 1
             try:
                 self._succeed(self.encode_result(result))
             except StepMistake as mistake:
-                self._refuse(str(mistake))
+                self._make_stuck(str(mistake))
 
     def _take_error(self, context: StepContext, error: BaseException) -> None:
         """Note how the code has failed. An interruption is raised again."""
@@ -398,7 +398,7 @@ class Attempt(AttemptResult):
             if isinstance(error, asyncio.CancelledError) and (self.is_stopped or self._is_abandoned):
                 failure = CallFailed(f"{where} was interrupted", type="CancelledError")
                 raise error
-            if isinstance(error, asyncio.CancelledError) and self._is_late:
+            if isinstance(error, asyncio.CancelledError) and self._has_timed_out:
                 error = TimeoutError(f"it took longer than {step.policy.timeout:g} s")
             if isinstance(error, (RetryAfter, GiveUp)):
                 failure = CallFailed(str(error), type=type(error).__name__, text=str(error))
@@ -409,13 +409,13 @@ class Attempt(AttemptResult):
             self._close_context(context, failure)
         current.set(None)
         if context.mistake is not None:
-            self._refuse(*context.mistake)
+            self._make_stuck(*context.mistake)
         elif isinstance(error, Obstacle):
-            self._prevent(error)
+            self._record_prevented(error)
         elif isinstance(error, RetryAfter):
             self.entry.until = engine.now() + error.seconds
         elif failure._is_prevented:
-            self._prevent(failure)
+            self._record_prevented(failure)
         else:
             if not (is_declared or failure._declared):
                 text = f"{step.name}: {failure.original.type}: {failure.original.text}"
@@ -446,7 +446,7 @@ class Attempt(AttemptResult):
             proceed = functools.partial(emitter.run, proceed)
         if (call := extensions.describe("step", program.name, self.instance.id, step.name, step.headers)) is None:
             return proceed()
-        self._finishes = extensions.observe(call)
+        self._observer_callbacks = extensions.observe(call)
         return resolve(extensions.around(call, proceed)) if extensions.middleware else proceed()
 
     def _start_tickets(self, proceed: Callable[[], Awaitable[Any]]) -> Awaitable[Any]:
@@ -455,7 +455,7 @@ class Attempt(AttemptResult):
         return proceed()
 
     def _time_out(self) -> None:
-        site, self._is_late = self._site, True
+        site, self._has_timed_out = self._site, True
         reason = f"it ran past its limit of {self.step.policy.timeout:g} s at {self.step.line}"
         definition, shown = site.program.cls.__quorate__, site.stored.state.key.shown
         site.engine.environment.problems.count("interrupted", definition, shown, self.step.name, reason)
@@ -467,13 +467,13 @@ class Attempt(AttemptResult):
         try:
             value: bytes = method.encode_result(result)
             method.decode_result(value)
-        except _UNSTORABLE as error:
+        except _UNSTORABLE_ERRORS as error:
             problem = error.text if isinstance(error, CallFailed) else error
             raise StepMistake(
                 f"the result of {method.shown} cannot be stored: {problem}; correct it or its annotation"
             ) from None
         if len(value) > self._site.stored.value_max:
-            raise StepMistake(self._too_large(value))
+            raise StepMistake(self._describe_too_large(value))
         return value
 
     # Calls and reads
@@ -494,30 +494,30 @@ class Attempt(AttemptResult):
             if failure._has_run and not failure._is_prevented:
                 self._fail(failure, policy)
             else:
-                self._prevent(failure)
+                self._record_prevented(failure)
         except InvalidArgument as error:
             is_final = is_workflow(step.reference)  # it has another input, has ended, or does not exist
             refusal = CallFailed(str(error), type="InvalidArgument", text=str(error))
             if is_final and refused_signal(error) in step.reference.definition.cls.__quorate_program__.signals:
-                self._prevent(error)  # this worker declares it, so the receiver has other code
+                self._record_prevented(error)  # this worker declares it, so the receiver has other code
             elif is_final and step.is_compensation and step.method.name == "start":
-                self._refuse(f"the compensation {step.name} was refused: {error}")
+                self._make_stuck(f"the compensation {step.name} was refused: {error}")
             elif is_final and step.is_compensation:
-                self._succeed(_NONE)
+                self._succeed(_ENCODED_NONE)
             else:
                 self._fail(refusal, Retry(attempts=1) if is_final else policy)
         except QuorateError as error:
-            self._prevent(error)
+            self._record_prevented(error)
         else:
             self.entry.attempts += 1
             self._receive(answer)
 
-    async def _skip(self, error: Error) -> None:
+    async def _skip_call(self, error: Error) -> None:
         """Make sure that the call cannot take effect later, unless it already did. The receiver stores the error."""
         try:
             answer = await self._send(msgspec.msgpack.encode(error), skip=True)
         except QuorateError as problem:
-            self._prevent(problem)
+            self._record_prevented(problem)
         else:
             self._receive(answer)
 
@@ -527,14 +527,14 @@ class Attempt(AttemptResult):
         if verdict == SKIPPED:
             entry.error, entry.until = msgspec.msgpack.decode(data, type=Error), None
         elif verdict == DIFFERENT:
-            self._refuse(different_arguments(step, data.decode()))
+            self._make_stuck(different_arguments(step, data.decode()))
         elif verdict == ERASED and not (is_workflow(step.reference) or self._is_abandoned):
-            self._refuse(
+            self._make_stuck(
                 f"{step.name} has taken effect, but its result was erased with its key before the run could store it: "
                 "end the run with `quorate app runs`"
             )
         else:
-            self._succeed(_NONE if verdict else data)
+            self._succeed(_ENCODED_NONE if verdict else data)
 
     async def _send(self, arguments: bytes, *, skip: bool = False) -> bytes:
         site, step = self._site, self.step
@@ -542,7 +542,7 @@ class Attempt(AttemptResult):
         workers = engine.table.workers.values()
         if not any(method.component in worker.offers for worker in workers):
             raise Unreachable(f"no worker hosts {method.component}: start one")
-        seconds = (method.timeout or MESSAGE_SECONDS) + (TURN_SECONDS if step.kind == "call" else 0.0)
+        seconds = (method.timeout or MESSAGE_SECONDS) + (TURN_WAIT_SECONDS if step.kind == "call" else 0.0)
         call = Call(0, method.path, reference.key, reference.slot, 0, seconds, arguments)
         call.signature = method.signature
         call.extra = extra = Extra(step.headers)
@@ -554,7 +554,7 @@ class Attempt(AttemptResult):
             extra.sender, extra.after = (address.component, address.slot, b""), site.activation.owned.epoch
             extra.inherited = int(self.is_inherited or entry.prevented + entry.attempts > 0)  # a receiver may have died
 
-        def doubt(answer: object) -> None:
+        def note_answer(answer: object) -> None:
             extra.inherited |= isinstance(answer, QuorateError)  # this call may have crashed the receiver
 
-        return bytes(await engine.caller.send(reference, method, call, doubt))
+        return bytes(await engine.caller.send(reference, method, call, note_answer))

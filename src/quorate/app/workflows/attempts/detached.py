@@ -15,7 +15,7 @@ from quorate.app.workflows.replay.replay import Fault
 
 __all__ = ["Collect", "Collected", "DetachedAttempts", "Forget"]
 
-KEEP_SECONDS: Final = 3600.0
+RESULT_RETENTION_SECONDS: Final = 3600.0
 """How long the result of an attempt waits for an owner of its run. After that, the step is repeated."""
 
 
@@ -68,7 +68,7 @@ class DetachedAttempts:
 
         def expire_later(_: object) -> None:
             if token in self.attempts:
-                self._deadlines.add(time.monotonic() + KEEP_SECONDS, self.forget, token)
+                self._deadlines.add(time.monotonic() + RESULT_RETENTION_SECONDS, self.forget, token)
 
         attempt.task.add_done_callback(expire_later)
         return token

@@ -18,7 +18,7 @@ __all__ = ["Emitter"]
 
 PENDING_BYTES_MAX: Final = 2 * BATCH_BYTES
 """``emit`` waits while this much is not stored yet."""
-SEND_SECONDS: Final = 5.0
+SEND_TIMEOUT_SECONDS: Final = 5.0
 RETRY_SECONDS: Final = 0.1
 
 
@@ -38,7 +38,7 @@ class Emitter:
         self._is_stopped = is_stopped
         self._id = random_id(6)
         self._pending: list[tuple[str, bytes]] = []
-        self._pending_bytes = self._index = 0
+        self._pending_bytes = self._sent_count = 0
         self._sender: asyncio.Task[None] | None = None
         self._is_open = True
 
@@ -66,7 +66,7 @@ class Emitter:
         await self.flush()
         if self._log.has_items_of(key := self._step.key):
             await asyncio.shield(self._log.retract_step(key))  # an interrupted write would replace the instance
-        self._index = 0
+        self._sent_count = 0
 
     async def flush(self) -> None:
         """Wait until the items so far are durable."""
@@ -99,15 +99,15 @@ class Emitter:
                 self._context.mistake = TOO_MANY, self._step.line
                 break
             del self._pending[: len(items)]
-            self._index += len(items)
+            self._sent_count += len(items)
             self._pending_bytes -= sum(len(data) + 16 for _, data in items)
         self._pending.clear()
         self._sender, self._pending_bytes = None, 0
 
     async def _send(self, items: list[tuple[str, bytes]]) -> bool:
-        state, arguments = self._stored.state, (self._step.key, self._id, self._index, items)
+        state, arguments = self._stored.state, (self._step.key, self._id, self._sent_count, items)
         if state.refusal is None:
             return await self._log.append(*arguments)
         address = state.key.address
-        run = self._engine.caller.reference(state.definition, address.key, address.slot, SEND_SECONDS)
+        run = self._engine.caller.reference(state.definition, address.key, address.slot, SEND_TIMEOUT_SECONDS)
         return bool(await run.add_items(self._stored.record.incarnation, *arguments))

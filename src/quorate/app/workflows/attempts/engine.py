@@ -35,7 +35,7 @@ from quorate.app.workflows.replay.trial import TrialReplay
 
 __all__ = ["Engine", "programs_of"]
 
-LOADING_MAX: Final = 32
+LOADING_RUNS_MAX: Final = 32
 """How many runs one worker reads and replays at a time."""
 FINISH_POLL_SECONDS: Final = 0.02
 
@@ -91,7 +91,7 @@ class Engine:
         for program in programs:
             for shown, transaction in program.transactions:
                 marks[transaction.database.name].check_step(shown, transaction.is_async)
-        self.loading: Final = asyncio.Semaphore(LOADING_MAX)
+        self.loading: Final = asyncio.Semaphore(LOADING_RUNS_MAX)
         self.budget: Final = ReadingBudget()
         self.retention: Final = Retention(host)
         self.app_version = ""
@@ -111,7 +111,7 @@ class Engine:
         self._worker_name = worker_name
         self._formats = host.storage.formats
         self._ready: list[BusyRun] = []
-        self._variables = host.environment.tasks.new_context()
+        self._task_context = host.environment.tasks.new_context()
         dispatcher.scheduler.register(self.retention)
         for program in programs:
             program.check_types()
@@ -157,7 +157,7 @@ class Engine:
     def schedule(self, run: BusyRun) -> None:
         """Advance a run in the next pass of the event loop, outside of any task."""
         if not self._ready:
-            self.tasks.loop.call_soon(self._advance_ready, context=self._variables)
+            self.tasks.loop.call_soon(self._advance_ready, context=self._task_context)
         self._ready.append(run)
 
     def _advance_ready(self) -> None:
@@ -208,5 +208,5 @@ class Engine:
 
     def recent_failures(self) -> tuple[dict[str, RecentCalls], ...]:
         """Return the recent attempts and the recent ends of runs, each by workflow."""
-        now, both = self.clock.now(), (self.step_failures, self.run_failures)
-        return tuple({program.name: one.recent(now) for program, one in counts.items()} for counts in both)
+        now, counters = self.clock.now(), (self.step_failures, self.run_failures)
+        return tuple({program.name: one.recent(now) for program, one in counts.items()} for counts in counters)

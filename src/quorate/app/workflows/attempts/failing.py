@@ -21,15 +21,15 @@ class Failures:
     def __init__(self) -> None:
         self.total = 0
         self._failures = Starts()
-        self._error = ""
+        self._last_error = ""
         self._totals: deque[tuple[float, int]] = deque()
-        self._before = 0
+        self._total_before_window = 0
         """The total at the beginning of the window."""
 
     def add(self, error: str, now: float) -> None:
         """Count a failure."""
         self._failures.add(now, 1, shortest=WINDOW_SECONDS, longest=WINDOW_SECONDS)
-        self._error = first_line(error)
+        self._last_error = first_line(error)
 
     def recent(self, now: float) -> RecentCalls:
         """Return the numbers of the last five minutes. Call this every few seconds."""
@@ -37,6 +37,6 @@ class Failures:
         if not totals or totals[-1][1] != self.total:
             totals.append((now, self.total))
         while totals and totals[0][0] <= now - WINDOW_SECONDS:
-            self._before = totals.popleft()[1]
+            self._total_before_window = totals.popleft()[1]
         failed = self._failures.count(now, WINDOW_SECONDS)
-        return RecentCalls(max(self.total - self._before, failed), failed, self._error if failed else "")
+        return RecentCalls(max(self.total - self._total_before_window, failed), failed, self._last_error if failed else "")

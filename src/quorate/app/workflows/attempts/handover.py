@@ -52,7 +52,7 @@ class RemoteAttempt(AttemptResult):
         self._on_end = on_end
         self._runner = entry.runner
         self._is_abandoned = is_abandoned
-        self._asking: asyncio.Task[bytes] | None = None
+        self._request_task: asyncio.Task[bytes] | None = None
 
     def abandon(self) -> None:
         """Cancel the attempt. Its result is still awaited."""
@@ -66,8 +66,8 @@ class RemoteAttempt(AttemptResult):
         self._interrupt()
 
     def _interrupt(self) -> None:
-        if self._asking is not None:
-            self._asking.cancel()
+        if self._request_task is not None:
+            self._request_task.cancel()
 
     async def run(self) -> None:
         """Wait until the attempt has a result, or is lost."""
@@ -90,14 +90,14 @@ class RemoteAttempt(AttemptResult):
 
     async def _collect(self) -> Collected:
         request = Collect(self._runner.token, self._is_abandoned)
-        asking = self._asking = asyncio.ensure_future(_ask(self._engine, self._runner, request))
+        request_task = self._request_task = asyncio.ensure_future(_ask(self._engine, self._runner, request))
         try:
-            await asyncio.wait([asking])
+            await asyncio.wait([request_task])
         finally:
-            asking.cancel()
-        if not asking.cancelled():
+            request_task.cancel()
+        if not request_task.cancelled():
             with contextlib.suppress(QuorateError):
-                return msgspec.msgpack.decode(asking.result(), type=Collected)
+                return msgspec.msgpack.decode(request_task.result(), type=Collected)
             await self._engine.watcher.change(RETRY_SECONDS)
         return Collected(is_running=True)
 

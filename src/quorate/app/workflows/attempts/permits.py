@@ -32,7 +32,7 @@ __all__ = ["Parking", "RunPermits"]
 UNLOAD_SECONDS: Final = 1.0
 """How long a run stays loaded when it only waits for permits."""
 TEST_UNLOAD_SECONDS: Final = 0.005
-CLAIM_SECONDS: Final = 5.0
+PERMIT_HOLD_SECONDS: Final = 5.0
 """How long a permit is kept for a parked run. One that takes longer to load asks again."""
 
 OnTurn: TypeAlias = Callable[[str], None]
@@ -198,7 +198,7 @@ class RunPermits:
         is_granted = self._tickets[key].is_granted
         if self._on_turn is None:
             if is_granted:
-                self._set_timer(CLAIM_SECONDS, RunPermits._give_up)
+                self._set_timer(PERMIT_HOLD_SECONDS, RunPermits._release_and_wake)
             self._wake()
         elif is_granted:
             self._on_turn(key)
@@ -206,7 +206,7 @@ class RunPermits:
             self._expect_grant()
             self._on_turn("")
 
-    def _give_up(self) -> None:
+    def _release_and_wake(self) -> None:
         self.release_all()
         self._wake()
 

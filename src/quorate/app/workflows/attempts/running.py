@@ -115,8 +115,8 @@ class RunningAttempts(Site):
     def when_unused(self, instance: object, function: Callable[[], None]) -> None:
         """Call a function as soon as no step is executing on an instance of the workflow."""
         for attempt in (*self.by_key.values(), *self._dropped) if self.by_key or self._dropped else ():
-            is_user = isinstance(attempt, Attempt) and attempt.instance is instance and attempt.is_executing
-            if is_user and attempt.task is not None and not attempt.task.done():
+            uses_instance = isinstance(attempt, Attempt) and attempt.instance is instance and attempt.is_executing
+            if uses_instance and attempt.task is not None and not attempt.task.done():
                 attempt.task.add_done_callback(lambda _: self.when_unused(instance, function))
                 return
         function()

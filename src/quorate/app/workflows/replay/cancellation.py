@@ -37,12 +37,12 @@ class Cancellation:
     def __init__(self, loop: RunLoop, text: str, tasks: Collection[asyncio.Task[Any]]) -> None:
         self._loop: Final = loop
         self._text: Final = text
-        self._unaware: Final = set(tasks)
+        self._not_resumed: Final = set(tasks)
         """The tasks that have not resumed since."""
-        self._clean_up: Final[list[asyncio.Future[Any]]] = []
+        self._clean_up_steps: Final[list[asyncio.Future[Any]]] = []
         """The futures of the steps that the clean-up has begun."""
-        self._waiter: asyncio.Future[None] | None = None
-        loop.watchers.append(self._resume)
+        self._clean_up_ended: asyncio.Future[None] | None = None
+        loop.watchers.append(self._replace_cancel)
         if (3, 11) <= sys.version_info < (3, 13):
             _prepare_task_groups(loop)
         # A group resumes before its tasks, so that they see its cancel and this one as one.
@@ -51,12 +51,12 @@ class Cancellation:
             if isinstance(task, RunTask):
                 task.is_ending = True
 
-    def _resume(self, task: asyncio.Task[Any], arguments: tuple[Any, ...]) -> tuple[Any, ...]:
-        if task not in self._unaware or not arguments or arguments[0] is not task._fut_waiter:  # type: ignore[attr-defined]
+    def _replace_cancel(self, task: asyncio.Task[Any], arguments: tuple[Any, ...]) -> tuple[Any, ...]:
+        if task not in self._not_resumed or not arguments or arguments[0] is not task._fut_waiter:  # type: ignore[attr-defined]
             return arguments
-        self._unaware.remove(task)
-        if not self._unaware:
-            self._loop.watchers.remove(self._resume)
+        self._not_resumed.remove(task)
+        if not self._not_resumed:
+            self._loop.watchers.remove(self._replace_cancel)
         awaited = arguments[0]
         if not (task._must_cancel or awaited.cancelled() or is_cancellation(awaited.exception())):  # type: ignore[attr-defined]
             return arguments  # it has awaited a task, which has caught the cancel
@@ -70,19 +70,19 @@ class Cancellation:
 
     def add_clean_up(self, future: asyncio.Future[Any]) -> None:
         """Note a step that the end of the run must not interrupt."""
-        self._clean_up.append(future)
+        self._clean_up_steps.append(future)
 
     async def wait_for_clean_up(self) -> None:
         """Wait until no other task is in a step of its clean-up. ``gather`` and ``wait`` do not wait for that."""
-        self._waiter = self._loop.create_future()
-        await self._waiter
+        self._clean_up_ended = self._loop.create_future()
+        await self._clean_up_ended
 
     def advance(self) -> None:
         """End that wait if its time has come, and run the code. Call this when all tasks wait."""
-        while self._clean_up and self._clean_up[-1].done():
-            self._clean_up.pop()
-        if not (self._waiter is None or self._waiter.done() or self._clean_up):
-            self._waiter.set_result(None)
+        while self._clean_up_steps and self._clean_up_steps[-1].done():
+            self._clean_up_steps.pop()
+        if not (self._clean_up_ended is None or self._clean_up_ended.done() or self._clean_up_steps):
+            self._clean_up_ended.set_result(None)
             self._loop.drain()
 
 

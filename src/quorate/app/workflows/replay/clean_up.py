@@ -23,14 +23,14 @@ from quorate.app.workflows.replay.steps import Step
 
 __all__ = ["CleanUp", "cancel_except"]
 
-ROUNDS_MAX: Final = 100
+CANCEL_ROUNDS_MAX: Final = 100
 """How often tasks are canceled between two outcomes."""
-_AWAITED: Final = ("cr_await", "ag_await", "gi_yieldfrom")
-_HANDLED_ERROR: Final = -1 if sys.version_info >= (3, 11) else -2
+_AWAIT_ATTRIBUTES: Final = ("cr_await", "ag_await", "gi_yieldfrom")
+_HANDLED_ERROR_INDEX: Final = -1 if sys.version_info >= (3, 11) else -2
 """Where a suspended coroutine has the exception that it handles, among the objects that it refers to."""
 
 _NO_TIMEOUT: Final = "a clean-up waits without a timeout after run() has ended, so it is canceled again: add a timeout"
-_GOES_ON: Final = "a task waits again after run() has ended, so it is canceled again: let it end when it is canceled"
+_WAITS_AGAIN: Final = "a task waits again after run() has ended, so it is canceled again: let it end when it is canceled"
 _NEVER_ENDS: Final = "a task keeps waiting after run() has ended, however often it is canceled: let it end"
 
 
@@ -54,13 +54,13 @@ class CleanUp:
         self._main: Final = asyncio.current_task(loop)
         self._canceled: Final[set[RunTask]] = set()
         """The tasks that the end of the run has canceled."""
-        self._changed: dict[asyncio.Task[Any], None] = dict.fromkeys(loop.tasks)
+        self._resumed: dict[asyncio.Task[Any], None] = dict.fromkeys(loop.tasks)
         """The tasks that have run since they were last examined. The others need no look, and may be thousands."""
         self._helpers: Final[dict[object, dict[RunTask, None]]] = {}
         """The tasks that each task has created in its clean-up."""
         loop.tracks_clean_up = True
-        loop.watchers.append(self._note_change)
-        self._cancel([task for task in self._others(loop.tasks) if not _is_cleaning_up(task)])
+        loop.watchers.append(self._note_resumed)
+        self._cancel([task for task in self._other_live_tasks(loop.tasks) if not _is_cleaning_up(task)])
 
     def advance(self) -> None:
         """Cancel the tasks that the run must not wait for, and run the code. Call this when all tasks wait."""
@@ -68,36 +68,36 @@ class CleanUp:
             if self.ended.done():
                 return
             if len(self._loop.tasks) == 1:
-                self._loop.watchers.remove(self._note_change)
+                self._loop.watchers.remove(self._note_resumed)
                 self.ended.set_result(None)
-            elif rounds == ROUNDS_MAX:
-                self._refuse(_NEVER_ENDS, self._others(self._loop.tasks)[-1])
+            elif rounds == CANCEL_ROUNDS_MAX:
+                self._refuse(_NEVER_ENDS, self._other_live_tasks(self._loop.tasks)[-1])
                 return
-            elif tasks := [task for task in self._take_changed() if self._must_cancel(task)]:
+            elif tasks := [task for task in self._take_tasks_to_check() if self._must_cancel(task)]:
                 self._cancel(tasks)
             elif self._steps or any(wait.until is not None for wait in self._waits.values()):
                 return
             else:  # they wait for a queue, an event or one another, and no outcome will wake them
-                tasks = self._others(self._loop.tasks)
+                tasks = self._other_live_tasks(self._loop.tasks)
                 self._warn(_NO_TIMEOUT, tasks[-1])
                 self._cancel(tasks)
             self._loop.drain()
 
-    def _note_change(self, task: asyncio.Task[Any], arguments: tuple[Any, ...]) -> tuple[Any, ...]:
-        self._changed[task] = None
+    def _note_resumed(self, task: asyncio.Task[Any], arguments: tuple[Any, ...]) -> tuple[Any, ...]:
+        self._resumed[task] = None
         return arguments
 
-    def _take_changed(self) -> list[RunTask]:
-        changed, self._changed = list(self._changed), {}
+    def _take_tasks_to_check(self) -> list[RunTask]:
+        changed, self._resumed = list(self._resumed), {}
         for task in changed:  # the list grows
             changed += self._helpers.pop(task, ())
-        tasks = self._others(dict.fromkeys(changed))
+        tasks = self._other_live_tasks(dict.fromkeys(changed))
         for task in tasks:
             if task.is_helper:
                 self._helpers.setdefault(task.creator, {})[task] = None
         return sorted(tasks, key=hash)
 
-    def _others(self, tasks: Iterable[asyncio.Task[Any]]) -> list[RunTask]:
+    def _other_live_tasks(self, tasks: Iterable[asyncio.Task[Any]]) -> list[RunTask]:
         return [task for task in tasks if isinstance(task, RunTask) and task is not self._main and not task.done()]
 
     def _must_cancel(self, task: RunTask) -> bool:
@@ -108,7 +108,7 @@ class CleanUp:
             return False
         if is_cleaning_up and (wait.until is not None or _has_timeout(task)):
             return False
-        self._warn(_NO_TIMEOUT if is_cleaning_up else _GOES_ON, task)
+        self._warn(_NO_TIMEOUT if is_cleaning_up else _WAITS_AGAIN, task)
         return True
 
     def _cancel(self, tasks: list[RunTask]) -> None:
@@ -116,7 +116,7 @@ class CleanUp:
         for task in tasks:
             task.is_ending = True
         if tasks:
-            cancel_except(tasks, set(self._others(self._loop.tasks)).difference(tasks))
+            cancel_except(tasks, set(self._other_live_tasks(self._loop.tasks)).difference(tasks))
 
 
 def cancel_except(tasks: Iterable[asyncio.Task[Any]], spared: set[RunTask]) -> None:
@@ -160,19 +160,19 @@ def _handles_error(task: RunTask) -> bool:
     ``sys.exc_info()`` at the start of a step would not do: once an inner coroutine has been resumed with an error, it
     leaves out what the outer ones handle.
     """
-    return any(isinstance(gc.get_referents(one)[_HANDLED_ERROR], BaseException) for one in _stack_of(task))
+    return any(isinstance(gc.get_referents(one)[_HANDLED_ERROR_INDEX], BaseException) for one in _stack_of(task))
 
 
 def _stack_of(task: RunTask) -> Iterator[object]:
     """Yield the coroutines and generators in which a task is suspended."""
     awaited: object = task.get_coro()
     while awaited is not None:
-        if name := _link_of(awaited):
+        if name := _await_attribute_of(awaited):
             yield awaited
             awaited = getattr(awaited, name)
         else:  # a future, or a wrapper such as the result of asend()
-            awaited = next(filter(_link_of, gc.get_referents(awaited)), None)
+            awaited = next(filter(_await_attribute_of, gc.get_referents(awaited)), None)
 
 
-def _link_of(coroutine: object) -> str:
-    return next((name for name in _AWAITED if hasattr(type(coroutine), name)), "")
+def _await_attribute_of(coroutine: object) -> str:
+    return next((name for name in _AWAIT_ATTRIBUTES if hasattr(type(coroutine), name)), "")

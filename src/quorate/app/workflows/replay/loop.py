@@ -18,7 +18,7 @@ from quorate.errors import Canceled
 
 __all__ = ["RunLoop", "RunTask", "Watcher", "creator_of", "is_cancellation"]
 
-_FOREIGN: Final = (
+_IO_METHODS: Final = (
     "add_reader", "add_writer", "create_connection", "create_datagram_endpoint", "create_server",
     "create_unix_connection", "getaddrinfo", "getnameinfo", "run_in_executor", "sock_accept", "sock_connect",
     "sock_recv", "sock_recv_into", "sock_sendall", "subprocess_exec", "subprocess_shell",
@@ -163,7 +163,7 @@ class RunLoop(BaseRunLoop, asyncio.AbstractEventLoop):  # type: ignore[misc]  # 
     def _timer_handle_cancelled(self, handle: asyncio.TimerHandle) -> None:
         pass
 
-    def _refuse_foreign(self, *arguments: Any, **named: Any) -> asyncio.Future[Any]:
+    def _refuse_io(self, *arguments: Any, **named: Any) -> asyncio.Future[Any]:
         self.refuse(
             "run() uses a socket, a thread or a process, which a replay would do again: move that into a @q.step"
         )
@@ -195,5 +195,5 @@ class RunLoop(BaseRunLoop, asyncio.AbstractEventLoop):  # type: ignore[misc]  # 
             _log.warning("in a workflow: %s", context.get("message"), exc_info=context.get("exception"))
 
 
-for _name in _FOREIGN:
-    setattr(RunLoop, _name, RunLoop._refuse_foreign)
+for _name in _IO_METHODS:
+    setattr(RunLoop, _name, RunLoop._refuse_io)

@@ -32,11 +32,11 @@ class Patches:
         """Whether :meth:`begin` has to be told of each step."""
         self._loop: Final = loop
         self._marks: Final = dict(record.patch_marks)
-        self._unasked: Final = dict(record.patch_marks)
+        self._unconfirmed: Final = dict(record.patch_marks)
         """The stored marks for which the code has neither called ``patched()`` nor reached the wait."""
-        self._behind: Final[dict[str, set[asyncio.Task[Any] | None]]] = {}
+        self._tasks_after: Final[dict[str, set[asyncio.Task[Any] | None]]] = {}
         """For each patch whose step has not begun, the tasks behind it. None stands for callbacks."""
-        self._closed: Final[set[str]] = set()
+        self._final_marks: Final[set[str]] = set()
 
     def decide(self, name: str, is_new: bool, position: int) -> None:
         """Set the answer for a patch that the run meets for the first time."""
@@ -46,10 +46,10 @@ class Patches:
 
     def ask(self, name: str) -> bool:
         """Return the answer for a patch, and look for the first step behind it from now on."""
-        self._unasked.pop(name, None)
+        self._unconfirmed.pop(name, None)
         mark = self._marks.get(name)
-        if mark is not None and name not in self._closed and (not mark.step or mark.step.startswith(TIMER)):
-            self._behind.setdefault(name, set()).add(asyncio.current_task(self._loop))
+        if mark is not None and name not in self._final_marks and (not mark.step or mark.step.startswith(TIMER)):
+            self._tasks_after.setdefault(name, set()).add(asyncio.current_task(self._loop))
             self._update_watching()
         return self.answers[name]
 
@@ -60,12 +60,12 @@ class Patches:
         """
         key, is_timer = step.key, step.key.startswith(TIMER)
         if step.kind in WAITS:
-            for name in [name for name, mark in self._unasked.items() if mark.step == key]:
-                del self._unasked[name]
+            for name in [name for name, mark in self._unconfirmed.items() if mark.step == key]:
+                del self._unconfirmed[name]
         task = asyncio.current_task(self._loop)
-        for name, tasks in list(self._behind.items()):
+        for name, tasks in list(self._tasks_after.items()):
             mark = self._marks[name]
-            if self._is_behind(task, tasks) and not (is_timer and mark.step):
+            if self._is_after_patch(task, tasks) and not (is_timer and mark.step):
                 self._set_mark(name, PatchMark(mark.position, key))
                 if not is_timer:
                     self.close(key)
@@ -73,13 +73,13 @@ class Patches:
 
     def close(self, key: str) -> None:
         """Keep the marks that name this step as they are."""
-        for name in [name for name in self._behind if self._marks[name].step == key]:
-            del self._behind[name]
-            self._closed.add(name)
+        for name in [name for name in self._tasks_after if self._marks[name].step == key]:
+            del self._tasks_after[name]
+            self._final_marks.add(name)
 
     def find_skipped(self, entries: Mapping[str, JournalEntry]) -> str:
         """Return why code that has used the whole journal may not go on, or an empty text."""
-        for name, mark in self._unasked.items():
+        for name, mark in self._unconfirmed.items():
             if mark.step not in entries or not entries[mark.step].position:
                 return (
                     f"the run has taken the new branch of the patch {name!r} after step {mark.position}, but this code "
@@ -90,8 +90,8 @@ class Patches:
 
     def forget_marks(self) -> None:
         """Stop checking and changing marks, because ``run`` will take no branch any more."""
-        self._unasked.clear()
-        self._behind.clear()
+        self._unconfirmed.clear()
+        self._tasks_after.clear()
         self._update_watching()
 
     def take(self) -> dict[str, Any]:
@@ -104,21 +104,21 @@ class Patches:
         self._marks[name], self.has_changed = mark, True
 
     def _update_watching(self) -> None:
-        self.is_watching, watchers = bool(self._behind or self._unasked), self._loop.watchers
-        if self._behind and self._follow not in watchers:
-            watchers.append(self._follow)
-        elif not self._behind and self._follow in watchers:
-            watchers.remove(self._follow)
+        self.is_watching, watchers = bool(self._tasks_after or self._unconfirmed), self._loop.watchers
+        if self._tasks_after and self._track_woken_task not in watchers:
+            watchers.append(self._track_woken_task)
+        elif not self._tasks_after and self._track_woken_task in watchers:
+            watchers.remove(self._track_woken_task)
 
-    def _follow(self, task: asyncio.Task[Any], arguments: tuple[Any, ...]) -> tuple[Any, ...]:
+    def _track_woken_task(self, task: asyncio.Task[Any], arguments: tuple[Any, ...]) -> tuple[Any, ...]:
         if (cause := asyncio.current_task(self._loop)) is not None:
-            for tasks in self._behind.values():
-                if self._is_behind(cause, tasks):
+            for tasks in self._tasks_after.values():
+                if self._is_after_patch(cause, tasks):
                     tasks.add(task)
         return arguments
 
     @staticmethod
-    def _is_behind(task: asyncio.Task[Any] | None, tasks: set[asyncio.Task[Any] | None]) -> bool:
+    def _is_after_patch(task: asyncio.Task[Any] | None, tasks: set[asyncio.Task[Any] | None]) -> bool:
         if task in tasks or None in tasks:
             return True
         for other in tasks:

@@ -38,7 +38,7 @@ __all__ = [
 POLICY: Final = "__quorate_step__"
 STORED_BYTES_MAX: Final = 2048
 """The journal must keep arguments of up to this size, because they may have no shape."""
-_FRAMEWORK: Final = ("quorate.app.", "asyncio.", "concurrent.", "contextlib")
+_FRAMEWORK_MODULES: Final = ("quorate.app.", "asyncio.", "concurrent.", "contextlib")
 
 
 Isolation: TypeAlias = Literal["read committed", "repeatable read", "serializable"]
@@ -108,11 +108,11 @@ class Program:
         self.is_transaction: Final = bool(self.task and self.transactions)
         """Whether a run completes if its SQL has committed, even after a cancel."""
         self._members = members
-        self._modules = {base.__module__ for base in cls.__mro__ if not base.__module__.startswith(_FRAMEWORK)}
+        self._modules = {base.__module__ for base in cls.__mro__ if not base.__module__.startswith(_FRAMEWORK_MODULES)}
         self.methods: Final[dict[Callable[..., Any], Method]] = {}
         self.lines: Final[dict[Any, Any]] = {}
         """What a replay has found out about the steps, and about the places that call them."""
-        self._starts: dict[str, Method] = {}
+        self._start_methods: dict[str, Method] = {}
         """The ``start`` of each workflow that this one has started."""
         self.takes_input: Final = len(inspect.signature(cls.run).parameters) > 1
         self.patches: Final = tuple(sorted({name for member in members.values() for name in _patches_of(member)}))
@@ -145,7 +145,7 @@ class Program:
         if self.task:
             yield f"the task {self.name}()", self.task.function
         for name, member in self._members.items():
-            if not inspect.unwrap(member).__module__.startswith(_FRAMEWORK):
+            if not inspect.unwrap(member).__module__.startswith(_FRAMEWORK_MODULES):
                 yield f"{self.name}.{name}()", member
 
     # Values
@@ -157,7 +157,7 @@ class Program:
         except ENCODING_ERRORS as error:
             raise InvalidArgument(f"{role} of {self.name} cannot be encoded: {error}") from None
         if misfit:
-            raise self._misfit(type, role, misfit)
+            raise self._type_mismatch(type, role, misfit)
         return data
 
     def decode(self, data: bytes | msgspec.Raw, type: Any, role: str) -> Any:
@@ -169,9 +169,9 @@ class Program:
             except msgspec.DecodeError:
                 return ignoring_removed_fields(decode, type)(data)
         except msgspec.DecodeError as error:
-            raise self._misfit(type, role, error) from None
+            raise self._type_mismatch(type, role, error) from None
 
-    def _misfit(self, type: Any, role: str, problem: object) -> InvalidArgument:
+    def _type_mismatch(self, type: Any, role: str, problem: object) -> InvalidArgument:
         return InvalidArgument(
             f"{role} of {self.name} does not fit {name_of(type)}: {problem}; correct the value or the annotation"
         )
@@ -179,7 +179,7 @@ class Program:
     def describe(self, method: Method, arguments: tuple[Any, ...], named: dict[str, Any]) -> tuple[bytes, bytes]:
         """Return the ``digest`` and the ``shape`` of a step's arguments."""
         if method.name == "start":
-            self._starts[method.component] = method
+            self._start_methods[method.component] = method
         digest = method.step_digest(arguments, named)
         # The receiver of a call keeps no arguments with its result, but the journal keeps short ones.
         is_only_in_journal = not (method.needs_shape_if_stored or method.is_exactly_once or method.codec.varying)
@@ -197,7 +197,7 @@ class Program:
         if digest == entry.digest:
             return None
         stored = entry.arguments
-        if (start := self._starts.get(method.component)) is not None:
+        if (start := self._start_methods.get(method.component)) is not None:
             stored = stored and start.unwrap(method, stored)[1]
             method, data = start.unwrap(method, data)
         return method.compare_steps(data, shape, stored, entry.digest, entry.shape)
@@ -255,7 +255,7 @@ class Program:
             module = frame.f_globals.get("__name__", "")
             if module in self._modules:
                 return f"{_file_name(frame.f_code.co_filename)}:{number}"
-            if not (line or module.startswith(_FRAMEWORK)):
+            if not (line or module.startswith(_FRAMEWORK_MODULES)):
                 line = f"{_file_name(frame.f_code.co_filename)}:{number}"
         return line
 
@@ -272,15 +272,15 @@ _file_name: Final = functools.lru_cache(maxsize=256)(os.path.basename)
 def _patches_of(function: Any) -> Iterator[str]:
     """Yield the patches of a function, and of those that it wraps."""
     while inspect.isfunction(function):
-        yield from _patches(function.__code__)
+        yield from _patches_in_code(function.__code__)
         function = getattr(function, "__wrapped__", None)
 
 
-def _patches(code: Any) -> Iterator[str]:
+def _patches_in_code(code: Any) -> Iterator[str]:
     """Yield the literal names that a function passes to ``patched()``, also in its inner functions."""
     if "patched" in code.co_names:
         for first, second in itertools.pairwise(dis.get_instructions(code)):
             if first.argval == "patched" and second.opname == "LOAD_CONST" and isinstance(second.argval, str):
                 yield second.argval
     for constant in filter(inspect.iscode, code.co_consts):
-        yield from _patches(constant)
+        yield from _patches_in_code(constant)

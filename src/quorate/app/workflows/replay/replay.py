@@ -62,13 +62,13 @@ from quorate.errors import CallFailed, QuorateError, RequestTimeout, WaitTimeout
 
 __all__ = ["Ending", "Fault", "Replay", "RunContext", "Step", "different_arguments", "is_workflow", "runtime_for_runs"]
 
-PASS_OUTCOMES: Final = 200
+OUTCOMES_PER_PASS: Final = 200
 """How many outcomes are replayed in one pass of the event loop."""
-UNLOAD_ROUNDS: Final = 100
+UNLOAD_ROUNDS_MAX: Final = 100
 """How often the tasks of a run are canceled. Each ``finally`` block that awaits a step takes one round."""
 _WAITS_AFTER_END: Final = "a task waits again after run() has ended: let it end when it is canceled"
 
-_undead: Final[list[object]] = []
+_leaked_replays: Final[list[object]] = []
 """Tasks that ignore every cancellation. Freeing them would run their code in the context of some other invocation."""
 
 
@@ -156,11 +156,11 @@ class Replay(BaseReplay):
     """The position behind which the code has last emitted an item, and how many it has emitted there."""
     left_limit_at: int | None = None
     """After how many outcomes the code has first called ``leave_limit()``."""
-    _stored = _last_commit = -1
+    _last_stored_position = _last_commit_position = -1
     """The positions of the last stored outcome and of the first in its commit, if the run has been loaded."""
     _open_steps: frozenset[str] = frozenset()
     """The keys of the steps and calls that have a stored entry, but no outcome."""
-    _seen = -1
+    _replayed_up_to = -1
     """The last position behind which the code has certainly run before."""
     _bug: Fault | None = None
     """The exception of ``run``, unless the journal has more than the code has used."""
@@ -193,7 +193,7 @@ class Replay(BaseReplay):
     @property
     def is_replaying(self) -> bool:
         """Whether the code that runs now has run before, or runs only to be unloaded."""
-        return self.position <= self._seen or self.is_unloaded
+        return self.position <= self._replayed_up_to or self.is_unloaded
 
     @property
     def waits_for_clean_up(self) -> bool:
@@ -208,7 +208,7 @@ class Replay(BaseReplay):
         """Return the entry to store for a pending cancel. If it ends a bug, it also says how far the code has come."""
         entry = JournalEntry("cancel", "cancel", now, ended=now, cancels_tasks=cancels_tasks)
         if cancels_tasks and self.can_cancel_bug():
-            entry.value = msgspec.msgpack.encode(self._progress())
+            entry.value = msgspec.msgpack.encode(self._describe_progress())
         return entry
 
     def replay(self, input: JournalEntry, entries: Mapping[str, JournalEntry], *, seen: int = -1) -> Iterator[str]:
@@ -220,9 +220,9 @@ class Replay(BaseReplay):
         items = sorted(entries.items(), key=lambda item: item[1].position)
         open_count = bisect.bisect_left(items, 1, key=lambda item: item[1].position)
         outcomes = items[open_count:]
-        self._stored = outcomes[-1][1].position if outcomes else 0
-        self._last_commit = _start_of_last_commit([entry for _, entry in outcomes])
-        self._seen = min(max(self._last_commit - 1, self._record.passed, seen), self._stored)
+        self._last_stored_position = outcomes[-1][1].position if outcomes else 0
+        self._last_commit_position = _start_of_last_commit([entry for _, entry in outcomes])
+        self._replayed_up_to = min(max(self._last_commit_position - 1, self._record.passed, seen), self._last_stored_position)
         self._open_steps = frozenset(key for key, entry in items[:open_count] if entry.kind in ("step", "call", "read"))
         self.begin(input)
         # Behind a bug, the journal may have outcomes of open steps that no code has acted on, and then a cancel.
@@ -235,7 +235,7 @@ class Replay(BaseReplay):
                 self._bug = None
                 return
             yield key
-            done = self._deliver_many(outcomes, done, PASS_OUTCOMES)
+            done = self._deliver_many(outcomes, done, OUTCOMES_PER_PASS)
             if len(self.new_waits) > len(self.waits):  # one that has ended would keep its result in memory
                 self.new_waits = [step for step in self.new_waits if self.waits.get(step.key) is step]
         for key, entry in items[:open_count]:
@@ -261,7 +261,7 @@ class Replay(BaseReplay):
                 return False
             if self._timers is not None and self._timers.fire(key):
                 self._begun += 1
-                self._check_count(step)
+                self._check_step_count(step)
                 self._load_patches().close(key)
             elif not (step.is_abandoned and step.future.done()):  # see _await_transaction()
                 self._resolve(step, entry)
@@ -324,7 +324,7 @@ class Replay(BaseReplay):
         if entry.value:
             self._cancel_bug(msgspec.msgpack.decode(entry.value, type=CanceledBug), text)
         elif entry.cancels_tasks and self.can_cancel_bug():
-            self._cancel_bug(self._progress(), text)
+            self._cancel_bug(self._describe_progress(), text)
         elif isinstance(self._cancellation, CleanUp) and self.fault is None:
             self.is_ending, self._late_cancel = True, Error("Canceled", text)
         elif self.is_ending or self.fault is not None:
@@ -340,7 +340,7 @@ class Replay(BaseReplay):
             cancel_awaits(self.loop, [step.future for step in pending], text)
         self.is_canceled = self.loop.tracks_clean_up = True
 
-    def _progress(self) -> CanceledBug:
+    def _describe_progress(self) -> CanceledBug:
         return CanceledBug(len(self._compensations), tuple(self.steps))
 
     def _cancel_bug(self, bug: CanceledBug, text: str) -> None:
@@ -367,14 +367,14 @@ class Replay(BaseReplay):
 
     def _unload_tasks(self) -> Fault | None:
         if (fault := self._end_tasks()) is not None:
-            _undead.append(self)
+            _leaked_replays.append(self)
         return fault
 
     def _end_tasks(self) -> Fault | None:
         self.is_unloaded = self.loop.is_quiet = True
         self.loop.watchers.clear()
         self._unloaded_tasks = list(self.loop.tasks)
-        for _ in range(UNLOAD_ROUNDS):
+        for _ in range(UNLOAD_ROUNDS_MAX):
             if not self.loop.tasks:
                 self._unloaded_tasks = []
                 return None
@@ -396,7 +396,7 @@ class Replay(BaseReplay):
             instance.__init__()
             result = await (instance.run(input) if program.takes_input else instance.run())
             if self.is_unloaded:
-                self._warn_of_swallowing(program.first_line)
+                self._warn_of_ignored_unload(program.first_line)
                 return
             if self._held_cancel is not None and is_cancel_pending(self._main):
                 raise self._held_cancel
@@ -415,12 +415,12 @@ class Replay(BaseReplay):
         await self._end(ending)
 
     async def _end(self, ending: Ending) -> None:
-        heeds_cancel = not self.program.is_transaction
-        is_first_return = heeds_cancel and ending.error is None and self._restart is None and not self._has_gone_on()
+        is_cancelable = not self.program.is_transaction
+        is_first_return = is_cancelable and ending.error is None and self._restart is None and not self._has_passed_this_point()
         has_missed_cancel = is_first_return and self.must_not_complete is not None and self.must_not_complete()
         self.is_ending = True
-        if heeds_cancel and self.is_canceled and (ending.error is None or self._restart is not None):
-            self._warn_of_going_on("restarts" if self._restart else "returns", self.program.first_line)
+        if is_cancelable and self.is_canceled and (ending.error is None or self._restart is not None):
+            self._warn_of_ignored_cancel("restarts" if self._restart else "returns", self.program.first_line)
         if is_cancel_pending(self._main):  # a TaskGroup repeats a cancel that it has replaced
             with contextlib.suppress(asyncio.CancelledError):
                 await asyncio.sleep(0)
@@ -437,7 +437,7 @@ class Replay(BaseReplay):
                 ending, self._restart, has_missed_cancel = Ending(error=self._late_cancel), None, False
         self._has_ended_tasks = True
         if len(self.loop.tasks) > 1 or self._timers is not None or self.steps:
-            await self._settle()
+            await self._end_tasks_and_steps()
         if has_missed_cancel and self.fault is None:  # no await is left for it, so it ends the run as it ends a bug
             self.is_ending = False
             self.fault = self._bug = Fault("run() has returned although it was canceled", self.program.first_line)
@@ -448,13 +448,13 @@ class Replay(BaseReplay):
             await self._await(self._number(step))
         self.ending = ending
 
-    def _has_gone_on(self) -> bool:
+    def _has_passed_this_point(self) -> bool:
         """Return whether the store shows that the run has passed the present point of its code before."""
-        if self.position < self._last_commit or self.position <= self._record.passed:
+        if self.position < self._last_commit_position or self.position <= self._record.passed:
             return True
-        return self.position <= self._stored and not self.steps.keys() >= self._open_steps  # one of them lies ahead
+        return self.position <= self._last_stored_position and not self.steps.keys() >= self._open_steps  # one of them lies ahead
 
-    async def _settle(self) -> None:
+    async def _end_tasks_and_steps(self) -> None:
         """End the other tasks, and wait until each step that has begun has an outcome."""
         while others := [task for task in self.loop.tasks if task is not self._main]:
             for task in others:
@@ -489,11 +489,11 @@ class Replay(BaseReplay):
         )
         await self.loop.create_future()
 
-    def _warn_of_swallowing(self, line: str) -> None:
+    def _warn_of_ignored_unload(self, line: str) -> None:
         reason = "run() catches BaseException or CancelledError, and continues while it is unloaded: raise it again"
         self.warning = self.warning or Fault(reason, line)
 
-    def _warn_of_going_on(self, action: str, line: str) -> None:
+    def _warn_of_ignored_cancel(self, action: str, line: str) -> None:
         reason = f"run() has caught q.Canceled and {action}: raise it again to end the run as canceled"
         self.warning = self.warning or Fault(reason, line)
 
@@ -570,7 +570,7 @@ class Replay(BaseReplay):
             if self._has_ended_tasks:
                 self.refuse(_WAITS_AFTER_END, step.line)
             elif self.is_canceled and not self.is_ending:
-                self._warn_of_going_on("waits again", step.line)
+                self._warn_of_ignored_cancel("waits again", step.line)
         if self.fault is None and not self.is_unloaded:
             timers.start(handle, step, task)
             self.new_waits.append(step)
@@ -578,7 +578,7 @@ class Replay(BaseReplay):
                 self._patches.begin(step)
         return handle
 
-    def _check_count(self, step: Step) -> None:
+    def _check_step_count(self, step: Step) -> None:
         if self._begun > self.steps_max and not step.is_compensation:
             self.refuse(f"a run has at most {self.steps_max:,} steps: call self.restart() before that", step.line)
 
@@ -605,12 +605,12 @@ class Replay(BaseReplay):
         return result
 
     def _may_begin(self, step: Step) -> bool:
-        self._check_count(step)
+        self._check_step_count(step)
         if not self.loop.is_draining:
             self.refuse(f"{step.name} is awaited outside of run(): await it there", step.line)
         if self.fault is not None or self.is_unloaded:
             if self.fault is None and asyncio.current_task() in self._unloaded_tasks and not self.loop.is_cleaning_up():
-                self._warn_of_swallowing(step.line)
+                self._warn_of_ignored_unload(step.line)
             return False
         if self.is_canceled:
             self._begin_after_cancel(step)
@@ -625,11 +625,11 @@ class Replay(BaseReplay):
         if step.kind in WAITS:
             may_wait = self._cancellation is None or (self._record.waits_for_clean_up and step.until is not None)
             if not (self.is_ending or (is_cleaning_up and may_wait)):
-                self._warn_of_going_on("waits again", step.line)
+                self._warn_of_ignored_cancel("waits again", step.line)
         elif is_cleaning_up and isinstance(self._cancellation, Cancellation):
             self._cancellation.add_clean_up(step.future)
         elif not (is_cleaning_up or self.is_ending):
-            self._warn_of_going_on(f"goes on with {step.name}", step.line)
+            self._warn_of_ignored_cancel(f"goes on with {step.name}", step.line)
 
     def _abandon(self, step: Step) -> None:
         """Abandon a step. A wait ends at once, and any other step stays open until the machine has settled it."""
@@ -664,7 +664,7 @@ class Replay(BaseReplay):
                 self.stop(f"invalid patch {name!r}: use up to {PATCHES_MAX} names of at most 100 characters")
             # A new branch is stored before any step starts, so a run that has gone on has done so without it. Right
             # after the last commit, old code may also have passed this point without storing anything.
-            is_new = not self._has_gone_on() and (self.position > self._stored or name in self._record.known_patches)
+            is_new = not self._has_passed_this_point() and (self.position > self._last_stored_position or name in self._record.known_patches)
             if self.is_unloaded:
                 return is_new
             patches.decide(name, is_new, self.position)

@@ -32,7 +32,7 @@ __all__ = ["Retries", "TrialReplay", "find_retries"]
 EXACT_TRIALS: Final = 6
 """Each of these finds one failure. Each later one also finds those that the code has treated in the same way."""
 TRIALS_MAX: Final = 24
-ROUNDS_MAX: Final = 20
+PLACEHOLDER_ROUNDS_MAX: Final = 20
 PLACEHOLDERS_MAX: Final = 5000
 """How often a trial lets all open steps succeed, and after how many steps it stops earlier."""
 _PLACEHOLDERS: Final = tuple(map(msgspec.msgpack.encode, ("?", True, 1, [], {}, None)))
@@ -53,18 +53,18 @@ class Retries(NamedTuple):
 
 class _TrialLoop(RunLoop):  # type: ignore[misc]
     @functools.cached_property
-    def _inherited(self) -> dict[object, BaseException | None]:
+    def _inherited_errors(self) -> dict[object, BaseException | None]:
         return {}
 
     def handled_error(self) -> BaseException | None:
         """Return the exception that the running code handles, or in whose handler its task was created."""
         error = sys.exc_info()[1]
         is_own = error is not None and error is not self._outer_error
-        return error if is_own else self._inherited.get(asyncio.current_task(self))
+        return error if is_own else self._inherited_errors.get(asyncio.current_task(self))
 
     def _create_other_task(self, coroutine: Any, options: dict[str, Any]) -> asyncio.Task[Any]:
         task = super()._create_other_task(coroutine, options)
-        self._inherited[task] = self.handled_error()
+        self._inherited_errors[task] = self.handled_error()
         return task
 
 
@@ -94,7 +94,7 @@ class TrialReplay(Replay):  # type: ignore[misc]
 
     def _begin(self, step: Step) -> Any:
         if not self.is_unloaded:
-            self.begun[step.key] = step, _unwrap(self.loop.handled_error())
+            self.begun[step.key] = step, _related_errors(self.loop.handled_error())
         return super()._begin(step)
 
     async def _end(self, ending: Ending) -> None:
@@ -102,7 +102,7 @@ class TrialReplay(Replay):  # type: ignore[misc]
         await super()._end(ending)
 
 
-def _unwrap(error: BaseException | None) -> list[BaseException]:
+def _related_errors(error: BaseException | None) -> list[BaseException]:
     """Return an exception, the members of a group, and the exceptions in whose handlers these were raised."""
     errors: dict[int, BaseException] = {}
     pending = [error]
@@ -120,16 +120,16 @@ def find_retries(
 
     ``has_children`` says whether the failure of a child can be repaired.
     """
-    search = _Search(entries, create_trial, has_children)
+    search = _RetrySearch(entries, create_trial, has_children)
     return search.find(position) if search.replay_history() else None
 
 
 @final
-class _Search:
+class _RetrySearch:
     def __init__(
         self, entries: Mapping[str, JournalEntry], create: Callable[[], TrialReplay], has_children: bool
     ) -> None:
-        self._create = create
+        self._create_trial = create
         self._stored = entries
         self._outcomes = sorted((key for key in entries if entries[key].position), key=lambda k: entries[k].position)
         self._failures = [
@@ -147,17 +147,17 @@ class _Search:
                 entries[key], error=msgspec.structs.replace(error, position=number)
             )
         self._steps: dict[str, Step] = {}
-        self._handles: dict[str, set[str]] = {}
+        self._handled_failures: dict[str, set[str]] = {}
         """For each step that began in a handler, the failures that were being handled. A cancel is not among them."""
         self._after_cancel: set[str] = set()
         """The steps that began in the clean-up of a canceled task."""
-        self._treatments: dict[str, Hashable] = {}
+        self._handling_signatures: dict[str, Hashable] = {}
         """Equal for failures that the code has treated in the same way."""
         self._unhandled: set[str] = set()
 
     @contextlib.contextmanager
-    def _start(self) -> Iterator[TrialReplay]:
-        trial = self._create()
+    def _start_trial(self) -> Iterator[TrialReplay]:
+        trial = self._create_trial()
         try:
             # This runs the code until it first waits, and delivers nothing.
             next(trial.replay(self._stored[INPUT], self._stored, seen=sys.maxsize), None)
@@ -167,7 +167,7 @@ class _Search:
 
     def replay_history(self) -> bool:
         """Replay all outcomes, and note what the code does with the failures. Returns whether it matches them."""
-        with self._start() as trial:
+        with self._start_trial() as trial:
             for key in self._outcomes:
                 trial.deliver(key, self._entries[key])
                 if trial.fault is not None and not trial.can_cancel_bug():
@@ -178,17 +178,17 @@ class _Search:
             handlers = defaultdict(list)
             for key, (step, errors) in trial.begun.items():
                 if errors:
-                    self._handles[key] = {keys[id(error)] for error in errors if id(error) in keys}
+                    self._handled_failures[key] = {keys[id(error)] for error in errors if id(error) in keys}
                     if _is_cancel(errors):
                         self._after_cancel.add(key)
-                    for failure in self._handles[key]:
+                    for failure in self._handled_failures[key]:
                         handlers[failure].append((step.line, key in self._stored and self._stored[key].error is None))
             awaited = {step.source for key, step in self._steps.items() if key in self._stored}
             for key in self._failures:
                 lines = [line for _, line in traceback.walk_tb(raised[key].__traceback__)] if key in raised else []
-                self._treatments[key] = self._stored[key].line, tuple(lines), tuple(handlers[key])
+                self._handling_signatures[key] = self._stored[key].line, tuple(lines), tuple(handlers[key])
                 if key.startswith(CHILD) and (start := self._steps.get(source := self._source_of(key))) is not None:
-                    self._treatments[key] = start.line, source in awaited
+                    self._handling_signatures[key] = start.line, source in awaited
                 if key in self._steps and key not in raised and self._stored[key].kind in ATTEMPTED:
                     self._unhandled.add(key)  # the code has never seen it
             self._unhandled.update(self._find_cause(trial, self._outcomes)[:1])
@@ -203,7 +203,7 @@ class _Search:
         return [
             key
             for key in reversed(delivered)
-            if key in self._treatments
+            if key in self._handling_signatures
             and (error := self._stored[key].error) is not None
             and (error.kind, error.message) == (raised.kind, raised.message)
         ]
@@ -215,10 +215,10 @@ class _Search:
             if not (found := self._find_unhandled(position, is_exact=number < EXACT_TRIALS)):
                 break
             self._unhandled |= found
-        with self._start() as trial:
-            left = self._replay_rest(trial, [])
+        with self._start_trial() as trial:
+            left = self._replay_without_unhandled(trial, [])
             attempted = [key for key in left if self._stored[key].kind in ATTEMPTED]
-            reopened = {key for key in attempted if self._is_undone(key) and self._is_open(trial, key)}
+            reopened = {key for key in attempted if self._needs_retry(key) and self._is_open(trial, key)}
         displaced = {key: self._steps[key] for key in left if self._is_displaced(key)}
         children = {self._source_of(key) for key in self._unhandled if is_child_failure(key, self._stored[key])}
         saved = {key for key in self._unhandled if not (self._stored[key].position or key.startswith(CHILD))}
@@ -232,15 +232,15 @@ class _Search:
         others = [key for key in self._failures if key not in self._unhandled]
         if not others:
             return set()
-        with self._start() as trial:
+        with self._start_trial() as trial:
             delivered: list[str] = []
-            self._look_ahead(trial, self._replay_rest(trial, delivered), delivered)
-            causes, is_blind = self._find_cause(trial, delivered), trial.fault is not None
+            self._look_ahead(trial, self._replay_without_unhandled(trial, delivered), delivered)
+            causes, is_inconclusive = self._find_cause(trial, delivered), trial.fault is not None
         if causes and is_exact:
             return {causes[0]}
         if causes:
-            return {key for key in others if self._treatments[key] == self._treatments[causes[0]]}
-        if not is_blind:
+            return {key for key in others if self._handling_signatures[key] == self._handling_signatures[causes[0]]}
+        if not is_inconclusive:
             return set()
         # The code cannot use a placeholder. Failures that have led to no step are at least safe to try again.
         acted_on = {step.position for key, step in self._steps.items() if not self._is_clean_up(key)}
@@ -248,9 +248,9 @@ class _Search:
         return {key for key, entry in outcomes.items() if position < entry.position and entry.position not in acted_on}
 
     def _is_clean_up(self, key: str) -> bool:
-        return not self._unhandled.isdisjoint(self._handles.get(key, ()))
+        return not self._unhandled.isdisjoint(self._handled_failures.get(key, ()))
 
-    def _is_undone(self, key: str) -> bool:
+    def _needs_retry(self, key: str) -> bool:
         """Return whether an outcome is an unhandled failure, or the cancel of a step."""
         entry = self._stored[key]
         return key in self._unhandled or bool(
@@ -261,7 +261,7 @@ class _Search:
         """Return whether an outcome that has lost its place is still true. The clean-up after a cancel is not."""
         if self._stored[key].kind not in ("step", "call") or key not in self._steps:
             return False
-        return not (self._is_undone(key) or self._is_clean_up(key) or key in self._after_cancel)
+        return not (self._needs_retry(key) or self._is_clean_up(key) or key in self._after_cancel)
 
     def _is_open(self, trial: TrialReplay, key: str) -> bool:
         """Return whether a trial awaits the same step under a key as the run did."""
@@ -269,15 +269,15 @@ class _Search:
             return False
         if key not in self._steps or key not in trial.begun:  # a timer
             return True
-        return has_arguments(step, self._steps[key]) and bool(trial.begun[key][1]) == (key in self._handles)
+        return has_arguments(step, self._steps[key]) and bool(trial.begun[key][1]) == (key in self._handled_failures)
 
-    def _replay_rest(self, trial: TrialReplay, delivered: list[str]) -> list[str]:
+    def _replay_without_unhandled(self, trial: TrialReplay, delivered: list[str]) -> list[str]:
         """Deliver the outcomes that still fit without the unhandled failures, and return the others."""
         left = []
         for key in self._outcomes:
             step, entry = trial.find_open(key), self._entries[key]
             is_awaited = step is not None and not step.is_abandoned
-            if entry.kind == "cancel" or (self._is_open(trial, key) and not (is_awaited and self._is_undone(key))):
+            if entry.kind == "cancel" or (self._is_open(trial, key) and not (is_awaited and self._needs_retry(key))):
                 trial.deliver(key, entry)
                 delivered.append(key)
             else:
@@ -305,7 +305,7 @@ class _Search:
 
         position = max((self._stored[key].position for key in self._outcomes), default=0)
         rounds = placeholders = 0
-        while not trial.is_over and rounds < ROUNDS_MAX and placeholders < PLACEHOLDERS_MAX:
+        while not trial.is_over and rounds < PLACEHOLDER_ROUNDS_MAX and placeholders < PLACEHOLDERS_MAX:
             steps = [*trial.steps.values(), *trial.waits.values()]
             ready = [(step, find_outcome(step)) for step in steps]
             ready = [(step, key) for step, key in ready if key is not None]
