@@ -63,7 +63,16 @@ def test_bounds_hold_and_no_permit_stays_free(seed):
     for waiter in waiters:
         queue.remove(waiter)
         assert waiter.state == RELEASED
-    assert not any((queue.holders, queue.lanes, queue._holders_per_group, queue._turns, queue._priorities, queue._lanes_of_full_groups))
+    assert not any(
+        (
+            queue.holders,
+            queue.lanes,
+            queue._holders_per_group,
+            queue._turns,
+            queue._priorities,
+            queue._lanes_of_full_groups,
+        )
+    )
 
 
 def test_hundred_thousand_groups_take_turns_and_leave_nothing_behind():

@@ -1,8 +1,10 @@
-"""The tickets of one worker. A ticket lives in memory only: its permit ends with the worker's session.
+"""The tickets of one worker. A ticket is a request for a permit. It lives in memory only, so its permit ends with the
+worker's session.
 
-A :class:`RemoteClient` keeps a stream from the limit's server open, which brings the grants. It opens that stream with
-all its tickets, and then sends their changes in numbered updates. After any break it begins again, so the server always
-learns the whole truth, and no grant of an earlier stream is accepted.
+A :class:`RemoteClient` keeps a stream open on which the limit's server sends grants. Such a stream is called a *link*.
+The client opens it with all its tickets, and then sends their changes in numbered updates. If the link breaks, the
+client opens a new one in the same way. So the server always learns all tickets, and the client never accepts a grant
+from an earlier link.
 """
 
 from __future__ import annotations
@@ -29,17 +31,20 @@ from quorate.errors import QuorateError
 __all__ = ["HEARTBEAT_SECONDS", "LimitClients", "LocalClient", "PermitClient", "RemoteClient", "Ticket"]
 
 HEARTBEAT_SECONDS: Final = 10.0
-"""The server sends a value at least this often, so that a stream that has gone silent is noticed."""
+"""The server sends a value at least this often, so that the client notices a stream that has gone silent."""
 UPDATE_TIMEOUT_SECONDS: Final = 5.0
 RETRY_SECONDS: Final = 0.05
 RETRY_SECONDS_MAX: Final = 1.0
 NEW_TICKETS_MAX: Final = 1000
-"""The most new tickets in one request. Each has less than 1 KiB."""
+"""The maximum number of new tickets in one request. Each takes less than 1 KiB."""
 
 
 @final
 class Ticket:
-    """A request for a permit. ``notify`` is called when it has one, and may be called a moment before that."""
+    """A request for a permit.
+
+    ``notify`` is called when the permit is granted, and may also be called shortly before.
+    """
 
     __slots__ = ("_client", "notify", "waiter")
 
@@ -50,23 +55,23 @@ class Ticket:
 
     @property
     def is_granted(self) -> bool:
-        """Whether it has a permit."""
+        """Whether the ticket has its permit."""
         return self.waiter.state in (GRANTED, STARTED)
 
     def start(self) -> None:
-        """Say that the work begins now. A rate counts from here."""
+        """Report that the work begins now. A rate counts the start from this moment."""
         if self.waiter.state == GRANTED:
             self.waiter.state = STARTED
             self._client.note_start(self.waiter)
 
     def release(self) -> None:
-        """Give up the permit or the wait. This may be repeated."""
+        """Return the permit, or stop waiting for it. Further calls do nothing."""
         if self._client.tickets.pop(self.waiter.number, None) is not None:
             self._client.note_release(self.waiter)
 
 
 class PermitClient:
-    """Base class of the clients."""
+    """Base class of the objects from which a worker's steps request permits."""
 
     def __init__(self) -> None:
         self.tickets: Final[dict[int, Ticket]] = {}
@@ -79,11 +84,11 @@ class PermitClient:
 
     @property
     def is_busy(self) -> bool:
-        """Whether the limit's server has yet to hear of something. A test waits for that."""
+        """Whether there are changes that the limit's server has not received yet. Tests wait until this is false."""
         return False
 
     def ask(self, name: str, group: str, priority: int, since: float, notify: Callable[[], None]) -> Ticket:
-        """Return a new ticket. If it has its permit at once, ``notify`` is not called."""
+        """Return a new ticket. If its permit is granted at once, ``notify`` is not called."""
         waiter = Waiter(name, group, priority, since, next(self._numbers))
         ticket = self.tickets[waiter.number] = Ticket(self, waiter, _ignore)
         self.note_ask(waiter)
@@ -98,7 +103,7 @@ class PermitClient:
         """Handle the start of a ticket's work."""
 
     def note_release(self, waiter: Waiter) -> None:
-        """Handle the end of a ticket, and set its state."""
+        """Handle the release of a ticket, and set its state to ``RELEASED``."""
         raise NotImplementedError
 
 
@@ -108,7 +113,7 @@ def _ignore() -> None:
 
 @final
 class LocalClient(PermitClient):
-    """A number of permits in this worker."""
+    """Grants a fixed number of permits within this worker, for a step's ``concurrency=``."""
 
     def __init__(self, concurrency: int) -> None:
         super().__init__()
@@ -123,11 +128,14 @@ class LocalClient(PermitClient):
         """See :class:`PermitClient`."""
         has_others = bool(self._queue.lanes)
         self._queue.add(waiter)
-        if not has_others:  # otherwise no permit is free, or the next pass of the event loop grants it
+        if not has_others:  # if others wait, either no permit is free, or a grant is already scheduled
             self._grant()
 
     def note_release(self, waiter: Waiter) -> None:
-        """Grant later, because a run may release many tickets in a row, which must not get each other's permits."""
+        """Free the permit, but grant it only in the next pass of the event loop.
+
+        A run may release many tickets in a row, and these must not be granted each other's permits in between.
+        """
         self._queue.remove(waiter)
         if self._queue.lanes:
             asyncio.get_running_loop().call_soon(self._grant)
@@ -142,7 +150,7 @@ class LocalClient(PermitClient):
 
 @final
 class RemoteClient(PermitClient):
-    """The permits of an app's limit, for which this worker declares the ``bounds``."""
+    """Requests permits from the server of an app's limit. ``bounds`` are what this worker's code declares."""
 
     def __init__(self, clients: LimitClients, definition: Definition, bounds: Bounds) -> None:
         super().__init__()
@@ -150,7 +158,7 @@ class RemoteClient(PermitClient):
         self._definition = definition
         self.bounds: Final = bounds
         self.joint_clients: Final[list[PermitClient]] = []
-        """The clients that ask this one: one for each step that also has ``concurrency=``."""
+        """The clients that request permits through this one: one for each step that also has ``concurrency=``."""
         self._unsent_asks: dict[int, Waiter] = {}
         self._unsent_starts: list[int] = []
         self._unsent_releases: list[int] = []
@@ -174,7 +182,7 @@ class RemoteClient(PermitClient):
         self._must_send_update.set()
 
     def note_start(self, waiter: Waiter) -> None:
-        """See :class:`PermitClient`. Without a rate, the news can wait for the next update."""
+        """See :class:`PermitClient`. If the limit has no rate, the start is reported only with the next update."""
         self._unsent_starts.append(waiter.number)
         if self._has_rate:
             self._must_send_update.set()
@@ -187,7 +195,7 @@ class RemoteClient(PermitClient):
             self._must_send_update.set()
 
     def _find_session_and_claim(self) -> tuple[int, object]:
-        """Return this worker's session, or 0, and the claim of the server."""
+        """Return this worker's session (0 if it has none), and the claim of the worker that hosts the server."""
         table = self._clients.watcher.table
         worker = table.workers.get(self._clients.worker_name())
         return 0 if worker is None else worker.session, table.claim(self._definition.name, 0)
@@ -197,7 +205,7 @@ class RemoteClient(PermitClient):
             self._must_reopen.set()
 
     async def run(self) -> None:
-        """Keep the stream from the server open, until this is canceled."""
+        """Keep the stream from the server open, until the task is canceled."""
         tasks, pause = self._clients.host.environment.tasks, RETRY_SECONDS
         while True:
             self._must_reopen.clear()
@@ -226,7 +234,8 @@ class RemoteClient(PermitClient):
         with contextlib.suppress(QuorateError), contextlib.ExitStack() as stack:
             async with contextlib.aclosing(self._clients.caller.stream(*arguments)) as stream:  # type: ignore[type-var]
                 async for turns in stream:
-                    if not host.is_alive():  # the server may have given these permits to others
+                    if not host.is_alive():
+                        # This worker's session may have ended, and the server may have granted these permits to others.
                         break
                     if not self._is_open:
                         self._is_open = True
@@ -239,7 +248,8 @@ class RemoteClient(PermitClient):
     def _receive(self, turns: Turns) -> None:
         self._received_count += 1
         self._has_rate = turns.has_rate
-        if self._has_rate and self._unsent_starts:  # a deployment has added the rate, and these grants count against it
+        # A deployment may have just added the rate. Then the starts that are not reported yet count against it.
+        if self._has_rate and self._unsent_starts:
             self._must_send_update.set()
         for number in turns.granted:
             if (ticket := self.tickets.get(number)) is not None:
@@ -248,7 +258,8 @@ class RemoteClient(PermitClient):
         for number in turns.soon:
             if (ticket := self.tickets.get(number)) is not None:
                 ticket.notify()
-        if self._clients.host.environment.runtime.clock.is_manual:  # a test waits until each value has arrived
+        if self._clients.host.environment.runtime.clock.is_manual:
+            # Acknowledge each value, because a test waits for that.
             self._must_send_update.set()
 
     async def _send_updates(self, session: int, link: int) -> None:
@@ -256,7 +267,9 @@ class RemoteClient(PermitClient):
             self._is_sending = False
             await self._must_send_update.wait()
             self._is_sending = True
-            asks = [self._unsent_asks.pop(number) for number in list(itertools.islice(self._unsent_asks, NEW_TICKETS_MAX))]
+            asks = [
+                self._unsent_asks.pop(number) for number in list(itertools.islice(self._unsent_asks, NEW_TICKETS_MAX))
+            ]
             news = (asks, self._unsent_starts, self._unsent_releases, self._received_count)
             self._unsent_starts, self._unsent_releases = [], []
             if not self._unsent_asks:
@@ -266,7 +279,7 @@ class RemoteClient(PermitClient):
                 try:
                     arguments = self._call_arguments("update", UPDATE_TIMEOUT_SECONDS, session, link, sequence, *news)
                     is_link_current = await self._clients.caller.call(*arguments)
-                except QuorateError:  # any error, because a lost release would leak a permit  # noqa: PERF203
+                except QuorateError:  # retry any error: a lost release would leak a permit  # noqa: PERF203
                     await asyncio.sleep(RETRY_SECONDS)
             if not is_link_current:
                 self._must_reopen.set()
@@ -315,11 +328,11 @@ class LimitClients:
 
     @property
     def is_busy(self) -> bool:
-        """Whether news are on their way between a client and a server."""
+        """Whether a request or a grant is in flight between a client and a server."""
         return any(part.is_busy for part in (*self.by_component.values(), *self.servers))  # type: ignore[attr-defined]
 
     def loads(self) -> dict[str, LimitLoad]:
-        """Return the numbers of the limits whose servers are here."""
+        """Return the load figures of the limits whose servers run in this worker."""
         statuses = [server.summary() for server in self.servers]
         return {one.name: msgspec.convert(one, LimitLoad, from_attributes=True) for one in statuses}
 

@@ -6,13 +6,14 @@
           ▲                                          │
           └──────granted, but the worker is full─────┘
 
-A full worker asks for nothing. Otherwise it asks for one ticket for each free permit of its own, in the fair order. A
-ticket that the limit does not grant at once, perhaps because its group is full, stays in the limit's queue, and the
-next tickets are asked for beside it. The first grant that finds the worker full goes back with all waiting tickets, so
-grants are returned at most once for each step that starts.
+A worker is *full* if all permits of ``concurrency=`` are held. A full worker asks the limit for nothing. Otherwise it
+passes one ticket on to the limit for each of its own free permits, in the fair order. If the limit does not grant a
+ticket at once, perhaps because its group is full, the ticket stays in the limit's queue, and the worker passes further
+tickets on. If a grant arrives while the worker is full, the worker returns it, and withdraws all its tickets that wait
+at the limit. So at most one round of grants is returned for each step that starts.
 
-The server sees only ordinary asks and releases. It counts no start for a ticket that is released before it has started,
-and orders a ticket that is asked for again by its original time.
+The server sees only ordinary requests and releases. It counts no start for a ticket that is released before its work
+has started. A ticket that is requested again keeps its original time, and so its position.
 """
 
 from __future__ import annotations
@@ -29,7 +30,8 @@ from quorate.app.limits.records import GRANTED, RELEASED, Bounds, Waiter
 __all__ = ["JointClient"]
 
 EXPECTED_GRANT_SECONDS: Final = 0.02
-"""A ticket that the limit has not granted after this long is taken to wait there. A wrong guess costs one grant."""
+"""If the limit has not granted a ticket after this long, assume that it is queued there. A wrong guess wastes one
+grant."""
 
 
 @final
@@ -41,16 +43,19 @@ class JointClient(PermitClient):
         self._concurrency = concurrency
         self._remote = remote
         self._backlog = WaitQueue(Bounds(per_group=min(concurrency, remote.bounds.per_group or concurrency)))
-        """Chooses the next ticket to ask for. Its holders are the asked ones: no more of a lane than could start."""
+        """Chooses the next ticket to pass on to the limit. Its "holders" are the tickets that were passed on, so that
+        no lane passes on more tickets than could start."""
         self._backlog_entries: dict[int, Waiter] = {}
-        """The backlog's entry of each ticket that waits. Here and below, the key is the ticket's number."""
+        """The backlog's entry for each waiting ticket. In this dict and the next three, the key is the ticket's number.
+        """
         self._asked: dict[int, Ticket] = {}
+        """The tickets at the limit that are still waiting."""
         self._held: dict[int, Ticket] = {}
-        """The tickets of the limit that wait, and those that are granted."""
+        """The tickets at the limit that have been granted."""
         self._expected_until: dict[int, float] = {}
-        """The asked tickets whose grant may be on its way, each with the time until which it is expected."""
+        """For each ticket whose grant may be in flight, the time until which the grant is expected."""
         self._missed_grants = 0
-        """How many expected grants have not come since the last one that has."""
+        """How many expected grants have failed to arrive since the last grant."""
         self._next_pass: asyncio.Handle | None = None
         remote.joint_clients.append(self)
 
@@ -70,7 +75,8 @@ class JointClient(PermitClient):
 
     def note_ask(self, waiter: Waiter) -> None:
         """See :class:`PermitClient`."""
-        # Each lane is a group of its own, so that the asked tickets of a group do not hold back a more urgent one.
+        # Make each lane its own group in the backlog. Otherwise the tickets that a group has passed on to the limit
+        # would hold back that group's tickets of a higher priority.
         lane = f"{waiter.priority} {waiter.group}"
         entry = self._backlog_entries[waiter.number] = Waiter("", lane, waiter.priority, waiter.since, waiter.number)
         self._backlog.add(entry)
@@ -83,7 +89,7 @@ class JointClient(PermitClient):
     def note_release(self, waiter: Waiter) -> None:
         """See :class:`PermitClient`."""
         waiter.state, number = RELEASED, waiter.number
-        self._ask_soon()  # first, so that the server hears of the next ticket when it hears of this release
+        self._ask_soon()  # before the release, so that one update carries both the release and the next request
         if number in self._backlog_entries:
             self._leave_backlog(number)
         if (ticket := self._held.pop(number, None) or self._asked.pop(number, None)) is not None:
@@ -106,7 +112,7 @@ class JointClient(PermitClient):
         for number in [number for number, until in self._expected_until.items() if until <= now]:
             del self._expected_until[number]
             self._missed_grants += 1
-        # The misses double the number of asks in each round, so a thousand full groups are passed in ten rounds.
+        # Missed grants double the number of requests in each round, so ten rounds get past a thousand full groups.
         wanted = max(self._free_permits, self._missed_grants)
         for entry in self._backlog.grant(wanted - len(self._expected_until), now):
             waiter, notify = self.tickets[entry.number].waiter, functools.partial(self._on_limit_notice, entry.number)
@@ -119,7 +125,7 @@ class JointClient(PermitClient):
 
     def _on_limit_notice(self, number: int) -> None:
         ticket = self.tickets[number]
-        if number not in self._asked:  # a late notice that its turn was near
+        if number not in self._asked:  # an advance notice that has arrived after the ticket was granted or withdrawn
             return
         if not self._asked[number].is_granted:
             if self._free_permits:
@@ -137,9 +143,9 @@ class JointClient(PermitClient):
                     near.notify()
 
     def _withdraw_asked(self) -> None:
-        """Take all asked tickets back, because the limit would grant them one after another."""
+        """Withdraw all tickets that wait at the limit. Otherwise it would keep granting them to this full worker."""
         while self._asked:
-            number, ticket = self._asked.popitem()  # the last one first, so the first one ends up in front
+            number, ticket = self._asked.popitem()  # in reverse order, so that the first ticket ends up in front
             ticket.release()
             self._backlog_entries[number] = self._backlog.put_back(self._backlog_entries[number])
         self._expected_until.clear()

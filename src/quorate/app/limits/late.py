@@ -1,7 +1,8 @@
 """Lets a worker host the limits that another version of the program adds after the worker has started.
 
-Every worker hosts every limit of the app, without bounds if its code lacks the limit. So its runs can leave such a
-limit, and queued runs go on when the deployment that added the limit is rolled back.
+Every worker hosts every limit of the app. If the worker's code does not declare a limit, it hosts it without bounds. So
+the worker's runs can still release their permits of that limit, and queued runs continue when the deployment that added
+the limit is rolled back.
 """
 
 from __future__ import annotations
@@ -28,8 +29,8 @@ _log = logging.getLogger("quorate.app")
 class LateLimits:
     """Adds the limits that appear while a worker runs.
 
-    ``find`` returns the stored limits that the worker lacks, ``host`` lets the worker serve one, and ``offer`` tells
-    the other workers about some.
+    ``find`` returns the stored limits that the worker does not know yet. ``host`` makes the worker serve a limit.
+    ``offer`` announces to the other workers that this worker can serve the given limits.
     """
 
     def __init__(
@@ -57,8 +58,8 @@ class LateLimits:
         self._task.cancel()
 
     def _check_table(self) -> None:
-        # A message that finds its limit unknown here waits for the next change of the limit's owner. So the limit must
-        # be known as soon as the table shows it.
+        # If a message is addressed to a limit that this worker does not know, it waits until the limit's owner changes.
+        # To avoid that, add each limit as soon as the placement table shows it.
         table = self._clients.watcher.table
         if self._is_closed or self._checked_changes == table.worker_changes:
             return
@@ -71,7 +72,7 @@ class LateLimits:
             self._changed.set()
 
     async def _update_offers(self) -> float:
-        """Offer the added limits that this worker's row lacks. Returns when to try again."""
+        """Offer the added limits that are missing from this worker's row. Return the seconds until the next try."""
         worker = self._clients.watcher.table.workers.get(self._clients.worker_name())
         if worker is not None and (missing := [one for one in self._added if one.name not in worker.offers]):
             try:

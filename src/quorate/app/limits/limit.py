@@ -24,7 +24,7 @@ __all__ = ["Limit", "LimitBlock", "Rate", "define_server", "open_clients", "reti
 
 BOUND_MAX: Final = 1_000_000_000
 TIMEOUT_SECONDS_MIN: Final = 0.25
-"""Even a free permit takes a request to the server."""
+"""The shortest timeout of ``acquire()``. Even getting a free permit takes a request to the server."""
 
 
 @final
@@ -73,7 +73,8 @@ class Limit:
         self.bounds: Final = Bounds(concurrency, per_group, () if rate is None else ((rate.count, rate.per),))
         self.definition: Final = define_server(app, name)
         self.clients: Final[dict[object, LimitClients]] = {}
-        """Those of the workers in this process, by the threads of their runtime, which its copies share."""
+        """The limit clients of each worker in this process. The key is the ``threads`` object of the worker's runtime,
+        because all copies of a runtime share it."""
 
     def acquire(self, *, group: str | None = None, priority: int = 0, timeout: Duration | None = None) -> LimitBlock:
         """Hold a permit in a call or a job: ``async with model.acquire():``, or ``with`` in a plain ``def``.
@@ -86,7 +87,7 @@ class Limit:
         return LimitBlock(self, check_group(group), check_priority(priority), seconds)
 
     async def pause(self, duration: Duration) -> None:
-        """Hold back all new starts for a ``duration``, as a provider's ``Retry-After`` asks. A longer pause stays.
+        """Delay all new starts for a ``duration``, as a provider's ``Retry-After`` asks. It never shortens a pause.
 
         Raises InvalidArgument, and the errors of a call.
         """
@@ -121,7 +122,8 @@ class LimitBlock:
     async def __aenter__(self) -> None:
         limit, context = self._limit, current.get()
         runtime = limit.definition.runtime()
-        if context is not None and context.barrier is not None:  # this makes a run stuck, which must use limit=
+        if context is not None and context.barrier is not None:
+            # Inside run(), the barrier makes the run stuck: a workflow must use limit= instead.
             await context.barrier()
         clients = limit.clients.get(runtime.threads)
         if clients is None or runtime.loop is not asyncio.get_running_loop():
@@ -139,7 +141,9 @@ class LimitBlock:
                 clients.waiting_contexts.remove(context)
 
         name = "acquire()" if context is None else ": ".join([*context.chain[-1:], context.name])
-        ticket = clients.by_component[limit.definition.name].ask(name, *self._group_and_priority, runtime.clock.now(), notify)
+        ticket = clients.by_component[limit.definition.name].ask(
+            name, *self._group_and_priority, runtime.clock.now(), notify
+        )
         self._ticket = ticket
         clients.waiting_contexts.append(context)
         try:
@@ -177,7 +181,10 @@ def define_server(app: Declarer, name: str) -> Definition:
 def retired_limits(
     app: Declarer, definitions: Mapping[str, Definition], declarations: Mapping[str, Declaration]
 ) -> dict[str, Definition]:
-    """Return the limits that only other versions of the program declare. Workers host them, to let their runs go."""
+    """Return the limits that only other versions of the program declare.
+
+    Workers host them, so that the runs in their queues are admitted.
+    """
     names = [name for name, one in declarations.items() if name.startswith(PREFIX) and one.kind == "singleton"]
     return {name: define_server(app, name.removeprefix(PREFIX)) for name in names if name not in definitions}
 

@@ -1,4 +1,8 @@
-"""The order of a limit: higher priorities first; within one, groups take turns; within a group, first come. Pure."""
+"""The queue of a limit.
+
+Higher priorities go first. Within a priority, groups take turns. Within a group, the oldest waiter goes first. This
+module does no I/O.
+"""
 
 from __future__ import annotations
 
@@ -18,6 +22,7 @@ from quorate.app.limits.starts import Starts
 __all__ = ["WaitQueue"]
 
 GRANT_WINDOW_SECONDS: Final = 10.0
+"""The window over which the grants per second are measured."""
 ADVANCE_NOTICE_SECONDS: Final = 0.25
 """A waiter is notified this long before its expected turn, so that its run is loaded by then."""
 ADVANCE_NOTICES_MAX: Final = 1000
@@ -27,7 +32,11 @@ _since: Final = operator.attrgetter("since")
 
 @final
 class _Lane:
-    """The waiters of one group at one priority. Released ones stay until they are in front, or are the majority."""
+    """The waiters of one group at one priority, oldest first.
+
+    Released waiters are removed lazily: when they reach the front, or make up most of the list. ``first`` is the index
+    of the front, and ``size`` counts those that still wait.
+    """
 
     __slots__ = ("first", "group", "priority", "size", "waiters")
 
@@ -60,21 +69,25 @@ class WaitQueue:
         """The lanes of each priority, in the order of their turns."""
         self._priorities: list[int] = []
         self._lanes_of_full_groups: dict[str, dict[int, _Lane]] = {}
-        """The lanes that have left their turns, because their group has all its permits."""
+        """By group and priority, the lanes that get no turns because their group holds all that ``per_group`` allows.
+        """
         self._recent_grants = Starts()
         self._unused_grants = Starts()
         self._notified: set[Waiter] = set()
         self._notified_at = -math.inf
 
     def set_bounds(self, bounds: Bounds) -> None:
-        """Change the bounds. Holders beyond the new ones keep their permits."""
+        """Change the bounds. Holders keep their permits, even if they exceed the new bounds."""
         if bounds != self.bounds:
             self.bounds = bounds
             for group in list(self._lanes_of_full_groups):
                 self._reopen_group(group)
 
     def add(self, waiter: Waiter, *, is_first: bool = False) -> None:
-        """Add a waiter, or a holder if it has a permit already. ``is_first`` puts it before others of the same time."""
+        """Add a waiter, or a holder if it has a permit already.
+
+        ``is_first`` puts it before others with equal ``since``.
+        """
         if waiter.state != WAITING:
             self._add_holder(waiter)
             return
@@ -82,7 +95,7 @@ class WaitQueue:
         if lane is None:
             lane = self.lanes[waiter.group, waiter.priority] = _Lane(waiter.group, waiter.priority)
             self._join_turns(lane)
-        waiter.group = lane.group  # so that a long queue has one copy of the text
+        waiter.group = lane.group  # share one string among all waiters of the lane, to save memory
         insert = bisect.insort_left if is_first else bisect.insort_right
         insert(lane.waiters, waiter, lo=lane.first, key=_since)
         lane.size += 1
@@ -99,9 +112,10 @@ class WaitQueue:
             self._reopen_group(waiter.group)
 
     def put_back(self, waiter: Waiter) -> Waiter:
-        """Undo a grant. Returns a new waiter at the holder's old position, whose group has the next turn."""
+        """Undo a grant. Return a new waiter at the holder's old position, and give its group the next turn."""
         self.remove(waiter)
-        requeued = msgspec.structs.replace(waiter, state=WAITING)  # its lane may still list the granted one
+        # A copy, because the lane's list may still contain the original.
+        requeued = msgspec.structs.replace(waiter, state=WAITING)
         self.add(requeued, is_first=True)
         self._turns[waiter.priority].move_to_end(waiter.group, last=False)
         return requeued
@@ -128,28 +142,33 @@ class WaitQueue:
         return granted
 
     def is_full(self, group: str) -> bool:
-        """Return whether a group has all the permits that ``per_group`` allows."""
+        """Return whether a group holds all the permits that ``per_group`` allows."""
         return self._holders_per_group.get(group, 0) >= (self.bounds.per_group or math.inf)
 
     def grants_per_second(self, now: float) -> float:
-        """Return the recent grants per second, without those that were not used."""
-        return max(self._recent_grants.count(now, GRANT_WINDOW_SECONDS) - self._unused_grants.count(now, GRANT_WINDOW_SECONDS), 0) / GRANT_WINDOW_SECONDS
+        """Return the recent grants per second, not counting grants that were returned unused."""
+        granted = self._recent_grants.count(now, GRANT_WINDOW_SECONDS)
+        unused = self._unused_grants.count(now, GRANT_WINDOW_SECONDS)
+        return max(granted - unused, 0) / GRANT_WINDOW_SECONDS
 
     def count_unused(self, now: float) -> None:
         """Note that a grant was returned before its work had begun."""
         self._unused_grants.add(now, 1, shortest=GRANT_WINDOW_SECONDS / 4, longest=GRANT_WINDOW_SECONDS)
 
     def take_upcoming(self, now: float) -> list[Waiter]:
-        """Return the waiters whose turn is near at the present pace, except those that the last call returned."""
+        """Return the waiters that will soon get a permit at the current grant rate, except those already notified."""
         if not self.lanes or now < self._notified_at + ADVANCE_NOTICE_SECONDS / 5:
             return []
-        near = list(itertools.islice(self._upcoming(), min(self._recent_grants.count(now, ADVANCE_NOTICE_SECONDS), ADVANCE_NOTICES_MAX)))
+        count = min(self._recent_grants.count(now, ADVANCE_NOTICE_SECONDS), ADVANCE_NOTICES_MAX)
+        near = list(itertools.islice(self._upcoming(), count))
         notified, self._notified, self._notified_at = self._notified, set(near), now
         return [waiter for waiter in near if waiter not in notified]
 
     def _upcoming(self) -> Iterator[Waiter]:
         ready = (self._turns[priority].values() for priority in reversed(self._priorities))
-        for lanes in itertools.chain(ready, [(lane for full in self._lanes_of_full_groups.values() for lane in full.values())]):
+        for lanes in itertools.chain(
+            ready, [(lane for full in self._lanes_of_full_groups.values() for lane in full.values())]
+        ):
             turns = deque(map(iter, itertools.islice(lanes, ADVANCE_NOTICES_MAX)))
             while turns:
                 if (waiter := next(lane := turns.popleft(), None)) is not None:

@@ -1,4 +1,4 @@
-"""What a limit stores, and what its server and the workers tell each other. Pure.
+"""What a limit stores, and what its server and the workers send each other. This module does no I/O.
 
 Times are in seconds since 1970, by the app's clock.
 """
@@ -35,7 +35,7 @@ __all__ = [
 
 VERSION: Final = 1
 PREFIX: Final = "limit:"
-"""The name of a limit's component begins with this, which no other component's name can."""
+"""The prefix of the name of a limit's component. No other component's name can begin with it."""
 GROUP_BYTES_MAX: Final = 200
 PRIORITY_MAX: Final = 1_000_000_000
 
@@ -43,11 +43,12 @@ WAITING: Final = 0
 GRANTED: Final = 1
 STARTED: Final = 2
 RELEASED: Final = 3
-"""The states of a waiter, in their order. A granted one has its permit, and a started one has begun its work."""
+"""The states of a waiter, in order. ``GRANTED`` means that it has its permit, and ``STARTED`` that its work has begun.
+"""
 
 
 def check_group(group: str | None) -> str:
-    """Return a group as it is stored: empty for none. Raises InvalidArgument."""
+    """Validate a group, and return its stored form, which is "" for None. Raises InvalidArgument."""
     if group is None:
         return ""
     if not (isinstance(group, str) and group.isprintable() and 0 < len(group.encode()) <= GROUP_BYTES_MAX):
@@ -57,7 +58,7 @@ def check_group(group: str | None) -> str:
 
 
 def check_priority(priority: int) -> int:
-    """Return a priority. Raises InvalidArgument."""
+    """Validate a priority, and return it. Raises InvalidArgument."""
     if isinstance(priority, bool) or not isinstance(priority, int) or abs(priority) > PRIORITY_MAX:
         raise InvalidArgument(
             f"invalid priority={priority!r}: expected a whole number from {-PRIORITY_MAX:,} to {PRIORITY_MAX:,}"
@@ -66,18 +67,21 @@ def check_priority(priority: int) -> int:
 
 
 def limit_of_message(sender: str, receiver: str, components: Container[str]) -> str:
-    """Return the limit that needs a message to be delivered, or an empty text. ``components`` are those of the app."""
+    """Return the name of the limit that depends on the delivery of a message, or "" if no limit does.
+
+    ``components`` are the names of the app's components.
+    """
     names = [name for name in (sender, receiver) if name.startswith(PREFIX) and receiver in components]
     return names[0].removeprefix(PREFIX) if names else ""
 
 
 def name_run(workflow: str, token: str, id: str) -> str:
-    """Return the name under which a run waits. It has a new ``token`` whenever it queues again."""
+    """Return the name of a run in a limit's queue. The run gets a new ``token`` each time it queues."""
     return f"{workflow}/{token}/{id}"
 
 
 def split_run(name: str) -> list[str]:
-    """Return the workflow, the token and the id of a run."""
+    """Split the result of :func:`name_run` into the workflow, the token and the run's id."""
     return name.split("/", 2)
 
 
@@ -87,7 +91,7 @@ class Bounds(msgspec.Struct, frozen=True, omit_defaults=True):
     concurrency: int | None = None
     per_group: int | None = None
     rates: tuple[tuple[int, float], ...] = ()
-    """Each is a number of starts, and the seconds of their window."""
+    """Each rate is the maximum number of starts, and the length of the window in seconds."""
 
     @classmethod
     def strictest(cls, versions: Iterable[Bounds]) -> Bounds:
@@ -114,24 +118,24 @@ class Waiter(msgspec.Struct, array_like=True, gc=False, eq=False):
     """A request for a permit: the ticket of a worker, or a run. A run is stored in this form, under its ``name``."""
 
     name: str
-    """What an operator sees of a ticket. For a run, see :func:`name_run`."""
+    """For a ticket, the description that operators see. For a run, see :func:`name_run`."""
     group: str
     priority: int
     since: float
     number: int
-    """Of a ticket within its worker, or of a run among those with the same time."""
+    """For a ticket, its number within its worker. For a run, its order among the runs with the same ``since``."""
     state: int = WAITING
     session: int = 0
-    """That of a ticket's worker, and 0 for a run."""
+    """For a ticket, the session of its worker. For a run, 0."""
 
 
 class Turns(msgspec.Struct, array_like=True):
-    """The numbers of a worker's tickets that have a permit now, and of those that will have one in a moment."""
+    """The server's notice to a worker: the numbers of the tickets that are granted now, and that soon will be."""
 
     granted: list[int] = []
     soon: list[int] = []
     has_rate: bool = False
-    """Whether the server needs to hear of each start at once."""
+    """Whether the limit has a rate, so that the worker must report each start at once."""
 
 
 class LimitRecord(msgspec.Struct, omit_defaults=True):
@@ -140,8 +144,9 @@ class LimitRecord(msgspec.Struct, omit_defaults=True):
     version: int
     paused_until: float = 0.0
     starts: list[tuple[float, int]] = []
+    """For a rate: the recent starts, as pairs of a time and a count."""
     unstarted: int = 0
-    """For a rate: the recent starts, and the tickets that had a permit but had not reported their start."""
+    """For a rate: how many tickets had a permit, but had not reported their start."""
 
 
 class LimitHolder(msgspec.Struct, frozen=True):
@@ -165,7 +170,7 @@ class Lane(msgspec.Struct, frozen=True):
 class LimitStatus(msgspec.Struct, frozen=True):
     """The state of a limit. Blocks of ``acquire()`` count as steps.
 
-    ``holders`` has the first hundred, and ``lanes`` the hundred longest of the highest priorities.
+    ``holders`` lists at most 100 holders. ``lanes`` lists at most 100 lanes, ordered by priority and then by length.
     """
 
     name: str
@@ -176,10 +181,11 @@ class LimitStatus(msgspec.Struct, frozen=True):
     queued_runs: int
     oldest_seconds: float
     starts_per_second: float
-    """Over the last ten seconds."""
+    """The average over the last ten seconds."""
     paused_seconds: float
     """How much longer the limit is paused."""
     missing_workers: tuple[str, ...] = ()
-    """After a move, the limit grants nothing until these workers have named their holders."""
+    """After the limit has moved to another worker, it grants nothing until these workers have reported their holders.
+    """
     holders: tuple[LimitHolder, ...] = ()
     lanes: tuple[Lane, ...] = ()

@@ -1,16 +1,19 @@
-"""The component of a limit. Its one instance decides who has a permit.
+"""The component of a limit. Its single instance, the *server*, decides who gets a permit.
 
 The tickets of workers are not stored. A new server grants nothing until every worker that hosts the limit has opened
-its stream and named its holders; a worker that has done so ignores the former server. The permits of a worker end with
-its session.
+its stream and reported which permits it holds. From then on, that worker ignores the former server. The permits of a
+worker end with its session.
 
-Runs are stored in the map ``runs``, and talk by messages: ``enqueue``, then ``admit`` from here, then ``confirm`` if
-there is a rate, and ``leave`` with the run's last commit. A server writes outside of transactions, so that a grant need
-not wait for one. The commit of a message is queued behind its write, and each handler may be repeated at any time: if a
-late copy of ``enqueue`` queues a run that has left, the run answers ``admit`` with another ``leave``.
+Runs are stored in the map ``runs``, and communicate by messages. The run sends ``enqueue``, and the server answers with
+``admit``. If the limit has a rate, the run then sends ``confirm``. Its last commit sends ``leave``.
 
-A rate counts a start from its grant until a whole window after the server has heard that it took place. So no delay on
-the way can bring two starts closer together. Its record is durable before a grant is sent.
+The server writes outside of transactions, so that a grant never waits for one. The commit that acknowledges a message
+is queued after the handler's write. Each handler may be repeated at any time: if a late duplicate of ``enqueue`` queues
+a run that has already left, the run answers ``admit`` with another ``leave``.
+
+A start counts against a rate from its grant until one full window after the server has learned that the start took
+place. So no network delay can bring two starts closer together than the rate allows. The record of the starts is
+durable before a grant is sent.
 """
 
 from __future__ import annotations
@@ -63,8 +66,11 @@ __all__ = ["LimitServer"]
 GRANTS_PER_PASS_MAX: Final = 200
 """How many permits are granted in one pass of the event loop."""
 LISTED_MAX: Final = 100
+"""The maximum number of holders, lanes or groups in the answer to a query."""
 BLOCKING_RUNS_MAX: Final = 1000
+"""``rivals()`` leaves out a group if more runs than this hold the permits that it waits for."""
 RUN_CHECK_SECONDS: Final = 2.0
+"""The timeout of a request that checks whether a run exists, and the pause before a retry."""
 _RUNS: Final = "runs"
 _RETRY_FOREVER: Final = Retry(attempts=None)
 
@@ -79,11 +85,15 @@ class _Link:
     bounds: Bounds
     tickets: dict[int, Waiter] = field(default_factory=dict)
     sequence: int = 0
+    """The number of the last update that was applied."""
     turns: Turns = field(default_factory=Turns)
+    """The grants and advance notices that have not been sent yet."""
     wakeup: asyncio.Event = field(default_factory=asyncio.Event)
     is_open: bool = True
     sent: int = 0
+    """How many values the server has sent on the stream."""
     received: int = 0
+    """How many of those values the worker has acknowledged."""
 
 
 class LimitServer(Component[None]):
@@ -107,11 +117,12 @@ class LimitServer(Component[None]):
         self._runs: dict[str, Waiter] = {}
         self._runs_per_workflow = Counter[str]()
         self._unstarted: set[Waiter] = set()
+        """The holders that have not reported their start yet. They count against each rate."""
         self._missing_workers: list[str] = []
         self._knows_all_holders = self._is_pass_due = False
         self._alarm: tuple[float, Alarm] | None = None
         self._checked_changes = -1
-        while state.key.queue:  # the last writes of an earlier instance
+        while state.key.queue:  # wait for the last writes of an earlier instance
             await state.key.queue[-1].wait()
         await state.prepare("a limit", format=3, is_message=True)
         self._record = await state.get(LimitRecord, default=LimitRecord(VERSION))
@@ -120,20 +131,22 @@ class LimitServer(Component[None]):
         async for name, run in state.map(_RUNS, Waiter).items():
             run.name = name
             runs.append(run)
-        for field_name in ("number", "since"):  # a key of both would take a tuple for each run
+        # Two stable sorts, because one combined key would allocate a tuple for each run.
+        for field_name in ("number", "since"):
             runs.sort(key=operator.attrgetter(field_name))
         for run in runs:
             self._add_run(run)
         self._last_queued = runs[-1] if runs else None
         self._removed_runs_check = environment.tasks.start(self._forget_removed_runs(runs))
         self.clients.servers[self] = None
-        self._hold = self._activation.hold(self)  # last, because it may call close() at once
+        self._hold = self._activation.hold(self)  # must come last, because it may call close() at once
         self.check_table()
 
     async def _forget_removed_runs(self, runs: list[Waiter]) -> None:
         """Free the permits of runs that were removed with their workflow while no server ran.
 
-        They are older than all others of a workflow with that name, so the first run that exists ends the search.
+        Such runs are older than all runs of a later workflow with the same name. So the search for a workflow ends at
+        its first run that still exists.
         """
         unchecked = self._runs_per_workflow.keys() & self.clients.host.definitions.keys()
         for run in runs:
@@ -144,7 +157,7 @@ class LimitServer(Component[None]):
             if await self._run_exists(run):
                 unchecked.remove(workflow)
             elif run.name in self._runs and self._is_in_charge():
-                self._count_start(run)  # it may just have ended, with its messages still on their way
+                self._count_start(run)  # the run may have just ended normally, with its messages still in flight
                 self._remove_run(run.name)
                 self._write(self._with_record(Changes()))
                 self._grant_soon()
@@ -160,7 +173,7 @@ class LimitServer(Component[None]):
                 await asyncio.sleep(RUN_CHECK_SECONDS)
         return False
 
-    # For the activation and the worker
+    # Called by the activation and the worker
 
     def close(self) -> None:
         """Grant nothing more, because the instance is being deactivated."""
@@ -170,12 +183,12 @@ class LimitServer(Component[None]):
             self._alarm[1].cancel()
 
     async def finish(self, deadline: float) -> None:
-        """Let the deactivation go on."""
+        """Close the server. The deactivation has nothing to wait for."""
         self.close()
 
     @property
     def is_busy(self) -> bool:
-        """Whether a grant is on its way."""
+        """Whether a grant is scheduled, being stored, or in flight to a worker."""
         links = [link for link in self._links.values() if link.is_open]
         is_sending = any(link.wakeup.is_set() or link.sent > link.received for link in links)
         return self._is_pass_due or is_sending or bool(self._activation.state.key.queue)
@@ -193,11 +206,11 @@ class LimitServer(Component[None]):
                 self._remove_run(name)
         self._update_from_links()
 
-    # For workers
+    # Called by the clients in workers
 
     @stream
     async def attend(self, session: int, number: int, bounds: Bounds, tickets: list[Waiter]) -> AsyncIterator[Turns]:
-        """Replace all tickets of a worker's session, and yield their turns."""
+        """Replace all tickets of a worker's session, and yield their grants. ``number`` identifies the stream."""
         if all(worker.session != session for worker in self._table.workers.values()):
             raise Refused(Overloaded(f"{self._name} does not know this worker's session yet; try again"))
         if session in self._links:
@@ -217,7 +230,7 @@ class LimitServer(Component[None]):
                 deadlines.add(time.monotonic() + HEARTBEAT_SECONDS, asyncio.Event.set, link.wakeup)
                 await link.wakeup.wait()
                 deadlines.remove(link.wakeup)
-        finally:  # the worker cannot hear of a grant any more, but its holders go on
+        finally:  # the worker can receive no more grants, so drop its waiters; its holders keep their permits
             deadlines.remove(link.wakeup)
             link.is_open = False
             for ticket in [ticket for ticket in link.tickets.values() if ticket.state == WAITING]:
@@ -228,11 +241,11 @@ class LimitServer(Component[None]):
         self, session: int, number: int, sequence: int, asks: list[Waiter], starts: list[int], releases: list[int],
         received: int,
     ) -> bool:  # fmt: skip
-        """Change the tickets of a worker. Returns False if it has to open another stream."""
+        """Apply the changes to a worker's tickets. Return False if the worker has to open a new stream."""
         link = self._links.get(session)
         if link is None or link.number != number or not link.is_open:
             return False
-        if sequence > link.sequence:  # a read may be repeated
+        if sequence > link.sequence:  # otherwise this is a repetition, which is possible for any read
             link.sequence, link.received = sequence, received
             self._add_tickets(link, session, asks)
             for ticket in filter(None, map(link.tickets.get, starts)):
@@ -243,13 +256,15 @@ class LimitServer(Component[None]):
                 self._unstarted.discard(ticket)
                 self._queue.remove(ticket)
             self._grant()
-            if self._record.unstarted and not self._unstarted and self._is_in_charge():  # or a move would count them again
+            # Store that all granted tickets have started. Otherwise the next server would count them again.
+            if self._record.unstarted and not self._unstarted and self._is_in_charge():
                 self._write(self._with_record(Changes()))
         return True
 
     def _add_tickets(self, link: _Link, session: int, tickets: list[Waiter]) -> None:
         for ticket in tickets:
-            if ticket.state <= STARTED:  # a repeated request has the present states
+            # Skip released tickets, which appear if a request is repeated: it carries their current states.
+            if ticket.state <= STARTED:
                 ticket.session, link.tickets[ticket.number] = session, ticket
                 self._queue.add(ticket)
                 if ticket.state == GRANTED:
@@ -258,29 +273,35 @@ class LimitServer(Component[None]):
     def _drop_link(self, session: int) -> None:
         link = self._links.pop(session)
         for ticket in link.tickets.values():
-            self._count_start(ticket)  # it may have started unheard
+            self._count_start(ticket)  # its work may have started without the report having arrived
             self._queue.remove(ticket)
         link.tickets.clear()
         link.wakeup.set()
 
     def _update_from_links(self) -> None:
+        """Recompute the bounds from the links, and check whether all workers have reported their holders."""
         workers = [worker for worker in self._table.workers.values() if self._name in worker.offers]
         self._queue.set_bounds(Bounds.strictest(link.bounds for link in self._links.values()))
         if not self._knows_all_holders:
             self._missing_workers = sorted(worker.name for worker in workers if worker.session not in self._links)
             if not self._missing_workers:
                 self._knows_all_holders = True
-                self._add_starts(self._record.unstarted)  # each has started by now, or is a ticket again
+                # Each permit that was unstarted under the former server has by now started, or been reported again.
+                self._add_starts(self._record.unstarted)
         self._grant_soon()
 
-    # For runs
+    # Messages from runs
 
     @call(idempotent=True, retry=_RETRY_FOREVER)
     @tolerates_duplicates
     async def enqueue(self, name: str, group: str, priority: int, since: float) -> None:
-        """Let a run wait for its permit."""
+        """Add a run to the queue."""
         if name not in self._runs:
-            number = self._last_queued.number + 1 if self._last_queued is not None and self._last_queued.since == since else 0
+            number = (
+                self._last_queued.number + 1
+                if self._last_queued is not None and self._last_queued.since == since
+                else 0
+            )
             run = self._last_queued = Waiter(name, group, priority, since, number)
             self._add_run(run)
             self._write(self._changes_for_run(run))
@@ -315,7 +336,7 @@ class LimitServer(Component[None]):
         self._runs_per_workflow[workflow := split_run(name)[0]] -= 1
         if not self._runs_per_workflow[workflow]:
             del self._runs_per_workflow[workflow]
-        self._unstarted.discard(run)  # one that has started has said so before
+        self._unstarted.discard(run)  # a run that has started has sent ``confirm`` before ``leave``
         self._queue.remove(run)
         self._write(self._changes_for_run(run))
 
@@ -329,11 +350,11 @@ class LimitServer(Component[None]):
         )
         self._write(changes)
 
-    # For programs and operators
+    # Called by programs and operators
 
     @call(idempotent=True)
     async def pause(self, seconds: float | None) -> None:
-        """Hold back new starts for at least some seconds from now, or end the pause for None."""
+        """Delay new starts for at least ``seconds`` from now. None ends the pause."""
         record = self._record
         record.paused_until = 0.0 if seconds is None else max(record.paused_until, self._clock.now() + seconds)
         if (batch := self._write(self._with_record(Changes()))) is None:
@@ -359,7 +380,10 @@ class LimitServer(Component[None]):
 
     @read
     async def rivals(self, group: str | None) -> list[tuple[str, list[str]]]:
-        """Return the groups of some queued runs, or one group, each with the runs that hold all the permits for it."""
+        """Return the groups whose queued runs are blocked only by other runs, each with the names of those runs.
+
+        This serves to find deadlocks. With a ``group``, only that group is examined. Otherwise the result is a sample.
+        """
         queue = self._queue
         groups = (
             [group] if group is not None else (lane.group for lane in queue.lanes.values() if not lane.oldest.session)
@@ -379,7 +403,7 @@ class LimitServer(Component[None]):
         ]
 
     def summary(self) -> LimitStatus:
-        """Return the status without its lists."""
+        """Return the status without ``holders`` and ``lanes``."""
         queue, now = self._queue, self._clock.now()
         running = sum(holder.session != 0 for holder in queue.holders)
         admitted, tickets = len(queue.holders) - running, sum(len(link.tickets) for link in self._links.values())
@@ -394,7 +418,7 @@ class LimitServer(Component[None]):
 
     @property
     def _paused_until(self) -> float:
-        """A limit that no worker declares any more lets its runs go, also if it was paused."""
+        """When the pause ends. A limit that no worker declares any more ignores its pause, and admits its runs."""
         is_retired = self._knows_all_holders and self._queue.bounds == Bounds()
         return 0.0 if is_retired else self._record.paused_until
 
@@ -468,7 +492,8 @@ class LimitServer(Component[None]):
     # Storing
 
     def _is_in_charge(self) -> bool:
-        # The table may show the end of this worker's session first, and then has nobody who declares the limit.
+        # The placement table may show the end of this worker's session before the worker notices it. The limit would
+        # then seem to be declared by nobody, and so to have no bounds.
         is_member = self.clients.worker_name() in self._table.workers
         return self._activation.ending is None and self.clients.host.is_alive() and is_member
 
@@ -490,7 +515,7 @@ class LimitServer(Component[None]):
         return changes
 
     def _write(self, changes: Changes) -> Batch | None:
-        """Queue a commit. If it cannot be stored, the instance is replaced, and no later one of it is stored either."""
+        """Queue a commit. If it fails, this instance is replaced, and none of its later commits is stored."""
         state = self._activation.state
         try:
             if state.refusal is not None or not state.key.is_loaded:

@@ -1,4 +1,4 @@
-"""Counts the starts in a sliding window of time. Pure."""
+"""Counts the starts in a sliding window of time. This module does no I/O."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ BUCKETS_PER_WINDOW: Final = 100
 
 @final
 class Starts:
-    """Starts that are close together share a bucket, which has the time of the last one. So none leaves too early.
+    """Recent starts, grouped into buckets. A bucket has the time of its last start, so no start expires too early.
 
     >>> starts = Starts()
     >>> for now in (0.0, 0.001, 0.5):
@@ -28,7 +28,10 @@ class Starts:
         self._bucket_opened_at = -math.inf
 
     def add(self, now: float, count: int, *, shortest: float, longest: float) -> None:
-        """Add starts, given the seconds of the shortest and of the longest window that will be asked for."""
+        """Add starts.
+
+        ``shortest`` and ``longest`` are the seconds of the windows that ``count()`` will be called with.
+        """
         buckets = self.buckets
         if buckets and now < self._bucket_opened_at + shortest / BUCKETS_PER_WINDOW:
             buckets[-1] = max(now, buckets[-1][0]), buckets[-1][1] + count

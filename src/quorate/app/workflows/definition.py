@@ -34,9 +34,9 @@ _INTERNAL_METHODS: Final = (
     "record", "has_token", "resume_with", "preview", "rejoin", "check_child", "begins_again", "has_input",
     "needs_mark",
 )  # fmt: skip
-"""Middleware and observers do not see these."""
+"""Middleware and observers are not called for these methods."""
 _UNRESERVED_NAMES: Final = {"leave_limit", "resume", "events", "execute", "_execute", "__getattr__"}
-"""Methods of the handle and of workflows that Quorate 0.3 did not have, so that a step may have their names."""
+"""Methods of handles and workflows that were added after Quorate 0.3. Existing steps may have these names."""
 
 
 def define_workflow(
@@ -50,7 +50,8 @@ def define_workflow(
     signals = {member.name: member.type for _, member in inspect.getmembers(cls) if isinstance(member, Signal)}
     seconds = to_seconds(retention, "retention", may_be_infinite=True)
     outputs = {member.name: member.type for _, member in inspect.getmembers(cls) if isinstance(member, Output)}
-    name = str.__str__(name) if isinstance(name, str) else name  # as Definition does, which refuses any other
+    # Make a subclass of str plain, as Definition does; Definition rejects all other types.
+    name = str.__str__(name) if isinstance(name, str) else name
     program = Program(name or cls.__name__, cls, app.extensions, types, signals, seconds, outputs, limit)
     _check_limits(program)
     for shown, transaction in program.transactions:
@@ -80,7 +81,8 @@ def define_workflow(
     for method, result in zip(methods, (None, None, JournalEntry | None, JournalEntry | None), strict=True):
         method.__annotations__ |= {"input": program.input_type, "return": result}
         members[method.__name__] = call(idempotent=True)(starts_run(method))
-    if limit is not None or program.step_limits:  # other workflows rarely have groups, and do not pay for the index
+    # Workflows without limits rarely use groups, so they do not pay for this index.
+    if limit is not None or program.step_limits:
         members["by_group"] = Index(RunRecord, _group_term)
     component = type(cls.__name__, (Runs,), members)
     definition = Definition(

@@ -55,11 +55,14 @@ POLL_SECONDS: Final = 30.0
 REPLY_MARGIN_SECONDS: Final = 1.0
 PAUSE_SECONDS: Final = 0.05
 MISSING_RUN_PAUSE_SECONDS: Final = (0.005, 0.5)
-"""The first and the longest pause while a run is not started."""
+"""The first and the longest pause between requests for a run that has not been started yet."""
 
 
 def current_replay(action: str) -> Replay:
-    """Return the run whose code is running. Raises ConfigError elsewhere, and in a step also makes the run stuck."""
+    """Return the replay whose ``run`` is executing.
+
+    Elsewhere raise ConfigError, and in a step also make the run stuck.
+    """
     context = current.get()
     if isinstance(context, RunContext):
         return context.replay
@@ -113,7 +116,10 @@ class Signal(Generic[T]):
 
 @functools.cache
 def _outcome_method(workflow: str) -> Method:
-    """Return the stream ``result`` as a read. Its only value is the reply, and it is retried like a read."""
+    """Describe the stream ``result`` as a read, so that it is retried like one.
+
+    The stream's only value is the reply.
+    """
 
     async def outcome(seconds: float) -> JournalEntry:
         raise NotImplementedError
@@ -152,7 +158,7 @@ async def _one_after_another(first: Coroutine[Any, Any, None], second: Coroutine
         return await second
 
 
-if TYPE_CHECKING:  # a reference has every attribute, so type checkers would accept `handle.some_step()`
+if TYPE_CHECKING:  # a Reference accepts any attribute, so hide it, or type checkers would accept `handle.some_step()`
 
     class _Reference:
         definition: Any
@@ -204,8 +210,8 @@ class WorkflowHandle(_Reference, Generic[In, Out]):
         """Start the run, and return when it is stored. Repeating this does nothing, and keeps the first options.
 
         :param input: The input of ``run``.
-        :param group: Such as a tenant. In limits, groups take turns. A child has its parent's group by default.
-        :param priority: In limits, higher ones go first. It is 0 by default, or that of the parent.
+        :param group: A name such as that of a tenant. In limits, groups take turns. By default the parent's group.
+        :param priority: In limits, higher priorities go first. By default the parent's priority, or else 0.
         :param after: How long the run stays queued before it begins, or joins the queue of its limit.
         :param deadline: The run is canceled this long after its start.
         :raises InvalidArgument: For an invalid option, or if the run was started with another input.
@@ -226,7 +232,7 @@ class WorkflowHandle(_Reference, Generic[In, Out]):
     ) -> Coroutine[Any, Any, Out]:  # fmt: skip
         """Start the run, and return its result or raise its error. A short run takes one request.
 
-        This is :meth:`start` followed by :meth:`result`, and may be repeated as they may.
+        This is :meth:`start` followed by :meth:`result`. Like them, it is safe to repeat.
 
         :param input: The input of ``run``.
         :param timeout: How long to wait for the end. The run goes on after that. None waits without a limit.
@@ -253,7 +259,7 @@ class WorkflowHandle(_Reference, Generic[In, Out]):
         else:
             try:
                 outcome = await self._call("execute", input)
-            except Unsupported:  # a worker of Quorate 0.3
+            except Unsupported:  # the worker runs Quorate 0.3, which lacks `execute`
                 outcome = await self._call("start", input)
         if outcome is None:
             return await self._wait_for_result(seconds - (time.monotonic() - began), (input,))
@@ -290,12 +296,12 @@ class WorkflowHandle(_Reference, Generic[In, Out]):
     def resume(self, *, from_step: int | None = None, deadline: Duration | None = None) -> Coroutine[Any, Any, None]:
         """Continue a stuck run, or a failed one that has run no compensation. Its failed steps get fresh attempts.
 
-        The steps of its clean-up run again. If it has failed because of a child, that is resumed too. A failed run
-        whose deadline has passed needs a new ``deadline``, which counts from now.
+        The steps of its clean-up run again. If the run has failed because of a child, the child is resumed too. A
+        failed run whose deadline has passed needs a new ``deadline``, which counts from now.
 
-        With ``from_step``, the run forgets its outcomes from that position of ``quorate app runs show`` on. Those steps
-        and calls **take effect again**, under new ids. After a compensation has run, only 1 is allowed. This also
-        works for a run that still waits, but would be stuck.
+        With ``from_step``, the run forgets its outcomes from that position on, as ``quorate app runs show`` numbers
+        them. Those steps and calls **take effect again**, under new ids. After a compensation has run, only 1 is
+        allowed. This also works for a run that is still waiting, but would get stuck when it wakes.
 
         Raises NoSuchRun, RunEnded if the run has completed or was canceled, InvalidArgument if it cannot continue in
         this way, and Unsupported if that needs ``quorate app finalize``.
@@ -314,7 +320,7 @@ class WorkflowHandle(_Reference, Generic[In, Out]):
     def events(self, output: Output[T], *, after: int | None = None) -> Listing[tuple[int, T | Retried]]:
         """Yield the items of an ``output`` with their numbers, from 1, until the run has ended.
 
-        ``after`` is the number of the last item that the reader has. By default it begins with the oldest stored item.
+        ``after`` is the number of the last item already read. By default, reading begins with the oldest stored item.
 
         Raises InvalidArgument. The iteration raises NoSuchRun, InvalidArgument for a number beyond the end, Compacted
         if ``restart()`` has dropped the next item, and Unreachable if no worker has served the run for a minute.
@@ -368,8 +374,9 @@ class WorkflowHandle(_Reference, Generic[In, Out]):
         return self._program.decode(data, type, role)
 
     async def _check_same_run(self, answer: JournalEntry, identity: str | None, input: Any) -> None:
-        """Raise NoSuchRun if an answer is from another run than the last one, or from a run with another input."""
-        if not answer.line or answer.line == identity:  # the app has to be finalized for that line
+        """Raise NoSuchRun if an answer is from another run than the previous answer, or the run has another input."""
+        # The answer's `line` carries the identity of the run, but only if the app is finalized.
+        if not answer.line or answer.line == identity:
             return
         if identity or (
             answer.digest != self._program.describe_input(input)[0] and not await self._call("has_input", input)
@@ -379,7 +386,11 @@ class WorkflowHandle(_Reference, Generic[In, Out]):
     async def _wait_for_result(
         self, seconds: float, started_with: tuple[Any] | None = None, may_be_missing: bool = False
     ) -> Any:
-        """With the input of a start that has just returned, accept only the outcome of the run that it has found."""
+        """Poll until the run has ended, and return its result.
+
+        ``started_with`` holds the input of a ``start`` that has just returned. If it is given, only the outcome of the
+        run that this start has created or found is accepted.
+        """
         method, context = _outcome_method(self.definition.name), current.get()
         deadline = time.monotonic() + seconds
         if context is not None and context.deadline is not None:
@@ -387,7 +398,8 @@ class WorkflowHandle(_Reference, Generic[In, Out]):
         identity: str | None = None
         misses = 0
         while True:
-            needs_identity = started_with is not None and identity is None  # so the first answer has to come soon
+            # Until the run's identity is known, ask for a quick answer, before another run can take its id.
+            needs_identity = started_with is not None and identity is None
             wait = min(max(deadline - time.monotonic(), 0.0), PAUSE_SECONDS if needs_identity else POLL_SECONDS)
             middleware_seconds = float(min(self.timeout, deadline - time.monotonic()))
             try:
@@ -407,7 +419,8 @@ class WorkflowHandle(_Reference, Generic[In, Out]):
                 if not is_transient(error):
                     raise
                 if time.monotonic() >= deadline:
-                    if isinstance(error, ConnectionLost):  # the next owner may have been waiting since
+                    if isinstance(error, ConnectionLost):
+                        # The request may have been sent again since, and have timed out at the next owner.
                         raise RequestTimeout(f"{self!r} has no result within the timeout: {error}") from error
                     raise
                 await asyncio.sleep(PAUSE_SECONDS)

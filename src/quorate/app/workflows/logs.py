@@ -40,7 +40,7 @@ def logger(name: str | None = None) -> logging.Logger:
 
 
 def _postpone(record: logging.LogRecord) -> Callable[[], object]:
-    """Return the function that logs a record later, as it is now."""
+    """Return a function that logs the record later, with its arguments and context as they are now."""
     if not (isinstance(record.args, tuple) and SCALARS.issuperset(map(type, record.args))):
         with contextlib.suppress(Exception):  # the handler reports a message that cannot be formatted
             record.msg, record.args = record.getMessage(), ()
@@ -48,6 +48,7 @@ def _postpone(record: logging.LogRecord) -> Callable[[], object]:
 
 
 def _filter_record(record: logging.LogRecord) -> bool:
+    """Drop a record during a replay, hold it back until its cause is durable, or add the run's id to it."""
     if is_replaying():
         return False
     context, workflow, id = current.get(), "", ""

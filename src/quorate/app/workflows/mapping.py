@@ -39,12 +39,14 @@ async def map(
       the other items, and is raised when they have ended. The cancel of the run is never returned.
 
     However it ends, it cancels each open item once, and waits for all of them, as a ``TaskGroup`` does. Without
-    ``return_exceptions``, the error of an item's clean-up takes the place of a cancel, as in any ``finally`` block.
+    ``return_exceptions``, an error that an item raises during its clean-up replaces the cancel, as in any ``finally``
+    block.
 
     Raises InvalidArgument for a ``window`` that is not a whole number of at least 1. Without items, it may be 0.
     """
     results: list[Any] = list(items)
-    if type(window) is not int or window < min(len(results), 1):  # so that window=len(items) fits an empty list
+    # Allow 0 without items, so that window=len(items) always works.
+    if type(window) is not int or window < min(len(results), 1):
         raise InvalidArgument(f"invalid window={window!r}: expected a whole number of at least 1")
     context = current.get()
     if isinstance(context, RunContext) and not context.replay.waits_for_clean_up:
@@ -56,7 +58,7 @@ async def map(
 
 @final
 class _Map:
-    """Replaces each item of a list with its result. Each of its tasks takes one item after the other."""
+    """Replaces each item of a list with its result. Each of its ``window`` tasks processes one item after another."""
 
     def __init__(self, function: Callable[[Any], Awaitable[Any]], results: list[Any], return_exceptions: bool) -> None:
         self._function = function
@@ -64,11 +66,11 @@ class _Map:
         self._return_exceptions = return_exceptions
         self._pending = enumerate(results)
         self._tasks: dict[asyncio.Future[None], None] = {}
-        """Those that have not ended."""
+        """The tasks that have not ended."""
         self._errors: list[BaseException] = []
         self._is_ending = False
         self._changed: asyncio.Future[None] = asyncio.Future()
-        """Is resolved when a task has failed, and when the last one has ended."""
+        """Resolved when a task fails, and when the last task ends."""
 
     async def run(self, window: int) -> None:
         for _ in range(min(window, len(self._results))):
@@ -97,7 +99,8 @@ class _Map:
                 if not self._return_exceptions:
                     self._is_ending = True
                     raise
-                # The class says nothing: a canceled child raises Canceled too, and a clean-up may raise another error.
+                # The error's class does not show whether this task was canceled: a canceled child run raises Canceled
+                # too, and a clean-up may raise any error.
                 if self._must_stop(task):
                     raise asyncio.CancelledError from error
                 self._results[index] = error
@@ -126,7 +129,8 @@ class _Map:
                 self._changed = asyncio.Future()
                 try:
                     await self._changed
-                except asyncio.CancelledError as cancel:  # it outranks earlier errors, or it would be lost
+                except asyncio.CancelledError as cancel:
+                    # A cancel takes precedence over earlier errors, or it would be lost.
                     cause = cause if is_canceled and isinstance(cause, Canceled) else cancel
                     is_canceled = True
                     self._errors.clear()
@@ -139,7 +143,7 @@ def _has_cancel_of_run(task: object) -> bool:
 
 
 def _shield_from_anyio() -> contextlib.AbstractContextManager[object]:
-    """A canceled scope of AnyIO cancels its task again in each pass of the loop, so the task could never wait."""
+    """Shield a wait from AnyIO, whose canceled scopes cancel their task again in each pass of the event loop."""
     anyio = sys.modules.get("anyio")
     return contextlib.nullcontext() if anyio is None else anyio.CancelScope(shield=True)
 
@@ -147,9 +151,12 @@ def _shield_from_anyio() -> contextlib.AbstractContextManager[object]:
 async def _map_with_gather(
     function: Callable[[Any], Awaitable[Any]], results: list[Any], window: int, return_exceptions: bool
 ) -> None:
-    """The map of Quorate 0.4, on which the journals of its runs depend. A cancel ends it with its first item."""
+    """The ``map`` of Quorate 0.4, on which older journals depend.
+
+    After a cancel, it ends as soon as one item has ended.
+    """
     pending = enumerate(results)
-    gathering: Any = None  # an eager task starts before it exists
+    gathering: Any = None  # with eager tasks, work() runs before this is assigned
 
     def is_interrupted() -> bool:
         return gathering is not None and bool(gathering._cancel_requested)  # Python 3.10 lacks Task.cancelling()
@@ -162,7 +169,8 @@ async def _map_with_gather(
             except Exception as error:
                 if return_exceptions and is_interrupted() and not was_interrupted:
                     raise asyncio.CancelledError from error  # the error of a clean-up must not replace the cancel
-                # The class says nothing: a canceled child raises Canceled too, and a clean-up may raise another error.
+                # The error's class does not show whether this run was canceled: a canceled child run raises Canceled
+                # too, and a clean-up may raise any error.
                 is_cancel = _is_run_canceled() and not was_canceled
                 if is_cancel or not return_exceptions:
                     raise
@@ -172,7 +180,8 @@ async def _map_with_gather(
     gathering = asyncio.gather(*tasks)
     try:
         await gathering
-    except asyncio.CancelledError:  # it has reached all tasks, and a second one would interrupt their clean-up
+    except asyncio.CancelledError:
+        # gather() has canceled all tasks, and a second cancel would interrupt their clean-up.
         raise
     except Exception:
         for task in tasks:

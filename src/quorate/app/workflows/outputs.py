@@ -40,9 +40,9 @@ OUTAGE_SECONDS_MAX: Final = 60.0
 
 @final
 class Retried(msgspec.Struct, frozen=True):
-    """An item of an output which says that the earlier items with these ``numbers`` are void.
+    """An item of an output that tells readers to discard the earlier items with these ``numbers``.
 
-    Their step is attempted again, or a repair has forgotten it.
+    The step that emitted them is being attempted again, or a repair has forgotten it.
     """
 
     numbers: tuple[int, ...]
@@ -111,7 +111,10 @@ class Output(Generic[T]):
 
 @functools.cache
 def page_method(workflow: str) -> Method:
-    """Return the stream ``events`` as a read. Its only value is the reply, and it is retried like a read."""
+    """Describe the stream ``events`` as a read, so that it is retried like one.
+
+    The stream's only value is the reply.
+    """
 
     async def page(output: str, after: int | None, seconds: float) -> OutputPage:
         raise NotImplementedError
@@ -123,13 +126,17 @@ async def read_events(
     shown: str, ask: Callable[[int | None, float], Awaitable[OutputPage]], after: int | None,
     decode: Callable[[bytes], T],
 ) -> AsyncIterator[tuple[int, T | Retried]]:  # fmt: skip
-    """Yield the items behind a number. ``ask`` returns the page behind a number, and may wait some seconds for one."""
+    """Yield the items after the number ``after``.
+
+    ``ask(after, seconds)`` returns the next page, and may wait for one.
+    """
     started, failing_since = None, None
     while True:
         context = current.get()
         deadline = None if context is None else context.deadline
         try:
-            page = await ask(after, 0.0 if failing_since else POLL_SECONDS)  # a prompt answer ends an outage
+            # During an outage, do not long-poll, so that its end is noticed at once.
+            page = await ask(after, 0.0 if failing_since else POLL_SECONDS)
         except QuorateError as error:
             now = time.monotonic()
             failing_since = failing_since or now

@@ -1,7 +1,8 @@
-"""``@app.task(process=True)``: both sides of an attempt that runs in a child process. Pebble keeps the pool.
+"""``@app.task(process=True)``: both sides of an attempt that runs in a child process. Pebble manages the pool.
 
 A child imports the module of the task. Only bytes of the app's codec and plain values pass between the two sides, so
-nothing of the user's has to be picklable. Log records take a socket of their own, so that they survive a crash.
+none of the user's objects has to be picklable. Log records are sent over a separate socket, so that they survive a
+crash of the child.
 """
 
 from __future__ import annotations
@@ -40,7 +41,7 @@ from quorate.errors import CallFailed, ConfigError
 __all__ = ["Processes", "run_in_process"]
 
 MESSAGE_CHARACTERS_MAX: Final = 16_000
-"""The most characters of a log message that a child passes on."""
+"""A child truncates a log message to this many characters."""
 RECORD_BYTES_MAX: Final = 100_000
 
 _acquired_pool: Final[ContextVar[Processes]] = ContextVar("quorate.processes")
@@ -61,7 +62,7 @@ class _Request(NamedTuple):
 
 
 class _DjangoState(NamedTuple):
-    """What Django's test runner changes in a process. A child that only read the settings would use the real data."""
+    """The settings that Django's test runner changes at run time. Without them, a child would use the real database."""
 
     database_names: dict[str, Any]
     is_test: bool
@@ -70,7 +71,8 @@ class _DjangoState(NamedTuple):
 class _Outcome(NamedTuple):
     kind: Literal["result", "mistake", "retry_after", "give_up", "error"]
     value: Any
-    """In that order: the encoded result, a reason, seconds, a reason, or the encoded error if it is declared."""
+    """Depending on ``kind``, in the same order: the encoded result, a reason, seconds, a reason, or a declared error.
+    """
     type: str = ""
     text: str = ""
     traceback: str = ""
@@ -81,7 +83,10 @@ class _Outcome(NamedTuple):
 
 @final
 class Processes:
-    """The children of one worker, which start with the first attempt. Raises ConfigError if they could not run."""
+    """The child processes of one worker, started on the first attempt.
+
+    Raises ConfigError if they cannot run the tasks.
+    """
 
     def __init__(self, tasks: Sequence[Any], count: int | None) -> None:
         try:
@@ -117,11 +122,15 @@ class Processes:
         self._log_sender.close()
 
     async def acquire(self, step: str) -> None:
-        """Wait until a child is free and has imported the program, which does not count toward the task's timeout."""
+        """Wait until a child is free and has imported the program.
+
+        This wait does not count toward the task's timeout.
+        """
         await self._free_children.acquire()
         _acquired_pool.set(self)
         try:
-            for _ in range(2):  # the first call may find a broken pool, and the attempt reports what lasts longer
+            # Retry once, because the pool may be broken; the attempt itself reports a lasting failure.
+            for _ in range(2):
                 with contextlib.suppress(ProcessDied, OSError):
                     await self.call(os.getpid)
                     break
@@ -130,7 +139,7 @@ class Processes:
             raise
 
     def release(self) -> None:
-        """End the attempt of the current task."""
+        """Free the child that :meth:`acquire` has reserved."""
         self._free_children.release()
 
     async def call(self, function: Callable[..., Any], *arguments: Any) -> Any:
@@ -138,16 +147,19 @@ class Processes:
         if self._pool is None:
             levels = {logger.name: logger.level for logger in _loggers()}
             setup = (os.getpid(), self._modules, self._log_sender, levels, _describe_django())
-            # Python forbids a daemon to have children because they would outlive it, but these do not.
+            # Python forbids children of a daemon process, as they would outlive it. Ours exit with their parent.
             multiprocessing.current_process().daemon = False
             context = multiprocessing.get_context("spawn")  # a fork would inherit the locks of the native threads
-            self._pool = self._pebble.ProcessPool(self._count, initializer=_prepare_child, initargs=setup, context=context)
+            self._pool = self._pebble.ProcessPool(
+                self._count, initializer=_prepare_child, initargs=setup, context=context
+            )
         pool = self._pool
         try:
             return await asyncio.wrap_future(pool.schedule(function, arguments))
         except self._pebble.ProcessExpired as error:
             raise ProcessDied(_describe_exit(error.exitcode)) from None
-        except (BrokenExecutor, RuntimeError) as error:  # Pebble gives a pool up if a child dies while all are idle
+        except (BrokenExecutor, RuntimeError) as error:
+            # Pebble marks a pool as broken if a child dies while all are idle.
             if self._pool is pool:
                 self._pool = None
                 await asyncio.to_thread(_stop_pool, pool)
@@ -157,7 +169,7 @@ class Processes:
             ) from None
 
     def _log_record(self) -> bool:
-        """Pass a record of a child to the handlers of this process. Return whether there was one."""
+        """Pass one log record from a child to the handlers of this process. Return whether there was a record."""
         try:
             record = logging.makeLogRecord(msgspec.msgpack.decode(self._log_receiver.recv(RECORD_BYTES_MAX)))
         except BlockingIOError:
@@ -220,30 +232,36 @@ def _loggers() -> list[logging.Logger]:
 
 
 class _RecordSender(logging.handlers.QueueHandler):
-    """Sends each record as one datagram, so that a child that is killed leaves no half of one."""
+    """Sends each log record as one datagram, so that a killed child never leaves a partial record."""
 
     queue: Any
 
     def enqueue(self, record: logging.LogRecord) -> None:
-        fields = vars(record) | {"msg": record.msg[:MESSAGE_CHARACTERS_MAX].encode(errors="replace").decode(), "message": None}
+        fields = vars(record) | {
+            "msg": record.msg[:MESSAGE_CHARACTERS_MAX].encode(errors="replace").decode(),
+            "message": None,
+        }
         data = msgspec.msgpack.encode(fields, enc_hook=repr)
         if len(data) > RECORD_BYTES_MAX:
             raise ValueError(f"a log record has {len(data):,} bytes: pass less as extra=")  # logging prints this
         self.queue.send(data)
 
 
-def _prepare_child(worker: int, modules: list[str], records: Any, levels: dict[str, int], django: _DjangoState | None) -> None:
+def _prepare_child(
+    worker: int, modules: list[str], records: Any, levels: dict[str, int], django: _DjangoState | None
+) -> None:
     die_with_parent(worker)
-    threading.Thread(target=_exit_with_worker, daemon=True).start()  # for other systems than Linux
+    threading.Thread(target=_exit_with_worker, daemon=True).start()  # die_with_parent() works only on Linux
     if django is not None:  # models cannot be imported before this
         _set_up_django(django)
     for module in modules:
         with contextlib.suppress(Exception):  # the attempt imports it again, and reports the error
             importlib.import_module(module)
-    signal.signal(signal.SIGTERM, signal.SIG_DFL)  # Pebble's handler would wait for compiled code
+    # Pebble's Python handler would not run until a call of compiled code returns.
+    signal.signal(signal.SIGTERM, signal.SIG_DFL)
     for name, level in levels.items():
         logging.getLogger(name).setLevel(level)
-    for logger in _loggers():  # the worker has the same handlers
+    for logger in _loggers():  # remove the handlers, because the worker has the same ones and logs each record
         logger.handlers, logger.propagate = [], True
     logging.root.addHandler(_RecordSender(records))
 
@@ -299,8 +317,8 @@ def _run_attempt(request: _Request) -> _Outcome:
             return _Outcome("mistake", f"{name} raised {error_name}, which cannot be stored: correct its attributes")
         return _Outcome("error", declared, error_name, exceptions.text_of(error), traceback.format_exc())
     finally:
-        sys.stdout.flush()  # a child never exits by itself
-        if _has_django():  # the app may lack the middleware, which only a worker adds
+        sys.stdout.flush()  # a child is always killed, so nothing is flushed at its exit
+        if _has_django():  # do what the Django middleware would do, which only a worker adds to the app
             importlib.import_module("django.db").close_old_connections()
     try:
         task.method.decode_result(value := task.method.encode_result(result))

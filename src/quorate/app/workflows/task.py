@@ -106,7 +106,7 @@ class Task(Generic[P, R]):
             one.name for one in parameters if one.kind is one.POSITIONAL_ONLY and one.name not in unsent
         ]
         self.method: Final = Method(name, "start", call(without_parameters(function, unsent)), codec)
-        """The parameters that callers pass."""
+        """Describes the parameters that callers pass: all except the connection and the resources."""
         fields = [_field(parameter, codec) for parameter in self.method.parameters]
         self._input_type: Final = msgspec.defstruct(name, fields, array_like=True, kw_only=True)
         self.workflow: Final = self._create_workflow(name, codec, step, has_connection)
@@ -117,7 +117,7 @@ class Task(Generic[P, R]):
     ) -> type[Workflow[Any, R]]:
         task, function, input_type = self, self.function, self._input_type
 
-        # The step has no arguments, so a journal fits every later signature that can read the input.
+        # The step takes no arguments, so an old journal matches any later signature that can decode the input.
         async def run(self: Any, input: Any) -> Any:
             self.input = codec.encode(input)  # each attempt gets a copy of its own
             return await self.perform()
@@ -158,7 +158,7 @@ class Task(Generic[P, R]):
         return self._input_type(**self.method.check_arguments(arguments, named))
 
     def _input_of(self, arguments: dict[str, Any]) -> Any:
-        """Return the input for all arguments by name, which have been checked."""
+        """Return the workflow's input for ``arguments``, which are complete, keyed by name, and already checked."""
         return self._input_type(**arguments)
 
     def at(
@@ -217,7 +217,7 @@ def _field(parameter: Field, codec: Codec) -> tuple[Any, ...]:
 
 
 def _delegates_to_run(method: T) -> T:
-    """Let ``send`` and ``on_failure`` take a method of a task's handle for the same one of its run."""
+    """Let ``send`` and ``on_failure`` accept a method of a TaskHandle, in place of that of its WorkflowHandle."""
     name = method.__name__  # type: ignore[attr-defined]
 
     def as_call(handle: Any, /, *arguments: Any, **named: Any) -> tuple[Any, tuple[Any, ...], dict[str, Any]]:
@@ -242,7 +242,8 @@ class TaskHandle(Generic[P, R]):
         self._run: WorkflowHandle[Any, R] | None = None
         if id is not None:
             self._run = task.workflow.at(id, timeout=timeout)
-        elif type(self._context) is not StepContext:  # there, the id depends on the arguments if nobody asks earlier
+        # Inside a step, the id is chosen as late as possible, so that it can be derived from the arguments.
+        elif type(self._context) is not StepContext:
             self._get_or_create_run()
 
     def _get_or_create_run(self, input: Any = None) -> WorkflowHandle[Any, R]:
@@ -252,7 +253,7 @@ class TaskHandle(Generic[P, R]):
 
     @property
     def run(self) -> WorkflowHandle[Any, R]:
-        """The same run as that of a workflow."""
+        """The :class:`WorkflowHandle` of this run."""
         return self._get_or_create_run()
 
     @property
@@ -298,7 +299,7 @@ class TaskHandle(Generic[P, R]):
         return start_message(run, sender, input, **self._options)
 
     def _call(self, arguments: tuple[Any, ...], named: dict[str, Any]) -> tuple[Any, tuple[Any], dict[str, Any]]:
-        """Return the same start as a method of the workflow, with its arguments."""
+        """Return the equivalent call on the WorkflowHandle: its ``start`` method, and the arguments for that."""
         run = self._get_or_create_run(input := self._task.input(*arguments, **named))
         return run.start, (input,), self._options
 
@@ -310,13 +311,13 @@ class TaskHandle(Generic[P, R]):
 
 
 def _new_id(context: Context | None, task: Task[Any, Any], input: Any) -> str:
-    """Return an id that code which may be repeated makes again, and otherwise a random one."""
+    """Return a new run id. In a run, a step or an idempotent call, it is the same each time the code is repeated."""
     name = task.method.component
     if isinstance(context, RunContext):
         replay = context.replay
         return fingerprint(replay._record.incarnation, replay._number(Step("call", f"{name}.at", "", None)).key)
     if isinstance(context, StepContext):
-        # Without defaults, because the next attempt may run in a version that has added a parameter or a field.
+        # Leave out default values, because the next attempt may run newer code that has added a parameter or a field.
         digest = b"" if input is None else task._codec.digest(input, models.is_generated, has_default)
         context.starts = context.starts or {}
         number = next(context.starts.setdefault((name, digest), itertools.count()))
@@ -340,7 +341,7 @@ async def _add_worker_advice(request: Coroutine[Any, Any, T]) -> T:
         raise
 
 
-if TYPE_CHECKING:  # only these know what a direct call takes and returns
+if TYPE_CHECKING:  # these subclasses only tell type checkers what a direct call takes and returns
 
     class PlainTask(Task[P, R]):
         def __call__(self, *arguments: P.args, **named: P.kwargs) -> R: ...

@@ -50,7 +50,7 @@ Out = TypeVar("Out")
 
 STEP_SECONDS: Final = 600.0
 ID_BYTES_MAX: Final = 256
-"""The id of a run is a part of the names under which the results of its calls are stored."""
+"""The limit exists because a run's id is part of the names under which the results of its calls are stored."""
 
 
 class Workflow(Generic[In, Out]):
@@ -88,7 +88,9 @@ class Workflow(Generic[In, Out]):
         raise NotImplementedError
 
     def sleep(self, duration: Duration) -> Coroutine[Any, Any, None]:
-        """Wait until ``duration`` after ``q.now()``, in seconds or as a timedelta. The run uses no memory meanwhile.
+        """Wait until ``duration`` after ``q.now()``, in seconds or as a timedelta.
+
+        Meanwhile the run uses no memory in the worker.
 
         Raises InvalidArgument for an invalid duration, and ConfigError outside of :meth:`run`.
         """
@@ -119,11 +121,11 @@ class Workflow(Generic[In, Out]):
         return current_replay("self.patched()").patched(name)
 
     async def leave_limit(self) -> None:
-        """Return the run's permit of the workflow's ``limit=`` before its end, as when it only waits for a person.
+        """Release the run's permit of the workflow's ``limit=`` early, for example while it only waits for a person.
 
-        This is durable before the next step starts, is no step itself, and does nothing without a permit. The run
-        queues again only after :meth:`restart`, or a repair that forgets this call. Raises ConfigError outside of
-        :meth:`run`.
+        The release is durable before the next step starts. It does not count as a step, and does nothing if the run has
+        no permit. The run queues again only after :meth:`restart`, or after a repair that forgets this call. Raises
+        ConfigError outside of :meth:`run`.
         """
         replay = current_replay("self.leave_limit()")
         if replay.left_limit_at is None and replay.fault is None and not replay.is_unloaded:
@@ -132,7 +134,8 @@ class Workflow(Generic[In, Out]):
     def restart(self, input: In) -> NoReturn:
         """Begin again with a new ``input`` and an empty journal.
 
-        Unread signals and a pending cancel stay, and compensations do not. Raises ConfigError outside of :meth:`run`.
+        Unread signals and a pending cancel are kept, and compensations are dropped. Raises ConfigError outside of
+        :meth:`run`.
         """
         current_replay("self.restart()").restart(input)
 
@@ -225,7 +228,7 @@ def step(
     * ``on_exhausted``: after the last attempt, "fail" raises StepFailed in ``run``. "stuck" lets the run wait for a
       fix, and gives the step fresh attempts when the run is resumed.
     * ``transaction``: a :class:`Database`. The first parameter gets a connection in a transaction, which commits once.
-    * ``isolation``: its level: "read committed", "repeatable read" or "serializable". By default that of the pool.
+    * ``isolation``: "read committed", "repeatable read" or "serializable". By default the level of the pool.
 
     Raises InvalidArgument for an invalid timeout, and ConfigError for another invalid option or a method that yields.
     """
@@ -274,9 +277,10 @@ def step_id() -> str:
 
 
 def attempt() -> int:
-    """Return the number of the running attempt at a step, from 1. One that was not counted leaves it unchanged.
+    """Return the number of the running attempt at a step, from 1.
 
-    Raises ConfigError outside of a step.
+    An attempt that is not counted, such as one that raises RetryAfter, does not increase it. Raises ConfigError outside
+    of a step.
     """
     return _current_step("q.attempt()").attempt
 

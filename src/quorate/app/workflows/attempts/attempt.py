@@ -1,7 +1,7 @@
 """One attempt at a step, a call or a read. It runs outside the turn of its key, and returns a journal entry.
 
-An entry with ``ended`` is an outcome. Any other one says when the next attempt is due, and the machine sets the run's
-reminder to that time.
+An entry whose ``ended`` is set is the step's outcome. Any other entry says in ``until`` when the next attempt is due,
+and the state machine sets the run's reminder to that time.
 """
 
 from __future__ import annotations
@@ -47,13 +47,14 @@ __all__ = ["Attempt", "Site"]
 FAILURES_KEPT_MAX: Final = 10
 PREVENTED_PAUSE_SECONDS_MAX: Final = 10.0
 TURN_WAIT_SECONDS: Final = HOLD_SECONDS / 2
-"""How long a call keeps its position at a busy key. It must not outlive the result of a copy that ran before it."""
+"""How long a call may wait for its turn at a busy key. This is shorter than the receiver keeps results, so that a
+duplicate of the call still finds the result of the first copy."""
 _ENCODED_NONE: Final = msgspec.msgpack.encode(None)
 _UNSTORABLE_ERRORS: Final = (CallFailed, *ENCODING_ERRORS)
 
 
 class Site:
-    """What the attempts of a loaded run share. ``running.py`` completes it."""
+    """What the attempts of a loaded run share. ``RunningAttempts`` in ``running.py`` implements the callbacks."""
 
     __slots__ = ("activation", "engine", "extensions", "program", "stored")
 
@@ -74,11 +75,11 @@ class Site:
 
 
 class Attempt(AttemptResult):
-    """The next attempt at a step. Once it has ended, the machine reads its result."""
+    """One attempt at a step. Once it has ended, the state machine reads its result."""
 
     __slots__ = (
-        "_observer_callbacks", "_id", "_is_abandoned", "_is_interruptible", "_has_timed_out", "_site", "_threads", "_tickets", "_trial",
-        "instance", "is_executing", "is_stopped", "step", "task",
+        "_has_timed_out", "_id", "_is_abandoned", "_is_interruptible", "_observer_callbacks", "_site", "_threads",
+        "_tickets", "_trial", "instance", "is_executing", "is_stopped", "step", "task",
     )  # fmt: skip
 
     def __init__(
@@ -103,25 +104,25 @@ class Attempt(AttemptResult):
         self.has_result = self.is_executing = self.is_stopped = self._has_timed_out = False
         self.fault = None
         self.task: Any = None
-        """None until it has had to wait."""
+        """The asyncio task. It is None until the attempt first has to wait, because attempts start eagerly."""
         self._site = site
         self._id = (record.incarnation, step.key, entry.generation)
         self._tickets = tickets
-        self._is_abandoned = step.is_abandoned  # the flag of the step cannot serve, because unloading sets it too
+        self._is_abandoned = step.is_abandoned  # a copy, because unloading the run also sets the step's flag
         self._is_interruptible = False
         self._threads: Any = None
-        """The workflow's threads or child processes, while the attempt holds one of them."""
+        """The workflow's pool of threads or child processes, while the attempt holds one of them."""
         self._observer_callbacks: Sequence[Finish] = ()
         self._trial: Trial | None = None
 
     @property
     def can_outlast_move(self) -> bool:
-        """Whether the user's code is running, and is meant to go on."""
+        """Whether the attempt can continue here if its run moves: the user's code is running, and was not stopped."""
         return self.is_executing and not self.is_stopped
 
     @property
     def is_interrupted(self) -> bool:
-        """Whether it has been stopped, given up, or has passed its time limit."""
+        """Whether the attempt has been stopped or abandoned, or has timed out."""
         return self.is_stopped or self._is_abandoned or self._has_timed_out
 
     @property
@@ -130,7 +131,10 @@ class Attempt(AttemptResult):
         return name_step(*self._id)
 
     def add_digest(self) -> None:
-        """Complete the entry. A first success with scalar arguments is stored and compared without their digest."""
+        """Add the arguments' digest to the entry.
+
+        It is left out only if a first attempt with scalar arguments succeeds.
+        """
         self.entry.digest = self.step.digest
 
     def _interrupt(self) -> None:
@@ -139,7 +143,10 @@ class Attempt(AttemptResult):
             self.task.cancel()
 
     def abandon(self) -> None:
-        """Interrupt the attempt once, because the run has given its step up. It still gets a result."""
+        """Interrupt the attempt once, because the run no longer awaits its step.
+
+        The attempt still produces a result.
+        """
         if not self._is_abandoned:
             self._is_abandoned = True
             self._interrupt()
@@ -150,7 +157,7 @@ class Attempt(AttemptResult):
         self._interrupt()
 
     async def run(self) -> None:
-        """Make the attempt, set ``has_result`` if ``entry`` has one, and tell the site."""
+        """Make the attempt, set ``has_result`` if it has left a result in ``entry``, and call the site's ``on_end``."""
         site, step, entry = self._site, self.step, self.entry
         try:
             if site.extensions.injectors:
@@ -182,7 +189,8 @@ class Attempt(AttemptResult):
             if entry.until is None and (entry.value or (entry.error and not self.is_stopped)):
                 entry.ended = site.engine.now()
             self.has_result = entry.ended is not None or entry.until is not None
-            if self._trial is not None or (entry.level and entry.ended is not None):  # the worker has survived
+            if self._trial is not None or (entry.level and entry.ended is not None):
+                # The attempt has not crashed the worker, so remove its mark.
                 self.end_trial()
                 if not self.has_result and site.stored.record.ended is None:
                     await self._store_mark()
@@ -205,7 +213,7 @@ class Attempt(AttemptResult):
             entry.until = None
 
     async def _settle_transaction(self) -> None:
-        """Let the error stand only if no attempt has committed, or ever will. Until that is known, the step pauses."""
+        """Keep the error only if no attempt has committed, and none still can. Until that is known, the step pauses."""
         try:
             value = await StepTransaction(self._site, self, self.step_id).find_result()
         except Obstacle as obstacle:
@@ -237,31 +245,39 @@ class Attempt(AttemptResult):
 
     def _record_failure(self, text: str) -> float:
         entry, now = self.entry, self._site.engine.now()
-        entry.failures = (*entry.failures[1 - FAILURES_KEPT_MAX :], AttemptFailure(entry.started, now, shorten(text)[:500]))
+        entry.failures = (
+            *entry.failures[1 - FAILURES_KEPT_MAX :],
+            AttemptFailure(entry.started, now, shorten(text)[:500]),
+        )
         return now
 
     def _record_prevented(self, error: QuorateError | Obstacle) -> None:
+        """Pause the step without counting the attempt, because something outside of its code has prevented it."""
         self.entry.prevented += 1
         pause = backoff(self.entry.prevented, 1.0, PREVENTED_PAUSE_SECONDS_MAX)
         if self._site.engine.probe is not None and self.entry.prevented == 1:
-            pause = 0.0  # an injected fault may be the cause, and the test does not know that it must advance its clock
+            pause = 0.0  # retry at once: a test may have injected the fault, and would not know to advance its clock
         text = f"{BLOCKED}{error}" if isinstance(error, Obstacle) else f"prevented: {error}"
         self.entry.until = self._record_failure(text) + pause
 
     def _fail(self, failure: CallFailed, policy: Retry, *, is_last: bool = False, is_declared: bool = False) -> None:
+        """Count a failed attempt. Then schedule a retry, end the step with an error, or make the run stuck."""
         step, entry, clock = self.step, self.entry, self._site.engine.clock
         name, text = failure.original.type, shorten(failure.original.text)
         is_declared = is_declared or bool(failure._declared)
         if is_declared and not step.is_compensation and not 0 < len(failure._declared) <= self._site.stored.value_max:
-            self._make_stuck(  # another attempt would repeat the step's effects, and raise it again
+            # Do not retry: another attempt would repeat the step's effects, and raise the same error.
+            self._make_stuck(
                 f"{step.name} raised {name}, which cannot be stored because its arguments or attributes are too large "
                 "or cannot be encoded: correct them, and resume the run"
             )
             return
         entry.attempts += 1
         if (is_declared or is_last) and step.is_compensation:
-            entry.until = clock.now()  # so that the entry is stored, and a repair sees that a compensation has run
-            self._make_stuck(f"the compensation {step.name} raised {name}: {text}; remove the cause, and resume the run")
+            entry.until = clock.now()  # this gets the entry stored, so that a repair sees that a compensation has run
+            self._make_stuck(
+                f"the compensation {step.name} raised {name}: {text}; remove the cause, and resume the run"
+            )
             return
         if is_declared:
             entry.error = Error("declared", f"{name}: {text}", name, text, failure._declared)
@@ -282,11 +298,15 @@ class Attempt(AttemptResult):
     # Steps
 
     def _needs_trial(self) -> bool:
+        """Return whether the step may have crashed a worker, so that it must run under a mark.
+
+        See ``delivery/poison.py``.
+        """
         entry = self.entry
         return bool(self.is_inherited or entry.epoch or entry.is_alone or entry.level or entry.rounds)
 
     async def _wait_for_start(self) -> bool:
-        """Wait for a thread and for the trial, as the step needs them. Return whether its code may run."""
+        """Wait for a thread and for the step's trial, if it needs them. Return whether its code may run."""
         site = self._site
         if self.step.method.uses_thread:
             await site.engine.threads[site.program].acquire(self.step.name)
@@ -309,10 +329,10 @@ class Attempt(AttemptResult):
             entry.until = trial.verdict_at
             return False
         if trial.verdict_at is not None:
-            self._set_mark(trial.mark._replace(epoch=0, cause=0))  # it stays a suspect
+            self._set_mark(trial.mark._replace(epoch=0, cause=0))  # the step remains suspected of crashing workers
             self._fail(worker_lost(self.step.name), self.step.policy.retry)
             return False
-        if mark.is_alone:  # store that its worker has survived it, before another suspect can kill that worker
+        if mark.is_alone:  # store that the last attempt did not crash its worker, before another suspect can crash it
             self._set_mark(trial.mark._replace(epoch=0))
             await self._store_mark_uninterrupted()
             if self.is_stopped or self._is_abandoned:
@@ -327,7 +347,7 @@ class Attempt(AttemptResult):
         return not (self.is_stopped or self._is_abandoned or site.engine.is_stopping)
 
     async def _store_mark_uninterrupted(self) -> None:
-        self._is_interruptible = False  # interrupting a write would replace the instance
+        self._is_interruptible = False  # an interrupted write would force the run to be loaded again
         await self._store_mark()
         self._is_interruptible = True
 
@@ -345,14 +365,14 @@ class Attempt(AttemptResult):
             self._site.on_error(self, error)
 
     def end_trial(self) -> None:
-        """Remove the mark from the entry, and let the next suspects run."""
+        """Remove the trial's mark from the entry, and let the next suspected steps run."""
         if self._trial is not None:
             self._trial.end()
         self._trial = None
         self._set_mark(TrialMark())
 
     def _open_context(self) -> StepContext:
-        """Enter the context of the step's code, and start its time."""
+        """Enter the context of the step's code, and start its timeout."""
         step, program, engine = self.step, self._site.program, self._site.engine
         context = StepContext(step.name)
         context.runtime, context.deadline = engine.environment.runtime, time.monotonic() + step.policy.timeout
@@ -370,8 +390,8 @@ class Attempt(AttemptResult):
 
     def _close_context(self, context: StepContext, failure: CallFailed | None) -> None:
         self._site.engine.deadlines.remove(self)
-        context.deadline = None  # tasks that the code leaves behind have none
-        context.transaction = None  # leaves no cycle
+        context.deadline = None  # tasks that outlive the step have no deadline
+        context.transaction = None  # break the reference cycle
         for finish in self._observer_callbacks:
             finish(failure)
 
@@ -388,7 +408,7 @@ class Attempt(AttemptResult):
                 self._make_stuck(str(mistake))
 
     def _take_error(self, context: StepContext, error: BaseException) -> None:
-        """Note how the code has failed. An interruption is raised again."""
+        """Record the error that the step's code has raised. If the attempt was interrupted, raise the error again."""
         step, program, engine = self.step, self._site.program, self._site.engine
         where = f"{program.name} {self.instance.id!r}: the step {step.name}()"
         failure, is_declared = None, False
@@ -439,7 +459,8 @@ class Attempt(AttemptResult):
             proceed = functools.partial(site.engine.probe.around, site.activation, step, proceed)
         if context.transaction is not None:
             context.transaction.tickets = self._tickets
-        elif self._tickets:  # last, because middleware and the emitter may wait, and a rate counts from here
+        elif self._tickets:
+            # Start the tickets last: a rate counts from then, and middleware and the emitter may wait first.
             proceed = functools.partial(self._start_tickets, proceed)
         if program.outputs:
             emitter = Emitter(site.engine, site.stored, step, context, lambda: self.is_stopped)
@@ -462,7 +483,7 @@ class Attempt(AttemptResult):
         self.task.cancel()
 
     def encode_result(self, result: Any) -> bytes:
-        """Return the stored form of a result. Raises StepMistake if it has none."""
+        """Return the stored form of a result. Raises StepMistake if the result cannot be stored."""
         method = self.step.method
         try:
             value: bytes = method.encode_result(result)
@@ -496,10 +517,11 @@ class Attempt(AttemptResult):
             else:
                 self._record_prevented(failure)
         except InvalidArgument as error:
-            is_final = is_workflow(step.reference)  # it has another input, has ended, or does not exist
+            is_final = is_workflow(step.reference)  # the receiving run has another input, has ended, or does not exist
             refusal = CallFailed(str(error), type="InvalidArgument", text=str(error))
             if is_final and refused_signal(error) in step.reference.definition.cls.__quorate_program__.signals:
-                self._record_prevented(error)  # this worker declares it, so the receiver has other code
+                # This worker knows the signal, so the receiver runs another version of the code.
+                self._record_prevented(error)
             elif is_final and step.is_compensation and step.method.name == "start":
                 self._make_stuck(f"the compensation {step.name} was refused: {error}")
             elif is_final and step.is_compensation:
@@ -513,7 +535,10 @@ class Attempt(AttemptResult):
             self._receive(answer)
 
     async def _skip_call(self, error: Error) -> None:
-        """Make sure that the call cannot take effect later, unless it already did. The receiver stores the error."""
+        """Make sure that the call cannot take effect later, unless it already has.
+
+        The receiver stores the error for it.
+        """
         try:
             answer = await self._send(msgspec.msgpack.encode(error), skip=True)
         except QuorateError as problem:
@@ -552,7 +577,8 @@ class Attempt(AttemptResult):
             extra.retention, extra.digest, extra.message, extra.skip = HOLD_SECONDS, step.digest, STEP, skip
             extra.shape = step.shape
             extra.sender, extra.after = (address.component, address.slot, b""), site.activation.owned.epoch
-            extra.inherited = int(self.is_inherited or entry.prevented + entry.attempts > 0)  # a receiver may have died
+            # Whether an earlier attempt may have crashed the receiver.
+            extra.inherited = int(self.is_inherited or entry.prevented + entry.attempts > 0)
 
         def note_answer(answer: object) -> None:
             extra.inherited |= isinstance(answer, QuorateError)  # this call may have crashed the receiver

@@ -1,4 +1,4 @@
-"""The attempts that go on in this worker after their runs have moved. ``handover.py`` is the side of the new owner."""
+"""The attempts that continue in this worker after their runs have moved. ``handover.py`` is the new owner's side."""
 
 from __future__ import annotations
 
@@ -16,29 +16,29 @@ from quorate.app.workflows.replay.replay import Fault
 __all__ = ["Collect", "Collected", "DetachedAttempts", "Forget"]
 
 RESULT_RETENTION_SECONDS: Final = 3600.0
-"""How long the result of an attempt waits for an owner of its run. After that, the step is repeated."""
+"""How long the result of an attempt is kept for the run's new owner to collect. After that, the step is repeated."""
 
 
 class Collect(msgspec.Struct, tag=True):
-    """Wait for an attempt, and return :class:`Collected`. With ``cancel``, the run has given its step up."""
+    """Request to wait for an attempt, and reply with :class:`Collected`. ``cancel`` first abandons the attempt."""
 
     token: str
     cancel: bool = False
 
 
 class Forget(msgspec.Struct, tag=True):
-    """Forget an attempt, because its result is stored or its run has ended."""
+    """Request to forget an attempt, because its result is stored or its run has ended."""
 
     token: str
 
 
 class Collected(msgspec.Struct):
-    """An attempt that is still running, has ended with an ``entry``, or has left nothing."""
+    """The reply to :class:`Collect`: the attempt is still running, has ended with an ``entry``, or has no result."""
 
     is_running: bool = False
     entry: JournalEntry | None = None
     fault: tuple[str, str] | None = None
-    """Why the run has to be stuck, and the line."""
+    """If the attempt makes the run stuck, the reason and the line of code."""
 
 
 class LocalAttempt(Protocol):
@@ -55,7 +55,7 @@ class LocalAttempt(Protocol):
 
 @final
 class DetachedAttempts:
-    """The attempts by token. Each stays until its result is stored, so a second move cannot lose it."""
+    """The detached attempts, by token. Each is kept until its result is stored, so a second move cannot lose it."""
 
     def __init__(self, deadlines: Deadlines) -> None:
         self.attempts: Final[dict[str, LocalAttempt]] = {}
@@ -74,7 +74,7 @@ class DetachedAttempts:
         return token
 
     async def collect(self, request: Collect, until: float) -> Collected:
-        """Return the result of an attempt, or at ``until`` that it is still running."""
+        """Wait for an attempt, and return its result. If it has not ended by ``until``, report that it is running."""
         if (attempt := self.attempts.get(request.token)) is None:
             return Collected()
         if request.cancel:

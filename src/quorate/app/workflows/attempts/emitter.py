@@ -17,14 +17,17 @@ from quorate.errors import ConfigError, InvalidArgument, LimitExceeded, QuorateE
 __all__ = ["Emitter"]
 
 PENDING_BYTES_MAX: Final = 2 * BATCH_BYTES
-"""``emit`` waits while this much is not stored yet."""
+"""``emit`` waits while more than this many bytes are not stored yet."""
 SEND_TIMEOUT_SECONDS: Final = 5.0
 RETRY_SECONDS: Final = 0.1
 
 
 @final
 class Emitter:
-    """One batch is under way at a time, and the items that arrive meanwhile form the next one."""
+    """Stores the items of one attempt.
+
+    One batch is in flight at a time, and items that arrive meanwhile form the next.
+    """
 
     def __init__(
         self, engine: Engine, stored: StoredRun, step: Step, context: StepContext, is_stopped: Callable[[], bool]
@@ -43,13 +46,14 @@ class Emitter:
         self._is_open = True
 
     async def run(self, proceed: Callable[[], Awaitable[Any]]) -> Any:
-        """Run the code of the step, and end as it has ended when its items are durable."""
+        """Run the step's code, wait until its items are durable, and then return its result or raise its error."""
         log, key = self._log, self._step.key
         self._context.emit, log.attempts[key] = self._emit, self._id
         try:
             if self._context.transaction is None:
                 await self.retract()
-            else:  # only it knows whether the earlier items are those of an attempt that has committed
+            else:
+                # Only the transaction knows whether earlier items are from a committed attempt, so it retracts them.
                 self._context.transaction.emitter = self
             return await proceed()
         finally:
@@ -65,7 +69,8 @@ class Emitter:
         """Retract the items that the step has emitted so far, because its code is about to run."""
         await self.flush()
         if self._log.has_items_of(key := self._step.key):
-            await asyncio.shield(self._log.retract_step(key))  # an interrupted write would replace the instance
+            # An interrupted write would force the run to be loaded again.
+            await asyncio.shield(self._log.retract_step(key))
         self._sent_count = 0
 
     async def flush(self) -> None:
@@ -92,7 +97,8 @@ class Emitter:
                 has_room = await self._send(items)
             except InvalidArgument:  # the run has ended
                 break
-            except QuorateError:  # also a refusal, because the items must not be lost; the step's timeout ends this
+            except QuorateError:
+                # Retry any error, because the items must not be lost; the step's timeout ends the loop.
                 await asyncio.sleep(RETRY_SECONDS)
                 continue
             if not has_room:

@@ -7,7 +7,7 @@ cdef object time
 
 @cython.final
 cdef class Engine:
-    cdef dict __dict__  # has all that a step does not need
+    cdef dict __dict__  # holds the attributes that the fast path of a step does not use
     cdef readonly object environment, clock, tasks, parking
     cdef readonly Deadlines deadlines
     cdef readonly dict busy, step_failures

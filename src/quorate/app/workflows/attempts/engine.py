@@ -57,7 +57,10 @@ def programs_of(definitions: Mapping[str, Definition]) -> list[Program]:
 
 
 class Engine:
-    """The parts of a worker that runs need, and the machine's ``Surroundings``. Raises ConfigError for a resource."""
+    """What the runs in one worker share. It implements the state machine's ``Surroundings``.
+
+    Raises ConfigError if a workflow needs a resource that the worker lacks.
+    """
 
     def __init__(
         self, host: Host, dispatcher: Dispatcher, caller: Caller, watcher: TableWatcher, programs: Sequence[Program],
@@ -74,7 +77,7 @@ class Engine:
         """The runs that have work to do now. A test waits for them."""
         self.is_stopping = False
         self.replays_always = False
-        """Whether each run is unloaded after each outcome. A test may set it."""
+        """Whether each run is unloaded after each outcome, and so replayed for the next. Only tests set this."""
         self.probe: Any = None
         """The :class:`Probe` of a test that injects faults. It is None in production."""
         self.failing_since: float | None = None
@@ -87,7 +90,7 @@ class Engine:
         self.runtime = runtime_for_runs(host.environment.runtime)
         self.resources = {program: resources.for_component(program.cls) for program in programs}
         self.marks: Final = marks
-        """By the name of each database."""
+        """The marks of transactional steps, by the name of their database."""
         for program in programs:
             for shown, transaction in program.transactions:
                 marks[transaction.database.name].check_step(shown, transaction.is_async)
@@ -97,7 +100,7 @@ class Engine:
         self.app_version = ""
         self.detached: Final = DetachedAttempts(host.environment.deadlines)
         self.confirmations: Final[set[asyncio.Task[None]]] = set()
-        """The messages that tell other workers that the results of their attempts are stored."""
+        """The tasks that are telling other workers that the results of their detached attempts are stored."""
         self.waits_for_attempts = True
         """Whether a stopping worker waits for its attempts. A test may clear it."""
         self.parking: Final = Parking(host, dispatcher, limit_clients)
@@ -127,11 +130,11 @@ class Engine:
         return self._formats.has_newest_forms
 
     def now(self) -> float:
-        """Return the time of ``clock``. Each event needs it, so the system's clock is read without its method."""
+        """Return the time of ``clock``. Every event needs it, so the system clock is read directly, which is faster."""
         return time.time() if self._has_system_clock else self.clock.now()
 
     def new_id(self, size: int) -> str:
-        """See :class:`Surroundings`. The ids of messages are drawn many at a time."""
+        """See :class:`Surroundings`. This uses message ids, which are cheap because they are generated in batches."""
         assert size <= 12, "that is the size of those ids"
         return new_message_id()[: 2 * size]
 
@@ -144,9 +147,10 @@ class Engine:
         return TrialReplay(program, id, record, self.runtime, self.resources[program])
 
     def start_eagerly(self, coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None] | None:
-        """Start a task, and take its first step now, outside of any task. Returns None if that was the last.
+        """Start a task, and run it now until it first waits. Return None if it has ended without waiting.
 
-        A program's task factory has to see the task, which then starts in the next pass of the event loop.
+        If the program has set a task factory, that factory must create the task. The task then starts only in the next
+        pass of the event loop.
         """
         if self._starter.has_factory():
             return self.tasks.start(coroutine)
@@ -162,12 +166,13 @@ class Engine:
 
     def _advance_ready(self) -> None:
         ready, self._ready = self._ready[::-1], []
-        while ready:  # an ended run is freed before the next one allocates, so the garbage collector sees no growth
+        # pop() frees an ended run before the next one allocates, so that no garbage collection is triggered.
+        while ready:
             ready.pop().advance()
 
     @property
     def can_hand_over(self) -> bool:
-        """Whether an attempt may go on here when its run moves, because every worker would wait for it."""
+        """Whether an attempt may continue here when its run moves. That needs all workers to support the hand-over."""
         workers = self.table.workers
         return self._worker_name() in workers and all(worker.format >= RUNS_FORMAT for worker in workers.values())
 
@@ -184,7 +189,8 @@ class Engine:
         """Wait until the running steps have ended and their results are stored, or until the deadline."""
         while self.waits_for_attempts and self._is_alive() and time.monotonic() < deadline:
             detached, has_others = self.detached.attempts.values(), len(self.table.workers) > 1
-            is_awaited = any(has_others or not attempt.task.done() for attempt in detached)  # another worker may join
+            # Another worker may still collect the result, or one may join while the attempt runs.
+            is_awaited = any(has_others or not attempt.task.done() for attempt in detached)
             # A run that has just moved here may wait for an attempt in a worker that is stopping too.
             may_collect = has_others and self._is_loading()
             if not (is_awaited or may_collect or self.confirmations or any(run.has_attempts for run in self.busy)):
@@ -201,12 +207,12 @@ class Engine:
         )
 
     def retry_time(self) -> float:
-        """Return when a run whose commit was refused is loaded again. The pauses double while no commit succeeds."""
+        """Return when to reload a run whose commit was refused. The pause doubles as long as no commit succeeds."""
         now = self.clock.now()
         self.failing_since = self.failing_since or now
         return now + min(max(now - self.failing_since, RETRY_SECONDS), RETRY_SECONDS_MAX)
 
     def recent_failures(self) -> tuple[dict[str, RecentCalls], ...]:
-        """Return the recent attempts and the recent ends of runs, each by workflow."""
+        """Return two counts of recent failures by workflow: one for attempts at steps, and one for ended runs."""
         now, counters = self.clock.now(), (self.step_failures, self.run_failures)
         return tuple({program.name: one.recent(now) for program, one in counts.items()} for counts in counters)

@@ -1,4 +1,7 @@
-"""Counts the attempts or the ended runs of one workflow in this worker, and those that failed, for its health."""
+"""Counts the attempts, or the ended runs, of one workflow in this worker, and how many failed.
+
+Health checks use this.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +19,7 @@ WINDOW_SECONDS: Final = 300.0
 
 @final
 class Failures:
-    """Add to ``total`` for each attempt or run, so that one that succeeds costs nothing more."""
+    """Counts recent failures. Callers increment ``total`` for each attempt or run, so a success costs only that."""
 
     def __init__(self) -> None:
         self.total = 0
@@ -32,11 +35,16 @@ class Failures:
         self._last_error = first_line(error)
 
     def recent(self, now: float) -> RecentCalls:
-        """Return the numbers of the last five minutes. Call this every few seconds."""
+        """Return the counts of the last five minutes.
+
+        Call this every few seconds, because it also samples ``total``.
+        """
         totals = self._totals
         if not totals or totals[-1][1] != self.total:
             totals.append((now, self.total))
         while totals and totals[0][0] <= now - WINDOW_SECONDS:
             self._total_before_window = totals.popleft()[1]
         failed = self._failures.count(now, WINDOW_SECONDS)
-        return RecentCalls(max(self.total - self._total_before_window, failed), failed, self._last_error if failed else "")
+        return RecentCalls(
+            max(self.total - self._total_before_window, failed), failed, self._last_error if failed else ""
+        )

@@ -1,8 +1,9 @@
 """An attempt that began under a former owner of its run, and goes on in that worker.
 
 The former owner has stored its name, its session and a token in the step's entry. Each later owner asks that worker for
-the token's result, stores it in place of the entry, and then lets the worker forget it. So only that attempt's result
-is accepted, once. When the session is gone, the attempt is taken for lost, and the step is repeated.
+the result of that token, stores the result in place of the entry, and then tells the worker to forget it. So only that
+attempt's result is accepted, and only once. If the session is gone, the attempt counts as lost, and the step is
+repeated.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ RETRY_SECONDS: Final = 0.2
 
 @final
 class RemoteAttempt(AttemptResult):
-    """Stands for the attempt in its run's present owner. It has the interface of :class:`Attempt`."""
+    """The run's current owner's proxy for an attempt in another worker. It has the interface of :class:`Attempt`."""
 
     task: asyncio.Task[None]
     can_outlast_move: Final = False
@@ -61,7 +62,7 @@ class RemoteAttempt(AttemptResult):
             self._interrupt()
 
     def stop(self) -> None:
-        """Stop waiting. The attempt goes on, and the run finds its token when it is loaded again."""
+        """Stop waiting. The attempt continues, and the run finds its token when it is loaded again."""
         self.is_stopped = True
         self._interrupt()
 
@@ -110,10 +111,10 @@ async def _ask(engine: Engine, runner: AttemptToken, request: Collect | Forget) 
 
 
 def forget_attempt(engine: Engine, runner: AttemptToken) -> None:
-    """Tell the worker of an attempt in the background that its result is stored, or is not needed any more."""
+    """In the background, tell the worker that ran an attempt that its result is stored, or is no longer needed."""
 
     async def tell() -> None:
-        with contextlib.suppress(QuorateError):  # then it waits until its time is up
+        with contextlib.suppress(QuorateError):  # the worker then forgets the attempt when its retention expires
             await _ask(engine, runner, Forget(runner.token))
 
     if runner.token in engine.detached.attempts:

@@ -1,8 +1,9 @@
 """The tickets of the steps of one run that wait for a limit, or for their own ``concurrency=``.
 
-A step that has no permit has no attempt either. When a run has only such steps for a while, it is *parked*: its driver
-ends, and only the tickets stay. Nothing about them is stored. The run keeps its reminder for the next owner of
-its slot, which replays it and asks again, with the same times and therefore at the same positions in the queue.
+A step starts no attempt until it has its permit. If all open steps of a run wait for permits for a while, the run is
+*parked*: its driver ends, and only the tickets stay in memory. The tickets are not stored. Instead, the run keeps a
+reminder, so that the next owner of its slot replays it. That owner requests the permits again with the same times, and
+therefore gets the same positions in the queue.
 """
 
 from __future__ import annotations
@@ -33,14 +34,14 @@ UNLOAD_SECONDS: Final = 1.0
 """How long a run stays loaded when it only waits for permits."""
 TEST_UNLOAD_SECONDS: Final = 0.005
 PERMIT_HOLD_SECONDS: Final = 5.0
-"""How long a permit is kept for a parked run. One that takes longer to load asks again."""
+"""How long a granted permit is held for a parked run. A run that takes longer to load must request it again."""
 
 OnTurn: TypeAlias = Callable[[str], None]
 
 
 @final
 class Parking:
-    """The clients of one worker's steps, and the tickets of its parked runs."""
+    """Holds the permit client of each step in this worker, and the tickets of the worker's parked runs."""
 
     def __init__(self, host: Host, dispatcher: Dispatcher, clients: LimitClients | None) -> None:
         self.parked: Final[dict[SlotId, dict[bytes, RunPermits]]] = {}
@@ -74,12 +75,12 @@ class Parking:
         return self.parked.get(owned.slot_id, {}).get(key)
 
     def release(self, owned: OwnedSlot, key: bytes, kept: Container[str] = ()) -> None:
-        """End the waits of all steps but some, if their run is parked."""
+        """If a run is parked, release the tickets of all its steps except those in ``kept``."""
         if permits := self.find(owned, key):
             permits.release_all(kept)
 
     def wake(self, owned: OwnedSlot, key: bytes) -> None:
-        """Have a run loaded. If that fails, its reminder keeps trying."""
+        """Load a run. If that fails, trigger its reminder, which keeps retrying."""
 
         def check(outcome: asyncio.Future[QuorateError | None] | None) -> None:
             self._waking.discard((owned, key))
@@ -103,7 +104,11 @@ class Parking:
 
 @final
 class RunPermits:
-    """The waiting steps of one run. While it is loaded, ``on_turn`` gets the key of each that may go on."""
+    """The tickets of one run's waiting steps.
+
+    While the run is loaded, its ``on_turn`` callback gets the key of each step whose permit is granted. It gets "" if
+    only ``expects_grant`` may have changed.
+    """
 
     __slots__ = ("_alarm", "_key", "_on_turn", "_owned", "_parking", "_tickets", "expects_grant", "inherited")
 
@@ -128,9 +133,13 @@ class RunPermits:
         self._on_turn = on_turn
 
     def park(self, timer: float | None) -> None:
-        """Keep the tickets, none of which may have its permit, without a driver. The run wakes at its ``timer``."""
+        """Keep the tickets while the run is unloaded, and wake the run at the time ``timer``.
+
+        No ticket may be granted.
+        """
         self._parking.deadlines.remove(self)
-        if timer is not None:  # the run's only reminder is the one for the next owner
+        if timer is not None:
+            # Use an alarm in memory, because the run's only stored reminder is meant for the next owner.
             self._alarm = self._parking.clock.call_later(min(timer - self._parking.clock.now(), 86_400.0), self._wake)
         self._on_turn = None
         self._parking.parked.setdefault(self._owned.slot_id, {})[self._key] = self
@@ -147,7 +156,7 @@ class RunPermits:
                 del self._parking.parked[self._owned.slot_id]
 
     def take(self, step: Step, record: RunRecord, since: float) -> list[Ticket] | None:
-        """Return the tickets for an attempt if the step has its permits, and otherwise let it wait."""
+        """Return the tickets for an attempt if the step has its permits. Otherwise queue the step, and return None."""
         ticket = self._tickets.get(step.key)
         if ticket is None:
             name, notify = f"{self._owned.describe(self._key)}: {step.name}", functools.partial(self._notify, step.key)
@@ -161,20 +170,20 @@ class RunPermits:
         return [ticket]
 
     def release(self, key: str) -> None:
-        """End the wait of a step, if it has one."""
+        """Release the ticket of a step, if it has one."""
         if (ticket := self._tickets.pop(key, None)) is not None:
             ticket.release()
         self.expects_grant &= bool(self._tickets)
 
     def release_all(self, kept: Container[str] = ()) -> None:
-        """End the waits of all steps but some."""
+        """Release the tickets of all steps except those in ``kept``."""
         for key in [key for key in self._tickets if key not in kept]:
             self.release(key)
         if not self._tickets:
             self._unpark()
 
     def entries(self, steps: dict[str, Step]) -> Iterator[tuple[str, JournalEntry]]:
-        """Yield what an operator sees of the waiting steps."""
+        """Yield a journal entry for each waiting step, to show to operators."""
         for key, ticket in self._tickets.items():
             step, limit = steps[key], steps[key].policy.limit
             is_local = self._parking.client_of(step.policy).waits_for_worker

@@ -26,7 +26,7 @@ AnyAttempt: TypeAlias = Attempt | RemoteAttempt
 
 
 class RunningAttempts(Site):
-    """``notify`` is called when there is news: in ``ended``, ``queued``, ``granted`` or ``error``."""
+    """The attempts of one run. ``notify`` is called when ``ended``, ``queued``, ``granted`` or ``error`` changes."""
 
     __slots__ = ("_dropped", "by_key", "ended", "error", "granted", "has_permit_news", "notify", "permits", "queued")
 
@@ -44,16 +44,19 @@ class RunningAttempts(Site):
         self.queued: list[str] = []
         self.granted: list[str] = []
         self._dropped: list[AnyAttempt] = []
-        """The attempts that go on, or are still ending, although the run does not wait for them."""
+        """The attempts that are still executing, although the run no longer waits for them."""
 
     # Starting
 
     def start(self, step: Step, instance: object, entry: JournalEntry | None, is_inherited: bool) -> None:
-        """Run an attempt until it first waits, unless its step has to wait for a permit. No task may be running."""
+        """Run an attempt until it first waits, or queue its step for a permit.
+
+        Call this outside of any asyncio task.
+        """
         tickets: Sequence[Ticket] | None = ()
         if step.kind == "step" and (step.policy.limit is not None or step.policy.concurrency):
             permits = self.permits or self._adopt_permits()
-            if is_inherited:  # the machine forgets that if the run is unloaded meanwhile
+            if is_inherited:  # remember it here, because the machine forgets it if the run is unloaded during the wait
                 permits.inherited.add(step.key)
             if step.is_abandoned:
                 permits.release(step.key)
@@ -70,7 +73,7 @@ class RunningAttempts(Site):
         attempt.task = self.engine.start_eagerly(attempt.run())
 
     def collect(self, key: str, entry: JournalEntry, is_abandoned: bool) -> None:
-        """Wait for an attempt that goes on in another worker."""
+        """Wait for an attempt that continues in another worker."""
         attempt = self.by_key[key] = RemoteAttempt(self.engine, key, entry, self.on_end, is_abandoned=is_abandoned)
         attempt.task = self.engine.environment.tasks.start(attempt.run())
 
@@ -90,18 +93,21 @@ class RunningAttempts(Site):
     # Stopping
 
     def drop(self) -> None:
-        """Stop all attempts, and forget all news."""
+        """Stop all attempts, and discard the results, grants and errors that the machine has not read yet."""
         for attempt in self.by_key.values():
             attempt.stop()
         self._dropped = [attempt for attempt in (*self._dropped, *self.by_key.values()) if attempt.is_executing]
         self.by_key, self.ended, self.queued, self.granted, self.error = {}, [], [], [], None
 
     def executing(self) -> list[str]:
-        """Return the steps whose own code is running here, and is meant to go on."""
+        """Return the keys of the steps whose code is running in this worker, and has not been stopped."""
         return [key for key, attempt in self.by_key.items() if attempt.can_outlast_move]
 
     def detach(self) -> dict[str, JournalEntry]:
-        """Let those go on without this run. Returns their entries, with the tokens for the next owner."""
+        """Let the executing attempts continue without this run.
+
+        Return their entries, with tokens for the next owner.
+        """
         entries = {}
         for key in self.executing():
             attempt = self.by_key.pop(key)
@@ -137,17 +143,17 @@ class RunningAttempts(Site):
         self.notify()
 
     def keep_permits(self, keys: Container[str]) -> None:
-        """End the waits of all other steps."""
+        """Release the tickets of all steps except those in ``keys``."""
         if self.permits is not None:
             self.permits.release_all(keys)
 
     def park_permits(self, keys: Container[str]) -> None:
-        """Leave these waiting steps to the worker, because the run is unloaded."""
+        """Park the tickets of the steps in ``keys``, and release all others, because the run is being unloaded."""
         self.keep_permits(keys)
         permits, self.permits = self.permits, None
         if permits:
             permits.park(self.stored.record.timer)
 
     def queued_entries(self, steps: dict[str, Step]) -> Iterator[tuple[str, JournalEntry]]:
-        """Yield what an operator sees of the steps that wait for permits."""
+        """Yield a journal entry for each step that waits for a permit, to show to operators."""
         return self.permits.entries(steps) if self.permits else iter(())

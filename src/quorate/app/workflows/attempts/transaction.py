@@ -1,12 +1,12 @@
-"""The run's side of a step with ``transaction=``. ``database/marks.py`` is the side of the team's database.
+"""The run's side of a step with ``transaction=``. ``database/marks.py`` is the side of the application's database.
 
-The transaction first inserts the step's *mark*, which locks out every other attempt until it ends. The attempt then
-writes the step's open entry to the journal. Only the run's present owner can do that, and only for its current attempt.
-So an attempt has either been refused, or holds the mark of a step that had no outcome. Three things follow:
+The transaction first inserts the step's *mark*, a row that locks out every other attempt until the transaction ends.
+The attempt then writes the step's open entry to the journal. Only the run's current owner can do that, and only for its
+current attempt. So an attempt is either refused, or holds the mark of a step that had no outcome. Three things follow:
 
-* If the journal does not name a mark, no code has run in a transaction.
-* Whoever can insert the mark knows that no earlier attempt has committed, and that none ever will.
-* Once the outcome is durable, the mark is not needed, however long some worker has been paused.
+* If the journal does not name a mark, no code of the step has run in a transaction.
+* An attempt that can insert the mark knows that no earlier attempt has committed, and that none ever will.
+* Once the outcome is durable, the mark can be removed, even if a worker with an old attempt is paused for a long time.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ __all__ = ["Marks", "Obstacle", "StepMark", "StepMistake", "StepTransaction", "i
 
 
 class Obstacle(RetryAfter):
-    """Prevents an attempt, which is not counted."""
+    """Raised if an attempt cannot proceed for now. The step is retried, and the attempt is not counted."""
 
     def __init__(self, reason: str) -> None:
         super().__init__(0.0)
@@ -38,11 +38,11 @@ class Obstacle(RetryAfter):
 
 
 class StepMistake(GiveUp):
-    """Makes the run stuck."""
+    """Raised for an error in a step's code that no retry can fix. It makes the run stuck."""
 
 
 class StepMark(NamedTuple):
-    """The id of a step, and where its entry is."""
+    """The id of a step, and the workflow, run and key under which the journal has its entry."""
 
     step: str
     workflow: str
@@ -54,13 +54,16 @@ class Marks(Protocol):
     """The marks in one database, for one worker."""
 
     def check_step(self, shown: str, is_async: bool) -> None:
-        """Raise ConfigError unless the worker's driver fits a step."""
+        """Raise ConfigError unless the worker's database driver matches the step: both async, or both not."""
 
     async def run(self, transaction: StepTransaction, code: Callable[[Any], Any]) -> bytes:
-        """Call code with a connection, unless an attempt has committed. Return the result that has been committed."""
+        """Call ``code`` with a connection, unless an attempt has already committed. Return the committed result."""
 
     async def find_result(self, mark: StepMark) -> bytes | None:
-        """Return the result that an attempt has committed, or None if none will. Raises Obstacle or StepMistake."""
+        """Return the committed result, or None if no attempt has committed or ever will.
+
+        Raises Obstacle or StepMistake.
+        """
 
     def remove(self, step_id: str) -> None:
         """Remove a mark soon."""
@@ -102,7 +105,7 @@ def in_transaction(function: Callable[..., Any]) -> Any:
 
 @final
 class StepTransaction:
-    """One attempt at a step, as the marks see it. ``site`` is the :class:`Site` of its run."""
+    """The transaction of one attempt, which is passed to :class:`Marks`. ``site`` is the :class:`Site` of its run."""
 
     def __init__(self, site: Any, attempt: MarkedAttempt, step_id: str) -> None:
         policy = attempt.step.policy
@@ -131,8 +134,8 @@ class StepTransaction:
         return await self._marks.find_result(self.mark)
 
     async def confirm(self) -> None:
-        """Note the mark in the journal, once it has been inserted. Raises Obstacle unless this attempt is current."""
-        # In a task of its own, because interrupting a write would replace the instance.
+        """Record the inserted mark in the journal. Raises Obstacle unless this attempt is still the current one."""
+        # Write in a separate task, because an interrupted write would force the run to be loaded again.
         if reason := await asyncio.shield(self._site.engine.tasks.start(self._note_mark())):
             raise Obstacle(reason)
         if self.emitter is not None:
@@ -160,7 +163,10 @@ class StepTransaction:
         return ""
 
     def encode(self, result: Any) -> bytes:
-        """Return what the mark stores. Raises if the transaction should roll back, as after a thread's time limit."""
+        """Return the encoded result to store in the mark.
+
+        Raises if the transaction must roll back, for example because a step in a thread has exceeded its timeout.
+        """
         if self._attempt.is_interrupted:
             raise asyncio.CancelledError
         return self._attempt.encode_result(result)

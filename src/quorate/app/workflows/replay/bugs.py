@@ -20,15 +20,16 @@ from quorate.app.workflows.replay.steps import Fault
 __all__ = ["CanceledBug", "describe_bug", "report_unawaited", "waiting_line"]
 
 _AWAITS: Final = ("YIELD_FROM", "JUMP_BACKWARD_NO_INTERRUPT", "YIELD_VALUE", "RESUME")
-"""The instructions at which Python 3.10, 3.11, 3.12 and 3.13 show an exception that was thrown into a coroutine."""
+"""The instructions at which an exception that was thrown into a coroutine appears, in Python 3.10 to 3.13."""
 
 _log = logging.getLogger("quorate.app")
 
 
 class CanceledBug(msgspec.Struct, frozen=True):
-    """The value of a cancel that has ended a bug: how many compensations the run had, and the keys of open steps.
+    """How far a run had come when it hit a bug: its number of compensations, and the keys of its open steps.
 
-    Code in which the bug is fixed goes further before it meets the cancel, and has to end in the same way.
+    It is stored with the cancel that ends such a run. Once the bug is fixed, a replay gets further before it meets the
+    cancel, but it must end in the same way as before.
     """
 
     compensations: int
@@ -36,7 +37,7 @@ class CanceledBug(msgspec.Struct, frozen=True):
 
 
 def describe_bug(program: Program, error: BaseException, subject: str) -> Fault:
-    """Return the fault for an exception that may not end a run. Of a group, it describes the first such member."""
+    """Return the fault for an exception that makes a run stuck. For a group, describe its first such member."""
     exceptions = program.extensions.exceptions
     while members := members_of(error):
         error = next(member for member in members if store_error(member, exceptions) is None)
@@ -53,7 +54,7 @@ def describe_bug(program: Program, error: BaseException, subject: str) -> Fault:
 
 
 def _is_from_asyncio(error: BaseException) -> bool:
-    """Return whether a task has thrown an error into its coroutine, or a lock or a queue has checked its loop."""
+    """Return whether asyncio raised an error: a task threw it at an await, or a lock or queue is of another loop."""
     if (last := error.__traceback__) is None:
         return False
     while last.tb_next is not None:
@@ -64,9 +65,9 @@ def _is_from_asyncio(error: BaseException) -> bool:
 
 
 def report_unawaited(program: Program, id: str, loop: RunLoop, *, is_silent: bool) -> None:
-    """Log the bugs of tasks that nothing has awaited by the time that all tasks wait.
+    """Log the bugs in failed tasks that nothing has awaited yet. Call this when all tasks wait.
 
-    The run goes on. It may await such a task later, and only then does the error leave ``run`` or get caught.
+    The run continues. It may await such a task later, and only then is the error caught, or raised from ``run``.
     """
     failed = [task for task in loop.failed if task._log_traceback]
     loop.failed.clear()
@@ -76,14 +77,14 @@ def report_unawaited(program: Program, id: str, loop: RunLoop, *, is_silent: boo
             error is not None and not is_cancellation(error) and not store_error(error, program.extensions.exceptions)
         )
         if is_bug or is_silent:
-            task.exception()  # or asyncio would log it whenever a replay frees the task
+            task.exception()  # mark it as retrieved, or asyncio would log it each time a replay frees the task
         if error is not None and is_bug and not is_silent:
             fault = describe_bug(program, error, "a task that nothing has awaited so far")
             _log.error("%s %r has a bug at %s: %s", program.name, id, fault.line, fault.reason, exc_info=fault.error)
 
 
 def waiting_line(program: Program, tasks: Iterable[asyncio.Task[Any]]) -> str:
-    """Return the line at which the first of some tasks waits in the user's code."""
+    """Return the line of user code at which one of the tasks waits. The first task that has such a line wins."""
     for task in tasks:
         frames, awaited = [], task.get_coro()
         while (frame := getattr(awaited, "cr_frame", None)) is not None:

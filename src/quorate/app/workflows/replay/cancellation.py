@@ -1,8 +1,8 @@
 """How the cancel of a run reaches its code.
 
-asyncio keeps its locks, queues and groups in order only if a task ends an await with ``CancelledError``, but programs
-catch ``q.Canceled``, which is an ``Exception``. So every task is canceled as usual, and resumes with an error of both
-classes.
+asyncio's locks, queues and task groups stay consistent only if an interrupted await raises ``CancelledError``. But
+programs catch ``q.Canceled``, which is an ``Exception``. So every task is canceled as usual, and then resumes with an
+error that derives from both classes.
 """
 
 from __future__ import annotations
@@ -29,29 +29,33 @@ class Canceled(errors.Canceled, asyncio.CancelledError):
 
 @final
 class Cancellation:
-    """Cancels the tasks of a loop, and follows the steps of their clean-up.
+    """Cancels the tasks of a loop, and tracks the steps of their clean-up.
 
-    Only a run without ``waits_for_clean_up`` needs the latter. ``clean_up.py`` ends the others.
+    Only runs without ``waits_for_clean_up`` need the tracking. For all other runs, ``clean_up.py`` ends the tasks.
     """
 
     def __init__(self, loop: RunLoop, text: str, tasks: Collection[asyncio.Task[Any]]) -> None:
         self._loop: Final = loop
         self._text: Final = text
         self._not_resumed: Final = set(tasks)
-        """The tasks that have not resumed since."""
+        """The canceled tasks that have not resumed yet."""
         self._clean_up_steps: Final[list[asyncio.Future[Any]]] = []
         """The futures of the steps that the clean-up has begun."""
         self._clean_up_ended: asyncio.Future[None] | None = None
         loop.watchers.append(self._replace_cancel)
         if (3, 11) <= sys.version_info < (3, 13):
             _prepare_task_groups(loop)
-        # A group resumes before its tasks, so that they see its cancel and this one as one.
+        # A TaskGroup resumes before its child tasks do, so they see the group's cancel and this one as a single cancel.
         for task in list(tasks):
             task.cancel()
             if isinstance(task, RunTask):
                 task.is_ending = True
 
     def _replace_cancel(self, task: asyncio.Task[Any], arguments: tuple[Any, ...]) -> tuple[Any, ...]:
+        """Make a canceled task resume with :class:`Canceled` instead of a plain CancelledError.
+
+        This is a loop watcher.
+        """
         if task not in self._not_resumed or not arguments or arguments[0] is not task._fut_waiter:  # type: ignore[attr-defined]
             return arguments
         self._not_resumed.remove(task)
@@ -59,13 +63,16 @@ class Cancellation:
             self._loop.watchers.remove(self._replace_cancel)
         awaited = arguments[0]
         if not (task._must_cancel or awaited.cancelled() or is_cancellation(awaited.exception())):  # type: ignore[attr-defined]
-            return arguments  # it has awaited a task, which has caught the cancel
+            return arguments  # the task was awaiting another task, and that one has caught the cancel
         failed = self._loop.create_future()
         failed.set_exception(Canceled(self._text))
         return (failed,)
 
     def convert(self, error: BaseException) -> BaseException:
-        """Return the error that ends the run. Awaiting a task that was canceled may raise a plain CancelledError."""
+        """Return the error that ends the run.
+
+        A plain CancelledError, as from awaiting a canceled task, becomes Canceled.
+        """
         return Canceled(self._text) if is_cancellation(error) else error
 
     def add_clean_up(self, future: asyncio.Future[Any]) -> None:
@@ -73,12 +80,12 @@ class Cancellation:
         self._clean_up_steps.append(future)
 
     async def wait_for_clean_up(self) -> None:
-        """Wait until no other task is in a step of its clean-up. ``gather`` and ``wait`` do not wait for that."""
+        """Wait until the other tasks have finished their clean-up steps. ``gather`` and ``wait`` return earlier."""
         self._clean_up_ended = self._loop.create_future()
         await self._clean_up_ended
 
     def advance(self) -> None:
-        """End that wait if its time has come, and run the code. Call this when all tasks wait."""
+        """End :meth:`wait_for_clean_up` if those steps are done, and run the code. Call this when all tasks wait."""
         while self._clean_up_steps and self._clean_up_steps[-1].done():
             self._clean_up_steps.pop()
         if not (self._clean_up_ended is None or self._clean_up_ended.done() or self._clean_up_steps):
@@ -87,11 +94,11 @@ class Cancellation:
 
 
 def repeat_cancel(loop: RunLoop, cancel: Canceled) -> None:
-    """Raise a cancel that the running task has held back at its next await."""
+    """Make the running task's next await raise a cancel whose delivery was postponed."""
     task = asyncio.current_task(loop)
     assert task is not None, "the code of a run calls this"
     if sys.version_info >= (3, 11):
-        task.uncancel()  # it is the same cancel
+        task.uncancel()  # do not count the same cancel twice
     Cancellation(loop, str(cancel), [task])
 
 
@@ -108,7 +115,7 @@ class _GroupErrors(list[BaseException]):
 
 
 def _prepare_task_groups(loop: RunLoop) -> None:
-    """Let the cancel leave each open ``TaskGroup`` as it is.
+    """Make each open ``TaskGroup`` raise the cancel unwrapped.
 
     Before Python 3.13, a group wraps a subclass of ``CancelledError`` in an exception group, which a plain ``except``
     would not catch. A group is found by the callbacks of its tasks, or by its ``__aexit__`` on a coroutine's stack.
@@ -128,7 +135,7 @@ def _coroutines_of(task: asyncio.Task[Any]) -> Iterator[Any]:
 
 
 def cancel_awaits(loop: RunLoop, steps: Iterable[asyncio.Future[Any]], text: str) -> None:
-    """Deliver a cancel of Quorate 0.3: an error in each step, and where a task waits for a queue, a lock or a task."""
+    """Deliver a cancel as Quorate 0.3 did: fail each open step, and each await of a queue, a lock or a task."""
     futures = dict.fromkeys(steps)
     for task in loop.tasks:
         modules = [None, *(coroutine.cr_frame.f_globals.get("__name__") for coroutine in _coroutines_of(task))]

@@ -16,7 +16,7 @@ __all__ = ["Children", "StepMaker"]
 
 
 class StepMaker(NamedTuple):
-    """The functions of a replay that find the running line, give a step its key, and await a call or a wait."""
+    """A replay's methods that find the current line, assign a step's key, await a call, and await a wait."""
 
     line: Callable[[], str]
     number: Callable[[Step], Step]
@@ -26,7 +26,7 @@ class StepMaker(NamedTuple):
 
 @final
 class Children:
-    """The runs that one replay follows."""
+    """The child runs whose outcomes one replay has subscribed to."""
 
     def __init__(self, workflow: str, id: str, record: RunRecord, steps: StepMaker, followed: dict[str, str]) -> None:
         self._workflow = workflow
@@ -34,10 +34,13 @@ class Children:
         self._record = record
         self._steps = steps
         self._followed = followed
-        """For each child, the key of the step that has asked for its outcome."""
+        """For each child, the key of the step that has subscribed to its outcome."""
 
     async def follow(self, step: Step, options: StartOptions | None = None) -> None:
-        """Start a child, or ask one for its outcome. Subscribing now keeps the outcome past the child's retention."""
+        """Subscribe to a child's outcome, and start the child if the step is a ``start``.
+
+        Because the parent subscribes now, it still has the outcome after the child's retention has expired.
+        """
         step.decode = msgspec.msgpack.decode
         if self._record.group or self._record.priority:
             options = (options or StartOptions()).for_child_of(self._record.group, self._record.priority)
@@ -45,7 +48,9 @@ class Children:
         parent = Parent(self._workflow, self._id.encode(), self._record.incarnation, name, options)
         step.method = step.reference.definition.methods["follow"]
         step.arguments = msgspec.msgpack.encode((parent, step.arguments))
-        if await self._steps.call(step) is not False:  # None: it has found the child, or that has been erased since
+        # False means that the run has to subscribe again later. None counts as a success: the child already existed,
+        # or has been erased since.
+        if await self._steps.call(step) is not False:
             self._followed[f"{step.method.component}@{address_of(step.reference)}"] = step.key
 
     def result(self, reference: Reference, seconds: float | None, decode: Callable[[bytes], Any]) -> Any:

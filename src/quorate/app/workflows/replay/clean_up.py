@@ -2,9 +2,9 @@
 
 Each task is canceled once, and the run then waits for it. What happens to a task depends on where it is:
 
-* In a clean-up, it is left alone, unless it waits for a signal or a child without a timeout.
-* Anywhere else, it is canceled. That includes a task that has caught an earlier cancel, and has gone on.
-* If it goes on after this cancel too, it may await steps, but each of its waits is canceled.
+* A task that is cleaning up is left alone, unless it waits for a signal or a child without a timeout.
+* Any other task is canceled. That includes a task that has caught an earlier cancel and continued.
+* A task that continues after this cancel too may await steps, but each of its waits is canceled.
 
 Journals depend on these rules, and on the order of the cancels.
 """
@@ -24,13 +24,15 @@ from quorate.app.workflows.replay.steps import Step
 __all__ = ["CleanUp", "cancel_except"]
 
 CANCEL_ROUNDS_MAX: Final = 100
-"""How often tasks are canceled between two outcomes."""
+"""The maximum number of rounds of cancels between two outcomes."""
 _AWAIT_ATTRIBUTES: Final = ("cr_await", "ag_await", "gi_yieldfrom")
 _HANDLED_ERROR_INDEX: Final = -1 if sys.version_info >= (3, 11) else -2
-"""Where a suspended coroutine has the exception that it handles, among the objects that it refers to."""
+"""The index of the exception being handled in ``gc.get_referents()`` of a suspended coroutine."""
 
 _NO_TIMEOUT: Final = "a clean-up waits without a timeout after run() has ended, so it is canceled again: add a timeout"
-_WAITS_AGAIN: Final = "a task waits again after run() has ended, so it is canceled again: let it end when it is canceled"
+_WAITS_AGAIN: Final = (
+    "a task waits again after run() has ended, so it is canceled again: let it end when it is canceled"
+)
 _NEVER_ENDS: Final = "a task keeps waiting after run() has ended, however often it is canceled: let it end"
 
 
@@ -38,7 +40,7 @@ _NEVER_ENDS: Final = "a task keeps waiting after run() has ended, however often 
 class CleanUp:
     """Ends all tasks but the running one, and then resolves ``ended``.
 
-    ``warn`` and ``refuse`` are told a reason, and the task that it concerns.
+    ``warn`` logs a warning, and ``refuse`` makes the run stuck. Each is called with a reason and the task concerned.
     """
 
     def __init__(
@@ -55,7 +57,7 @@ class CleanUp:
         self._canceled: Final[set[RunTask]] = set()
         """The tasks that the end of the run has canceled."""
         self._resumed: dict[asyncio.Task[Any], None] = dict.fromkeys(loop.tasks)
-        """The tasks that have run since they were last examined. The others need no look, and may be thousands."""
+        """The tasks that have run since they were last checked. The others, which may be thousands, need no check."""
         self._helpers: Final[dict[object, dict[RunTask, None]]] = {}
         """The tasks that each task has created in its clean-up."""
         loop.tracks_clean_up = True
@@ -77,7 +79,7 @@ class CleanUp:
                 self._cancel(tasks)
             elif self._steps or any(wait.until is not None for wait in self._waits.values()):
                 return
-            else:  # they wait for a queue, an event or one another, and no outcome will wake them
+            else:  # the tasks wait for a queue, an event or each other, so no outcome will wake them
                 tasks = self._other_live_tasks(self._loop.tasks)
                 self._warn(_NO_TIMEOUT, tasks[-1])
                 self._cancel(tasks)
@@ -89,7 +91,7 @@ class CleanUp:
 
     def _take_tasks_to_check(self) -> list[RunTask]:
         changed, self._resumed = list(self._resumed), {}
-        for task in changed:  # the list grows
+        for task in changed:  # this also visits the helpers that the loop appends
             changed += self._helpers.pop(task, ())
         tasks = self._other_live_tasks(dict.fromkeys(changed))
         for task in tasks:
@@ -120,19 +122,22 @@ class CleanUp:
 
 
 def cancel_except(tasks: Iterable[asyncio.Task[Any]], spared: set[RunTask]) -> None:
-    """Cancel each task once. A task that awaits a spared one gets its cancel when that one has ended."""
+    """Cancel each task once, but none of ``spared``.
+
+    A task that awaits a spared task is canceled when that task ends.
+    """
     cancels = {task: getattr(task, "cancels", 0) for task in tasks}
     for one in spared:
         one.is_spared = True
     for task, count in cancels.items():
-        if getattr(task, "cancels", 0) == count:  # otherwise a task that awaits it has passed its cancel on
+        if getattr(task, "cancels", 0) == count:  # otherwise it was just canceled through a task that awaits it
             task.cancel()
     for one in spared:
         one.is_spared = False
 
 
 def _is_cleaning_up(task: RunTask) -> bool:
-    """Return whether a task has yet to get its cancel, still handles it, or works for a task that does."""
+    """Return whether a task has a cancel pending, is still handling one, or is a helper of such a task."""
     if task.cancels:
         awaited = task.awaited
         if awaited is None or awaited.done() or awaited is task.awaited_at_cancel or _handles_error(task):
@@ -148,7 +153,7 @@ def _is_gathered(task: RunTask) -> bool:
 
 
 def _has_timeout(task: asyncio.Task[Any] | None) -> bool:
-    """Return whether a timer runs for a task, as that of ``asyncio.timeout``, or for the task that it helps."""
+    """Return whether a task has a running timer, as from ``asyncio.timeout``, or is a helper of a task that has one."""
     if not isinstance(task, RunTask):
         return False
     return bool(task.timers) or (task.is_helper and _has_timeout(task.creator))
@@ -157,8 +162,8 @@ def _has_timeout(task: asyncio.Task[Any] | None) -> bool:
 def _handles_error(task: RunTask) -> bool:
     """Return whether a suspended task is in an ``except`` or ``finally`` block, or ``__aexit__``, with an exception.
 
-    ``sys.exc_info()`` at the start of a step would not do: once an inner coroutine has been resumed with an error, it
-    leaves out what the outer ones handle.
+    Checking ``sys.exc_info()`` at the start of a step would not work. Once an inner coroutine has been resumed with an
+    error, that function no longer shows the exceptions that the outer coroutines are handling.
     """
     return any(isinstance(gc.get_referents(one)[_HANDLED_ERROR_INDEX], BaseException) for one in _stack_of(task))
 

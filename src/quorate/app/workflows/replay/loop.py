@@ -25,47 +25,48 @@ _IO_METHODS: Final = (
 )  # fmt: skip
 
 Watcher: TypeAlias = Callable[[asyncio.Task[Any], tuple[Any, ...]], tuple[Any, ...]]
-"""Is told that a task will be resumed, and returns the arguments for that: none, or the future that it has awaited."""
+"""A hook that is called before a task is resumed. It gets the task and the arguments of its wake-up call, and returns
+the arguments to use: either none, or the future that the task has awaited."""
 
 _log = logging.getLogger("quorate.app")
 
 
 def is_cancellation(error: BaseException | None) -> bool:
-    """Return whether an error is a cancel of any kind, or a group of only those."""
+    """Return whether an error is ``Canceled`` or ``CancelledError``, or an exception group of only those."""
     if error is not None and (members := members_of(error)):
         return all(map(is_cancellation, members))
     return isinstance(error, (Canceled, asyncio.CancelledError))
 
 
 def creator_of(task: asyncio.Task[Any]) -> asyncio.Task[Any] | None:
-    """Return the task that has created another one, if there was one."""
+    """Return the task that created ``task``, or None."""
     return task.creator if isinstance(task, RunTask) else None
 
 
 @final
 class RunTask(asyncio.Task[Any]):
-    """Any task of a run but that of ``run``.
+    """Any task of a run except the main one, which executes ``run``.
 
-    It has the same hash in each replay, because ``TaskGroup`` and ``wait`` keep their tasks in sets. It also notes what
-    ``clean_up.py`` has to know.
+    Its hash is the same in each replay, because ``TaskGroup`` and ``wait`` iterate over sets of tasks. It also records
+    what ``clean_up.py`` needs to know.
     """
 
     creator: asyncio.Task[Any] | None = None
     is_clean_up = False
-    """Whether code that handled an exception has created it, after the cancel or the end of the run."""
+    """Whether it was created inside an exception handler, after the run had been canceled or had ended."""
     is_helper = False
-    """Whether its creator had been canceled by then, or is a helper itself."""
+    """Whether it helps with a clean-up: its creator had already been canceled, or is a helper itself."""
     is_ending = False
-    """Whether the cancel, the end or the restart of the run has reached it."""
+    """Whether it has been canceled because the run was canceled, has ended or restarts."""
     is_spared = False
-    """While this is set, it refuses to be canceled."""
+    """While this is set, ``cancel()`` does nothing."""
     cancels = 0
     """Like ``cancelling()``, which Python 3.10 lacks."""
     awaited_at_cancel: asyncio.Future[Any] | None = None
     wait: Step | None = None
-    """Its last wait for a time, a signal or a child."""
+    """The task's latest wait for a time, a signal or a child."""
     timers = 0
-    """How many of the timers that it has started are running."""
+    """The number of running timers that the task has started."""
 
     def __init__(self, number: int, coroutine: Any, **options: Any) -> None:
         self._number = number
@@ -76,7 +77,7 @@ class RunTask(asyncio.Task[Any]):
 
     @property
     def awaited(self) -> asyncio.Future[Any] | None:
-        """The future at which it is suspended."""
+        """The future that the task is waiting for."""
         return self._fut_waiter  # type: ignore[attr-defined, no-any-return]
 
     def cancel(self, msg: Any = None) -> bool:
@@ -97,21 +98,25 @@ class RunTask(asyncio.Task[Any]):
 
 @final
 class RunLoop(BaseRunLoop, asyncio.AbstractEventLoop):  # type: ignore[misc]  # the other methods raise NotImplementedError
-    """Runs callbacks only inside :meth:`drain`. ``start_timer`` makes the timers, and ``refuse`` is told why the code
-    cannot be replayed.
+    """The event loop of one run. It runs callbacks only inside :meth:`drain`.
 
-    A refused await never ends. An exception could be caught in a loop, which would block the worker.
+    The replay provides two functions: ``start_timer`` creates a durable timer, and ``refuse`` makes the run stuck if
+    its code cannot be replayed. A refused await never ends. If it raised an exception instead, the code could catch
+    that in a loop, and block the worker.
     """
 
     def is_cleaning_up(self) -> bool:
-        """Return whether the running code handles an exception, or is a task that such code made after a cancel."""
+        """Return whether the running code is in an exception handler, or in a task with ``is_clean_up``."""
         error, task = sys.exc_info()[1], asyncio.current_task(self)
         return (error is not None and error is not self._outer_error) or (
             isinstance(task, RunTask) and task.is_clean_up
         )
 
     def _close_generator(self, generator: Any) -> None:
-        """Close a generator that the code has dropped. One that the garbage collector finds later runs no more code."""
+        """Close an async generator that the code has dropped.
+
+        If it is collected outside of a drain, it runs no more code.
+        """
         if self.is_draining and not self.is_quiet:
             task = self.create_task(generator.aclose())
             if isinstance(task, RunTask):
@@ -138,10 +143,11 @@ class RunLoop(BaseRunLoop, asyncio.AbstractEventLoop):  # type: ignore[misc]  # 
         self._ready[self._done : self._done] = [handle for _, handle in interrupted]
 
     def get_task_factory(self) -> None:
-        """Return None. From now on, tasks that are canceled together resume in the order of their creation.
+        """Return None. As a side effect, tasks that are canceled together now resume in the order of their creation.
 
-        AnyIO asks before it starts a task. It cancels its scopes in the order of their addresses, so the steps of their
-        clean-up would get other numbers in each replay. Other runs keep the order that their journals depend on.
+        AnyIO calls this before it starts a task, which reveals that the run uses AnyIO. AnyIO cancels its scopes in the
+        order of their memory addresses, so the steps of their clean-up would get different numbers in each replay. Runs
+        without AnyIO keep the default order, on which their journals depend.
         """
         if self._interrupted is None:
             self._interrupted = []

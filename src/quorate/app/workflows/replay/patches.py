@@ -1,8 +1,9 @@
-"""The answers of ``patched()``, and the marks that keep code without a patch from taking its other branch.
+"""The answers of ``patched()``, and the marks that keep code without a patch from taking the old branch.
 
-A mark names the first step behind its patch. Until the journal has that step, only the mark shows that the run has
-taken the new branch. So a step of an unrelated task, which old code would make too, must not be named. A task is behind
-a patch if it has asked for it, if such a task has created or woken it, or if it has created such a task that has ended.
+A *mark* names the first step after its ``patched()`` call. Until the journal has that step, only the mark shows that
+the run has taken the new branch. So the mark must not name a step of an unrelated task, which old code would begin too.
+A task counts as *after* a patch in three cases: it has called ``patched()`` itself; a task after the patch has created
+or woken it; or it has created a task after the patch, and that task has ended.
 """
 
 from __future__ import annotations
@@ -29,14 +30,17 @@ class Patches:
         self.answers: Final = dict.fromkeys(record.patches, True)
         self.has_changed = False
         self.is_watching = bool(record.patch_marks)
-        """Whether :meth:`begin` has to be told of each step."""
+        """Whether :meth:`begin` must be called for each step."""
         self._loop: Final = loop
         self._marks: Final = dict(record.patch_marks)
         self._unconfirmed: Final = dict(record.patch_marks)
-        """The stored marks for which the code has neither called ``patched()`` nor reached the wait."""
+        """The stored marks that this replay has not confirmed yet, by calling ``patched()`` or reaching the marked
+        wait."""
         self._tasks_after: Final[dict[str, set[asyncio.Task[Any] | None]]] = {}
-        """For each patch whose step has not begun, the tasks behind it. None stands for callbacks."""
+        """For each patch whose first step has not begun, the tasks after it. None stands for callbacks outside of
+        tasks."""
         self._final_marks: Final[set[str]] = set()
+        """The patches whose marks will not change any more."""
 
     def decide(self, name: str, is_new: bool, position: int) -> None:
         """Set the answer for a patch that the run meets for the first time."""
@@ -45,7 +49,7 @@ class Patches:
             self._set_mark(name, PatchMark(position))
 
     def ask(self, name: str) -> bool:
-        """Return the answer for a patch, and look for the first step behind it from now on."""
+        """Return the answer for a patch, and start watching for the first step after it."""
         self._unconfirmed.pop(name, None)
         mark = self._marks.get(name)
         if mark is not None and name not in self._final_marks and (not mark.step or mark.step.startswith(TIMER)):
@@ -56,7 +60,8 @@ class Patches:
     def begin(self, step: Step) -> None:
         """Note that the running task begins a step or a wait.
 
-        A timer is named only until it is clear that it is a timeout around a step, which old code may have too.
+        A mark names a timer only provisionally. The timer may turn out to be a timeout around a step, and old code may
+        have that timeout too. In that case the mark moves on to the step.
         """
         key, is_timer = step.key, step.key.startswith(TIMER)
         if step.kind in WAITS:
@@ -72,13 +77,13 @@ class Patches:
         self._update_watching()
 
     def close(self, key: str) -> None:
-        """Keep the marks that name this step as they are."""
+        """Make the marks that name this step final."""
         for name in [name for name in self._tasks_after if self._marks[name].step == key]:
             del self._tasks_after[name]
             self._final_marks.add(name)
 
     def find_skipped(self, entries: Mapping[str, JournalEntry]) -> str:
-        """Return why code that has used the whole journal may not go on, or an empty text."""
+        """Return why the run is stuck if the code has replayed the whole journal but skipped a patch, or else ""."""
         for name, mark in self._unconfirmed.items():
             if mark.step not in entries or not entries[mark.step].position:
                 return (
@@ -89,13 +94,13 @@ class Patches:
         return ""
 
     def forget_marks(self) -> None:
-        """Stop checking and changing marks, because ``run`` will take no branch any more."""
+        """Stop checking and changing marks, because ``run`` will not reach another branch."""
         self._unconfirmed.clear()
         self._tasks_after.clear()
         self._update_watching()
 
     def take(self) -> dict[str, Any]:
-        """Return the fields of the record."""
+        """Return the patch fields to store in the run's record, and reset ``has_changed``."""
         self.has_changed = False
         patches = tuple(name for name, is_new in self.answers.items() if is_new)
         return {"patches": patches, "patch_marks": dict(self._marks)}

@@ -1,4 +1,4 @@
-"""The class of a workflow as the engine sees it: its types, steps and signals. Pure."""
+"""The class of a workflow as the engine sees it: its types, steps and signals. This module does no I/O."""
 
 from __future__ import annotations
 
@@ -37,7 +37,8 @@ __all__ = [
 
 POLICY: Final = "__quorate_step__"
 STORED_BYTES_MAX: Final = 2048
-"""The journal must keep arguments of up to this size, because they may have no shape."""
+"""The journal stores encoded arguments of up to this size. Such arguments may lack a stored shape, so they must be
+kept."""
 _FRAMEWORK_MODULES: Final = ("quorate.app.", "asyncio.", "concurrent.", "contextlib")
 
 
@@ -91,7 +92,7 @@ class Program:
         self.outputs: Final = outputs
         """The type of the items of each output."""
         self.task: Final[Any] = vars(cls).get("__quorate_task__")
-        """The task whose only step this workflow has, or None."""
+        """If ``@app.task`` has created this workflow, that :class:`Task`. Otherwise None."""
         self.limit: Final = limit
         self.retention: Final = retention
         members = dict(inspect.getmembers(cls, inspect.isfunction))
@@ -106,30 +107,35 @@ class Program:
             if inspect.isfunction(member) and (policy := getattr(member, POLICY, None)) and policy.transaction
         ]
         self.is_transaction: Final = bool(self.task and self.transactions)
-        """Whether a run completes if its SQL has committed, even after a cancel."""
+        """Whether this is a task with ``transaction=``. Its run completes if its SQL has committed, even after a
+        cancel."""
         self._members = members
         self._modules = {base.__module__ for base in cls.__mro__ if not base.__module__.startswith(_FRAMEWORK_MODULES)}
         self.methods: Final[dict[Callable[..., Any], Method]] = {}
         self.lines: Final[dict[Any, Any]] = {}
-        """What a replay has found out about the steps, and about the places that call them."""
+        """A cache for replays, with what they have computed about each step and each line that calls one."""
         self._start_methods: dict[str, Method] = {}
         """The ``start`` of each workflow that this one has started."""
         self.takes_input: Final = len(inspect.signature(cls.run).parameters) > 1
         self.patches: Final = tuple(sorted({name for member in members.values() for name in _patches_of(member)}))
 
     def method(self, policy: StepPolicy) -> Method:
-        """Return the codecs of a step. They are made on first use, when its types are defined. Raises ConfigError."""
+        """Return the :class:`Method` of a step.
+
+        It is built on first use, when its types are defined. Raises ConfigError.
+        """
         method = self.methods.get(policy.function)
         if method is None:
             # The fallback is for steps called via super().
             name = self.name if self.task else self._policies.get(policy, policy.function.__qualname__)
             method = self.methods[policy.function] = Method(self.name, name, policy.function, self.extensions.codec)
             method.uses_thread |= policy.transaction is not None and not policy.transaction.is_async
-            method.uses_thread |= bool(self.task and self.task._in_process)  # an attempt waits for a child in that way
+            # An attempt acquires a child process in the same way as a thread.
+            method.uses_thread |= bool(self.task and self.task._in_process)
         return method
 
     def check_types(self) -> None:
-        """Raise ConfigError, or warn, if the values of a step cannot be encoded. Warn of unmarked overrides."""
+        """Raise ConfigError, or warn, if a step's values cannot be encoded. Warn of overrides that lack ``@step``."""
         for policy in self._policies:
             self.method(policy).check_types()
         for name, member in self._members.items():
@@ -181,7 +187,8 @@ class Program:
         if method.name == "start":
             self._start_methods[method.component] = method
         digest = method.step_digest(arguments, named)
-        # The receiver of a call keeps no arguments with its result, but the journal keeps short ones.
+        # Short arguments need no shape if only the journal compares them, because it stores them in full. The receiver
+        # of a call also compares arguments, but does not store them with its result.
         is_only_in_journal = not (method.needs_shape_if_stored or method.is_exactly_once or method.codec.varying)
         if is_only_in_journal and len(method.encode_arguments(arguments, named)) <= STORED_BYTES_MAX:
             return digest, b""
@@ -190,9 +197,10 @@ class Program:
     def difference(
         self, method: Method, data: bytes, digest: bytes, entry: JournalEntry, shape: bytes = b""
     ) -> str | None:
-        """Return how encoded arguments with this digest and shape differ from an entry's, or None if they match.
+        """Return how encoded arguments differ from those of a journal entry, or None if they match.
 
-        The text is empty if the place of the difference is not known.
+        ``digest`` and ``shape`` belong to ``data``. The result is "" if they differ, but it is not known in which
+        field.
         """
         if digest == entry.digest:
             return None
@@ -207,7 +215,10 @@ class Program:
         return self.extensions.codec.digest(input, models.is_generated), self._input_shapes.of((input,))
 
     def input_difference(self, input: Any, record: RunRecord, stored: bytes | None) -> str | None:
-        """Return how an input differs from a run's first one, which is ``stored`` unless the run has restarted."""
+        """Return how an input differs from the run's first input, or None if they match.
+
+        ``stored`` is the encoded first input, or None if the run has restarted since.
+        """
         digest, shape = self.describe_input(input)
         if digest == record.digest:
             return None
@@ -217,14 +228,14 @@ class Program:
                 first = (self.decode(stored, self.input_type, "the input"),)
 
         def has_old_digest(generated: models.Omit, lacks: models.Omit) -> bool:
-            # The worker that made the digest took the caller's generated values for given ones.
+            # The worker that computed the stored digest mistook values from default factories for explicit ones.
             return self.extensions.codec.digest(input, models.is_generated, lacks) == record.digest
 
         return self._input_shapes.difference((input,), shape, first, record.shape, has_old_digest)
 
     @functools.cached_property
     def has_open_input(self) -> bool:
-        """Whether a secret in the input may arrive as plain data."""
+        """Whether decoding the input may turn a secret into plain data, as in the extra fields of a model."""
         return needs_concealing(self.input_type)
 
     @functools.cached_property
@@ -238,7 +249,7 @@ class Program:
         return frame.f_globals.get("__name__") in self._modules
 
     def line_at(self, innermost: FrameType, outermost: FrameType | None = None) -> str:
-        """Return the line of the user's code that has led to a frame. The search ends before ``outermost``."""
+        """Return the line of user code in the stack above ``innermost``. The search stops before ``outermost``."""
         if self.task:
             return self.first_line
         frame: FrameType | None = innermost

@@ -1,4 +1,4 @@
-"""Runs the code of one run against outcomes. It does no I/O: the machine, or a test, says what has happened.
+"""Runs the code of one run against outcomes. It does no I/O: the state machine, or a test, delivers the outcomes.
 
 Outcomes are delivered one at a time, and the code then runs until all its tasks wait. So the same outcomes in the same
 order lead to the same steps, whether they are new or come from the journal.
@@ -7,7 +7,7 @@ order lead to the same steps, whether they are new or come from the journal.
 
     running ──▶ ending ──▶ ended     run() returns, restarts, or raises an error that may end it
       │           ▲
-      ▼           │ a cancel, if the fault is a bug behind the whole journal
+      ▼           │ a cancel, if the fault is a bug that was raised after the whole journal was replayed
      stuck ───────┘
 """
 
@@ -65,15 +65,19 @@ __all__ = ["Ending", "Fault", "Replay", "RunContext", "Step", "different_argumen
 OUTCOMES_PER_PASS: Final = 200
 """How many outcomes are replayed in one pass of the event loop."""
 UNLOAD_ROUNDS_MAX: Final = 100
-"""How often the tasks of a run are canceled. Each ``finally`` block that awaits a step takes one round."""
+"""The maximum number of rounds of cancels in an unload. Each ``finally`` block that awaits a step takes one round."""
 _WAITS_AFTER_END: Final = "a task waits again after run() has ended: let it end when it is canceled"
 
 _leaked_replays: Final[list[object]] = []
-"""Tasks that ignore every cancellation. Freeing them would run their code in the context of some other invocation."""
+"""Replays whose tasks ignore every cancel. They are kept forever, because freeing them would run their code in the
+context of some other invocation."""
 
 
 class _ResultTimeout(WaitTimeout, RequestTimeout):
-    """``result(timeout=)`` raises the same class inside a run as elsewhere, and may end the run."""
+    """Raised by ``result(timeout=)`` inside a run.
+
+    It is a RequestTimeout, as outside of runs. It is also a WaitTimeout, so that it fails the run if it is not caught.
+    """
 
 
 @final
@@ -106,11 +110,12 @@ class _RunCalls:
         return self._calls.call(reference, method, arguments, named)
 
     def stream(self, reference: Reference, method: Method, arguments: Any, named: Any) -> Any:
-        return self._calls.stream(reference, method, arguments, named)  # the barrier refuses it in a run
+        # Inside run(), the context's barrier refuses streams.
+        return self._calls.stream(reference, method, arguments, named)
 
 
 def runtime_for_runs(runtime: Runtime) -> Runtime:
-    """Return the runtime in which ``at()`` leads to steps, and ``q.now()`` is the time of the last outcome."""
+    """Return a runtime in which calls via ``at()`` become steps, and ``q.now()`` is the time of the last outcome."""
 
     def make_reference(*arguments: Any) -> Reference:
         reference: Reference = runtime.reference(*arguments)
@@ -121,7 +126,10 @@ def runtime_for_runs(runtime: Runtime) -> Runtime:
 
 
 def _start_of_last_commit(outcomes: Sequence[JournalEntry]) -> int:
-    """Return the position of its first outcome. If a repair has forgotten that one, the next one takes its place."""
+    """Return the position of the first outcome in the last commit.
+
+    If a repair has forgotten that outcome, return the position of the next one.
+    """
     at = len(outcomes) - 1
     while at > 0 and outcomes[at].shares_commit and outcomes[at - 1].position == outcomes[at].position - 1:
         at -= 1
@@ -131,10 +139,13 @@ def _start_of_last_commit(outcomes: Sequence[JournalEntry]) -> int:
 
 @final
 class Replay(BaseReplay):
-    """One execution of ``run``, from its beginning. It has a ``fault``, has an ``ending``, or waits.
+    """One execution of ``run``, from its beginning. It is either stuck (``fault``), has ended (``ending``), or waits.
 
-    ``steps`` and ``waits`` have no outcome yet. ``changed`` has the keys of new and of abandoned steps.
-    ``core/runs/replay.pxi`` begins a step and delivers its result, unless something is unusual.
+    ``steps`` and ``waits`` hold the steps and waits that have no outcome yet. ``changed`` has the keys of new and of
+    abandoned steps. ``position`` is the number of outcomes delivered so far.
+
+    The base class, in ``core/runs/replay.pxi``, begins steps and delivers results in the common case. This class
+    handles all other cases.
     """
 
     program: Program
@@ -144,38 +155,41 @@ class Replay(BaseReplay):
     _patches: Patches | None
     _timers: Timers | None
     _cancellation: Cancellation | CleanUp | None
-    """What is advanced whenever all tasks wait."""
+    """Drives the cancel or the final clean-up. Its ``advance()`` is called whenever all tasks wait."""
     _settled: asyncio.Future[None] | None
+    """Resolved when the last open step has its outcome, at the end of the run."""
 
     steps_max = STEPS_MAX
     _loop_class = RunLoop
     _context_class = RunContext
 
-    # Most runs never change these.
+    # Defaults are on the class, because most runs never change these attributes.
     last_emit = 0, 0
-    """The position behind which the code has last emitted an item, and how many it has emitted there."""
+    """The position at which the code last emitted an item, and how many items it has emitted at that position."""
     left_limit_at: int | None = None
-    """After how many outcomes the code has first called ``leave_limit()``."""
+    """The position at which the code first called ``leave_limit()``."""
     _last_stored_position = _last_commit_position = -1
-    """The positions of the last stored outcome and of the first in its commit, if the run has been loaded."""
+    """The positions of the last stored outcome, and of the first outcome in its commit. -1 if the run was not loaded.
+    """
     _open_steps: frozenset[str] = frozenset()
     """The keys of the steps and calls that have a stored entry, but no outcome."""
     _replayed_up_to = -1
-    """The last position behind which the code has certainly run before."""
+    """Up to this position, the code has certainly run before."""
     _bug: Fault | None = None
-    """The exception of ``run``, unless the journal has more than the code has used."""
+    """The fault for an exception that ``run`` has raised. It is reset if the journal shows that other code got further.
+    """
     _unloaded_tasks: Sequence[asyncio.Task[Any]] = ()
     _late_cancel: Error | None = None
-    """The cancel that was pending when ``run`` returned, if it has been delivered during the clean-up."""
+    """A cancel that was pending when ``run`` returned, and was delivered during the clean-up."""
     _held_cancel: Canceled | None = None
-    """The cancel, if a step has committed its transaction nevertheless, so that its result has come first."""
+    """A cancel that was postponed because a step had already committed its transaction, whose result comes first."""
 
     @functools.cached_property
     def _followed(self) -> dict[str, str]:
         return {}
 
     @property
-    def _children(self) -> Children:  # not kept, because it refers to this replay
+    def _children(self) -> Children:  # not cached, because that would create a reference cycle
         steps = StepMaker(self.line, self._number, self._await, self._wait)
         return Children(self.program.name, self.id, self._record, steps, self._followed)
 
@@ -184,10 +198,10 @@ class Replay(BaseReplay):
             self._patches = Patches(self.loop, self._record)
         return self._patches
 
-    # For the machine
+    # Called by the state machine
 
     def can_cancel_bug(self) -> bool:
-        """Return whether the fault is a bug that a cancel with ``cancels_tasks`` would end, with the compensations."""
+        """Return whether the run is stuck at a bug. If so, a cancel with ``cancels_tasks`` compensates and ends it."""
         return self.fault is not None and self.fault is self._bug and not self.is_canceled
 
     @property
@@ -201,31 +215,39 @@ class Replay(BaseReplay):
         return bool(self._record.waits_for_clean_up)
 
     def take_patches(self) -> dict[str, Any]:
-        """Return the fields of the record that have the patches, which must be durable before the next step starts."""
+        """Return the patch fields of the run's record. They must be durable before the next step starts."""
         return self._load_patches().take()
 
     def cancel_entry(self, now: float, *, cancels_tasks: bool) -> JournalEntry:
-        """Return the entry to store for a pending cancel. If it ends a bug, it also says how far the code has come."""
+        """Return the entry to store for a pending cancel.
+
+        If the run is stuck at a bug, it records how far the code got.
+        """
         entry = JournalEntry("cancel", "cancel", now, ended=now, cancels_tasks=cancels_tasks)
         if cancels_tasks and self.can_cancel_bug():
             entry.value = msgspec.msgpack.encode(self._describe_progress())
         return entry
 
     def replay(self, input: JournalEntry, entries: Mapping[str, JournalEntry], *, seen: int = -1) -> Iterator[str]:
-        """Start the run, and deliver the stored outcomes. Yields the next key now and then, and whenever its
-        entry has no value, so that the caller can do other work or read the value.
+        """Start the run, and deliver the stored outcomes.
 
-        The code is silent up to the position ``seen``, and wherever the journal shows that it has run before.
+        This yields the next key at intervals, so that the caller can do other work. It also yields whenever the next
+        entry's value is not loaded, so that the caller can read it.
+
+        ``is_replaying`` is true up to the position ``seen``, and wherever the journal shows that the code has run
+        before.
         """
         items = sorted(entries.items(), key=lambda item: item[1].position)
         open_count = bisect.bisect_left(items, 1, key=lambda item: item[1].position)
         outcomes = items[open_count:]
         self._last_stored_position = outcomes[-1][1].position if outcomes else 0
         self._last_commit_position = _start_of_last_commit([entry for _, entry in outcomes])
-        self._replayed_up_to = min(max(self._last_commit_position - 1, self._record.passed, seen), self._last_stored_position)
+        self._replayed_up_to = min(
+            max(self._last_commit_position - 1, self._record.passed, seen), self._last_stored_position
+        )
         self._open_steps = frozenset(key for key, entry in items[:open_count] if entry.kind in ("step", "call", "read"))
         self.begin(input)
-        # Behind a bug, the journal may have outcomes of open steps that no code has acted on, and then a cancel.
+        # After a bug, the journal may go on with outcomes of open steps that no code has acted on, and then a cancel.
         acted_on = -1 if "cancel" in entries and entries["cancel"].cancels_tasks else self._record.passed
         done = 0
         while done < len(outcomes):
@@ -236,25 +258,27 @@ class Replay(BaseReplay):
                 return
             yield key
             done = self._deliver_many(outcomes, done, OUTCOMES_PER_PASS)
-            if len(self.new_waits) > len(self.waits):  # one that has ended would keep its result in memory
+            if len(self.new_waits) > len(self.waits):
+                # Drop the waits that have ended, which would keep their results in memory.
                 self.new_waits = [step for step in self.new_waits if self.waits.get(step.key) is step]
         for key, entry in items[:open_count]:
-            if entry.kind == "call" or entry.mark is not None:  # it may have taken effect, so it has to be settled
+            if entry.kind == "call" or entry.mark is not None:
+                # This open call or transaction may have taken effect, so the code must still have it, to settle it.
                 step = self._match(key, entry)
                 if step is not None and entry.mark is not None and (reason := different_database(step, entry.mark[0])):
                     self._bug, self.fault = None, Fault(reason, step.line)
             elif entry.kind == "step" and key not in self.steps:
-                self._bug = None  # other code has come further, and may have added a compensation
+                self._bug = None  # earlier code got past this bug, and may have added a compensation
         if self._record.ended is None and (reason := self._load_patches().find_skipped(entries)):
             self._bug = None
             self.refuse(reason, self._waiting_line())
 
     def _deliver_any(self, key: str, entry: JournalEntry) -> bool:
-        """Return whether the code may run on. After a bug, outcomes only close their steps."""
+        """Deliver an outcome of any kind, and return whether the code may run. After a bug, only close the step."""
         if entry.kind == "cancel":
             self._cancel(entry)
         elif entry.shares_commit and entry.kind in WAITS and key not in self.waits:
-            pass  # an earlier outcome of its commit has made the code give it up
+            pass  # the code has abandoned this wait because of an earlier outcome in the same commit
         elif (step := self._match(key, entry)) is not None:
             del (self.steps if key in self.steps else self.waits)[key]
             if self.fault is not None:
@@ -330,7 +354,7 @@ class Replay(BaseReplay):
         elif self.is_ending or self.fault is not None:
             return
         elif entry.cancels_tasks:
-            self._restart = None  # a restart whose clean-up is still under way must not outlive the cancel
+            self._restart = None  # the cancel overrides a restart whose clean-up is still under way
             self._cancellation = Cancellation(self.loop, text, self.loop.tasks)
         else:
             waits = [step for step in self.waits.values() if not (self._timers and step.key in self._timers)]
@@ -344,7 +368,10 @@ class Replay(BaseReplay):
         return CanceledBug(len(self._compensations), tuple(self.steps))
 
     def _cancel_bug(self, bug: CanceledBug, text: str) -> None:
-        """End the run from where its bug was. If the bug has been fixed since, what the code did behind it is void."""
+        """End a run that is stuck at a bug.
+
+        If the bug has been fixed, discard what the fixed code did after it.
+        """
         self.fault = self._bug = self.ending = self._restart = self._settled = None
         warning, fault = self.warning, self._end_tasks()
         self.is_unloaded = self.loop.is_quiet = False
@@ -360,7 +387,7 @@ class Replay(BaseReplay):
         del self._compensations[bug.compensations :]
         for step in self._compensations:
             step.is_abandoned = False
-            step.target = f"undo/{step.target}"  # its number must not depend on the steps behind the bug
+            step.target = f"undo/{step.target}"  # so that its key does not depend on which steps ran after the bug
         self._counts.clear()
         self._load_patches().forget_marks()
         self._start_main(self._end(Ending(error=Error("Canceled", text))))
@@ -416,19 +443,23 @@ class Replay(BaseReplay):
 
     async def _end(self, ending: Ending) -> None:
         is_cancelable = not self.program.is_transaction
-        is_first_return = is_cancelable and ending.error is None and self._restart is None and not self._has_passed_this_point()
+        is_first_return = (
+            is_cancelable and ending.error is None and self._restart is None and not self._has_passed_this_point()
+        )
         has_missed_cancel = is_first_return and self.must_not_complete is not None and self.must_not_complete()
         self.is_ending = True
         if is_cancelable and self.is_canceled and (ending.error is None or self._restart is not None):
             self._warn_of_ignored_cancel("restarts" if self._restart else "returns", self.program.first_line)
-        if is_cancel_pending(self._main):  # a TaskGroup repeats a cancel that it has replaced
+        if is_cancel_pending(self._main):
+            # If a TaskGroup has raised another error in place of a cancel, it repeats the cancel. Absorb that here.
             with contextlib.suppress(asyncio.CancelledError):
                 await asyncio.sleep(0)
         if not self._record.waits_for_clean_up:
             if isinstance(self._cancellation, Cancellation):
                 await self._cancellation.wait_for_clean_up()
         elif len(self.loop.tasks) > 1:
-            # A missed cancel is stored first. A replay could not tell it from one that came during the clean-up.
+            # If the code has missed a cancel, let that cancel be stored first. Otherwise a replay could not distinguish
+            # it from a cancel that arrived during the clean-up.
             self.is_ending = not has_missed_cancel
             self._cancellation = CleanUp(self.loop, self.steps, self.waits, self._warn_of_task, self._refuse_task)
             await self._cancellation.ended
@@ -438,7 +469,8 @@ class Replay(BaseReplay):
         self._has_ended_tasks = True
         if len(self.loop.tasks) > 1 or self._timers is not None or self.steps:
             await self._end_tasks_and_steps()
-        if has_missed_cancel and self.fault is None:  # no await is left for it, so it ends the run as it ends a bug
+        if has_missed_cancel and self.fault is None:
+            # No await is left to raise the cancel, so treat this as a bug, which the cancel then ends.
             self.is_ending = False
             self.fault = self._bug = Fault("run() has returned although it was canceled", self.program.first_line)
             return
@@ -449,10 +481,11 @@ class Replay(BaseReplay):
         self.ending = ending
 
     def _has_passed_this_point(self) -> bool:
-        """Return whether the store shows that the run has passed the present point of its code before."""
+        """Return whether the journal shows that an earlier execution got past the current point in the code."""
         if self.position < self._last_commit_position or self.position <= self._record.passed:
             return True
-        return self.position <= self._last_stored_position and not self.steps.keys() >= self._open_steps  # one of them lies ahead
+        # If the journal has an open step that this replay has not begun, an earlier execution got further.
+        return self.position <= self._last_stored_position and not self.steps.keys() >= self._open_steps
 
     async def _end_tasks_and_steps(self) -> None:
         """End the other tasks, and wait until each step that has begun has an outcome."""
@@ -466,7 +499,7 @@ class Replay(BaseReplay):
             self._settled = self.loop.create_future()
             await self._settled
 
-    # For the code
+    # Called by the workflow's code
 
     def line(self) -> str:
         """Return the line of the user's code that is running."""
@@ -478,7 +511,7 @@ class Replay(BaseReplay):
             self.fault = Fault(shorten(reason), line or self.line() or self._waiting_line())
 
     def stop(self, reason: str) -> NoReturn:
-        """Make the run stuck in a function that cannot wait."""
+        """Make the run stuck, and interrupt its code. This is for synchronous functions, which cannot wait forever."""
         self.refuse(reason)
         raise asyncio.CancelledError(reason)
 
@@ -504,7 +537,8 @@ class Replay(BaseReplay):
         self.refuse(reason, self._line_of(task))
 
     def _line_of(self, task: RunTask) -> str:
-        creator = [task.creator] if isinstance(task.creator, RunTask) else []  # gather(self.go.wait()) has no line
+        # Fall back to the creator, because a task such as gather(self.go.wait()) has no line of user code.
+        creator = [task.creator] if isinstance(task.creator, RunTask) else []
         return waiting_line(self.program, [task, *creator])
 
     def _prepare(
@@ -593,7 +627,10 @@ class Replay(BaseReplay):
             raise
 
     async def _await_transaction(self, step: Step, cancel: Canceled) -> Any:
-        """Hold the run's cancel back until it is known whether a step has committed. If so, its result comes first."""
+        """Postpone the run's cancel until it is known whether a step has committed.
+
+        If it has, return its result first.
+        """
         step.future = self.loop.create_future()
         try:
             result = await step.future
@@ -632,7 +669,7 @@ class Replay(BaseReplay):
             self._warn_of_ignored_cancel(f"goes on with {step.name}", step.line)
 
     def _abandon(self, step: Step) -> None:
-        """Abandon a step. A wait ends at once, and any other step stays open until the machine has settled it."""
+        """Abandon a step. A wait ends at once. Any other step stays open until the machine delivers its outcome."""
         self.waits.pop(step.key, None)
         if step.key in self.steps and not step.is_abandoned:
             step.is_abandoned = True
@@ -662,16 +699,19 @@ class Replay(BaseReplay):
         if name not in patches.answers:
             if not isinstance(name, str) or len(name) > 100 or len(patches.answers) >= PATCHES_MAX:
                 self.stop(f"invalid patch {name!r}: use up to {PATCHES_MAX} names of at most 100 characters")
-            # A new branch is stored before any step starts, so a run that has gone on has done so without it. Right
-            # after the last commit, old code may also have passed this point without storing anything.
-            is_new = not self._has_passed_this_point() and (self.position > self._last_stored_position or name in self._record.known_patches)
+            # The choice of a new branch is stored before any later step starts. So a run that got past this point
+            # without that record has taken the old branch. Right after the last commit, old code may also have passed
+            # this point without storing anything.
+            is_new = not self._has_passed_this_point() and (
+                self.position > self._last_stored_position or name in self._record.known_patches
+            )
             if self.is_unloaded:
                 return is_new
             patches.decide(name, is_new, self.position)
         return patches.answers[name] if self.is_unloaded else patches.ask(name)
 
     def restart(self, input: Any) -> NoReturn:
-        """See :meth:`Workflow.restart`. It does not outlive a cancel that a committed step has held back."""
+        """See :meth:`Workflow.restart`. A cancel that was postponed for a committed step overrides the restart."""
         has_cancel = self._held_cancel is not None and is_cancel_pending(asyncio.current_task(self.loop))
         if not (self.is_ending or self.is_unloaded or self._restart or has_cancel):
             if not self.position:
@@ -682,7 +722,8 @@ class Replay(BaseReplay):
                 self.stop(str(error))
             task = asyncio.current_task()
             if task is not self._main and isinstance(task, RunTask) and self._record.waits_for_clean_up:
-                task.cancels, task.is_ending = task.cancels + 1, True  # the error below is its one cancel
+                # The CancelledError below counts as this task's one cancel.
+                task.cancels, task.is_ending = task.cancels + 1, True
                 cancel_except([self._main], {task})
             elif task is not self._main:
                 self._main.cancel()

@@ -36,7 +36,7 @@ def is_workflow(reference: Reference) -> bool:
 
 
 def different_arguments(step: Step, difference: str = "") -> str:
-    """Return why a run is stuck whose step has other arguments than in the journal."""
+    """Return the reason for a stuck run: a step's arguments differ from those in the journal."""
     where = f" ({difference})" if difference else ""
     return (
         f"{step.name} has different arguments than when it first ran{where}: take random values from a @q.step and "
@@ -45,7 +45,7 @@ def different_arguments(step: Step, difference: str = "") -> str:
 
 
 def different_database(step: Step, database: str) -> str:
-    """Return why a run is stuck whose step may have committed in a database, or nothing if the code still uses that."""
+    """Return the reason for a stuck run: a step may have committed in a database that it no longer uses. Else ""."""
     if step.policy.transaction is not None and step.policy.transaction.database.name == database:
         return ""
     return (
@@ -60,7 +60,7 @@ def address_of(reference: Reference) -> str:
 
 
 def different_step(entry: JournalEntry, position: int, other: Step | None) -> str:
-    """Return why a run is stuck whose code awaits ``other``, and not the step of an entry."""
+    """Return the reason for a stuck run: the code awaits ``other``, but the journal has ``entry`` at that position."""
     instead = "has ended" if other is None else f"awaits {other.name}"
     return (
         f"the code does not match the journal: step {position} was {entry.name} at {entry.line}, but run() {instead} "
@@ -69,7 +69,7 @@ def different_step(entry: JournalEntry, position: int, other: Step | None) -> st
 
 
 def why_not_a_step(program: Program, reference: Reference, method: Method) -> str:
-    """Return why ``run`` may not make a call, or an empty text."""
+    """Return why ``run`` may not make this call, or "" if it may."""
     if not (method.is_exactly_once or method.is_read):
         return (
             f"{method.shown} is a plain {method.kind}, which a replay would repeat: declare it with "

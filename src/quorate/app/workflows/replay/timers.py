@@ -1,7 +1,7 @@
 """The timers of a run's event loop, on which the sleeps and timeouts of asyncio and AnyIO are built.
 
-A timer is a wait, and gets an entry in the journal only if it fires. Its key has the position at which it was started,
-so a timeout that is added to the code, or removed from it, does not renumber the timers behind later outcomes.
+A timer is a wait, and gets an entry in the journal only if it fires. Its key includes the position at which it was
+started. So adding a timeout to the code, or removing one, does not renumber the timers that start after later outcomes.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from quorate.app.workflows.replay.steps import Step
 __all__ = ["TIMER", "Timers"]
 
 TIMER: Final = "timer@"
-"""The beginning of a timer's key."""
+"""The prefix of a timer's key."""
 
 
 @final
@@ -34,7 +34,7 @@ class _Handle(asyncio.TimerHandle):
 
 @final
 class Timers:
-    """The running timers of one replay. Each is in its ``waits`` until it fires or is canceled."""
+    """The running timers of one replay. Each is in the replay's ``waits`` until it fires or is canceled."""
 
     def __init__(self, loop: RunLoop, waits: dict[str, Step]) -> None:
         self._loop: Final = loop
@@ -62,7 +62,7 @@ class Timers:
         return handle, step
 
     def start(self, handle: _Handle, step: Step, task: asyncio.Task[Any] | None) -> None:
-        """Add a timer to the waits. ``task`` is the one that has asked for it."""
+        """Add a timer to the waits. ``task`` is the task that has created the timer."""
         self._handles[step.key], self._waits[step.key] = handle, step
         if isinstance(task, RunTask):
             if handle._args and isinstance(handle._args[0], asyncio.Future):  # as in asyncio.sleep()
@@ -72,7 +72,7 @@ class Timers:
                 task.timers += 1
 
     def fire(self, key: str) -> bool:
-        """Schedule the callback of a timer, or return False if the key is that of another step."""
+        """Schedule the callback of a timer, and return True. Return False if the key does not belong to a timer."""
         handle = self._handles.pop(key, None)
         if handle is not None:
             if handle.task is not None:
@@ -88,6 +88,6 @@ class Timers:
         self._waits.pop(key, None)
 
     def cancel_all(self) -> None:
-        """Cancel the timers that have outlived the tasks."""
+        """Cancel the timers that are still running after all tasks have ended."""
         for handle in list(self._handles.values()):
             handle.cancel()

@@ -1,8 +1,9 @@
-"""Finds out what ``resume()`` has to forget of a failed run, by replays that have no effect. It does no I/O.
+"""Finds out which outcomes of a failed run ``resume()`` has to forget. It does no I/O.
 
-Only the code knows whether it has handled a failure. So a trial replays the journal without the failures that are known
-to be unhandled, and then lets the open steps succeed with placeholders. If the run still ends with an old failure, that
-one is unhandled too, and the next trial leaves it out. A placeholder never reaches the journal.
+Only the code knows whether it has handled a failure. So this module runs *trials*: replays that have no effect. A trial
+replays the journal without the failures that are known to be unhandled, and then lets the open steps succeed with
+placeholder results. If the run still ends with an old failure, that failure is unhandled too, and the next trial leaves
+it out. A placeholder never reaches the journal.
 """
 
 from __future__ import annotations
@@ -30,25 +31,26 @@ from quorate.errors import QuorateError
 __all__ = ["Retries", "TrialReplay", "find_retries"]
 
 EXACT_TRIALS: Final = 6
-"""Each of these finds one failure. Each later one also finds those that the code has treated in the same way."""
+"""The first trials find one unhandled failure each. Later ones also take all failures that the code handles alike."""
 TRIALS_MAX: Final = 24
 PLACEHOLDER_ROUNDS_MAX: Final = 20
+"""How many times a trial lets all open steps succeed."""
 PLACEHOLDERS_MAX: Final = 5000
-"""How often a trial lets all open steps succeed, and after how many steps it stops earlier."""
+"""A trial stops early once this many steps have received a placeholder."""
 _PLACEHOLDERS: Final = tuple(map(msgspec.msgpack.encode, ("?", True, 1, [], {}, None)))
 
 
 class Retries(NamedTuple):
-    """What becomes of the outcomes that do not stay. Each part has keys of the journal."""
+    """What ``resume()`` does with the outcomes that it cannot keep in place. Each field holds keys of the journal."""
 
     reopened: set[str]
     """Steps and calls that have failed or were canceled, and that the code awaits again."""
     forgotten: set[str]
     """Waits, reads, and steps that have run only because of the failure."""
     displaced: dict[str, Step]
-    """Steps that have not run because of the failure, but that the code reaches later or under another key now."""
+    """Steps whose outcomes are still valid, but which the resumed code reaches later, or under another key."""
     children: set[str]
-    """The calls whose children have failed, and so have failed the run."""
+    """The calls that have started or followed a child whose failure has made the run fail."""
 
 
 class _TrialLoop(RunLoop):  # type: ignore[misc]
@@ -79,7 +81,7 @@ class TrialReplay(Replay):  # type: ignore[misc]
 
     @functools.cached_property
     def begun(self) -> dict[str, tuple[Step, list[BaseException]]]:
-        """Each step by its key, with the exceptions that the code was handling then."""
+        """Each step by its key, with the exceptions that the code was handling when the step began."""
         return {}
 
     @property
@@ -116,7 +118,7 @@ def _related_errors(error: BaseException | None) -> list[BaseException]:
 def find_retries(
     entries: Mapping[str, JournalEntry], position: int, create_trial: Callable[[], TrialReplay], *, has_children: bool
 ) -> Retries | None:
-    """Return what a run has to forget that has failed at a position, or None if the code does not match its journal.
+    """Return what a run that failed at ``position`` has to forget, or None if the code does not match its journal.
 
     ``has_children`` says whether the failure of a child can be repaired.
     """
@@ -126,6 +128,8 @@ def find_retries(
 
 @final
 class _RetrySearch:
+    """Runs trials on one journal until it has found all unhandled failures."""
+
     def __init__(
         self, entries: Mapping[str, JournalEntry], create: Callable[[], TrialReplay], has_children: bool
     ) -> None:
@@ -139,7 +143,8 @@ class _RetrySearch:
             and (has_children if is_child_failure(key, entries[key]) else error.kind == "StepFailed")
         ]
         self._entries = dict(entries)
-        """In these, the position in the error of a failure is its number in ``_failures``, from 1."""
+        """A copy of the entries in which the error of each failure is tagged, so that it can be recognized when ``run``
+        raises it: ``error.position`` is the failure's number in ``_failures``, from 1."""
         for number, key in enumerate(self._failures, 1):
             error = entries[key].error
             assert error is not None, "it is a failure"
@@ -148,11 +153,12 @@ class _RetrySearch:
             )
         self._steps: dict[str, Step] = {}
         self._handled_failures: dict[str, set[str]] = {}
-        """For each step that began in a handler, the failures that were being handled. A cancel is not among them."""
+        """For each step that began in an exception handler, the failures that were being handled, not counting cancels.
+        """
         self._after_cancel: set[str] = set()
         """The steps that began in the clean-up of a canceled task."""
         self._handling_signatures: dict[str, Hashable] = {}
-        """Equal for failures that the code has treated in the same way."""
+        """For each failure, a value that is equal for all failures that the code has handled in the same way."""
         self._unhandled: set[str] = set()
 
     @contextlib.contextmanager
@@ -166,7 +172,7 @@ class _RetrySearch:
             trial.unload()
 
     def replay_history(self) -> bool:
-        """Replay all outcomes, and note what the code does with the failures. Returns whether it matches them."""
+        """Replay all outcomes, and record how the code handles each failure. Return whether it matches the journal."""
         with self._start_trial() as trial:
             for key in self._outcomes:
                 trial.deliver(key, self._entries[key])
@@ -190,12 +196,12 @@ class _RetrySearch:
                 if key.startswith(CHILD) and (start := self._steps.get(source := self._source_of(key))) is not None:
                     self._handling_signatures[key] = start.line, source in awaited
                 if key in self._steps and key not in raised and self._stored[key].kind in ATTEMPTED:
-                    self._unhandled.add(key)  # the code has never seen it
+                    self._unhandled.add(key)  # the failure was never raised in the code
             self._unhandled.update(self._find_cause(trial, self._outcomes)[:1])
         return True
 
     def _find_cause(self, trial: TrialReplay, delivered: list[str]) -> list[str]:
-        """Return the failures that may be the error of a trial, the most likely one first."""
+        """Return the failures that may have caused the error with which a trial ended, the most likely one first."""
         if (raised := trial.raised) is None:
             return []
         if raised.kind == "StepFailed" and 0 < raised.position <= len(self._failures):
@@ -242,12 +248,14 @@ class _RetrySearch:
             return {key for key in others if self._handling_signatures[key] == self._handling_signatures[causes[0]]}
         if not is_inconclusive:
             return set()
-        # The code cannot use a placeholder. Failures that have led to no step are at least safe to try again.
+        # The code got stuck on a placeholder, so the trial shows nothing. Fall back to the failures after which no step
+        # began, because it is safe to retry those.
         acted_on = {step.position for key, step in self._steps.items() if not self._is_clean_up(key)}
         outcomes = {key: self._stored[key] for key in others if self._stored[key].kind in ATTEMPTED}
         return {key for key, entry in outcomes.items() if position < entry.position and entry.position not in acted_on}
 
     def _is_clean_up(self, key: str) -> bool:
+        """Return whether a step began in an ``except`` or ``finally`` block for one of the unhandled failures."""
         return not self._unhandled.isdisjoint(self._handled_failures.get(key, ()))
 
     def _needs_retry(self, key: str) -> bool:
@@ -258,13 +266,16 @@ class _RetrySearch:
         )
 
     def _is_displaced(self, key: str) -> bool:
-        """Return whether an outcome that has lost its place is still true. The clean-up after a cancel is not."""
+        """Return whether an outcome that no longer fits at its position is still valid.
+
+        That of a clean-up step is not.
+        """
         if self._stored[key].kind not in ("step", "call") or key not in self._steps:
             return False
         return not (self._needs_retry(key) or self._is_clean_up(key) or key in self._after_cancel)
 
     def _is_open(self, trial: TrialReplay, key: str) -> bool:
-        """Return whether a trial awaits the same step under a key as the run did."""
+        """Return whether, under this key, the trial awaits the same step as the original run did."""
         if (step := trial.find_open(key)) is None or self._is_clean_up(key):
             return False
         if key not in self._steps or key not in trial.begun:  # a timer
@@ -272,7 +283,10 @@ class _RetrySearch:
         return has_arguments(step, self._steps[key]) and bool(trial.begun[key][1]) == (key in self._handled_failures)
 
     def _replay_without_unhandled(self, trial: TrialReplay, delivered: list[str]) -> list[str]:
-        """Deliver the outcomes that still fit without the unhandled failures, and return the others."""
+        """Deliver the outcomes that still fit once the unhandled failures are left out.
+
+        Return the keys of the others.
+        """
         left = []
         for key in self._outcomes:
             step, entry = trial.find_open(key), self._entries[key]
@@ -285,7 +299,7 @@ class _RetrySearch:
         return left
 
     def _look_ahead(self, trial: TrialReplay, left: list[str], delivered: list[str]) -> None:
-        """Go on as the resumed run would if no further step failed."""
+        """Continue the trial as the resumed run would continue if no further step failed."""
         saved: defaultdict[tuple[str, bytes], list[str]] = defaultdict(list)
         for key in reversed(left):
             if self._is_displaced(key):
@@ -309,7 +323,7 @@ class _RetrySearch:
             steps = [*trial.steps.values(), *trial.waits.values()]
             ready = [(step, find_outcome(step)) for step in steps]
             ready = [(step, key) for step, key in ready if key is not None]
-            if not ready:  # the newest steps come first, because they are those of the handlers
+            if not ready:  # answer the newest steps first, because exception handlers have begun those
                 guessed = [step for step in reversed(steps) if step.kind not in WAITS or step.kind == "child"]
                 guessed = guessed or sorted(steps, key=lambda step: (step.name == "timer", step.until or 0.0))[:1]
                 ready, rounds, placeholders = (
@@ -329,7 +343,10 @@ class _RetrySearch:
 
 
 def _is_cancel(errors: list[BaseException]) -> bool:
-    """Return whether a task is being canceled. A timeout has begun as a cancel, but the task goes on."""
+    """Return whether these errors mean that a task is being canceled.
+
+    A timeout also uses a cancel, but does not count.
+    """
     is_timeout = any(isinstance(error, asyncio.TimeoutError) for error in errors)
     return not is_timeout and any(isinstance(error, asyncio.CancelledError) for error in errors)
 
@@ -343,7 +360,7 @@ def _raised_by(step: Step | None) -> BaseException | None:
 
 
 def _choose_placeholder(step: Step) -> bytes:
-    """Return a value that the type of a step's result can read. If there is none, the step returns None."""
+    """Return a value that decodes as the step's result type. If no such value is known, make the step return None."""
     for value in _PLACEHOLDERS:
         with contextlib.suppress(QuorateError):
             (step.decode or step.method.decode_result)(value)
