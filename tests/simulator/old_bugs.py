@@ -49,7 +49,7 @@ CANCELS = (
         "pending-task-cancel-hits-compensations",
         "A run whose main task ends with a pending Task.cancel() is stuck instead of running its compensations.",
         "f5225562",
-        (Edit(REPLAY, "if is_cancel_pending(self._main):", "if False:  #"),),
+        (Edit(REPLAY, "if is_cancel_pending(self._main):", "if False:"),),
         WORKFLOW_TESTS + "test_cancel.py::test_pending_cancel_of_the_main_task_does_not_reach_the_compensations",
     ),
     Mutation(
@@ -97,7 +97,7 @@ CANCELS = (
         "restart-outlives-cancel",
         "A run restarts although a cancel or its deadline has reached it in the clean-up of restart().",
         "6a0a05cf",
-        (Edit(REPLAY, "self._restart = None  # the cancel overrides", "pass  # a restart whose"),),
+        (Edit(REPLAY, "self._restart = None  # the cancel overrides", "pass  #"),),
         WORKFLOW_TESTS + "test_interruptions.py::test_cancel_during_the_clean_up_of_a_restart_is_kept",
     ),
     Mutation(
@@ -383,7 +383,7 @@ REPAIRS = (
         "compensation-leaves-no-entry",
         "A repair continues behind steps that a compensation has partly undone before it gave up.",
         "d7871a40",
-        (Edit(ATTEMPTS, "entry.until = clock.now()  # this gets", "pass  # so that"),),
+        (Edit(ATTEMPTS, "entry.until = clock.now()  # this gets", "pass  #"),),
         WORKFLOW_TESTS + "test_repair.py::test_compensation_that_gave_up_at_its_first_attempt_counts_as_run",
     ),
     Mutation(

@@ -39,7 +39,7 @@ from quorate.app.workflows.journal.records import name_step, shorten
 from quorate.app.workflows.journal.stored import StoredRun
 from quorate.app.workflows.machine.events import AttemptResult
 from quorate.app.workflows.replay.program import STORED_BYTES_MAX, Program
-from quorate.app.workflows.replay.replay import Fault, different_arguments, is_workflow
+from quorate.app.workflows.replay.replay import Fault, describe_different_arguments, is_workflow
 from quorate.errors import CallFailed, InvalidArgument, QuorateError, Unreachable
 
 __all__ = ["Attempt", "Site"]
@@ -552,7 +552,7 @@ class Attempt(AttemptResult):
         if verdict == SKIPPED:
             entry.error, entry.until = msgspec.msgpack.decode(data, type=Error), None
         elif verdict == DIFFERENT:
-            self._make_stuck(different_arguments(step, data.decode()))
+            self._make_stuck(describe_different_arguments(step, data.decode()))
         elif verdict == ERASED and not (is_workflow(step.reference) or self._is_abandoned):
             self._make_stuck(
                 f"{step.name} has taken effect, but its result was erased with its key before the run could store it: "

@@ -150,7 +150,7 @@ class Runs(Component[str]):
                     )
                 return False
             data = program.encode(input, program.input_type, "the input")
-            if program.has_open_input:
+            if program.must_conceal_input:
                 data = _with_marks_of_sender(data)
             if options is not None or program.limit is not None:  # a worker of Quorate 0.3 would ignore them
                 feature = f"the limit of {program.name}" if program.limit else _OPTIONS

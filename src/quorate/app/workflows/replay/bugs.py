@@ -17,7 +17,7 @@ from quorate.app.workflows.replay.loop import RunLoop, is_cancellation
 from quorate.app.workflows.replay.program import Program
 from quorate.app.workflows.replay.steps import Fault
 
-__all__ = ["CanceledBug", "describe_bug", "report_unawaited", "waiting_line"]
+__all__ = ["CanceledBug", "describe_bug", "find_waiting_line", "report_unawaited"]
 
 _AWAITS: Final = ("YIELD_FROM", "JUMP_BACKWARD_NO_INTERRUPT", "YIELD_VALUE", "RESUME")
 """The instructions at which an exception that was thrown into a coroutine appears, in Python 3.10 to 3.13."""
@@ -83,7 +83,7 @@ def report_unawaited(program: Program, id: str, loop: RunLoop, *, is_silent: boo
             _log.error("%s %r has a bug at %s: %s", program.name, id, fault.line, fault.reason, exc_info=fault.error)
 
 
-def waiting_line(program: Program, tasks: Iterable[asyncio.Task[Any]]) -> str:
+def find_waiting_line(program: Program, tasks: Iterable[asyncio.Task[Any]]) -> str:
     """Return the line of user code at which one of the tasks waits. The first task that has such a line wins."""
     for task in tasks:
         frames, awaited = [], task.get_coro()

@@ -234,7 +234,7 @@ class Program:
         return self._input_shapes.difference((input,), shape, first, record.shape, has_old_digest)
 
     @functools.cached_property
-    def has_open_input(self) -> bool:
+    def must_conceal_input(self) -> bool:
         """Whether decoding the input may turn a secret into plain data, as in the extra fields of a model."""
         return needs_concealing(self.input_type)
 

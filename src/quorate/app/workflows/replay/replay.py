@@ -32,7 +32,7 @@ from quorate.app.model.clock import Clock
 from quorate.app.model.context import Context, Runtime, current
 from quorate.app.model.methods import Method
 from quorate.app.workflows.journal.records import STEPS_MAX, StartOptions, restore_error, shorten, store_error
-from quorate.app.workflows.replay.bugs import CanceledBug, describe_bug, report_unawaited, waiting_line
+from quorate.app.workflows.replay.bugs import CanceledBug, describe_bug, find_waiting_line, report_unawaited
 from quorate.app.workflows.replay.cancellation import (
     Canceled,
     Cancellation,
@@ -51,16 +51,25 @@ from quorate.app.workflows.replay.steps import (
     Fault,
     Step,
     address_of,
-    different_arguments,
-    different_database,
-    different_step,
+    describe_different_arguments,
+    describe_different_database,
+    describe_different_step,
     is_workflow,
     why_not_a_step,
 )
 from quorate.app.workflows.replay.timers import Timers
 from quorate.errors import CallFailed, QuorateError, RequestTimeout, WaitTimeout
 
-__all__ = ["Ending", "Fault", "Replay", "RunContext", "Step", "different_arguments", "is_workflow", "runtime_for_runs"]
+__all__ = [
+    "Ending",
+    "Fault",
+    "Replay",
+    "RunContext",
+    "Step",
+    "describe_different_arguments",
+    "is_workflow",
+    "runtime_for_runs",
+]
 
 OUTCOMES_PER_PASS: Final = 200
 """How many outcomes are replayed in one pass of the event loop."""
@@ -265,13 +274,17 @@ class Replay(BaseReplay):
             if entry.kind == "call" or entry.mark is not None:
                 # This open call or transaction may have taken effect, so the code must still have it, to settle it.
                 step = self._match(key, entry)
-                if step is not None and entry.mark is not None and (reason := different_database(step, entry.mark[0])):
+                if (
+                    step is not None
+                    and entry.mark is not None
+                    and (reason := describe_different_database(step, entry.mark[0]))
+                ):
                     self._bug, self.fault = None, Fault(reason, step.line)
             elif entry.kind == "step" and key not in self.steps:
                 self._bug = None  # earlier code got past this bug, and may have added a compensation
         if self._record.ended is None and (reason := self._load_patches().find_skipped(entries)):
             self._bug = None
-            self.refuse(reason, self._waiting_line())
+            self.refuse(reason, self._find_waiting_line())
 
     def _deliver_any(self, key: str, entry: JournalEntry) -> bool:
         """Deliver an outcome of any kind, and return whether the code may run. After a bug, only close the step."""
@@ -304,7 +317,7 @@ class Replay(BaseReplay):
             self.refuse(
                 "run() waits for something that is not a step, and would never continue: move that into a @q.step, or "
                 "wait for a q.Signal",
-                self._waiting_line(),
+                self._find_waiting_line(),
             )
 
     def _match(self, key: str, entry: JournalEntry) -> Step | None:
@@ -312,7 +325,7 @@ class Replay(BaseReplay):
         if step is None:
             other = next(iter((*self.steps.values(), *self.waits.values())), None)
             line = self.program.first_line if other is None else other.line
-            self.refuse(different_step(entry, entry.position or self.position + 1, other), line)
+            self.refuse(describe_different_step(entry, entry.position or self.position + 1, other), line)
         elif not (step.scalars is not None and step.arguments == entry.arguments) and step.digest != entry.digest:
             difference = self.program.difference(step.method, step.arguments, step.digest, entry, step.shape)
             if difference is not None:
@@ -324,7 +337,7 @@ class Replay(BaseReplay):
 
     def refuse_arguments(self, step: Step, difference: str = "") -> None:
         """Make the run stuck, because a step's arguments differ from those in the journal."""
-        self.refuse(different_arguments(step, difference), step.line)
+        self.refuse(describe_different_arguments(step, difference), step.line)
 
     def _resolve(self, step: Step, entry: JournalEntry) -> None:
         if entry.error is None:
@@ -409,10 +422,10 @@ class Replay(BaseReplay):
                 task.cancel()
             self.loop.drain()
         reason = "run() catches BaseException or CancelledError in a loop, so it cannot be unloaded: raise it again"
-        return Fault(reason, self._waiting_line())
+        return Fault(reason, self._find_waiting_line())
 
-    def _waiting_line(self) -> str:
-        return waiting_line(self.program, self.loop.tasks)
+    def _find_waiting_line(self) -> str:
+        return find_waiting_line(self.program, self.loop.tasks)
 
     # Executing run()
 
@@ -508,7 +521,7 @@ class Replay(BaseReplay):
     def refuse(self, reason: str, line: str = "") -> None:
         """Make the run stuck. From now on no step begins."""
         if self.fault is None and not self.is_unloaded:
-            self.fault = Fault(shorten(reason), line or self.line() or self._waiting_line())
+            self.fault = Fault(shorten(reason), line or self.line() or self._find_waiting_line())
 
     def stop(self, reason: str) -> NoReturn:
         """Make the run stuck, and interrupt its code. This is for synchronous functions, which cannot wait forever."""
@@ -539,7 +552,7 @@ class Replay(BaseReplay):
     def _line_of(self, task: RunTask) -> str:
         # Fall back to the creator, because a task such as gather(self.go.wait()) has no line of user code.
         creator = [task.creator] if isinstance(task.creator, RunTask) else []
-        return waiting_line(self.program, [task, *creator])
+        return find_waiting_line(self.program, [task, *creator])
 
     def _prepare(
         self, kind: Kind, name: str, method: Method, arguments: tuple[Any, ...], named: dict[str, Any]

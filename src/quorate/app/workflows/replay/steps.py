@@ -13,8 +13,8 @@ from quorate.app.model.methods import Method
 from quorate.app.workflows.replay.program import Program
 
 __all__ = [
-    "WAITS", "Ending", "Fault", "Step", "address_of", "different_arguments", "different_database", "different_step",
-    "is_workflow", "why_not_a_step",
+    "WAITS", "Ending", "Fault", "Step", "address_of", "describe_different_arguments", "describe_different_database",
+    "describe_different_step", "is_workflow", "why_not_a_step",
 ]  # fmt: skip
 
 WAITS: Final = ("sleep", "signal", "child")
@@ -35,7 +35,7 @@ def is_workflow(reference: Reference) -> bool:
     return bool(reference.definition.is_workflow)
 
 
-def different_arguments(step: Step, difference: str = "") -> str:
+def describe_different_arguments(step: Step, difference: str = "") -> str:
     """Return the reason for a stuck run: a step's arguments differ from those in the journal."""
     where = f" ({difference})" if difference else ""
     return (
@@ -44,7 +44,7 @@ def different_arguments(step: Step, difference: str = "") -> str:
     )
 
 
-def different_database(step: Step, database: str) -> str:
+def describe_different_database(step: Step, database: str) -> str:
     """Return the reason for a stuck run: a step may have committed in a database that it no longer uses. Else ""."""
     if step.policy.transaction is not None and step.policy.transaction.database.name == database:
         return ""
@@ -59,7 +59,7 @@ def address_of(reference: Reference) -> str:
     return fingerprint(reference.key, place_of(reference.slot))[:20]
 
 
-def different_step(entry: JournalEntry, position: int, other: Step | None) -> str:
+def describe_different_step(entry: JournalEntry, position: int, other: Step | None) -> str:
     """Return the reason for a stuck run: the code awaits ``other``, but the journal has ``entry`` at that position."""
     instead = "has ended" if other is None else f"awaits {other.name}"
     return (
