@@ -49,7 +49,7 @@ CANCELS = (
         "pending-task-cancel-hits-compensations",
         "A run whose main task ends with a pending Task.cancel() is stuck instead of running its compensations.",
         "f5225562",
-        (Edit(REPLAY, "if is_cancel_pending(self._main):  # a TaskGroup", "if False:  #"),),
+        (Edit(REPLAY, "if is_cancel_pending(self._main):", "if False:"),),
         WORKFLOW_TESTS + "test_cancel.py::test_pending_cancel_of_the_main_task_does_not_reach_the_compensations",
     ),
     Mutation(
@@ -70,7 +70,7 @@ CANCELS = (
         "canceled-bug-forgets-its-progress",
         "A run that a cancel ends behind a bug runs other compensations, or is stuck, once the bug has been fixed.",
         "83f9c3f3",
-        (Edit(REPLAY, "entry.value = msgspec.msgpack.encode(self._progress())", "pass"),),
+        (Edit(REPLAY, "entry.value = msgspec.msgpack.encode(self._describe_progress())", "pass"),),
         WORKFLOW_TESTS + "test_cancel.py::test_canceled_bug_ends_the_same_way_after_any_fix",
     ),
     Mutation(
@@ -97,7 +97,7 @@ CANCELS = (
         "restart-outlives-cancel",
         "A run restarts although a cancel or its deadline has reached it in the clean-up of restart().",
         "6a0a05cf",
-        (Edit(REPLAY, "self._restart = None  # a restart whose", "pass  # a restart whose"),),
+        (Edit(REPLAY, "self._restart = None  # the cancel overrides", "pass  #"),),
         WORKFLOW_TESTS + "test_interruptions.py::test_cancel_during_the_clean_up_of_a_restart_is_kept",
     ),
     Mutation(
@@ -218,7 +218,11 @@ DEPLOYMENTS = (
                 "for name in run.record.known_patches if name in run.program.patches",
                 "for name in run.record.known_patches",
             ),
-            Edit(REPLAY, "self.position <= self._stored and not self.steps.keys() >= self._open_steps", "False"),
+            Edit(
+                REPLAY,
+                "self.position <= self._last_stored_position and not self.steps.keys() >= self._open_steps",
+                "False",
+            ),
         ),
         WORKFLOW_TESTS + "test_moves.py::test_patched_code_follows_the_old_branch_that_a_rollback_has_taken",
     ),
@@ -383,7 +387,7 @@ REPAIRS = (
         "compensation-leaves-no-entry",
         "A repair continues behind steps that a compensation has partly undone before it gave up.",
         "d7871a40",
-        (Edit(ATTEMPTS, "entry.until = clock.now()  # so that", "pass  # so that"),),
+        (Edit(ATTEMPTS, "entry.until = clock.now()  # this gets", "pass  #"),),
         WORKFLOW_TESTS + "test_repair.py::test_compensation_that_gave_up_at_its_first_attempt_counts_as_run",
     ),
     Mutation(
@@ -587,7 +591,7 @@ LIMITS = (
         "holders-use-up-new-rate",
         "After a deployment has added a rate, steps wait for it as long as the holders from before run.",
         "91603a12",
-        (Edit("quorate.app.limits.client", "if self._has_rate and self._starts:", "if False:"),),
+        (Edit("quorate.app.limits.client", "if self._has_rate and self._unsent_starts:", "if False:"),),
         LIMIT_TESTS + "test_limit.py::test_holder_from_before_a_new_rate_does_not_use_it_up",
     ),
     Mutation(
@@ -611,8 +615,8 @@ LIMITS = (
             Edit(LIMIT_SERVER, "self._hold = self._activation.hold(self)", "pass"),
             Edit(
                 LIMIT_SERVER,
-                "self._checking = environment",
-                "self._hold = self._activation.hold(self); self._checking = environment",
+                "self._removed_runs_check = environment",
+                "self._hold = self._activation.hold(self); self._removed_runs_check = environment",
             ),
         ),
     ),

@@ -6,13 +6,14 @@
           ▲                                          │
           └──────granted, but the worker is full─────┘
 
-A full worker asks for nothing. Otherwise it asks for one ticket for each free permit of its own, in the fair order. A
-ticket that the limit does not grant at once, perhaps because its group is full, stays in the limit's queue, and the
-next tickets are asked for beside it. The first grant that finds the worker full goes back with all waiting tickets, so
-grants are returned at most once for each step that starts.
+A worker is *full* if all permits of ``concurrency=`` are held. A full worker asks the limit for nothing. Otherwise it
+passes one ticket on to the limit for each of its own free permits, in the fair order. If the limit does not grant a
+ticket at once, perhaps because its group is full, the ticket stays in the limit's queue, and the worker passes further
+tickets on. If a grant arrives while the worker is full, the worker returns it, and withdraws all its tickets that wait
+at the limit. So at most one round of grants is returned for each step that starts.
 
-The server sees only ordinary asks and releases. It counts no start for a ticket that is released before it has started,
-and orders a ticket that is asked for again by its original time.
+The server sees only ordinary requests and releases. It counts no start for a ticket that is released before its work
+has started. A ticket that is requested again keeps its original time, and so its position.
 """
 
 from __future__ import annotations
@@ -28,8 +29,9 @@ from quorate.app.limits.records import GRANTED, RELEASED, Bounds, Waiter
 
 __all__ = ["JointClient"]
 
-ANSWER_SECONDS: Final = 0.02
-"""A ticket that the limit has not granted after this long is taken to wait there. A wrong guess costs one grant."""
+EXPECTED_GRANT_SECONDS: Final = 0.02
+"""If the limit has not granted a ticket after this long, assume that it is queued there. A wrong guess wastes one
+grant."""
 
 
 @final
@@ -41,26 +43,29 @@ class JointClient(PermitClient):
         self._concurrency = concurrency
         self._remote = remote
         self._backlog = WaitQueue(Bounds(per_group=min(concurrency, remote.bounds.per_group or concurrency)))
-        """Chooses the next ticket to ask for. Its holders are the asked ones: no more of a lane than could start."""
-        self._entries: dict[int, Waiter] = {}
-        """The backlog's entry of each ticket that waits. Here and below, the key is the ticket's number."""
+        """Chooses the next ticket to pass on to the limit. Its "holders" are the tickets that were passed on, so that
+        no lane passes on more tickets than could start."""
+        self._backlog_entries: dict[int, Waiter] = {}
+        """The backlog's entry for each waiting ticket. In this dict and the next three, the key is the ticket's number.
+        """
         self._asked: dict[int, Ticket] = {}
+        """The tickets at the limit that are still waiting."""
         self._held: dict[int, Ticket] = {}
-        """The tickets of the limit that wait, and those that are granted."""
-        self._expected: dict[int, float] = {}
-        """The asked tickets whose grant may be on its way, each with the time until which it is expected."""
-        self._misses = 0
-        """How many expected grants have not come since the last one that has."""
+        """The tickets at the limit that have been granted."""
+        self._expected_until: dict[int, float] = {}
+        """For each ticket whose grant may be in flight, the time until which the grant is expected."""
+        self._missed_grants = 0
+        """How many expected grants have failed to arrive since the last grant."""
         self._next_pass: asyncio.Handle | None = None
-        remote.users.append(self)
+        remote.joint_clients.append(self)
 
     @property
     def waits_for_worker(self) -> bool:
         """See :class:`PermitClient`."""
-        return not self._room
+        return not self._free_permits
 
     @property
-    def _room(self) -> int:
+    def _free_permits(self) -> int:
         return self._concurrency - len(self._held)
 
     @property
@@ -70,9 +75,10 @@ class JointClient(PermitClient):
 
     def note_ask(self, waiter: Waiter) -> None:
         """See :class:`PermitClient`."""
-        # Each lane is a group of its own, so that the asked tickets of a group do not hold back a more urgent one.
+        # Make each lane its own group in the backlog. Otherwise the tickets that a group has passed on to the limit
+        # would hold back that group's tickets of a higher priority.
         lane = f"{waiter.priority} {waiter.group}"
-        entry = self._entries[waiter.number] = Waiter("", lane, waiter.priority, waiter.since, waiter.number)
+        entry = self._backlog_entries[waiter.number] = Waiter("", lane, waiter.priority, waiter.since, waiter.number)
         self._backlog.add(entry)
         self._ask_soon()
 
@@ -83,15 +89,15 @@ class JointClient(PermitClient):
     def note_release(self, waiter: Waiter) -> None:
         """See :class:`PermitClient`."""
         waiter.state, number = RELEASED, waiter.number
-        self._ask_soon()  # first, so that the server hears of the next ticket when it hears of this release
-        if number in self._entries:
+        self._ask_soon()  # before the release, so that one update carries both the release and the next request
+        if number in self._backlog_entries:
             self._leave_backlog(number)
         if (ticket := self._held.pop(number, None) or self._asked.pop(number, None)) is not None:
             ticket.release()
 
     def _leave_backlog(self, number: int) -> None:
-        self._backlog.remove(self._entries.pop(number))
-        self._expected.pop(number, None)
+        self._backlog.remove(self._backlog_entries.pop(number))
+        self._expected_until.pop(number, None)
 
     def _ask_soon(self) -> None:
         if self._next_pass is not None:
@@ -100,46 +106,46 @@ class JointClient(PermitClient):
 
     def _ask_next(self) -> None:
         self._next_pass = None
-        if not self._room:
+        if not self._free_permits:
             return
         now = time.monotonic()
-        for number in [number for number, until in self._expected.items() if until <= now]:
-            del self._expected[number]
-            self._misses += 1
-        # The misses double the number of asks in each round, so a thousand full groups are passed in ten rounds.
-        wanted = max(self._room, self._misses)
-        for entry in self._backlog.grant(wanted - len(self._expected), now):
-            waiter, notify = self.tickets[entry.number].waiter, functools.partial(self._on_turn, entry.number)
+        for number in [number for number, until in self._expected_until.items() if until <= now]:
+            del self._expected_until[number]
+            self._missed_grants += 1
+        # Missed grants double the number of requests in each round, so ten rounds get past a thousand full groups.
+        wanted = max(self._free_permits, self._missed_grants)
+        for entry in self._backlog.grant(wanted - len(self._expected_until), now):
+            waiter, notify = self.tickets[entry.number].waiter, functools.partial(self._on_limit_notice, entry.number)
             ticket = self._remote.ask(waiter.name, waiter.group, waiter.priority, waiter.since, notify)
             self._asked[entry.number] = ticket
-            self._expected[entry.number] = now + ANSWER_SECONDS
-        if self._expected and self._backlog.lanes:
-            seconds = max(next(iter(self._expected.values())) - now, 0.001)
+            self._expected_until[entry.number] = now + EXPECTED_GRANT_SECONDS
+        if self._expected_until and self._backlog.lanes:
+            seconds = max(next(iter(self._expected_until.values())) - now, 0.001)
             self._next_pass = asyncio.get_running_loop().call_later(seconds, self._ask_next)
 
-    def _on_turn(self, number: int) -> None:
+    def _on_limit_notice(self, number: int) -> None:
         ticket = self.tickets[number]
-        if number not in self._asked:  # a late notice that its turn was near
+        if number not in self._asked:  # an advance notice that has arrived after the ticket was granted or withdrawn
             return
         if not self._asked[number].is_granted:
-            if self._room:
+            if self._free_permits:
                 ticket.notify()
-        elif not self._room:
-            self._withdraw()
+        elif not self._free_permits:
+            self._withdraw_asked()
         else:
-            self._held[number], self._misses = self._asked.pop(number), 0
+            self._held[number], self._missed_grants = self._asked.pop(number), 0
             self._leave_backlog(number)
             self._ask_soon()
             ticket.waiter.state = GRANTED
             ticket.notify()
-            for entry in () if self._room else self._backlog.soon(time.monotonic()):
+            for entry in () if self._free_permits else self._backlog.take_upcoming(time.monotonic()):
                 if (near := self.tickets.get(entry.number)) is not None:
                     near.notify()
 
-    def _withdraw(self) -> None:
-        """Take all asked tickets back, because the limit would grant them one after another."""
+    def _withdraw_asked(self) -> None:
+        """Withdraw all tickets that wait at the limit. Otherwise it would keep granting them to this full worker."""
         while self._asked:
-            number, ticket = self._asked.popitem()  # the last one first, so the first one ends up in front
+            number, ticket = self._asked.popitem()  # in reverse order, so that the first ticket ends up in front
             ticket.release()
-            self._entries[number] = self._backlog.put_back(self._entries[number])
-        self._expected.clear()
+            self._backlog_entries[number] = self._backlog.put_back(self._backlog_entries[number])
+        self._expected_until.clear()

@@ -29,14 +29,14 @@ __all__ = ["define_workflow"]
 
 IDLE_SECONDS: Final = 10.0
 """How long the record of a run that is not loaded stays in memory."""
-_INTERNAL: Final = (
+_INTERNAL_METHODS: Final = (
     "on_reminder", "child_ended", "entries", "resume", "repair", "terminate", "add_items", "last_items", "admit",
     "record", "has_token", "resume_with", "preview", "rejoin", "check_child", "begins_again", "has_input",
     "needs_mark",
 )  # fmt: skip
-"""Middleware and observers do not see these."""
-_LATER_NAMES: Final = {"leave_limit", "resume", "events", "execute", "_execute", "__getattr__"}
-"""Methods of the handle and of workflows that Quorate 0.3 did not have, so that a step may have their names."""
+"""Middleware and observers are not called for these methods."""
+_UNRESERVED_NAMES: Final = {"leave_limit", "resume", "events", "execute", "_execute", "__getattr__"}
+"""Methods of handles and workflows that were added after Quorate 0.3. Existing steps may have these names."""
 
 
 def define_workflow(
@@ -50,7 +50,8 @@ def define_workflow(
     signals = {member.name: member.type for _, member in inspect.getmembers(cls) if isinstance(member, Signal)}
     seconds = to_seconds(retention, "retention", may_be_infinite=True)
     outputs = {member.name: member.type for _, member in inspect.getmembers(cls) if isinstance(member, Output)}
-    name = str.__str__(name) if isinstance(name, str) else name  # as Definition does, which refuses any other
+    # Make a subclass of str plain, as Definition does; Definition rejects all other types.
+    name = str.__str__(name) if isinstance(name, str) else name
     program = Program(name or cls.__name__, cls, app.extensions, types, signals, seconds, outputs, limit)
     _check_limits(program)
     for shown, transaction in program.transactions:
@@ -80,7 +81,8 @@ def define_workflow(
     for method, result in zip(methods, (None, None, JournalEntry | None, JournalEntry | None), strict=True):
         method.__annotations__ |= {"input": program.input_type, "return": result}
         members[method.__name__] = call(idempotent=True)(starts_run(method))
-    if limit is not None or program.step_limits:  # other workflows rarely have groups, and do not pay for the index
+    # Workflows without limits rarely use groups, so they do not pay for this index.
+    if limit is not None or program.step_limits:
         members["by_group"] = Index(RunRecord, _group_term)
     component = type(cls.__name__, (Runs,), members)
     definition = Definition(
@@ -89,7 +91,7 @@ def define_workflow(
     definition.key_scopes["signal"] = lambda head, signal, value: scope_of_signal(head, signal.name)
     pairs = {name: GenericAlias(tuple, (Any, type)) for name, type in signals.items()}
     definition.methods["signal"].mark_arguments(lambda signal, value: pairs.get(getattr(signal, "name", ""), Any))
-    app.extensions.hidden.update((definition.name, method) for method in _INTERNAL)
+    app.extensions.hidden.update((definition.name, method) for method in _INTERNAL_METHODS)
     cls.__quorate__ = definition
     return definition
 
@@ -123,13 +125,13 @@ def _check_class(cls: type[Workflow[Any, Any]]) -> tuple[Any, ...]:
         raise ConfigError(f"{cls!r} is not a workflow: derive the class from q.Workflow[Input, Result]")
     if cls.run is Workflow.run or not inspect.iscoroutinefunction(inspect.unwrap(cls.run)):
         raise ConfigError(f"{cls.__name__} has nothing to run: write `async def run(self, input)`")
-    reserved = {*dir(Workflow), *vars(WorkflowHandle)} - _LATER_NAMES
+    reserved = {*dir(Workflow), *vars(WorkflowHandle)} - _UNRESERVED_NAMES
     for name, member in inspect.getmembers(cls, inspect.isfunction):
         if hasattr(member, POLICY) and name in reserved:
             raise ConfigError(f"{cls.__name__}.{name} cannot be a step, because workflows use that name: rename it")
         if get_mark(member) is not None:
             raise ConfigError(f"{cls.__name__}.{name} cannot be called from outside: use @q.step or a q.Signal")
-    for name in sorted({*dir(Workflow)} - _LATER_NAMES):
+    for name in sorted({*dir(Workflow)} - _UNRESERVED_NAMES):
         if isinstance(getattr(cls, name, None), (Signal, Output)):
             role = "a signal" if isinstance(getattr(cls, name), Signal) else "an output"
             raise ConfigError(f"{cls.__name__}.{name} cannot be {role}, because workflows use that name: rename it")

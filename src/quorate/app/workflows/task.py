@@ -102,11 +102,11 @@ class Task(Generic[P, R]):
             )
         self._in_process: Final = in_process
         unsent = [parameters[0].name, *self._resources] if has_connection else self._resources
-        self._by_position: Final = [
+        self._positional_names: Final = [
             one.name for one in parameters if one.kind is one.POSITIONAL_ONLY and one.name not in unsent
         ]
         self.method: Final = Method(name, "start", call(without_parameters(function, unsent)), codec)
-        """The parameters that callers pass."""
+        """Describes the parameters that callers pass: all except the connection and the resources."""
         fields = [_field(parameter, codec) for parameter in self.method.parameters]
         self._input_type: Final = msgspec.defstruct(name, fields, array_like=True, kw_only=True)
         self.workflow: Final = self._create_workflow(name, codec, step, has_connection)
@@ -117,7 +117,7 @@ class Task(Generic[P, R]):
     ) -> type[Workflow[Any, R]]:
         task, function, input_type = self, self.function, self._input_type
 
-        # The step has no arguments, so a journal fits every later signature that can read the input.
+        # The step takes no arguments, so an old journal matches any later signature that can decode the input.
         async def run(self: Any, input: Any) -> Any:
             self.input = codec.encode(input)  # each attempt gets a copy of its own
             return await self.perform()
@@ -143,7 +143,7 @@ class Task(Generic[P, R]):
     def _apply(self, input: bytes, connection: tuple[Any, ...], resources: dict[str, Any]) -> Any:
         """Call the function with an encoded input."""
         named = msgspec.structs.asdict(self._codec.decode(input, self._input_type))
-        return self.function(*connection, *map(named.pop, self._by_position), **named, **resources)
+        return self.function(*connection, *map(named.pop, self._positional_names), **named, **resources)
 
     def __call__(self, *arguments: Any, **named: Any) -> Any:
         """Call the function."""
@@ -158,7 +158,7 @@ class Task(Generic[P, R]):
         return self._input_type(**self.method.check_arguments(arguments, named))
 
     def _input_of(self, arguments: dict[str, Any]) -> Any:
-        """Return the input for all arguments by name, which have been checked."""
+        """Return the workflow's input for ``arguments``, which are complete, keyed by name, and already checked."""
         return self._input_type(**arguments)
 
     def at(
@@ -173,8 +173,8 @@ class Task(Generic[P, R]):
 
         Raises InvalidArgument for an invalid id or option.
         """
-        given: dict[str, Any] = {"group": group, "priority": priority, "after": after, "deadline": deadline}
-        if options := {name: value for name, value in given.items() if value is not None}:
+        passed: dict[str, Any] = {"group": group, "priority": priority, "after": after, "deadline": deadline}
+        if options := {name: value for name, value in passed.items() if value is not None}:
             start_options(**options)
         return TaskHandle(self, id, timeout, options)
 
@@ -216,8 +216,8 @@ def _field(parameter: Field, codec: Codec) -> tuple[Any, ...]:
     return name, annotation, msgspec.field(default_factory=lambda: default) if is_mutable and default else default
 
 
-def _same_as_of_run(method: T) -> T:
-    """Let ``send`` and ``on_failure`` take a method of a task's handle for the same one of its run."""
+def _delegates_to_run(method: T) -> T:
+    """Let ``send`` and ``on_failure`` accept a method of a TaskHandle, in place of that of its WorkflowHandle."""
     name = method.__name__  # type: ignore[attr-defined]
 
     def as_call(handle: Any, /, *arguments: Any, **named: Any) -> tuple[Any, tuple[Any, ...], dict[str, Any]]:
@@ -242,10 +242,11 @@ class TaskHandle(Generic[P, R]):
         self._run: WorkflowHandle[Any, R] | None = None
         if id is not None:
             self._run = task.workflow.at(id, timeout=timeout)
-        elif type(self._context) is not StepContext:  # there, the id depends on the arguments if nobody asks earlier
-            self._find_run()
+        # Inside a step, the id is chosen as late as possible, so that it can be derived from the arguments.
+        elif type(self._context) is not StepContext:
+            self._get_or_create_run()
 
-    def _find_run(self, input: Any = None) -> WorkflowHandle[Any, R]:
+    def _get_or_create_run(self, input: Any = None) -> WorkflowHandle[Any, R]:
         if self._run is None:
             self._run = self._task.workflow.at(_new_id(self._context, self._task, input), timeout=self._timeout)
         return self._run
@@ -253,7 +254,7 @@ class TaskHandle(Generic[P, R]):
     @property
     def run(self) -> WorkflowHandle[Any, R]:
         """The :class:`WorkflowHandle` of this run."""
-        return self._find_run()
+        return self._get_or_create_run()
 
     @property
     def id(self) -> str:
@@ -265,13 +266,13 @@ class TaskHandle(Generic[P, R]):
 
         Raises as :meth:`Task.start` does, and InvalidArgument if the run was started with other arguments.
         """
-        run = self._find_run(input := self._task.input(*arguments, **named))
-        return _started(run.start(input, **self._options), run)
+        run = self._get_or_create_run(input := self._task.input(*arguments, **named))
+        return _start_and_return(run.start(input, **self._options), run)
 
     def execute(self, /, *arguments: P.args, **named: P.kwargs) -> Coroutine[Any, Any, R]:
         """Do what :meth:`start` and then :meth:`result` do, with ``arguments`` and ``named``. Raises their errors."""
-        run = self._find_run(input := self._task.input(*arguments, **named))
-        return _with_advice(run.execute(input, **self._options))
+        run = self._get_or_create_run(input := self._task.input(*arguments, **named))
+        return _add_worker_advice(run.execute(input, **self._options))
 
     def result(
         self, *, timeout: Duration | None = None, missing: Literal["raise", "wait"] | None = None
@@ -283,23 +284,23 @@ class TaskHandle(Generic[P, R]):
         """Return the state of the run. Raises NoSuchRun."""
         return self.run.status()
 
-    @_same_as_of_run
+    @_delegates_to_run
     def cancel(self) -> Coroutine[Any, Any, None]:
         """Cancel the run. Does nothing if it has ended, and raises NoSuchRun."""
         return self.run.cancel()
 
-    @_same_as_of_run
+    @_delegates_to_run
     def resume(self, *, from_step: int | None = None, deadline: Duration | None = None) -> Coroutine[Any, Any, None]:
         """See :meth:`WorkflowHandle.resume`, also for ``from_step``, ``deadline`` and what it raises."""
         return self.run.resume(from_step=from_step, deadline=deadline)
 
     def _message(self, sender: Any, /, *arguments: Any, **named: Any) -> StoredMessage:
-        run = self._find_run(input := self._task.input(*arguments, **named))
+        run = self._get_or_create_run(input := self._task.input(*arguments, **named))
         return start_message(run, sender, input, **self._options)
 
     def _call(self, arguments: tuple[Any, ...], named: dict[str, Any]) -> tuple[Any, tuple[Any], dict[str, Any]]:
-        """Return the same start as a method of the workflow, with its arguments."""
-        run = self._find_run(input := self._task.input(*arguments, **named))
+        """Return the equivalent call on the WorkflowHandle: its ``start`` method, and the arguments for that."""
+        run = self._get_or_create_run(input := self._task.input(*arguments, **named))
         return run.start, (input,), self._options
 
     start.__quorate_message__ = _message  # type: ignore[attr-defined]
@@ -310,13 +311,13 @@ class TaskHandle(Generic[P, R]):
 
 
 def _new_id(context: Context | None, task: Task[Any, Any], input: Any) -> str:
-    """Return an id that code which may be repeated makes again, and otherwise a random one."""
+    """Return a new run id. In a run, a step or an idempotent call, it is the same each time the code is repeated."""
     name = task.method.component
     if isinstance(context, RunContext):
         replay = context.replay
         return fingerprint(replay._record.incarnation, replay._number(Step("call", f"{name}.at", "", None)).key)
     if isinstance(context, StepContext):
-        # Without defaults, because the next attempt may run in a version that has added a parameter or a field.
+        # Leave out default values, because the next attempt may run newer code that has added a parameter or a field.
         digest = b"" if input is None else task._codec.digest(input, models.is_generated, has_default)
         context.starts = context.starts or {}
         number = next(context.starts.setdefault((name, digest), itertools.count()))
@@ -327,12 +328,12 @@ def _new_id(context: Context | None, task: Task[Any, Any], input: Any) -> str:
     return new_message_id()
 
 
-async def _started(start: Coroutine[Any, Any, None], run: T) -> T:
-    await _with_advice(start)
+async def _start_and_return(start: Coroutine[Any, Any, None], run: T) -> T:
+    await _add_worker_advice(start)
     return run
 
 
-async def _with_advice(request: Coroutine[Any, Any, T]) -> T:
+async def _add_worker_advice(request: Coroutine[Any, Any, T]) -> T:
     try:
         return await request
     except Unreachable as error:
@@ -340,7 +341,7 @@ async def _with_advice(request: Coroutine[Any, Any, T]) -> T:
         raise
 
 
-if TYPE_CHECKING:  # only these know what a direct call takes and returns
+if TYPE_CHECKING:  # these subclasses only tell type checkers what a direct call takes and returns
 
     class PlainTask(Task[P, R]):
         def __call__(self, *arguments: P.args, **named: P.kwargs) -> R: ...

@@ -1,8 +1,9 @@
 """An attempt that began under a former owner of its run, and goes on in that worker.
 
 The former owner has stored its name, its session and a token in the step's entry. Each later owner asks that worker for
-the token's result, stores it in place of the entry, and then lets the worker forget it. So only that attempt's result
-is accepted, once. When the session is gone, the attempt is taken for lost, and the step is repeated.
+the result of that token, stores the result in place of the entry, and then tells the worker to forget it. So only that
+attempt's result is accepted, and only once. If the session is gone, the attempt counts as lost, and the step is
+repeated.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ RETRY_SECONDS: Final = 0.2
 
 @final
 class RemoteAttempt(AttemptResult):
-    """Stands for the attempt in its run's present owner. It has the interface of :class:`Attempt`."""
+    """The run's current owner's proxy for an attempt in another worker. It has the interface of :class:`Attempt`."""
 
     task: asyncio.Task[None]
     can_outlast_move: Final = False
@@ -52,7 +53,7 @@ class RemoteAttempt(AttemptResult):
         self._on_end = on_end
         self._runner = entry.runner
         self._is_abandoned = is_abandoned
-        self._asking: asyncio.Task[bytes] | None = None
+        self._request_task: asyncio.Task[bytes] | None = None
 
     def abandon(self) -> None:
         """Cancel the attempt. Its result is still awaited."""
@@ -61,13 +62,13 @@ class RemoteAttempt(AttemptResult):
             self._interrupt()
 
     def stop(self) -> None:
-        """Stop waiting. The attempt goes on, and the run finds its token when it is loaded again."""
+        """Stop waiting. The attempt continues, and the run finds its token when it is loaded again."""
         self.is_stopped = True
         self._interrupt()
 
     def _interrupt(self) -> None:
-        if self._asking is not None:
-            self._asking.cancel()
+        if self._request_task is not None:
+            self._request_task.cancel()
 
     async def run(self) -> None:
         """Wait until the attempt has a result, or is lost."""
@@ -90,14 +91,14 @@ class RemoteAttempt(AttemptResult):
 
     async def _collect(self) -> Collected:
         request = Collect(self._runner.token, self._is_abandoned)
-        asking = self._asking = asyncio.ensure_future(_ask(self._engine, self._runner, request))
+        request_task = self._request_task = asyncio.ensure_future(_ask(self._engine, self._runner, request))
         try:
-            await asyncio.wait([asking])
+            await asyncio.wait([request_task])
         finally:
-            asking.cancel()
-        if not asking.cancelled():
+            request_task.cancel()
+        if not request_task.cancelled():
             with contextlib.suppress(QuorateError):
-                return msgspec.msgpack.decode(asking.result(), type=Collected)
+                return msgspec.msgpack.decode(request_task.result(), type=Collected)
             await self._engine.watcher.change(RETRY_SECONDS)
         return Collected(is_running=True)
 
@@ -110,10 +111,10 @@ async def _ask(engine: Engine, runner: AttemptToken, request: Collect | Forget) 
 
 
 def forget_attempt(engine: Engine, runner: AttemptToken) -> None:
-    """Tell the worker of an attempt in the background that its result is stored, or is not needed any more."""
+    """In the background, tell the worker that ran an attempt that its result is stored, or is no longer needed."""
 
     async def tell() -> None:
-        with contextlib.suppress(QuorateError):  # then it waits until its time is up
+        with contextlib.suppress(QuorateError):  # the worker then forgets the attempt when its retention expires
             await _ask(engine, runner, Forget(runner.token))
 
     if runner.token in engine.detached.attempts:

@@ -1,4 +1,4 @@
-"""Runs the code of one run against outcomes. It does no I/O: the machine, or a test, says what has happened.
+"""Runs the code of one run against outcomes. It does no I/O: the state machine, or a test, delivers the outcomes.
 
 Outcomes are delivered one at a time, and the code then runs until all its tasks wait. So the same outcomes in the same
 order lead to the same steps, whether they are new or come from the journal.
@@ -7,7 +7,7 @@ order lead to the same steps, whether they are new or come from the journal.
 
     running ──▶ ending ──▶ ended     run() returns, restarts, or raises an error that may end it
       │           ▲
-      ▼           │ a cancel, if the fault is a bug behind the whole journal
+      ▼           │ a cancel, if the fault is a bug that was raised after the whole journal was replayed
      stuck ───────┘
 """
 
@@ -32,7 +32,7 @@ from quorate.app.model.clock import Clock
 from quorate.app.model.context import Context, Runtime, current
 from quorate.app.model.methods import Method
 from quorate.app.workflows.journal.records import STEPS_MAX, StartOptions, restore_error, shorten, store_error
-from quorate.app.workflows.replay.bugs import CanceledBug, describe_bug, report_unawaited, waiting_line
+from quorate.app.workflows.replay.bugs import CanceledBug, describe_bug, find_waiting_line, report_unawaited
 from quorate.app.workflows.replay.cancellation import (
     Canceled,
     Cancellation,
@@ -51,29 +51,42 @@ from quorate.app.workflows.replay.steps import (
     Fault,
     Step,
     address_of,
-    different_arguments,
-    different_database,
-    different_step,
+    describe_different_arguments,
+    describe_different_database,
+    describe_different_step,
     is_workflow,
     why_not_a_step,
 )
 from quorate.app.workflows.replay.timers import Timers
 from quorate.errors import CallFailed, QuorateError, RequestTimeout, WaitTimeout
 
-__all__ = ["Ending", "Fault", "Replay", "RunContext", "Step", "different_arguments", "is_workflow", "runtime_for_runs"]
+__all__ = [
+    "Ending",
+    "Fault",
+    "Replay",
+    "RunContext",
+    "Step",
+    "describe_different_arguments",
+    "is_workflow",
+    "runtime_for_runs",
+]
 
-PASS_OUTCOMES: Final = 200
+OUTCOMES_PER_PASS: Final = 200
 """How many outcomes are replayed in one pass of the event loop."""
-UNLOAD_ROUNDS: Final = 100
-"""How often the tasks of a run are canceled. Each ``finally`` block that awaits a step takes one round."""
+UNLOAD_ROUNDS_MAX: Final = 100
+"""The maximum number of rounds of cancels in an unload. Each ``finally`` block that awaits a step takes one round."""
 _WAITS_AFTER_END: Final = "a task waits again after run() has ended: let it end when it is canceled"
 
-_undead: Final[list[object]] = []
-"""Tasks that ignore every cancellation. Freeing them would run their code in the context of some other invocation."""
+_leaked_replays: Final[list[object]] = []
+"""Replays whose tasks ignore every cancel. They are kept forever, because freeing them would run their code in the
+context of some other invocation."""
 
 
 class _ResultTimeout(WaitTimeout, RequestTimeout):
-    """``result(timeout=)`` raises the same class inside a run as elsewhere, and may end the run."""
+    """Raised by ``result(timeout=)`` inside a run.
+
+    It is a RequestTimeout, as outside of runs. It is also a WaitTimeout, so that it fails the run if it is not caught.
+    """
 
 
 @final
@@ -106,11 +119,12 @@ class _RunCalls:
         return self._calls.call(reference, method, arguments, named)
 
     def stream(self, reference: Reference, method: Method, arguments: Any, named: Any) -> Any:
-        return self._calls.stream(reference, method, arguments, named)  # the barrier refuses it in a run
+        # Inside run(), the context's barrier refuses streams.
+        return self._calls.stream(reference, method, arguments, named)
 
 
 def runtime_for_runs(runtime: Runtime) -> Runtime:
-    """Return the runtime in which ``at()`` leads to steps, and ``q.now()`` is the time of the last outcome."""
+    """Return a runtime in which calls via ``at()`` become steps, and ``q.now()`` is the time of the last outcome."""
 
     def make_reference(*arguments: Any) -> Reference:
         reference: Reference = runtime.reference(*arguments)
@@ -121,7 +135,10 @@ def runtime_for_runs(runtime: Runtime) -> Runtime:
 
 
 def _start_of_last_commit(outcomes: Sequence[JournalEntry]) -> int:
-    """Return the position of its first outcome. If a repair has forgotten that one, the next one takes its place."""
+    """Return the position of the first outcome in the last commit.
+
+    If a repair has forgotten that outcome, return the position of the next one.
+    """
     at = len(outcomes) - 1
     while at > 0 and outcomes[at].shares_commit and outcomes[at - 1].position == outcomes[at].position - 1:
         at -= 1
@@ -131,10 +148,13 @@ def _start_of_last_commit(outcomes: Sequence[JournalEntry]) -> int:
 
 @final
 class Replay(BaseReplay):
-    """One execution of ``run``, from its beginning. It has a ``fault``, has an ``ending``, or waits.
+    """One execution of ``run``, from its beginning. It is either stuck (``fault``), has ended (``ending``), or waits.
 
-    ``steps`` and ``waits`` have no outcome yet. ``changed`` has the keys of new and of abandoned steps.
-    ``core/runs/replay.pxi`` begins a step and delivers its result, unless something is unusual.
+    ``steps`` and ``waits`` hold the steps and waits that have no outcome yet. ``changed`` has the keys of new and of
+    abandoned steps. ``position`` is the number of outcomes delivered so far.
+
+    The base class, in ``core/runs/replay.pxi``, begins steps and delivers results in the common case. This class
+    handles all other cases.
     """
 
     program: Program
@@ -144,38 +164,41 @@ class Replay(BaseReplay):
     _patches: Patches | None
     _timers: Timers | None
     _cancellation: Cancellation | CleanUp | None
-    """What is advanced whenever all tasks wait."""
+    """Drives the cancel or the final clean-up. Its ``advance()`` is called whenever all tasks wait."""
     _settled: asyncio.Future[None] | None
+    """Resolved when the last open step has its outcome, at the end of the run."""
 
     steps_max = STEPS_MAX
     _loop_class = RunLoop
     _context_class = RunContext
 
-    # Most runs never change these.
+    # Defaults are on the class, because most runs never change these attributes.
     last_emit = 0, 0
-    """The position behind which the code has last emitted an item, and how many it has emitted there."""
+    """The position at which the code last emitted an item, and how many items it has emitted at that position."""
     left_limit_at: int | None = None
-    """After how many outcomes the code has first called ``leave_limit()``."""
-    _stored = _last_commit = -1
-    """The positions of the last stored outcome and of the first in its commit, if the run has been loaded."""
+    """The position at which the code first called ``leave_limit()``."""
+    _last_stored_position = _last_commit_position = -1
+    """The positions of the last stored outcome, and of the first outcome in its commit. -1 if the run was not loaded.
+    """
     _open_steps: frozenset[str] = frozenset()
     """The keys of the steps and calls that have a stored entry, but no outcome."""
-    _seen = -1
-    """The last position behind which the code has certainly run before."""
+    _replayed_up_to = -1
+    """Up to this position, the code has certainly run before."""
     _bug: Fault | None = None
-    """The exception of ``run``, unless the journal has more than the code has used."""
+    """The fault for an exception that ``run`` has raised. It is reset if the journal shows that other code got further.
+    """
     _unloaded_tasks: Sequence[asyncio.Task[Any]] = ()
     _late_cancel: Error | None = None
-    """The cancel that was pending when ``run`` returned, if it has been delivered during the clean-up."""
+    """A cancel that was pending when ``run`` returned, and was delivered during the clean-up."""
     _held_cancel: Canceled | None = None
-    """The cancel, if a step has committed its transaction nevertheless, so that its result has come first."""
+    """A cancel that was postponed because a step had already committed its transaction, whose result comes first."""
 
     @functools.cached_property
     def _followed(self) -> dict[str, str]:
         return {}
 
     @property
-    def _children(self) -> Children:  # not kept, because it refers to this replay
+    def _children(self) -> Children:  # not cached, because that would create a reference cycle
         steps = StepMaker(self.line, self._number, self._await, self._wait)
         return Children(self.program.name, self.id, self._record, steps, self._followed)
 
@@ -184,16 +207,16 @@ class Replay(BaseReplay):
             self._patches = Patches(self.loop, self._record)
         return self._patches
 
-    # For the machine
+    # Called by the state machine
 
     def can_cancel_bug(self) -> bool:
-        """Return whether the fault is a bug that a cancel with ``cancels_tasks`` would end, with the compensations."""
+        """Return whether the run is stuck at a bug. If so, a cancel with ``cancels_tasks`` compensates and ends it."""
         return self.fault is not None and self.fault is self._bug and not self.is_canceled
 
     @property
     def is_replaying(self) -> bool:
         """Whether the code that runs now has run before, or runs only to be unloaded."""
-        return self.position <= self._seen or self.is_unloaded
+        return self.position <= self._replayed_up_to or self.is_unloaded
 
     @property
     def waits_for_clean_up(self) -> bool:
@@ -201,31 +224,39 @@ class Replay(BaseReplay):
         return bool(self._record.waits_for_clean_up)
 
     def take_patches(self) -> dict[str, Any]:
-        """Return the fields of the record that have the patches, which must be durable before the next step starts."""
+        """Return the patch fields of the run's record. They must be durable before the next step starts."""
         return self._load_patches().take()
 
     def cancel_entry(self, now: float, *, cancels_tasks: bool) -> JournalEntry:
-        """Return the entry to store for a pending cancel. If it ends a bug, it also says how far the code has come."""
+        """Return the entry to store for a pending cancel.
+
+        If the run is stuck at a bug, it records how far the code got.
+        """
         entry = JournalEntry("cancel", "cancel", now, ended=now, cancels_tasks=cancels_tasks)
         if cancels_tasks and self.can_cancel_bug():
-            entry.value = msgspec.msgpack.encode(self._progress())
+            entry.value = msgspec.msgpack.encode(self._describe_progress())
         return entry
 
     def replay(self, input: JournalEntry, entries: Mapping[str, JournalEntry], *, seen: int = -1) -> Iterator[str]:
-        """Start the run, and deliver the stored outcomes. Yields the next key now and then, and whenever its
-        entry has no value, so that the caller can do other work or read the value.
+        """Start the run, and deliver the stored outcomes.
 
-        The code is silent up to the position ``seen``, and wherever the journal shows that it has run before.
+        This yields the next key at intervals, so that the caller can do other work. It also yields whenever the next
+        entry's value is not loaded, so that the caller can read it.
+
+        ``is_replaying`` is true up to the position ``seen``, and wherever the journal shows that the code has run
+        before.
         """
         items = sorted(entries.items(), key=lambda item: item[1].position)
         open_count = bisect.bisect_left(items, 1, key=lambda item: item[1].position)
         outcomes = items[open_count:]
-        self._stored = outcomes[-1][1].position if outcomes else 0
-        self._last_commit = _start_of_last_commit([entry for _, entry in outcomes])
-        self._seen = min(max(self._last_commit - 1, self._record.passed, seen), self._stored)
+        self._last_stored_position = outcomes[-1][1].position if outcomes else 0
+        self._last_commit_position = _start_of_last_commit([entry for _, entry in outcomes])
+        self._replayed_up_to = min(
+            max(self._last_commit_position - 1, self._record.passed, seen), self._last_stored_position
+        )
         self._open_steps = frozenset(key for key, entry in items[:open_count] if entry.kind in ("step", "call", "read"))
         self.begin(input)
-        # Behind a bug, the journal may have outcomes of open steps that no code has acted on, and then a cancel.
+        # After a bug, the journal may go on with outcomes of open steps that no code has acted on, and then a cancel.
         acted_on = -1 if "cancel" in entries and entries["cancel"].cancels_tasks else self._record.passed
         done = 0
         while done < len(outcomes):
@@ -235,33 +266,39 @@ class Replay(BaseReplay):
                 self._bug = None
                 return
             yield key
-            done = self._deliver_many(outcomes, done, PASS_OUTCOMES)
-            if len(self.new_waits) > len(self.waits):  # one that has ended would keep its result in memory
+            done = self._deliver_many(outcomes, done, OUTCOMES_PER_PASS)
+            if len(self.new_waits) > len(self.waits):
+                # Drop the waits that have ended, which would keep their results in memory.
                 self.new_waits = [step for step in self.new_waits if self.waits.get(step.key) is step]
         for key, entry in items[:open_count]:
-            if entry.kind == "call" or entry.mark is not None:  # it may have taken effect, so it has to be settled
+            if entry.kind == "call" or entry.mark is not None:
+                # This open call or transaction may have taken effect, so the code must still have it, to settle it.
                 step = self._match(key, entry)
-                if step is not None and entry.mark is not None and (reason := different_database(step, entry.mark[0])):
+                if (
+                    step is not None
+                    and entry.mark is not None
+                    and (reason := describe_different_database(step, entry.mark[0]))
+                ):
                     self._bug, self.fault = None, Fault(reason, step.line)
             elif entry.kind == "step" and key not in self.steps:
-                self._bug = None  # other code has come further, and may have added a compensation
+                self._bug = None  # earlier code got past this bug, and may have added a compensation
         if self._record.ended is None and (reason := self._load_patches().find_skipped(entries)):
             self._bug = None
-            self.refuse(reason, self._waiting_line())
+            self.refuse(reason, self._find_waiting_line())
 
     def _deliver_any(self, key: str, entry: JournalEntry) -> bool:
-        """Return whether the code may run on. After a bug, outcomes only close their steps."""
+        """Deliver an outcome of any kind, and return whether the code may run. After a bug, only close the step."""
         if entry.kind == "cancel":
             self._cancel(entry)
         elif entry.shares_commit and entry.kind in WAITS and key not in self.waits:
-            pass  # an earlier outcome of its commit has made the code give it up
+            pass  # the code has abandoned this wait because of an earlier outcome in the same commit
         elif (step := self._match(key, entry)) is not None:
             del (self.steps if key in self.steps else self.waits)[key]
             if self.fault is not None:
                 return False
             if self._timers is not None and self._timers.fire(key):
                 self._begun += 1
-                self._check_count(step)
+                self._check_step_count(step)
                 self._load_patches().close(key)
             elif not (step.is_abandoned and step.future.done()):  # see _await_transaction()
                 self._resolve(step, entry)
@@ -280,7 +317,7 @@ class Replay(BaseReplay):
             self.refuse(
                 "run() waits for something that is not a step, and would never continue: move that into a @q.step, or "
                 "wait for a q.Signal",
-                self._waiting_line(),
+                self._find_waiting_line(),
             )
 
     def _match(self, key: str, entry: JournalEntry) -> Step | None:
@@ -288,7 +325,7 @@ class Replay(BaseReplay):
         if step is None:
             other = next(iter((*self.steps.values(), *self.waits.values())), None)
             line = self.program.first_line if other is None else other.line
-            self.refuse(different_step(entry, entry.position or self.position + 1, other), line)
+            self.refuse(describe_different_step(entry, entry.position or self.position + 1, other), line)
         elif not (step.scalars is not None and step.arguments == entry.arguments) and step.digest != entry.digest:
             difference = self.program.difference(step.method, step.arguments, step.digest, entry, step.shape)
             if difference is not None:
@@ -300,7 +337,7 @@ class Replay(BaseReplay):
 
     def refuse_arguments(self, step: Step, difference: str = "") -> None:
         """Make the run stuck, because a step's arguments differ from those in the journal."""
-        self.refuse(different_arguments(step, difference), step.line)
+        self.refuse(describe_different_arguments(step, difference), step.line)
 
     def _resolve(self, step: Step, entry: JournalEntry) -> None:
         if entry.error is None:
@@ -324,13 +361,13 @@ class Replay(BaseReplay):
         if entry.value:
             self._cancel_bug(msgspec.msgpack.decode(entry.value, type=CanceledBug), text)
         elif entry.cancels_tasks and self.can_cancel_bug():
-            self._cancel_bug(self._progress(), text)
+            self._cancel_bug(self._describe_progress(), text)
         elif isinstance(self._cancellation, CleanUp) and self.fault is None:
             self.is_ending, self._late_cancel = True, Error("Canceled", text)
         elif self.is_ending or self.fault is not None:
             return
         elif entry.cancels_tasks:
-            self._restart = None  # a restart whose clean-up is still under way must not outlive the cancel
+            self._restart = None  # the cancel overrides a restart whose clean-up is still under way
             self._cancellation = Cancellation(self.loop, text, self.loop.tasks)
         else:
             waits = [step for step in self.waits.values() if not (self._timers and step.key in self._timers)]
@@ -340,11 +377,14 @@ class Replay(BaseReplay):
             cancel_awaits(self.loop, [step.future for step in pending], text)
         self.is_canceled = self.loop.tracks_clean_up = True
 
-    def _progress(self) -> CanceledBug:
+    def _describe_progress(self) -> CanceledBug:
         return CanceledBug(len(self._compensations), tuple(self.steps))
 
     def _cancel_bug(self, bug: CanceledBug, text: str) -> None:
-        """End the run from where its bug was. If the bug has been fixed since, what the code did behind it is void."""
+        """End a run that is stuck at a bug.
+
+        If the bug has been fixed, discard what the fixed code did after it.
+        """
         self.fault = self._bug = self.ending = self._restart = self._settled = None
         warning, fault = self.warning, self._end_tasks()
         self.is_unloaded = self.loop.is_quiet = False
@@ -360,21 +400,21 @@ class Replay(BaseReplay):
         del self._compensations[bug.compensations :]
         for step in self._compensations:
             step.is_abandoned = False
-            step.target = f"undo/{step.target}"  # its number must not depend on the steps behind the bug
+            step.target = f"undo/{step.target}"  # so that its key does not depend on which steps ran after the bug
         self._counts.clear()
         self._load_patches().forget_marks()
         self._start_main(self._end(Ending(error=Error("Canceled", text))))
 
     def _unload_tasks(self) -> Fault | None:
         if (fault := self._end_tasks()) is not None:
-            _undead.append(self)
+            _leaked_replays.append(self)
         return fault
 
     def _end_tasks(self) -> Fault | None:
         self.is_unloaded = self.loop.is_quiet = True
         self.loop.watchers.clear()
         self._unloaded_tasks = list(self.loop.tasks)
-        for _ in range(UNLOAD_ROUNDS):
+        for _ in range(UNLOAD_ROUNDS_MAX):
             if not self.loop.tasks:
                 self._unloaded_tasks = []
                 return None
@@ -382,10 +422,10 @@ class Replay(BaseReplay):
                 task.cancel()
             self.loop.drain()
         reason = "run() catches BaseException or CancelledError in a loop, so it cannot be unloaded: raise it again"
-        return Fault(reason, self._waiting_line())
+        return Fault(reason, self._find_waiting_line())
 
-    def _waiting_line(self) -> str:
-        return waiting_line(self.program, self.loop.tasks)
+    def _find_waiting_line(self) -> str:
+        return find_waiting_line(self.program, self.loop.tasks)
 
     # Executing run()
 
@@ -396,7 +436,7 @@ class Replay(BaseReplay):
             instance.__init__()
             result = await (instance.run(input) if program.takes_input else instance.run())
             if self.is_unloaded:
-                self._warn_of_swallowing(program.first_line)
+                self._warn_of_ignored_unload(program.first_line)
                 return
             if self._held_cancel is not None and is_cancel_pending(self._main):
                 raise self._held_cancel
@@ -415,20 +455,24 @@ class Replay(BaseReplay):
         await self._end(ending)
 
     async def _end(self, ending: Ending) -> None:
-        heeds_cancel = not self.program.is_transaction
-        is_first_return = heeds_cancel and ending.error is None and self._restart is None and not self._has_gone_on()
+        is_cancelable = not self.program.is_transaction
+        is_first_return = (
+            is_cancelable and ending.error is None and self._restart is None and not self._has_passed_this_point()
+        )
         has_missed_cancel = is_first_return and self.must_not_complete is not None and self.must_not_complete()
         self.is_ending = True
-        if heeds_cancel and self.is_canceled and (ending.error is None or self._restart is not None):
-            self._warn_of_going_on("restarts" if self._restart else "returns", self.program.first_line)
-        if is_cancel_pending(self._main):  # a TaskGroup repeats a cancel that it has replaced
+        if is_cancelable and self.is_canceled and (ending.error is None or self._restart is not None):
+            self._warn_of_ignored_cancel("restarts" if self._restart else "returns", self.program.first_line)
+        if is_cancel_pending(self._main):
+            # If a TaskGroup has raised another error in place of a cancel, it repeats the cancel. Absorb that here.
             with contextlib.suppress(asyncio.CancelledError):
                 await asyncio.sleep(0)
         if not self._record.waits_for_clean_up:
             if isinstance(self._cancellation, Cancellation):
                 await self._cancellation.wait_for_clean_up()
         elif len(self.loop.tasks) > 1:
-            # A missed cancel is stored first. A replay could not tell it from one that came during the clean-up.
+            # If the code has missed a cancel, let that cancel be stored first. Otherwise a replay could not distinguish
+            # it from a cancel that arrived during the clean-up.
             self.is_ending = not has_missed_cancel
             self._cancellation = CleanUp(self.loop, self.steps, self.waits, self._warn_of_task, self._refuse_task)
             await self._cancellation.ended
@@ -437,8 +481,9 @@ class Replay(BaseReplay):
                 ending, self._restart, has_missed_cancel = Ending(error=self._late_cancel), None, False
         self._has_ended_tasks = True
         if len(self.loop.tasks) > 1 or self._timers is not None or self.steps:
-            await self._settle()
-        if has_missed_cancel and self.fault is None:  # no await is left for it, so it ends the run as it ends a bug
+            await self._end_tasks_and_steps()
+        if has_missed_cancel and self.fault is None:
+            # No await is left to raise the cancel, so treat this as a bug, which the cancel then ends.
             self.is_ending = False
             self.fault = self._bug = Fault("run() has returned although it was canceled", self.program.first_line)
             return
@@ -448,13 +493,14 @@ class Replay(BaseReplay):
             await self._await(self._number(step))
         self.ending = ending
 
-    def _has_gone_on(self) -> bool:
-        """Return whether the store shows that the run has passed the present point of its code before."""
-        if self.position < self._last_commit or self.position <= self._record.passed:
+    def _has_passed_this_point(self) -> bool:
+        """Return whether the journal shows that an earlier execution got past the current point in the code."""
+        if self.position < self._last_commit_position or self.position <= self._record.passed:
             return True
-        return self.position <= self._stored and not self.steps.keys() >= self._open_steps  # one of them lies ahead
+        # If the journal has an open step that this replay has not begun, an earlier execution got further.
+        return self.position <= self._last_stored_position and not self.steps.keys() >= self._open_steps
 
-    async def _settle(self) -> None:
+    async def _end_tasks_and_steps(self) -> None:
         """End the other tasks, and wait until each step that has begun has an outcome."""
         while others := [task for task in self.loop.tasks if task is not self._main]:
             for task in others:
@@ -466,7 +512,7 @@ class Replay(BaseReplay):
             self._settled = self.loop.create_future()
             await self._settled
 
-    # For the code
+    # Called by the workflow's code
 
     def line(self) -> str:
         """Return the line of the user's code that is running."""
@@ -475,10 +521,10 @@ class Replay(BaseReplay):
     def refuse(self, reason: str, line: str = "") -> None:
         """Make the run stuck. From now on no step begins."""
         if self.fault is None and not self.is_unloaded:
-            self.fault = Fault(shorten(reason), line or self.line() or self._waiting_line())
+            self.fault = Fault(shorten(reason), line or self.line() or self._find_waiting_line())
 
     def stop(self, reason: str) -> NoReturn:
-        """Make the run stuck in a function that cannot wait."""
+        """Make the run stuck, and interrupt its code. This is for synchronous functions, which cannot wait forever."""
         self.refuse(reason)
         raise asyncio.CancelledError(reason)
 
@@ -489,11 +535,11 @@ class Replay(BaseReplay):
         )
         await self.loop.create_future()
 
-    def _warn_of_swallowing(self, line: str) -> None:
+    def _warn_of_ignored_unload(self, line: str) -> None:
         reason = "run() catches BaseException or CancelledError, and continues while it is unloaded: raise it again"
         self.warning = self.warning or Fault(reason, line)
 
-    def _warn_of_going_on(self, action: str, line: str) -> None:
+    def _warn_of_ignored_cancel(self, action: str, line: str) -> None:
         reason = f"run() has caught q.Canceled and {action}: raise it again to end the run as canceled"
         self.warning = self.warning or Fault(reason, line)
 
@@ -504,8 +550,9 @@ class Replay(BaseReplay):
         self.refuse(reason, self._line_of(task))
 
     def _line_of(self, task: RunTask) -> str:
-        creator = [task.creator] if isinstance(task.creator, RunTask) else []  # gather(self.go.wait()) has no line
-        return waiting_line(self.program, [task, *creator])
+        # Fall back to the creator, because a task such as gather(self.go.wait()) has no line of user code.
+        creator = [task.creator] if isinstance(task.creator, RunTask) else []
+        return find_waiting_line(self.program, [task, *creator])
 
     def _prepare(
         self, kind: Kind, name: str, method: Method, arguments: tuple[Any, ...], named: dict[str, Any]
@@ -570,7 +617,7 @@ class Replay(BaseReplay):
             if self._has_ended_tasks:
                 self.refuse(_WAITS_AFTER_END, step.line)
             elif self.is_canceled and not self.is_ending:
-                self._warn_of_going_on("waits again", step.line)
+                self._warn_of_ignored_cancel("waits again", step.line)
         if self.fault is None and not self.is_unloaded:
             timers.start(handle, step, task)
             self.new_waits.append(step)
@@ -578,7 +625,7 @@ class Replay(BaseReplay):
                 self._patches.begin(step)
         return handle
 
-    def _check_count(self, step: Step) -> None:
+    def _check_step_count(self, step: Step) -> None:
         if self._begun > self.steps_max and not step.is_compensation:
             self.refuse(f"a run has at most {self.steps_max:,} steps: call self.restart() before that", step.line)
 
@@ -593,7 +640,10 @@ class Replay(BaseReplay):
             raise
 
     async def _await_transaction(self, step: Step, cancel: Canceled) -> Any:
-        """Hold the run's cancel back until it is known whether a step has committed. If so, its result comes first."""
+        """Postpone the run's cancel until it is known whether a step has committed.
+
+        If it has, return its result first.
+        """
         step.future = self.loop.create_future()
         try:
             result = await step.future
@@ -605,12 +655,12 @@ class Replay(BaseReplay):
         return result
 
     def _may_begin(self, step: Step) -> bool:
-        self._check_count(step)
+        self._check_step_count(step)
         if not self.loop.is_draining:
             self.refuse(f"{step.name} is awaited outside of run(): await it there", step.line)
         if self.fault is not None or self.is_unloaded:
             if self.fault is None and asyncio.current_task() in self._unloaded_tasks and not self.loop.is_cleaning_up():
-                self._warn_of_swallowing(step.line)
+                self._warn_of_ignored_unload(step.line)
             return False
         if self.is_canceled:
             self._begin_after_cancel(step)
@@ -625,14 +675,14 @@ class Replay(BaseReplay):
         if step.kind in WAITS:
             may_wait = self._cancellation is None or (self._record.waits_for_clean_up and step.until is not None)
             if not (self.is_ending or (is_cleaning_up and may_wait)):
-                self._warn_of_going_on("waits again", step.line)
+                self._warn_of_ignored_cancel("waits again", step.line)
         elif is_cleaning_up and isinstance(self._cancellation, Cancellation):
             self._cancellation.add_clean_up(step.future)
         elif not (is_cleaning_up or self.is_ending):
-            self._warn_of_going_on(f"goes on with {step.name}", step.line)
+            self._warn_of_ignored_cancel(f"goes on with {step.name}", step.line)
 
     def _abandon(self, step: Step) -> None:
-        """Abandon a step. A wait ends at once, and any other step stays open until the machine has settled it."""
+        """Abandon a step. A wait ends at once. Any other step stays open until the machine delivers its outcome."""
         self.waits.pop(step.key, None)
         if step.key in self.steps and not step.is_abandoned:
             step.is_abandoned = True
@@ -662,16 +712,19 @@ class Replay(BaseReplay):
         if name not in patches.answers:
             if not isinstance(name, str) or len(name) > 100 or len(patches.answers) >= PATCHES_MAX:
                 self.stop(f"invalid patch {name!r}: use up to {PATCHES_MAX} names of at most 100 characters")
-            # A new branch is stored before any step starts, so a run that has gone on has done so without it. Right
-            # after the last commit, old code may also have passed this point without storing anything.
-            is_new = not self._has_gone_on() and (self.position > self._stored or name in self._record.known_patches)
+            # The choice of a new branch is stored before any later step starts. So a run that got past this point
+            # without that record has taken the old branch. Right after the last commit, old code may also have passed
+            # this point without storing anything.
+            is_new = not self._has_passed_this_point() and (
+                self.position > self._last_stored_position or name in self._record.known_patches
+            )
             if self.is_unloaded:
                 return is_new
             patches.decide(name, is_new, self.position)
         return patches.answers[name] if self.is_unloaded else patches.ask(name)
 
     def restart(self, input: Any) -> NoReturn:
-        """See :meth:`Workflow.restart`. It does not outlive a cancel that a committed step has held back."""
+        """See :meth:`Workflow.restart`. A cancel that was postponed for a committed step overrides the restart."""
         has_cancel = self._held_cancel is not None and is_cancel_pending(asyncio.current_task(self.loop))
         if not (self.is_ending or self.is_unloaded or self._restart or has_cancel):
             if not self.position:
@@ -682,7 +735,8 @@ class Replay(BaseReplay):
                 self.stop(str(error))
             task = asyncio.current_task()
             if task is not self._main and isinstance(task, RunTask) and self._record.waits_for_clean_up:
-                task.cancels, task.is_ending = task.cancels + 1, True  # the error below is its one cancel
+                # The CancelledError below counts as this task's one cancel.
+                task.cancels, task.is_ending = task.cancels + 1, True
                 cancel_except([self._main], {task})
             elif task is not self._main:
                 self._main.cancel()

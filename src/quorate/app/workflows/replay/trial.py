@@ -1,8 +1,9 @@
-"""Finds out what ``resume()`` has to forget of a failed run, by replays that have no effect. It does no I/O.
+"""Finds out which outcomes of a failed run ``resume()`` has to forget. It does no I/O.
 
-Only the code knows whether it has handled a failure. So a trial replays the journal without the failures that are known
-to be unhandled, and then lets the open steps succeed with placeholders. If the run still ends with an old failure, that
-one is unhandled too, and the next trial leaves it out. A placeholder never reaches the journal.
+Only the code knows whether it has handled a failure. So this module runs *trials*: replays that have no effect. A trial
+replays the journal without the failures that are known to be unhandled, and then lets the open steps succeed with
+placeholder results. If the run still ends with an old failure, that failure is unhandled too, and the next trial leaves
+it out. A placeholder never reaches the journal.
 """
 
 from __future__ import annotations
@@ -30,41 +31,42 @@ from quorate.errors import QuorateError
 __all__ = ["Retries", "TrialReplay", "find_retries"]
 
 EXACT_TRIALS: Final = 6
-"""Each of these finds one failure. Each later one also finds those that the code has treated in the same way."""
+"""The first trials find one unhandled failure each. Later ones also take all failures that the code handles alike."""
 TRIALS_MAX: Final = 24
-ROUNDS_MAX: Final = 20
+PLACEHOLDER_ROUNDS_MAX: Final = 20
+"""How many times a trial lets all open steps succeed."""
 PLACEHOLDERS_MAX: Final = 5000
-"""How often a trial lets all open steps succeed, and after how many steps it stops earlier."""
+"""A trial stops early once this many steps have received a placeholder."""
 _PLACEHOLDERS: Final = tuple(map(msgspec.msgpack.encode, ("?", True, 1, [], {}, None)))
 
 
 class Retries(NamedTuple):
-    """What becomes of the outcomes that do not stay. Each part has keys of the journal."""
+    """What ``resume()`` does with the outcomes that it cannot keep in place. Each field holds keys of the journal."""
 
     reopened: set[str]
     """Steps and calls that have failed or were canceled, and that the code awaits again."""
     forgotten: set[str]
     """Waits, reads, and steps that have run only because of the failure."""
     displaced: dict[str, Step]
-    """Steps that have not run because of the failure, but that the code reaches later or under another key now."""
+    """Steps whose outcomes are still valid, but which the resumed code reaches later, or under another key."""
     children: set[str]
-    """The calls whose children have failed, and so have failed the run."""
+    """The calls that have started or followed a child whose failure has made the run fail."""
 
 
 class _TrialLoop(RunLoop):  # type: ignore[misc]
     @functools.cached_property
-    def _inherited(self) -> dict[object, BaseException | None]:
+    def _inherited_errors(self) -> dict[object, BaseException | None]:
         return {}
 
     def handled_error(self) -> BaseException | None:
         """Return the exception that the running code handles, or in whose handler its task was created."""
         error = sys.exc_info()[1]
         is_own = error is not None and error is not self._outer_error
-        return error if is_own else self._inherited.get(asyncio.current_task(self))
+        return error if is_own else self._inherited_errors.get(asyncio.current_task(self))
 
     def _create_other_task(self, coroutine: Any, options: dict[str, Any]) -> asyncio.Task[Any]:
         task = super()._create_other_task(coroutine, options)
-        self._inherited[task] = self.handled_error()
+        self._inherited_errors[task] = self.handled_error()
         return task
 
 
@@ -79,7 +81,7 @@ class TrialReplay(Replay):  # type: ignore[misc]
 
     @functools.cached_property
     def begun(self) -> dict[str, tuple[Step, list[BaseException]]]:
-        """Each step by its key, with the exceptions that the code was handling then."""
+        """Each step by its key, with the exceptions that the code was handling when the step began."""
         return {}
 
     @property
@@ -94,7 +96,7 @@ class TrialReplay(Replay):  # type: ignore[misc]
 
     def _begin(self, step: Step) -> Any:
         if not self.is_unloaded:
-            self.begun[step.key] = step, _unwrap(self.loop.handled_error())
+            self.begun[step.key] = step, _related_errors(self.loop.handled_error())
         return super()._begin(step)
 
     async def _end(self, ending: Ending) -> None:
@@ -102,7 +104,7 @@ class TrialReplay(Replay):  # type: ignore[misc]
         await super()._end(ending)
 
 
-def _unwrap(error: BaseException | None) -> list[BaseException]:
+def _related_errors(error: BaseException | None) -> list[BaseException]:
     """Return an exception, the members of a group, and the exceptions in whose handlers these were raised."""
     errors: dict[int, BaseException] = {}
     pending = [error]
@@ -116,20 +118,22 @@ def _unwrap(error: BaseException | None) -> list[BaseException]:
 def find_retries(
     entries: Mapping[str, JournalEntry], position: int, create_trial: Callable[[], TrialReplay], *, has_children: bool
 ) -> Retries | None:
-    """Return what a run has to forget that has failed at a position, or None if the code does not match its journal.
+    """Return what a run that failed at ``position`` has to forget, or None if the code does not match its journal.
 
     ``has_children`` says whether the failure of a child can be repaired.
     """
-    search = _Search(entries, create_trial, has_children)
+    search = _RetrySearch(entries, create_trial, has_children)
     return search.find(position) if search.replay_history() else None
 
 
 @final
-class _Search:
+class _RetrySearch:
+    """Runs trials on one journal until it has found all unhandled failures."""
+
     def __init__(
         self, entries: Mapping[str, JournalEntry], create: Callable[[], TrialReplay], has_children: bool
     ) -> None:
-        self._create = create
+        self._create_trial = create
         self._stored = entries
         self._outcomes = sorted((key for key in entries if entries[key].position), key=lambda k: entries[k].position)
         self._failures = [
@@ -143,7 +147,8 @@ class _Search:
             and (has_children if is_child_failure(key, entries[key]) else error.kind == "StepFailed")
         ]
         self._entries = dict(entries)
-        """In these, the position in the error of a failure is its number in ``_failures``, from 1."""
+        """A copy of the entries in which the error of each failure is tagged, so that it can be recognized when ``run``
+        raises it: ``error.position`` is the failure's number in ``_failures``, from 1."""
         for number, key in enumerate(self._failures, 1):
             error = entries[key].error
             assert error is not None, "it is a failure"
@@ -151,17 +156,18 @@ class _Search:
                 entries[key], error=msgspec.structs.replace(error, position=number)
             )
         self._steps: dict[str, Step] = {}
-        self._handles: dict[str, set[str]] = {}
-        """For each step that began in a handler, the failures that were being handled. A cancel is not among them."""
+        self._handled_failures: dict[str, set[str]] = {}
+        """For each step that began in an exception handler, the failures that were being handled, not counting cancels.
+        """
         self._after_cancel: set[str] = set()
         """The steps that began in the clean-up of a canceled task."""
-        self._treatments: dict[str, Hashable] = {}
-        """Equal for failures that the code has treated in the same way."""
+        self._handling_signatures: dict[str, Hashable] = {}
+        """For each failure, a value that is equal for all failures that the code has handled in the same way."""
         self._unhandled: set[str] = set()
 
     @contextlib.contextmanager
-    def _start(self) -> Iterator[TrialReplay]:
-        trial = self._create()
+    def _start_trial(self) -> Iterator[TrialReplay]:
+        trial = self._create_trial()
         try:
             # This runs the code until it first waits, and delivers nothing.
             next(trial.replay(self._stored[INPUT], self._stored, seen=sys.maxsize), None)
@@ -170,8 +176,8 @@ class _Search:
             trial.unload()
 
     def replay_history(self) -> bool:
-        """Replay all outcomes, and note what the code does with the failures. Returns whether it matches them."""
-        with self._start() as trial:
+        """Replay all outcomes, and record how the code handles each failure. Return whether it matches the journal."""
+        with self._start_trial() as trial:
             for key in self._outcomes:
                 trial.deliver(key, self._entries[key])
                 if trial.fault is not None and not trial.can_cancel_bug():
@@ -182,24 +188,24 @@ class _Search:
             handlers = defaultdict(list)
             for key, (step, errors) in trial.begun.items():
                 if errors:
-                    self._handles[key] = {keys[id(error)] for error in errors if id(error) in keys}
+                    self._handled_failures[key] = {keys[id(error)] for error in errors if id(error) in keys}
                     if _is_cancel(errors):
                         self._after_cancel.add(key)
-                    for failure in self._handles[key]:
+                    for failure in self._handled_failures[key]:
                         handlers[failure].append((step.line, key in self._stored and self._stored[key].error is None))
             awaited = {step.source for key, step in self._steps.items() if key in self._stored}
             for key in self._failures:
                 lines = [line for _, line in traceback.walk_tb(raised[key].__traceback__)] if key in raised else []
-                self._treatments[key] = self._stored[key].line, tuple(lines), tuple(handlers[key])
+                self._handling_signatures[key] = self._stored[key].line, tuple(lines), tuple(handlers[key])
                 if key.startswith(CHILD) and (start := self._steps.get(source := self._source_of(key))) is not None:
-                    self._treatments[key] = start.line, source in awaited
+                    self._handling_signatures[key] = start.line, source in awaited
                 if key in self._steps and key not in raised and self._stored[key].kind in ATTEMPTED:
-                    self._unhandled.add(key)  # the code has never seen it
+                    self._unhandled.add(key)  # the failure was never raised in the code
             self._unhandled.update(self._find_cause(trial, self._outcomes)[:1])
         return True
 
     def _find_cause(self, trial: TrialReplay, delivered: list[str]) -> list[str]:
-        """Return the failures that may be the error of a trial, the most likely one first."""
+        """Return the failures that may have caused the error with which a trial ended, the most likely one first."""
         if (raised := trial.raised) is None:
             return []
         if raised.kind == "StepFailed" and 0 < raised.position <= len(self._failures):
@@ -207,7 +213,7 @@ class _Search:
         return [
             key
             for key in reversed(delivered)
-            if key in self._treatments
+            if key in self._handling_signatures
             and (error := self._stored[key].error) is not None
             and (error.kind, error.message) == (raised.kind, raised.message)
         ]
@@ -219,10 +225,10 @@ class _Search:
             if not (found := self._find_unhandled(position, is_exact=number < EXACT_TRIALS)):
                 break
             self._unhandled |= found
-        with self._start() as trial:
-            left = self._replay_rest(trial, [])
+        with self._start_trial() as trial:
+            left = self._replay_without_unhandled(trial, [])
             attempted = [key for key in left if self._stored[key].kind in ATTEMPTED]
-            reopened = {key for key in attempted if self._is_undone(key) and self._is_open(trial, key)}
+            reopened = {key for key in attempted if self._needs_retry(key) and self._is_open(trial, key)}
         displaced = {key: self._steps[key] for key in left if self._is_displaced(key)}
         children = {self._source_of(key) for key in self._unhandled if is_child_failure(key, self._stored[key])}
         saved = {key for key in self._unhandled if not (self._stored[key].position or key.startswith(CHILD))}
@@ -236,25 +242,27 @@ class _Search:
         others = [key for key in self._failures if key not in self._unhandled]
         if not others:
             return set()
-        with self._start() as trial:
+        with self._start_trial() as trial:
             delivered: list[str] = []
-            self._look_ahead(trial, self._replay_rest(trial, delivered), delivered)
-            causes, is_blind = self._find_cause(trial, delivered), trial.fault is not None
+            self._look_ahead(trial, self._replay_without_unhandled(trial, delivered), delivered)
+            causes, is_inconclusive = self._find_cause(trial, delivered), trial.fault is not None
         if causes and is_exact:
             return {causes[0]}
         if causes:
-            return {key for key in others if self._treatments[key] == self._treatments[causes[0]]}
-        if not is_blind:
+            return {key for key in others if self._handling_signatures[key] == self._handling_signatures[causes[0]]}
+        if not is_inconclusive:
             return set()
-        # The code cannot use a placeholder. Failures that have led to no step are at least safe to try again.
+        # The code got stuck on a placeholder, so the trial shows nothing. Fall back to the failures after which no step
+        # began, because it is safe to retry those.
         acted_on = {step.position for key, step in self._steps.items() if not self._is_clean_up(key)}
         outcomes = {key: self._stored[key] for key in others if self._stored[key].kind in ATTEMPTED}
         return {key for key, entry in outcomes.items() if position < entry.position and entry.position not in acted_on}
 
     def _is_clean_up(self, key: str) -> bool:
-        return not self._unhandled.isdisjoint(self._handles.get(key, ()))
+        """Return whether a step began in an ``except`` or ``finally`` block for one of the unhandled failures."""
+        return not self._unhandled.isdisjoint(self._handled_failures.get(key, ()))
 
-    def _is_undone(self, key: str) -> bool:
+    def _needs_retry(self, key: str) -> bool:
         """Return whether an outcome is an unhandled failure, or the cancel of a step."""
         entry = self._stored[key]
         return key in self._unhandled or bool(
@@ -262,26 +270,32 @@ class _Search:
         )
 
     def _is_displaced(self, key: str) -> bool:
-        """Return whether an outcome that has lost its place is still true. The clean-up after a cancel is not."""
+        """Return whether an outcome that no longer fits at its position is still valid.
+
+        That of a clean-up step is not.
+        """
         if self._stored[key].kind not in ("step", "call") or key not in self._steps:
             return False
-        return not (self._is_undone(key) or self._is_clean_up(key) or key in self._after_cancel)
+        return not (self._needs_retry(key) or self._is_clean_up(key) or key in self._after_cancel)
 
     def _is_open(self, trial: TrialReplay, key: str) -> bool:
-        """Return whether a trial awaits the same step under a key as the run did."""
+        """Return whether, under this key, the trial awaits the same step as the original run did."""
         if (step := trial.find_open(key)) is None or self._is_clean_up(key):
             return False
         if key not in self._steps or key not in trial.begun:  # a timer
             return True
-        return has_same_arguments(step, self._steps[key]) and bool(trial.begun[key][1]) == (key in self._handles)
+        return has_same_arguments(step, self._steps[key]) and bool(trial.begun[key][1]) == (key in self._handled_failures)
 
-    def _replay_rest(self, trial: TrialReplay, delivered: list[str]) -> list[str]:
-        """Deliver the outcomes that still fit without the unhandled failures, and return the others."""
+    def _replay_without_unhandled(self, trial: TrialReplay, delivered: list[str]) -> list[str]:
+        """Deliver the outcomes that still fit once the unhandled failures are left out.
+
+        Return the keys of the others.
+        """
         left = []
         for key in self._outcomes:
             step, entry = trial.find_open(key), self._entries[key]
             is_awaited = step is not None and not step.is_abandoned
-            if entry.kind == "cancel" or (self._is_open(trial, key) and not (is_awaited and self._is_undone(key))):
+            if entry.kind == "cancel" or (self._is_open(trial, key) and not (is_awaited and self._needs_retry(key))):
                 trial.deliver(key, entry)
                 delivered.append(key)
             else:
@@ -289,7 +303,7 @@ class _Search:
         return left
 
     def _look_ahead(self, trial: TrialReplay, left: list[str], delivered: list[str]) -> None:
-        """Go on as the resumed run would if no further step failed."""
+        """Continue the trial as the resumed run would continue if no further step failed."""
         saved: defaultdict[tuple[str, bytes], list[str]] = defaultdict(list)
         for key in reversed(left):
             if self._is_displaced(key):
@@ -309,11 +323,11 @@ class _Search:
 
         position = max((self._stored[key].position for key in self._outcomes), default=0)
         rounds = placeholders = 0
-        while not trial.is_over and rounds < ROUNDS_MAX and placeholders < PLACEHOLDERS_MAX:
+        while not trial.is_over and rounds < PLACEHOLDER_ROUNDS_MAX and placeholders < PLACEHOLDERS_MAX:
             steps = [*trial.steps.values(), *trial.waits.values()]
             ready = [(step, find_outcome(step)) for step in steps]
             ready = [(step, key) for step, key in ready if key is not None]
-            if not ready:  # the newest steps come first, because they are those of the handlers
+            if not ready:  # answer the newest steps first, because exception handlers have begun those
                 guessed = [step for step in reversed(steps) if step.kind not in WAITS or step.kind == "child"]
                 guessed = guessed or sorted(steps, key=lambda step: (step.name == "timer", step.until or 0.0))[:1]
                 ready, rounds, placeholders = (
@@ -333,7 +347,10 @@ class _Search:
 
 
 def _is_cancel(errors: list[BaseException]) -> bool:
-    """Return whether a task is being canceled. A timeout has begun as a cancel, but the task goes on."""
+    """Return whether these errors mean that a task is being canceled.
+
+    A timeout also uses a cancel, but does not count.
+    """
     is_timeout = any(isinstance(error, asyncio.TimeoutError) for error in errors)
     return not is_timeout and any(isinstance(error, asyncio.CancelledError) for error in errors)
 
@@ -347,7 +364,7 @@ def _raised_by(step: Step | None) -> BaseException | None:
 
 
 def _choose_placeholder(step: Step) -> bytes:
-    """Return a value that the type of a step's result can read. If there is none, the step returns None."""
+    """Return a value that decodes as the step's result type. If no such value is known, make the step return None."""
     for value in _PLACEHOLDERS:
         with contextlib.suppress(QuorateError):
             (step.decode or step.method.decode_result)(value)
