@@ -284,7 +284,9 @@ class _RetrySearch:
             return False
         if key not in self._steps or key not in trial.begun:  # a timer
             return True
-        return has_same_arguments(step, self._steps[key]) and bool(trial.begun[key][1]) == (key in self._handled_failures)
+        return has_same_arguments(step, self._steps[key]) and bool(trial.begun[key][1]) == (
+            key in self._handled_failures
+        )
 
     def _replay_without_unhandled(self, trial: TrialReplay, delivered: list[str]) -> list[str]:
         """Deliver the outcomes that still fit once the unhandled failures are left out.
