@@ -66,7 +66,7 @@ def lease_clock() -> float:
 
 
 def expand_home(path: str | os.PathLike[str]) -> str:
-    """Replace ``~`` at the start of a path, as a shell does, unless something exists under that very name."""
+    """Expand ``~`` at the start of a path, as a shell does, unless a file with that literal name exists."""
     return os.fspath(path) if os.path.lexists(path) else os.path.expanduser(path)
 
 

@@ -15,7 +15,7 @@ NAME = "shop"
 RELAY = f"outbox:{NAME}"
 KNOBS = {
     "database.lanes.PAGE_ROWS": 2,
-    "database.lanes.WINDOW": 2,
+    "database.lanes.RECEIVER_MESSAGES_MAX": 2,
     "database.lanes.RECEIVERS_MAX": 2,
     "database.lanes.SEARCH_PAGES": 1,
     "database.relay.PAGE_ROWS": 3,

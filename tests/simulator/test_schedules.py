@@ -12,11 +12,11 @@ SET = Event(0, "schedule", every=1)
 BUGS = {
     "a due time starts only one run": (
         Edit(COMPONENT, "await state.send(message)", "await state.send(message); record.after -= 1; "
-             "record.active.clear(); schedule.started.clear(); again = now + 0.4"),
+             "record.active.clear(); schedule.started.clear(); wake_at = now + 0.4"),
         [SET],
     ),
     "each due time starts a run": (
-        Edit(COMPONENT, "min(again, now + FOREVER_SECONDS)", "again + 1.5"),
+        Edit(COMPONENT, "min(wake_at, now + FOREVER_SECONDS)", "wake_at + 1.5"),
         [Event(0, "schedule", every=1, overlap="allow", seconds=9)],
     ),
     "no due time after delete() starts a run": (

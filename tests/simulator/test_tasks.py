@@ -34,7 +34,7 @@ BUGS = {
         ),
     ),
     "a cancel does not look at the mark": (
-        Edit(MARKS, "return await self._write(look())", "return None"),
+        Edit(MARKS, "return await self._write(read_result())", "return None"),
         "a transactional task is completed exactly if it has committed",
         story([BOOK], LOST_ANSWER, CANCEL, kind="task"),
     ),

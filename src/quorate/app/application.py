@@ -129,7 +129,10 @@ class App:
         self._declarer = Declarer(name, self.extensions, runtime, RuntimeFinder(self._running, self._for_references))
 
     def _for_references(self) -> object:
-        """Return the runtime. An app with a database also makes references without one, for its ``send``."""
+        """Return the runtime for ``at()``.
+
+        An app with a database gets a stand-in if it is not running, for ``send``.
+        """
         try:
             return self.running.runtime
         except ConfigError:
@@ -267,7 +270,7 @@ class App:
 
         * ``cls``: the class.
         * ``retention``: how long after its end a run is erased.
-        * ``limit``: a run is queued until it has a permit of this limit, and holds that until its end.
+        * ``limit``: a run is queued until it has a permit of this limit, and holds the permit until it ends.
         * ``name``, ``slots``, ``where``: as in :meth:`sharded`.
 
         Raises InvalidArgument for an invalid duration, and ConfigError for another mistake or a name that is taken.
@@ -331,7 +334,7 @@ class App:
 
         * ``status``, ``group``: only the runs with this status, or of this group.
         * ``reverse``: begin with the last run. With a ``status``, that is the newest one.
-        * ``limit``: the highest number of runs.
+        * ``limit``: the maximum number of runs.
         * ``cursor``: the ``cursor`` of an earlier listing with the same conditions, which this one continues.
 
         Raises InvalidArgument.
@@ -358,7 +361,7 @@ class App:
         return limit
 
     def database(self, name: str) -> Database:
-        """Declare the team's own database, in whose transactions work can start: ``shop = app.database("shop")``.
+        """Declare your own database, so that its transactions can start work: ``shop = app.database("shop")``.
 
         Each worker provides a pool or an engine as the resource with this ``name``, or for Django the alias.
 
@@ -633,8 +636,8 @@ class App:
           QUORATE_URL.
         * ``name``: stable name of the worker; by default the node's name with a number.
         * ``node``: name of this machine, by default its host name. ``zone``, ``weight`` and ``labels`` guide placement.
-        * ``dedicated``: host only what names one of the ``labels`` in its ``where=``. Limits, jobs and schedules come
-          here only while no other worker can take them.
+        * ``dedicated``: host only the components whose ``where=`` names one of the ``labels``. Limits, jobs and
+          schedules run here only while no other worker can take them.
         * ``listen``, ``advertise``: the address at which the worker listens, and the address that other workers use if
           it is a different one. By default the worker listens at the address from which this machine reaches the
           cluster.

@@ -89,7 +89,7 @@ TTL_SECONDS: Final = 5.0
 """A silent worker loses its slots after this long, unless the backend's minimum session lifetime is longer."""
 
 _thread_pools: Final[set[ThreadPool]] = set()
-"""Those of all workers of this process. They share the GIL, so the threads of one delay the others too."""
+"""The thread pools of all workers in this process. They share the GIL, so one worker's threads delay the others too."""
 
 
 class Blueprint(Protocol):
@@ -218,7 +218,7 @@ class Running:
             return await stack.enter_async_context(client_of(self._target))
         if self._target is None or isinstance(self._target, str):
             return await stack.enter_async_context(aio.connect(self._target))
-        raise ConfigError(  # the value may be an object that contains a password
+        raise ConfigError(  # show only the type, because the value may contain a password
             f"invalid target of type {type(self._target).__name__}: expected a URL as text, a quorate.Node or a "
             "quorate.aio.Client"
         )
@@ -248,9 +248,11 @@ class Running:
         finalizer, is_external = Finalizer(guard, self.watcher, binding), not isinstance(self.store, ClusterStore)
         if is_external:
             await guard.require("store=")
-        in_children = [program for program in programs_of(definitions) if program.task and program.task._in_process]
-        if in_children:
-            processes = Processes([program.task for program in in_children], options.processes)
+        process_programs = [
+            program for program in programs_of(definitions) if program.task and program.task._in_process
+        ]
+        if process_programs:
+            processes = Processes([program.task for program in process_programs], options.processes)
             stack.push_async_callback(processes.close)
         tasks, problems = Tasks(), Problems()
         stack.push_async_callback(tasks.close)
@@ -291,8 +293,8 @@ class Running:
                 self.limit_clients,
                 {} if self.databases is None else self.databases.marks,
             )
-            if in_children:
-                self.engine.threads.update(dict.fromkeys(in_children, processes))
+            if process_programs:
+                self.engine.threads.update(dict.fromkeys(process_programs, processes))
             self.engine.app_version = options.worker.version
             self.resources.add({Engine: self.engine})
             if self.on_engine is not None:
@@ -417,7 +419,10 @@ class Running:
         assert self.membership is not None, "the worker has joined"
         declarations = {definition.name: definition.declaration for definition in definitions}
         restrict = self.membership.worker.restrict
-        offers = {one.name: restrict(one.offer(), is_internal=one.is_internal) for one in definitions}
+        offers = {
+            definition.name: restrict(definition.offer(), is_internal=definition.is_internal)
+            for definition in definitions
+        }
         await self.membership.offer(declarations, offers)
 
     def _take_over(self, message: HandOver, answer: SendAnswer) -> None:

@@ -39,7 +39,7 @@ PUTS_AT_ONCE: Final = 50
 PUT_BYTES_AT_ONCE: Final = 256 << 10
 """The maximum number and total size of the puts that are batched into one transaction."""
 CHECK_SECONDS: Final = 1.0
-"""The longest time between two checks of the deadline. Timers stand still while the machine sleeps."""
+"""The longest time between two checks of the deadline. One timer is not enough: it pauses while the machine sleeps."""
 
 _ids = itertools.count(1)
 _log = logging.getLogger("quorate.backends")
@@ -139,7 +139,7 @@ class ServiceSession:
 
     def limit(self, seconds: float | None) -> None:
         latest = math.inf if seconds is None else lease_clock() + seconds_of(seconds)
-        self._check_deadline()  # the former limit may have passed
+        self._check_deadline()  # the previous limit may have passed already
         self._latest_deadline = latest
         self._check_deadline()
         if self.state == "open":

@@ -115,7 +115,7 @@ class LazyGroup(click.Group):
 
 
 def _hide_credentials(message: str, words: list[str]) -> str:
-    """Redact the arguments that a message quotes, such as a URL without its --url, or a part that a shell split off."""
+    """Redact credentials in the arguments that a message quotes, such as a URL that was passed without --url."""
     from quorate.client.urls import has_credential, redact
 
     for word in sorted(words, key=len, reverse=True):

@@ -164,7 +164,7 @@ cdef class BaseBackend:
         for key in keys:
             replies.append(engine.ask(REQUEST_QUERY, query_for(key, False), max(timeout, 0.0)))
         while replies:
-            reply = replies.pop()  # when the last one has its answer, the others probably have theirs
+            reply = replies.pop()  # wait for the last one first; by then the others probably have answers
             answer = reply.wait(0.0) if reply.done else (yield reply)
             rows.append(decode_row(answer))
         rows.reverse()

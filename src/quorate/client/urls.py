@@ -157,7 +157,7 @@ def is_utf8(text: str) -> bool:
 
 
 def has_keywords(text: str) -> bool:
-    """Return whether text is in libpq's other form. It need not be valid.
+    """Return whether text is in libpq's ``name=value`` form. It need not be valid.
 
     >>> has_keywords("sslmode=require host = db"), has_keywords("URL=quorate://h1")
     (True, False)
@@ -171,7 +171,8 @@ def has_credential(text: str) -> bool:
     >>> has_credential("5;password=abc"), has_credential("/run/secrets/password")
     (True, False)
     """
-    # A password is in its place. One with a separator may be a port that options follow, as in "db:5432;pwd=a@b".
+    # Ignore a password in the usual ``user:password@``, unless it contains a separator. It may then be a port that is
+    # followed by options, as in "db:5432;pwd=a@b".
     return _CREDENTIAL.search(re.sub(r"^([\w+]+://[^:/?@]*:)[^;&,\s/?@]*@", r"\1@", text)) is not None
 
 

@@ -170,7 +170,7 @@ def _read_deadline(query: Query) -> tuple[int | None, str]:
 
 
 async def _describe_effects(apps: Apps, query: Query, from_step: int | None) -> str:
-    """Return the sentences about the children of a repair, and about the clean-up that a plain one repeats."""
+    """Return sentences about the children that a repair affects, and about the steps that a plain resume repeats."""
     admin, sentences = (await apps.get(query["app"])).admin, ""
     async for effects in read_effects(admin, query["workflow"], [query["id"]], from_step):
         repeated = Counter(step.name for step in effects.repeated if from_step is None)

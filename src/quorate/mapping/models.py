@@ -31,7 +31,7 @@ __all__ = [
 ]  # fmt: skip
 
 PROBLEMS_MAX: Final = 1000
-"""pydantic describes all problems of a value or none, and holds the GIL meanwhile."""
+"""With more errors in one value, none is listed. pydantic formats all or none, and holds the GIL while it does."""
 
 _SCALARS: Final = frozenset({str, int, float, bool, bytes, type(None)})
 _IMMUTABLE: Final = (date, time, timedelta, Decimal, UUID, Enum)
@@ -60,7 +60,7 @@ def is_secret(cls: Any) -> bool:
 
 
 def is_bare_secret(cls: Any) -> bool:
-    """Return whether a class is ``Secret`` itself. It does not say what it contains, so it has no schema."""
+    """Return whether a class is ``Secret`` without a type argument, which has no schema."""
     return bool(cls.__name__ == "Secret" and cls.__module__ == "pydantic.types")
 
 
@@ -219,7 +219,7 @@ def _complete(value: Any, dumped: Any, omit: Omit | None) -> Any:
 
 
 def _dump_any(value: Any) -> Any:
-    """Dump a value that pydantic has left as it is. Its dataclasses may have secrets and excluded fields."""
+    """Dump a value that pydantic has left unchanged. Dataclasses in it may have secrets and excluded fields."""
     if dataclasses.is_dataclass(value):
         return dump(value)
     if isinstance(value, dict):
@@ -256,7 +256,7 @@ def _is_missing(value: Any) -> bool:
 
 
 def _check_missing(record: Any, values: dict[str, Any]) -> None:
-    """Raise ValueError for a field that is ``MISSING`` and has another default. A dump leaves it out."""
+    """Raise ValueError for a field that is ``MISSING`` but has another default, because a dump would lose that."""
     for name in (name for name, value in values.items() if _is_missing(value)):
         default = (getattr(record.__class__, "__pydantic_fields__", None) or record.__dataclass_fields__)[name].default
         if not _is_missing(getattr(default, "default", default)):
@@ -297,7 +297,7 @@ def _hints(cls: Any) -> dict[str, Any]:
 
 def _exclusions_in(marks: dict[str, tuple[Any, ...]]) -> dict[str, Any]:
     excluded: dict[str, Any] = {}
-    for name, mark in ((key, one) for key, several in marks.items() for one in several):
+    for name, mark in ((key, item) for key, items in marks.items() for item in items):
         if getattr(mark, "exclude", None) is True:
             excluded[name] = None
         elif condition := getattr(mark, "exclude_if", None):

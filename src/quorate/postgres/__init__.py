@@ -1,4 +1,4 @@
-"""What every user of PostgreSQL needs: the coordination service in `backends/postgres`, and the store of apps.
+"""Code that both users of PostgreSQL share: the coordination service in `backends/postgres`, and the store of apps.
 
 ::
 
@@ -7,7 +7,7 @@
     driver.py    imports asyncpg, or says how to get it
     pool.py      connections: several hosts, idle ones, and a server's limit; needs asyncpg
     database.py  statements, time limits, and the meaning of each error; needs asyncpg
-    rights.py    keeps new tables from roles that anybody can use, and names their readers
+    rights.py    denies public roles access to new tables, and warns of other roles that can read them
     copies.py    recognizes tables that were copied without their rows
-    sql.py       pieces of SQL for the tables and routines of both
+    sql.py       pieces of SQL for the tables and routines of the service and the store
 """

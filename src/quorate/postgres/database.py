@@ -1,4 +1,4 @@
-"""Statements for PostgreSQL. Each is its own transaction, ends in time, and raises only our errors.
+"""Runs statements on PostgreSQL. Each is its own transaction, has a timeout, and raises only Quorate's errors.
 
 Statements are unnamed and leave no state in the session, so PgBouncer may send each to another server connection.
 """
@@ -65,7 +65,7 @@ _REFUSALS: Final[dict[str, type[QuorateError]]] = {
 class Database:
     """The database at a URL. ``{schema}`` in a statement stands for the schema of the URL.
 
-    ``role`` is what messages call it.
+    ``role`` is the word for the database in error messages.
     """
 
     def __init__(self, url: DatabaseUrl, role: str = "store") -> None:
@@ -93,18 +93,19 @@ class Database:
     ) -> list[Any]:
         """Return the rows of a statement. ``timeout`` can shorten that of the URL.
 
-        If the outcome is unknown, a commit raises Indeterminate. Other statements can be repeated, and raise
-        Unreachable. The outcome of a write is also unknown if a synchronous standby has not confirmed it.
+        If the outcome is unknown, a statement with ``is_commit`` raises Indeterminate. Other statements can be
+        repeated, and raise Unreachable. The outcome of a write is also unknown if a synchronous standby has not
+        confirmed it.
 
-        A cancellation makes such a write visible to others. So without ``may_cancel``, a statement that takes too long
-        is left to the server, and only its connection is closed.
+        Canceling a write that waits for the standby makes it visible to others. So with ``may_cancel=False``, a
+        statement that takes too long is not canceled; only its connection is closed.
 
-        Other statements leave a connection to those that have ``is_urgent``, if there is more than one.
+        If the pool has more than one connection, it reserves one for statements with ``is_urgent``.
         """
         try:
             connection = await self._pool.acquire(is_urgent=is_urgent)
         except Exception as error:
-            raise self._translate_connecting(error) from None
+            raise self._translate_connect_error(error) from None
         deadline = time.monotonic() + min(self.url.timeout, timeout or self.url.timeout)
         is_sent = is_reusable = is_suspect = is_read_only = False
         try:
@@ -116,7 +117,8 @@ class Database:
                 else:
                     rows = await _fetch_or_hang_up(connection, statement, arguments, deadline)
             except (asyncio.TimeoutError, asyncio.CancelledError):
-                # A backend that waits for a standby or a lock does not notice a closed socket, and would linger.
+                # Let asyncpg finish canceling the statement. A backend that waits for a standby or a lock does not
+                # notice a closed socket, and would linger.
                 is_reusable = await connection.is_answering() and is_sent
                 raise
         except Exception as error:
@@ -135,20 +137,21 @@ class Database:
             connection.is_unconfirmed = False
             self._pool.release(connection, is_reusable=is_reusable)
             if is_read_only:
-                self._pool.close_idle()  # they could not renew a session either
+                self._pool.close_idle()  # they lead to the same read-only server
             elif is_suspect:
                 self._pool.suspect_idle()
-        raise self._outage("its synchronous standby does not confirm commits", is_commit)
+        raise self._outage_error("its synchronous standby does not confirm commits", is_commit)
 
     async def _prepare(self, connection: PooledConnection, query: str, deadline: float) -> Any:
-        # asyncpg switches JIT off and on while it looks types up. All of that must reach the same server.
+        # asyncpg switches JIT off and on while it looks up types. The transaction keeps all of that on one server
+        # connection behind PgBouncer.
         await connection.driver.execute("BEGIN", timeout=_seconds_until(deadline))
         statement = await connection.driver.prepare(self.expand(query), name="", timeout=_seconds_until(deadline))
         await connection.driver.execute("COMMIT", timeout=_seconds_until(deadline))
         connection.statements[query] = statement
         return statement
 
-    def _translate_connecting(self, error: Exception) -> QuorateError:
+    def _translate_connect_error(self, error: Exception) -> QuorateError:
         invalid = f"invalid URL of {self._subject}"
         if isinstance(error, (ValueError, OverflowError)) and not isinstance(error, OSError):
             return ConfigError(f"{invalid}: {error}")
@@ -162,13 +165,14 @@ class Database:
             return ConfigError(f"{invalid}: {error.args[0]}; correct or remove that option")
         return self._translate(error)
 
-    def _translate(self, error: Exception, may_be_stored: bool = False) -> QuorateError:
+    def _translate(self, error: Exception, may_have_committed: bool = False) -> QuorateError:
         reason = "it did not answer in time" if isinstance(error, asyncio.TimeoutError) else str(error)
         if isinstance(error, asyncpg.PostgresError):
-            code, reason = error.sqlstate or "", error.args[0]  # the details may quote stored data
+            # Only the main message, because the details may quote stored data.
+            code, reason = error.sqlstate or "", error.args[0]
             kind = _REFUSALS.get(code) or _REFUSALS.get(code[:2])
-            if may_be_stored and error.server_source_filename in ("async.c", "slru.c"):
-                kind = None  # the queue of notifications may be written after the commit
+            if may_have_committed and error.server_source_filename in ("async.c", "slru.c"):
+                kind = None  # an error in the NOTIFY queue may occur after the commit
             if code == "08P01" and "authentication failed" in reason:  # PgBouncer has one code for all its errors
                 kind = AccessDenied
             if code == "42501" and "quorate_" in reason:
@@ -177,13 +181,13 @@ class Database:
                     rights.insert(0, "SELECT, INSERT, UPDATE, DELETE ON ALL TABLES")
                 grants = "; ".join(f"GRANT {right} IN SCHEMA {{schema}} TO the role" for right in rights)
                 reason += self.expand(f"; have the owner of the tables run: {grants}")
-            if kind is not None and (error.severity_en == "ERROR" or not may_be_stored):
+            if kind is not None and (error.severity_en == "ERROR" or not may_have_committed):
                 verdict = "is full" if code == "53100" else "refused the request"
                 return kind(f"{self._subject} {verdict}: {reason}")
-        return self._outage(reason or type(error).__name__, may_be_stored)
+        return self._outage_error(reason or type(error).__name__, may_have_committed)
 
-    def _outage(self, reason: str, may_be_stored: bool) -> QuorateError:
-        if may_be_stored:
+    def _outage_error(self, reason: str, may_have_committed: bool) -> QuorateError:
+        if may_have_committed:
             return Indeterminate(f"{self._subject} may or may not have stored the commit: {reason}")
         return Unreachable(f"{self._subject} is unavailable: {reason}")
 

@@ -1,6 +1,6 @@
 """Rewrites libpq's ``host=… password=…`` and JDBC's URLs as ordinary URLs, so that `url.py` parses only one form.
 
-No message quotes the text, because any word of it may be part of a password.
+No error message quotes the connection string, because any word of it may be part of a password.
 """
 
 from __future__ import annotations
@@ -48,7 +48,8 @@ def _from_keywords(text: str) -> str:
     while position < len(text):
         pair = _PAIR.match(text, position)
         value = "" if pair is None else re.sub(r"(?s)\\(.)", r"\1", pair[2] or pair[3] or "")
-        # A value that messages may quote can have swallowed the next pair, as in "user= password=secret".
+        # Refuse a value that has swallowed a password, as in "user= password=secret", because messages may quote
+        # values.
         if pair is None or (pair[1] not in PASSWORDS and (has_credential(f" {value}") or "://" in value)):
             raise ConfigError(
                 f"invalid PostgreSQL connection string after character {position}: expected NAME=VALUE pairs with "
@@ -76,7 +77,7 @@ def _from_jdbc(url: str) -> str:
     place, _, query = url.partition("?")
     options = dict(parse_qsl(query, keep_blank_values=True))
     if any("@" in name + value for name, value in options.items() if name not in ("user", *PASSWORDS)):
-        return url  # which is invalid, because the "?" may be part of a password
+        return url  # parse_url() refuses it; the "?" may be part of a password
     if (factory := options.get("sslfactory")) in _JDBC_FACTORIES:
         del options["sslfactory"]
         options = _JDBC_FACTORIES[factory] | options

@@ -3,8 +3,9 @@
 The pool of asyncpg is not used: it forgets the types of a statement on release, which doubles the round trips, and
 after a timeout it waits for a silent server without limit.
 
-A server that is full lends no new connection, and other programs take each one that is given up. So after a failure,
-connections are only *suspect*: each is closed once a new one has replaced it, and used again if none can.
+A full server accepts no new connection, and other programs take any connection that we close. So after a failure, idle
+connections are not closed, but become *suspect*. A suspect is closed once a new connection has replaced it, and is used
+again if no new one can be opened.
 """
 
 from __future__ import annotations
@@ -31,19 +32,22 @@ NEXT_HOST_SECONDS: Final = 1.0
 FULL_SECONDS: Final = 5.0
 """How long the pool makes do with fewer connections after the server has refused one."""
 FULL_PAUSES: Final = (0.02, 0.05, 0.1, 0.2, 0.4)
-"""The pauses between attempts to open the only connection. The server may still count some that were just closed or
-refused."""
+"""The pauses between attempts when the server is full and the pool is down to one connection.
+
+The server may still be counting connections that were just closed or refused.
+"""
 RECEIVE_BYTES: Final = 64 << 10
-"""asyncio allocates 256 KiB for each read by default, which glibc maps and unmaps each time."""
+"""The buffer size for reads. asyncio's default of 256 KiB makes glibc map and unmap memory for each read."""
 
 _log = logging.getLogger("quorate.postgres")
 
 
-def _mend_tls_upgrade() -> None:
+def _patch_tls_upgrade() -> None:
     """Keep asyncpg from logging "Future exception was never retrieved".
 
-    If connecting is canceled just as the socket opens, asyncpg fails a future for which nothing waits yet. It also
-    connects by itself, to cancel statements, so its callers cannot avoid that. Nothing but that log line changes.
+    If connecting is canceled just as the socket opens, asyncpg fails a future that nothing awaits yet. asyncpg also
+    opens connections of its own to cancel statements, so its callers cannot avoid that. This patch only suppresses the
+    log line.
     """
     upgrade: Any = getattr(asyncpg.connect_utils, "TLSUpgradeProto", None)
     if upgrade is None:
@@ -58,7 +62,7 @@ def _mend_tls_upgrade() -> None:
     upgrade.connection_lost = connection_lost
 
 
-_mend_tls_upgrade()
+_patch_tls_upgrade()
 
 
 @final
@@ -71,11 +75,11 @@ class PooledConnection:
         self.used_at = time.monotonic()
         self.has_permit = False
         self.is_unconfirmed = False
-        """Whether the server has committed a statement, and then stopped waiting for its synchronous standby."""
-        driver.add_log_listener(self._notice)
+        """Whether the server has committed a statement locally, but gave up waiting for its synchronous standby."""
+        driver.add_log_listener(self._on_notice)
 
-    def _notice(self, driver: Any, message: Any) -> None:
-        # The warning has no code of its own, and its text depends on the server's language.
+    def _on_notice(self, driver: Any, message: Any) -> None:
+        # Recognize the warning by its source, because it has no code of its own and its text is translated.
         self.is_unconfirmed |= message.server_source_function == "SyncRepWaitForLSN"
 
     async def is_answering(self) -> bool:
@@ -91,17 +95,17 @@ class PooledConnection:
 class Pool:
     """Lends out at most ``url.connections`` connections, in the order of the requests.
 
-    The connection of the last *urgent* statement is kept for the next one, unless the pool has no other.
+    The connection of the last *urgent* statement is reserved for the next urgent one, unless the pool has no other.
     """
 
     def __init__(self, url: DatabaseUrl) -> None:
         self._url = url
         self._permits = asyncio.Semaphore(url.connections)
-        self._permitted = 0
-        """The callers that have a permit. Some may still wait for their connection."""
-        self._lent = 0
-        self._withheld = 0
-        """Permits that are out of use because the server has no room for their connections."""
+        self._permit_holders = 0
+        """How many callers hold a permit. Some may still be waiting for their connection."""
+        self._lent_count = 0
+        self._withheld_permits = 0
+        """How many permits are taken out of use, because the server has no room for their connections."""
         self._has_warned = False
         self._idle: list[PooledConnection] = []
         self._suspects: list[PooledConnection] = []
@@ -122,32 +126,32 @@ class Pool:
                 connections.pop(0).driver.terminate()
 
     def suspect_idle(self) -> None:
-        """Prefer new connections to the idle ones, because new ones may find the successor of the server."""
+        """Mark the idle connections as suspect. New ones are preferred, as they may reach a new primary."""
         for connection in self._idle:
-            connection.used_at -= IDLE_SECONDS  # so that it is tested
+            connection.used_at -= IDLE_SECONDS  # so that it is tested before its next use
         self._suspects += self._idle
         self._idle.clear()
 
     def release(self, connection: PooledConnection, *, is_reusable: bool) -> None:
         """Return a connection to the pool."""
-        self._lent -= 1
+        self._lent_count -= 1
         if is_reusable and not self._is_closed:
             connection.used_at = time.monotonic()
             self._idle.append(connection)
         else:
             connection.driver.terminate()
         if connection.has_permit:
-            self._permitted -= 1
+            self._permit_holders -= 1
             self._permits.release()
 
     async def acquire(self, *, is_urgent: bool = False) -> PooledConnection:
         """Return a connection, which the caller has to release."""
-        # While the server is full, the permit for the reserved connection may be withheld.
-        connection = await self._take_idle(is_urgent) if is_urgent and self._withheld else None
+        # While the server is full, the reserved connection's permit may be withheld, so try to take it without one.
+        connection = await self._take_idle(is_urgent) if is_urgent and self._withheld_permits else None
         has_permit = connection is None
         connection = connection or await self._acquire_with_permit(is_urgent)
         connection.has_permit = has_permit
-        self._lent += 1
+        self._lent_count += 1
         if is_urgent:
             self._reserved = connection
         return connection
@@ -156,12 +160,12 @@ class Pool:
         pauses = iter(FULL_PAUSES)
         while True:
             await (self._wait_for_permit() if self._permits.locked() else self._permits.acquire())
-            self._permitted += 1
+            self._permit_holders += 1
             try:
                 return await self._take_idle(is_urgent) or await self._replace_suspect(is_urgent)
             except BaseException as error:
-                self._permitted -= 1
-                if _is_full(error) and self._withheld < self._url.connections - 1:
+                self._permit_holders -= 1
+                if _is_full(error) and self._withheld_permits < self._url.connections - 1:
                     self._withhold_permit(error)
                     continue
                 self._permits.release()
@@ -185,10 +189,10 @@ class Pool:
 
     def _withhold_permit(self, error: BaseException) -> None:
         def restore() -> None:
-            self._withheld -= 1
+            self._withheld_permits -= 1
             self._permits.release()
 
-        self._withheld += 1
+        self._withheld_permits += 1
         asyncio.get_running_loop().call_later(FULL_SECONDS, restore)
         if not self._has_warned:
             self._has_warned = True
@@ -201,7 +205,7 @@ class Pool:
         if self._is_closed:
             raise ConnectionError("this process has closed it")
         others = [connection for connection in self._idle if connection is not self._reserved]
-        if self._reserved in self._idle and (is_urgent or (not others and self._permitted == 1)):
+        if self._reserved in self._idle and (is_urgent or (not others and self._permit_holders == 1)):
             connection = self._reserved
         elif others:
             connection = others[-1]
@@ -215,16 +219,17 @@ class Pool:
         finally:
             if not is_usable:
                 connection.driver.terminate()
-                self.suspect_idle()  # do not wait for each in turn
+                self.suspect_idle()  # the others are probably dead too, so do not test them one by one
         return connection if is_usable else None
 
     async def _replace_suspect(self, is_urgent: bool) -> PooledConnection:
-        """Return a new connection, or a suspect if the server refuses that."""
+        """Return a new connection, or a suspect one if connecting fails."""
         try:
             connection = await self._connect()
         except Exception as error:
             self._idle[:0], self._suspects = self._suspects, []
-            # Only at a full server does the caller go on to wait for another statement's connection.
+            # If the server is full, the caller can wait for another statement's connection. Otherwise let it take even
+            # the reserved one.
             if (suspect := await self._take_idle(is_urgent or not _is_full(error))) is None:
                 raise
             return suspect
@@ -233,7 +238,7 @@ class Pool:
         return connection
 
     async def _connect(self) -> PooledConnection:
-        """Connect to the first host that accepts. Each has ``connect_timeout``, and a silent one delays no other."""
+        """Connect to the first host that accepts. Each host gets ``connect_timeout``; a silent one blocks no other."""
         hosts = sorted(dict.fromkeys(self._url.dsns), key=lambda dsn: dsn != self._last_dsn)
         untried, errors = list(hosts), dict[str, BaseException]()
         attempts: dict[asyncio.Task[PooledConnection], str] = {}
@@ -242,7 +247,7 @@ class Pool:
             while len(errors) < len(hosts):
                 if untried:
                     due = [untried.pop(0)]
-                else:  # while one host is silent, another may be promoted
+                else:  # retry the failed hosts while one is silent, because one of them may be promoted
                     due = [dsn for dsn in errors if not done and dsn not in attempts.values()]
                 attempts |= {asyncio.create_task(self._connect_to(dsn)): dsn for dsn in due}
                 done, _ = await asyncio.wait(attempts, timeout=NEXT_HOST_SECONDS, return_when=asyncio.FIRST_COMPLETED)
@@ -251,23 +256,24 @@ class Pool:
                     if (error := attempt.exception()) is None:
                         self._last_dsn = dsn
                         return attempt.result()
-                    if _is_full(error) and dsn == self._last_dsn and (self._lent or self._suspects or self._idle):
-                        raise error  # it still is the primary
+                    if _is_full(error) and dsn == self._last_dsn and (self._lent_count or self._suspects or self._idle):
+                        raise error  # our other connections show that this host is still the primary
                     errors[dsn] = error
         finally:
             for attempt in attempts:
                 attempt.cancel()
-                attempt.add_done_callback(_discard)
-        raise max(errors.values(), key=_relevance)
+                attempt.add_done_callback(_close_if_connected)
+        raise max(errors.values(), key=_rank_error)
 
     async def _connect_to(self, dsn: str) -> PooledConnection:
         driver = await asyncpg.connect(dsn, timeout=self._url.connect_timeout, statement_cache_size=0)
         if hasattr(driver._transport, "max_size"):  # uvloop has a buffer of its own
             driver._transport.max_size = RECEIVE_BYTES
-        stream = driver._transport.get_extra_info("socket")  # asyncpg has no option for keepalives
+        # asyncpg has no option for keepalives, so set them on the socket.
+        stream = driver._transport.get_extra_info("socket")
         if stream is not None and stream.family != socket.AF_UNIX:
             for option in self._url.socket_options:
-                with contextlib.suppress(OSError):  # the connection is lost already
+                with contextlib.suppress(OSError):  # the connection is already lost
                     stream.setsockopt(*option)
         return PooledConnection(driver)
 
@@ -277,11 +283,11 @@ def _is_full(error: BaseException) -> bool:
     return is_pgbouncer_full or isinstance(error, asyncpg.TooManyConnectionsError)
 
 
-def _relevance(error: BaseException) -> tuple[bool, bool]:
+def _rank_error(error: BaseException) -> tuple[bool, bool]:
     """Rank the errors of several hosts: an error from a server is more informative than a host that is down."""
     return _is_full(error), isinstance(error, (asyncpg.PostgresError, ValueError))
 
 
-def _discard(attempt: asyncio.Task[PooledConnection]) -> None:
+def _close_if_connected(attempt: asyncio.Task[PooledConnection]) -> None:
     if not attempt.cancelled() and attempt.exception() is None:
         attempt.result().driver.terminate()

@@ -1,4 +1,4 @@
-"""Keeps Quorate's tables from the roles that anybody can use.
+"""Keeps public roles, which anybody can use, from accessing Quorate's tables.
 
 The tables hold the secret of an app, and may be in a schema whose default privileges serve a public API, as ``public``
 does on Supabase. Roles that an administrator has chosen keep their rights, because they may be those of other workers.
@@ -19,8 +19,8 @@ __all__ = ["privately", "warn_of_readers"]
 _GRANTEE: Final = "CASE grantee WHEN 0 THEN 'PUBLIC' ELSE grantee::regrole::text END"
 _IS_OPEN: Final = f"{_GRANTEE} IN ('PUBLIC', 'anon', 'authenticated')"
 
-# Existing tables and replaced routines keep their rights, on which running workers may depend. PostgreSQL lets PUBLIC
-# execute a new routine, so the roles that may use the tables get that right in its place.
+# Existing tables and replaced routines keep their rights, because running workers may depend on them. PostgreSQL lets
+# PUBLIC execute a new routine. That right is revoked, and granted to the roles that may use the tables instead.
 _PRIVATELY: Final = f"""
 DECLARE
     _former oid[] := ARRAY(SELECT oid FROM pg_proc WHERE pronamespace = to_regnamespace('{{schema}}'));
@@ -52,7 +52,8 @@ BEGIN
 END;
 """
 
-# A worker that does not own the tables needs the rights of its role and of that role's groups, so those are left out.
+# Lists the other roles that can read the tables. If this worker does not own the tables, it needs the rights of its own
+# role and of that role's groups, so those are not listed.
 _READERS: Final = f"""
 SELECT DISTINCT relname::text, {_GRANTEE} FROM pg_class c, LATERAL (
     SELECT relacl UNION ALL SELECT attacl FROM pg_attribute WHERE attrelid = c.oid
@@ -78,7 +79,7 @@ def privately(statements: str, tables: Sequence[str]) -> str:
 async def warn_of_readers(database: Database, tables: Sequence[str]) -> None:
     """Log one warning if the schema is ``public`` and other roles can read any of these tables.
 
-    Rights in another schema were granted with Quorate in mind, so they are not checked.
+    Other schemas are not checked, because their rights were granted with Quorate in mind.
     """
     if database.url.schema != "public" or not (rows := await database.fetch(_READERS, list(tables))):
         return

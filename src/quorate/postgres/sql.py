@@ -1,7 +1,7 @@
 """Pieces of SQL that the tables of a store and those of the coordination service share.
 
-Functions keep their plans, also behind PgBouncer. A plan may be made while a table is empty and still be in use when it
-has millions of rows, so the settings and the form of each query leave the planner only the index.
+Functions cache their plans, also behind PgBouncer. A plan may be made while a table is empty and still be in use when
+it has millions of rows, so the settings and the form of each query force the planner to use the index.
 
 Even a table with one row is read through its index. While a long transaction holds back vacuum, old versions of rows
 fill new pages. Vacuum then empties those pages but leaves them in the table, and a sequential scan reads them all.
@@ -27,17 +27,18 @@ END IF;
 _SETTINGS: Final = """LANGUAGE plpgsql SET plan_cache_mode = force_generic_plan SET jit = off SET enable_seqscan = off
     SET enable_bitmapscan = off SET enable_sort = off"""
 
-# A procedure that commits cannot have settings, so it makes them for its transaction.
+# A procedure that commits cannot have SET clauses, so it applies these settings to each transaction.
 BY_INDEX: Final = """PERFORM set_config('enable_seqscan', 'off', true), set_config('enable_bitmapscan', 'off', true),
         set_config('jit', 'off', true);"""
 
-# After waiting for a lock, a procedure has to see what the holder committed, whatever the default of the database is.
+# After waiting for a lock, a procedure must see what the lock's holder committed. That needs READ COMMITTED, whatever
+# the database's default is.
 _READ_COMMITTED: Final = """IF current_setting('transaction_isolation') <> 'read committed' THEN
         COMMIT;
         SET TRANSACTION ISOLATION LEVEL READ COMMITTED;
     END IF;"""
 
-# The commit waits for the disk, and the client sees the warning about a standby that has not confirmed it.
+# Makes the commit wait for the disk, and lets the client see the warning if a standby has not confirmed it.
 _DURABLY: Final = """PERFORM set_config('lock_timeout', '5s', true), set_config('client_min_messages', 'warning', true);
     IF current_setting('synchronous_commit') = 'off' THEN
         PERFORM set_config('synchronous_commit', 'on', true);
@@ -45,7 +46,7 @@ _DURABLY: Final = """PERFORM set_config('lock_timeout', '5s', true), set_config(
 
 
 def exclusively(body: str) -> str:
-    """Return one statement that runs ``body`` while no other process changes the schema. Clients start together.
+    """Return one statement that runs ``body`` under a lock on the schema, because clients may start together.
 
     Routines in ``body`` replace existing ones, and may use ``{settings}``, ``{by_index}``, ``{read_committed}`` and
     ``{durably}``.

@@ -1,7 +1,7 @@
-"""The URL of a PostgreSQL database. No message quotes it, because it may contain a password anywhere.
+"""Parses the URL of a PostgreSQL database. No message quotes the URL, because it may contain a password anywhere.
 
 Users paste URLs that were written for other clients. asyncpg would send each option that it does not know to the server
-as a setting, so their options are translated, dropped or refused here. An option that protects is never dropped.
+as a setting, so such options are translated, dropped or refused here. A security option is never dropped.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ _ALIASES: Final = {
     "socketTimeout": "timeout", "sslNegotiation": "sslnegotiation",
 }  # fmt: skip
 _TIMEOUTS: Final = ("connect_timeout", "socket_timeout", "connectTimeout", "loginTimeout", "socketTimeout")
-"""Other clients take 0 for no limit. Every wait has a limit here, so the default applies."""
+"""For other clients, 0 in these options means no limit. Quorate limits every wait, so it uses its default instead."""
 _IGNORED: Final = (
     "async_fallback", "client_encoding", "gssdelegation", "load_balance_hosts", "max_cacheable_statement_size",
     "max_cached_statement_lifetime", "max_connection_lifetime", "max_idle_connection_lifetime", "max_protocol_version",
@@ -53,30 +53,33 @@ _IGNORED: Final = (
     "preferQueryMode", "prepareThreshold", "preparedStatementCacheQueries", "preparedStatementCacheSizeMiB",
     "reWriteBatchedInserts", "stringtype", "tcpKeepAlive",
 )  # fmt: skip
-"""Options that tune a pool, cache or feature which Quorate does not have. So do all that begin with ``pool_``."""
+"""Options for a pool, cache or feature that Quorate does not have. They are dropped, as are all ``pool_*`` options."""
 _UNSUPPORTED: Final[dict[str, tuple[str, ...]]] = {
     "channel_binding": ("disable", "prefer"), "gssencmode": ("disable", "prefer"), "sslcertmode": ("allow",),
     "channelBinding": ("disable", "prefer"), "gssEncMode": ("disable", "allow", "prefer"), "sslsni": ("1",),
     "ssl_renegotiation_limit": ("0",),
 }  # fmt: skip
-"""Protections that asyncpg lacks, each with the values that do not demand it. Its SCRAM never binds the channel."""
-_PROTECTION: Final = re.compile(r"(?i)(ssl|tls|gss|krb|require|channel|auth|oauth|scram|socketFactory)\w*")
+"""Security options that asyncpg lacks, each with the values that do not require the feature.
+
+For example, asyncpg's SCRAM never uses channel binding.
+"""
+_SECURITY_OPTION: Final = re.compile(r"(?i)(ssl|tls|gss|krb|require|channel|auth|oauth|scram|socketFactory)\w*")
 _ENFORCED: Final = (
     "gsslib", "krbsrvname", "ssl_max_protocol_version", "ssl_min_protocol_version", "sslcert", "sslcrl", "sslkey",
     "sslmode", "sslnegotiation", "sslpassword", "sslrootcert",
 )  # fmt: skip
-"""The protections that asyncpg has. Any other would be sent as a setting, which a pooler may ignore."""
-_OWN_SCHEMA: Final = (
+"""The security options that asyncpg enforces. It would send any other as a setting, which a pooler may ignore."""
+_SCHEMA_ADVICE: Final = (
     "write schema=NAME to put Quorate's tables into that schema, or remove it to use the schema quorate"
 )
 _REFUSED: Final[dict[str, tuple[tuple[str, ...], str]]] = {
     "hostaddr": ((), "remove it, and give the address as the host"),
-    "currentSchema": ((), _OWN_SCHEMA),
-    "schema_search_path": ((), _OWN_SCHEMA),
+    "currentSchema": ((), _SCHEMA_ADVICE),
+    "schema_search_path": ((), _SCHEMA_ADVICE),
     "readOnly": (("false",), "remove it, and use a role that may only read"),
     "targetServerType": (("any", "primary", "master", "preferPrimary"), "remove it, because Quorate needs the primary"),
 }
-"""Other options that cannot be honored, each with its harmless values and the advice."""
+"""Other options that cannot be honored, each with its harmless values and the advice for any other value."""
 _SSL_MODES: Final = ("disable", "allow", "prefer", "require", "verify-ca", "verify-full")
 _SSL_SPELLINGS: Final = {
     "ssl": {"true": "require", "1": "require", "false": "disable", "0": "disable"}
@@ -110,12 +113,15 @@ class DatabaseUrl:
     files: dict[str, str]
     """The paths of certificates and keys, by option."""
     text: str = field(repr=False)
-    """The whole URL, also if it was given in another form."""
+    """The whole URL. A connection string in another form is converted to a URL."""
     hosts: tuple[tuple[str, int], ...]
     """The servers that are reached over TCP, as far as the URL and PGHOST name them."""
     max_lease: float
     client_options: dict[str, str]
-    """The options of every Quorate client. A store ignores these and ``max_lease``, so that one URL serves both."""
+    """The options that all Quorate clients take.
+
+    A store ignores these and ``max_lease``, so one URL serves both uses.
+    """
 
 
 def parse_url(text: str, invalid: str = "invalid store: expected 'cluster' or") -> DatabaseUrl:
@@ -124,7 +130,7 @@ def parse_url(text: str, invalid: str = "invalid store: expected 'cluster' or") 
     >>> parse_url(" Postgres://anna:secret@db:5432/shop?sslmode=require&password=secret ").shown
     'postgresql://db:5432/shop?schema=quorate'
     """
-    text = text.strip() if _URL.fullmatch(text.strip()) else bare(text)  # an option may end with a quotation mark
+    text = text.strip() if _URL.fullmatch(text.strip()) else bare(text)  # keep a quotation mark that ends a valid URL
     text = as_url(text) if is_utf8(text) else ""
     match = _URL.fullmatch(text)
     if match is None or has_credential(text[: match.start("hosts")]):  # as in "host;password=a@b"
@@ -151,7 +157,7 @@ def parse_url(text: str, invalid: str = "invalid store: expected 'cluster' or") 
     shown = f"postgresql://{match['hosts']}{path}?{urlencode(public, safe='/')}"
     hosts = _pop_hosts(options, match["hosts"])
     if len(hosts) > 1 and options.get("target_session_attrs", os.environ.get("PGTARGETSESSIONATTRS")) != "read-write":
-        options["target_session_attrs"] = "primary"  # Quorate refuses a standby
+        options["target_session_attrs"] = "primary"  # Quorate cannot use a standby
     for name in options.keys() & {"sslrootcert", "sslcert", "sslkey", "sslcrl", "passfile"}:
         options[name] = os.path.expanduser(options[name])  # no shell does that inside a URL
     options.setdefault("application_name", "quorate")
@@ -191,7 +197,8 @@ def _read_options(query: str) -> dict[str, str]:
 
 def _refuse_option(name: str, value: str) -> None:
     """Raise ConfigError if an option cannot be honored, or if a message of the server could quote a password in it."""
-    visible = re.sub(r"\w+\.\w+=", "", value) if name == "options" else value  # the custom settings of an app
+    # Ignore an app's own settings, such as app.token=.
+    visible = re.sub(r"\w+\.\w+=", "", value) if name == "options" else value
     if has_credential(name) or (name not in PASSWORDS and has_credential(visible)):
         raise ConfigError(
             "invalid options in the PostgreSQL URL: one of them contains a password, token or key. Separate options "
@@ -202,7 +209,7 @@ def _refuse_option(name: str, value: str) -> None:
 
 
 def _refuse_conflicts(match: re.Match[str], options: dict[str, str]) -> None:
-    """Raise ConfigError if the URL gives a part twice. libpq would take the option, and asyncpg the other one."""
+    """Raise ConfigError if the URL gives a part twice. libpq would use the option, and asyncpg the part before it."""
     user, _, password = (match["user"] or "").removesuffix("@").partition(":")
     parts = {"user": user, "password": password, "dbname": (match["path"] or "")[1:]}
     parts["database"] = parts["dbname"]
@@ -236,8 +243,8 @@ def _pop_socket_options(options: dict[str, str]) -> tuple[tuple[int, int, int], 
 
 
 def _translate_security(options: dict[str, str]) -> None:
-    """Express the options for TLS as asyncpg knows them. Of several modes, the strictest applies."""
-    for name in [name for name in options if _PROTECTION.fullmatch(name)]:
+    """Translate the TLS options into asyncpg's. If several options set a mode, the strictest applies."""
+    for name in [name for name in options if _SECURITY_OPTION.fullmatch(name)]:
         is_known = name in _ENFORCED or name in _SSL_SPELLINGS
         if not is_known and options.pop(name) not in ("", *_UNSUPPORTED.get(name, ())):
             raise ConfigError(
@@ -248,7 +255,8 @@ def _translate_security(options: dict[str, str]) -> None:
     for variable in ("PGCHANNELBINDING", "PGGSSENCMODE", "PGREQUIREAUTH"):
         if os.environ.get(variable, "") not in ("", "disable", "prefer"):
             _log.warning("Quorate ignores %s, which asyncpg cannot enforce: use sslmode=verify-full", variable)
-    if "sslaccept" in options and "sslcert" in options and "sslkey" not in options:  # Prisma's name for the authority
+    # In Prisma, sslcert is the CA's certificate.
+    if "sslaccept" in options and "sslcert" in options and "sslkey" not in options:
         options.setdefault("sslrootcert", options.pop("sslcert"))
     if options.get("sslaccept") == "strict":
         options.setdefault("sslrootcert", "system")
@@ -260,7 +268,7 @@ def _translate_security(options: dict[str, str]) -> None:
                 expected = ", ".join(spelling for spelling in spellings if spelling)
                 raise ConfigError(f"invalid {name} in the PostgreSQL URL: expected one of {expected}")
     if options.get("sslrootcert") == "system":
-        modes.append("verify-full")  # anyone can get some certificate from a public authority
+        modes.append("verify-full")  # check the host name too, because anyone can get a certificate from a public CA
         paths = ssl.get_default_verify_paths()
         options["sslrootcert"] = paths.cafile or paths.openssl_cafile
     if any(modes):
@@ -268,7 +276,7 @@ def _translate_security(options: dict[str, str]) -> None:
 
 
 def _pop_hosts(options: dict[str, str], authority: str) -> list[str]:
-    """Return each host with its port, for a URL. A single host stays where it is, so that asyncpg's defaults apply."""
+    """Return each host with its port. A single host is left unchanged, so that asyncpg's defaults apply."""
     hosts = authority.split(",")
     if not authority:
         listed = options.get("host") or ("" if "service" in options else os.environ.get("PGHOST", ""))

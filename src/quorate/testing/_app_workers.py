@@ -41,7 +41,8 @@ async def empty_store(store: str | StateStore | None) -> AsyncIterator[str | Sta
     from quorate.postgres.url import parse_url
 
     url = parse_url(store).text
-    url += f"{'&' if '?' in url else '?'}schema=quorate_test_{secrets.token_hex(8)}"  # the last counts
+    # A repeated option overrides the earlier one.
+    url += f"{'&' if '?' in url else '?'}schema=quorate_test_{secrets.token_hex(8)}"
     with contextlib.closing(Database(parse_url(url))) as database:
         await database.fetch("SELECT 1")  # otherwise the failure to drop the schema would hide that of the start
         try:
@@ -80,14 +81,16 @@ def find_work(running: Running) -> str:
 def _all_steps_wait_for_limits(running: Running, engine: Engine) -> bool:
     """Return whether the running steps wait in ``acquire()``, which may need the clock to advance."""
     contexts = running.limit_clients.waiting_contexts if running.limit_clients else ()
-    waiting = {name_step(*one.step) for one in contexts if isinstance(one, StepContext)}
+    waiting = {name_step(*context.step) for context in contexts if isinstance(context, StepContext)}
     return all(run.waits_only_for(waiting) for run in engine.busy)
 
 
 def _all_jobs_wait_for_limits(running: Running, scheduler: JobScheduler) -> bool:
     """Return whether the running jobs wait in ``acquire()``, which may need the clock to advance."""
     waiting = (
-        {one for one in running.limit_clients.waiting_contexts if type(one) is Context} if running.limit_clients else ()
+        {context for context in running.limit_clients.waiting_contexts if type(context) is Context}
+        if running.limit_clients
+        else ()
     )
     is_stepping = scheduler._stepping or scheduler._changed.is_set() or not scheduler._next_steps.is_idle
     return not is_stepping and len(waiting) == sum(len(runner.tasks) for runner in scheduler.runners.values())
@@ -95,7 +98,7 @@ def _all_jobs_wait_for_limits(running: Running, scheduler: JobScheduler) -> bool
 
 async def drain_outboxes(workers: Sequence[Running], deadline: float) -> None:
     """Wait until the relays have taken all committed rows for which they have room."""
-    for name, relay in [item for one in workers if one.databases for item in one.databases.relays.items()]:
+    for name, relay in [item for worker in workers if worker.databases for item in worker.databases.relays.items()]:
         try:
             await wait_for(relay.catch_up(), deadline - time.monotonic())
         except asyncio.TimeoutError:  # noqa: PERF203
@@ -137,7 +140,7 @@ def is_placed(workers: Sequence[Running], caller: Running) -> bool:
 
 
 async def crash_instance(host: Host, activation: Activation) -> None:
-    """Discard an instance without a hook, and interrupt its calls."""
+    """Discard an instance without calling its ``on_deactivate``, and interrupt its calls."""
     host._deactivate(activation, "lost")
     activation._needs_hook, activation.state.refusal = False, activation.moved()
     activation.interrupt(activation.moved())

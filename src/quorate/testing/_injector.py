@@ -1,7 +1,7 @@
-"""One trial of :func:`quorate.testing.explore`: notes the points that an app passes, and injects faults at them.
+"""One trial of :func:`quorate.testing.explore`: records the points that an app passes, and injects faults at them.
 
-Runs are reached through the ``Probe`` of their engine, and handlers of messages through a middleware. The code at a
-point is held until its fault has arrived, so the order of the two never depends on time.
+The injector hooks into runs through the ``Probe`` of their engine, and into message handlers through a middleware. The
+code at a point is paused until its fault has arrived, so the order of the two never depends on timing.
 """
 
 from __future__ import annotations
@@ -31,17 +31,17 @@ from quorate.testing.findings import Fault, Story, describe_error
 __all__ = ["Injector", "Point"]
 
 POLL_SECONDS: Final = 0.001
-WAITS: Final = ("sleep", "signal", "child")
+WAIT_KINDS: Final = ("sleep", "signal", "child")
 
 
 class Point(NamedTuple):
-    """A place for faults. Its name has no id and no arguments, because those may be random."""
+    """A place where faults can be injected. Its name contains no id and no arguments, because those may be random."""
 
     name: str
     kind: str
-    """That of a :class:`Step`, or "message"."""
+    """The kind of its :class:`Step`, or "message"."""
     subject: str
-    """How the story names it."""
+    """The words by which a trial's story refers to the point."""
     line: str = ""
     is_compensation: bool = False
     can_cancel: bool = False
@@ -49,10 +49,10 @@ class Point(NamedTuple):
     def faults(self) -> Iterator[Fault]:
         """Yield the faults that can happen here.
 
-        A cancel after the effect comes first, so that a compensation is first reached with something to undo. The
-        moment after a wait is the one before the next point.
+        "cancel after" comes before "cancel before", so that the first trial to reach a compensation has something to
+        undo. A wait has no "after", because that is the same moment as "before" the next point.
         """
-        is_wait = self.kind in WAITS
+        is_wait = self.kind in WAIT_KINDS
         for kind in ["cancel"] * self.can_cancel + ["crash"] + ["error"] * (not is_wait):
             for moment in ("before",) if is_wait else ("after", "before"):
                 yield Fault(kind, moment, self.name)
@@ -62,25 +62,28 @@ class Point(NamedTuple):
 
 @final
 class Injector:
-    """The probe of all workers of a rig. It injects each of ``faults`` once, in their order."""
+    """The probe that all workers of a rig share. It injects each of ``faults`` once, in their order."""
 
     def __init__(self, faults: Iterable[Fault]) -> None:
         self.pending: Final = list(faults)
         self.points: Final[dict[Hashable, Point]] = {}
         self.story: Final = Story()
-        self.troubles: Final[dict[str, str]] = {}
-        """Why each run is stuck, or cannot get past a compensation."""
+        self.problems: Final[dict[str, str]] = {}
+        """By run: why it is stuck, or why one of its compensations keeps failing."""
         self.has_been_stuck: Final = asyncio.Event()
         self.canceled: Final[set[str]] = set()
-        """The ids of the run that has got the injected cancel, and of the runs that this has ended."""
+        """The id of the run that received the injected cancel, and the ids of the runs that ended because of it."""
         self._injections: list[asyncio.Task[None]] = []
         self._attempts: list[asyncio.Task[None]] = []
-        self._counts = Counter[str]()
+        self._name_counts = Counter[str]()
         self._statuses: dict[str, str] = {}
         self._drivers: dict[Activation, Driver] = {}
         self._delays: dict[Activation, asyncio.Task[None]] = {}
-        self._lost: dict[Hashable, Callable[[], asyncio.Task[None]]] = {}
-        """Starts the attempt of a lost worker: by point if it overlaps, and by run if it is late."""
+        self._lost_attempts: dict[Hashable, Callable[[], asyncio.Task[None]]] = {}
+        """Functions that start the attempt of a lost worker.
+
+        The key is the point for "overlap", and the run for "late".
+        """
 
     @contextlib.asynccontextmanager
     async def attach(self, rig: AppRig, apps: Iterable[App]) -> AsyncIterator[None]:
@@ -98,7 +101,7 @@ class Injector:
                 yield
             finally:
                 self.story.is_closed = True
-                self._lost.clear()
+                self._lost_attempts.clear()
                 for task in self._attempts:
                     task.cancel()
                 await asyncio.gather(*self._attempts, return_exceptions=True)
@@ -107,10 +110,10 @@ class Injector:
     # Points
 
     def _note(self, identity: Hashable, point: Point) -> Point:
-        """Return the point with an identity. A new one gets a number if its name is taken."""
+        """Return the point with this identity, and record it if it is new. A duplicate name gets a number."""
         if identity not in self.points:
-            self._counts[point.name] += 1
-            number = self._counts[point.name]
+            self._name_counts[point.name] += 1
+            number = self._name_counts[point.name]
             self.points[identity] = point._replace(name=f"{point.name}#{number}") if number > 1 else point
         return self.points[identity]
 
@@ -145,9 +148,9 @@ class Injector:
     def _note_status(self, run: RunState) -> None:
         record = run.record
         self._statuses[run.shown] = record.status
-        self.troubles.pop(run.shown, None)
+        self.problems.pop(run.shown, None)
         if record.status == "stuck":
-            self.troubles[run.shown] = f"{run.shown} is stuck at {record.line}: {record.reason}"
+            self.problems[run.shown] = f"{run.shown} is stuck at {record.line}: {record.reason}"
             self.story.add(f"{run.shown} is stuck", record.line)
             self.has_been_stuck.set()
         elif record.ended is not None:
@@ -156,29 +159,29 @@ class Injector:
                 self.canceled.add(run.id)
 
     def delay_turn(self, activation: Activation) -> asyncio.Future[Any] | None:
-        """See :class:`Probe`. A late attempt goes on just before the end is stored, so the scenario cannot miss it."""
+        """See :class:`Probe`. A late attempt runs just before the end is stored, so the scenario cannot miss it."""
         run = self._drivers[activation].run
         ending = None if run.code is None else run.code.ending
-        if ending is not None and not ending.is_restart and run.shown in self._lost:
-            return self._lost.pop(run.shown)()
+        if ending is not None and not ending.is_restart and run.shown in self._lost_attempts:
+            return self._lost_attempts.pop(run.shown)()
         return self._delays.pop(activation, None)
 
     async def around(self, activation: Activation, step: Step, proceed: Proceed) -> Any:
         """See :class:`Probe`."""
         run = self._drivers[activation].run
         point = self._note_step(run, step)
-        lost = self._lost.pop(point, None)
+        lost = self._lost_attempts.pop(point, None)
         overlapping = None if lost is None else lost()
         if step.is_compensation:
-            self.troubles.pop(run.shown, None)
+            self.problems.pop(run.shown, None)
         try:
-            return await self._pass(point, activation, proceed, step)
+            return await self._pass_point(point, activation, proceed, step)
         except Exception as error:
             if step.is_compensation and not isinstance(error, RetryAfter):
-                self.troubles[run.shown] = f"{point.subject} at {point.line} keeps raising {describe_error(error)}"
+                self.problems[run.shown] = f"{point.subject} at {point.line} keeps raising {describe_error(error)}"
             raise
         finally:
-            if overlapping is not None:  # otherwise it would be late, which is another fault
+            if overlapping is not None:  # wait for it, or this would become the fault "late"
                 await overlapping
 
     async def _around_message(self, call: CallInfo, proceed: Proceed) -> Any:
@@ -189,7 +192,7 @@ class Injector:
             return await proceed()
         identity = repr(activation), invocation.id.caller, invocation.extra.message
         point = Point(f"{call.component}.{call.method}", "message", f"the message {activation}.{call.method}()")
-        return await self._pass(self._note(identity, point), activation, proceed)
+        return await self._pass_point(self._note(identity, point), activation, proceed)
 
     def _find_activation(self, component: str, invocation: Any) -> Activation | None:
         """Return the instance that runs an invocation, or None if it belongs to another test of the same app."""
@@ -200,22 +203,24 @@ class Injector:
                 return activation
         return None
 
-    async def _pass(self, point: Point, activation: Activation, proceed: Proceed, step: Step | None = None) -> Any:
+    async def _pass_point(
+        self, point: Point, activation: Activation, proceed: Proceed, step: Step | None = None
+    ) -> Any:
         """Run the code at a point, with its fault if it has one."""
         if (fault := self._take_fault(point)) is None:
             return await self._run(point, proceed)
         if fault.kind in ("overlap", "late"):
             owner = point if fault.kind == "overlap" else self._drivers[activation].run.shown
-            self._lost[owner] = self._keep_attempt(point, proceed)
+            self._lost_attempts[owner] = self._capture_attempt(point, proceed)
         if fault.moment == "before" or fault.kind in ("overlap", "late"):
-            await self._suffer(fault, point, activation, step)
+            await self._apply_fault(fault, point, activation, step)
             return await self._run(point, proceed)
         try:
             result = await self._run(point, proceed)
         except Exception:
-            await self._suffer(fault, point, activation, step)
+            await self._apply_fault(fault, point, activation, step)
             raise
-        await self._suffer(fault, point, activation, step)
+        await self._apply_fault(fault, point, activation, step)
         return result
 
     async def _run(self, point: Point, proceed: Proceed, note: str = "") -> Any:
@@ -230,7 +235,7 @@ class Injector:
     # Faults
 
     def _take_fault(self, point: Point) -> Fault | None:
-        """Return the fault for a point, if it is the next one."""
+        """Remove and return the next pending fault, if it belongs to this point."""
         is_due = self.pending and self.pending[0] in point.faults() and not self.story.is_closed
         return self.pending.pop(0) if is_due else None
 
@@ -242,13 +247,13 @@ class Injector:
         task.add_done_callback(self._rig._faults.discard)
         return task
 
-    async def _suffer(self, fault: Fault, point: Point, activation: Activation, step: Step | None) -> None:
-        """Inject a fault from the code that it hits. Returns only if that code goes on."""
+    async def _apply_fault(self, fault: Fault, point: Point, activation: Activation, step: Step | None) -> None:
+        """Inject a fault from inside the code that it affects. Returns only if that code is to continue."""
         if fault.kind == "error":
             self.story.add_fault(fault, point.subject, point.line)
             raise RetryAfter(0) if step is not None else Refused(Unreachable("explore() has injected this error"))
         injection = self._start(self._inject(fault, point, activation))
-        # The step has its outcome, so the time that a worker takes to start must not fail it by its timeout.
+        # The step already has its outcome. Ignore its timeout, which could otherwise expire while a new worker starts.
         while step is not None and fault.kind in ("move", "deploy") and not injection.done():
             with contextlib.suppress(asyncio.CancelledError):
                 await asyncio.shield(injection)
@@ -256,37 +261,37 @@ class Injector:
         if fault.kind == "cancel":
             assert step is not None, "only a run is canceled"
             run = self._drivers[activation].run
-            await _until(lambda: run.code is None or run.code.is_canceled or run.code.is_ending)
-            if not step.is_abandoned:  # the code has shielded it
+            await _wait_until(lambda: run.code is None or run.code.is_canceled or run.code.is_ending)
+            if not step.is_abandoned:  # the workflow has shielded the step from the cancel
                 return
         if fault.kind not in ("move", "deploy"):
-            await asyncio.Future()  # the interruption is on its way
+            await asyncio.Future()  # wait until the crash or the cancel interrupts this task
 
     async def _inject(self, fault: Fault, point: Point, activation: Activation) -> None:
         """Cause a fault, and return when it has reached the instance."""
         self.story.add_fault(fault, point.subject, point.line)
         rig, host = self._rig, self._rig._host_of(activation)
-        if host is None:  # the scenario has just caused a fault of its own
+        if host is None:  # a fault of the scenario's own has just ended the instance
             return
         if fault.kind == "cancel":
             self.canceled.add(self._drivers[activation].run.id)
-            with contextlib.suppress(Moved):  # as above
+            with contextlib.suppress(Moved):  # the scenario has just moved the run itself
                 await self._drivers[activation].inject(CancelRequest())
         elif fault.kind in ("move", "deploy"):
             workers = [worker for worker in rig.workers if fault.kind == "deploy" or worker.host is host]
             moving = self._start(rig._replace_workers(workers))
-            await _until(lambda: activation.ending is not None or moving.done())
+            await _wait_until(lambda: activation.ending is not None or moving.done())
         else:
             await crash_instance(host, activation)
 
-    def _keep_attempt(self, point: Point, proceed: Proceed) -> Callable[[], asyncio.Task[None]]:
-        """Return a function that runs the code of the current attempt, after that attempt has been given up."""
+    def _capture_attempt(self, point: Point, proceed: Proceed) -> Callable[[], asyncio.Task[None]]:
+        """Return a function that runs the current attempt's code later, as a lost worker would."""
         context: Any = current.get()
         variables, transaction = contextvars.copy_context(), context.transaction
 
         async def run() -> None:
             context.transaction = transaction
-            with contextlib.suppress(Exception):  # nothing waits for its outcome
+            with contextlib.suppress(Exception):  # nobody waits for a lost worker's outcome
                 await self._run(point, proceed, " in the lost worker")
 
         def start() -> asyncio.Task[None]:
@@ -300,6 +305,6 @@ def _identify(run: RunState, step: Step) -> Hashable:
     return run.shown, run.record.incarnation, run.record.generation, step.key
 
 
-async def _until(condition: Callable[[], bool]) -> None:
+async def _wait_until(condition: Callable[[], bool]) -> None:
     while not condition():
         await asyncio.sleep(POLL_SECONDS)

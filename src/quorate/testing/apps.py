@@ -132,7 +132,7 @@ class AppRig:
         self._outside = outside
         """With ``workers=``, this makes the calls of the test, so that they and their references outlive any worker."""
         self._app = app
-        """The app of the next worker."""
+        """The app that the next worker to start will run."""
         self._run = run
         self._replays = replays
         self._probe: Probe | None = None

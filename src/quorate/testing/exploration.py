@@ -29,10 +29,10 @@ __all__ = ["Exploration", "explore"]
 
 FAULTS: Final = ("crash", "error", "overlap", "late", "cancel", "move")
 PROGRESS_SECONDS: Final = 2.0
-"""A shorter exploration shows no progress."""
+"""Progress is shown only after an exploration has run for this long."""
 
 Plan: TypeAlias = tuple[Fault, ...]
-"""The faults of one trial. Each but the last leads to the point of the next."""
+"""The faults of one trial. Each fault but the last is there to reach the point of the next one."""
 
 
 @final
@@ -40,9 +40,9 @@ Plan: TypeAlias = tuple[Fault, ...]
 class Exploration:
     """The numbers of ``points`` and ``trials``, and of the trials that were ``skipped``.
 
-    A trial is skipped if ``max_trials`` leaves it out, or if its scenario has not reached its point. ``cut_short``
-    counts the trials in which an injected cancel has raised Canceled or RunEnded out of the scenario, so that its later
-    assertions have not run.
+    A trial is skipped if ``max_trials`` leaves it out, or if its scenario did not reach its point. ``cut_short`` counts
+    the trials in which an injected cancel made the scenario raise Canceled or RunEnded, so that its later assertions
+    did not run.
     """
 
     points: int
@@ -115,13 +115,13 @@ async def explore(
         raise InvalidArgument(f"invalid before={before!r}: expected another app with the name {app.name!r}")
     if max_trials is not None and (type(max_trials) is not int or max_trials < 1):
         raise InvalidArgument(f"invalid max_trials={max_trials!r}: expected a number of trials, at least 1")
-    # All trials begin at the same time, so that the scenario may return one.
+    # All trials start at the same clock time, so that a scenario can return a time and still be compared.
     options["start"] = options.get("start") or datetime.now(timezone.utc).replace(microsecond=0)
     explorer = _Explorer(app, before, scenario, provide, to_seconds(timeout, "timeout"), options)
     with contextlib.ExitStack() as stack:
-        if only is None:  # the warnings of all trials would bury the report
-            logging.getLogger("quorate.app").addFilter(explorer.is_logged)
-            stack.callback(logging.getLogger("quorate.app").removeFilter, explorer.is_logged)
+        if only is None:  # hide the warnings of the trials, which would bury the report
+            logging.getLogger("quorate.app").addFilter(explorer.should_log)
+            stack.callback(logging.getLogger("quorate.app").removeFilter, explorer.should_log)
         stack.callback(explorer.show_progress, "")
         result = await explorer.run(kinds, only, max_trials, seed)
     if not explorer.failed:
@@ -148,20 +148,20 @@ class _Explorer:
         self._provide = provide
         self._timeout = timeout
         self._options = options
-        self._plain: list[_Trial] = []
-        """The trial without faults of the app, and then that of its earlier version."""
-        self._further: set[str] = set()
-        """The names of the points that only a fault leads to."""
+        self._baselines: list[_Trial] = []
+        """The trials without faults: first that of the app, and then that of its earlier version, if any."""
+        self._extra_points: set[str] = set()
+        """The names of the points that are reached only after a fault."""
         self._started = time.monotonic()
 
     async def run(self, kinds: set[str], only: str | None, max_trials: int | None, seed: int) -> Exploration:
         """Run the trials, and add those that fail to ``failed``."""
-        self._plain = [await self._run_plain(app) for app in (self._app, self._before) if app is not None]
+        self._baselines = [await self._run_baseline(app) for app in (self._app, self._before) if app is not None]
         if self.failed:
             return Exploration(0, 0)
-        plans = _plans(self._plain[0].points, kinds) if only is None else [self._parse(only)]
+        plans = _plans(self._baselines[0].points, kinds) if only is None else [self._parse(only)]
         if self._before is not None and only is None:
-            plans += _plans(self._plain[1].points, {"deploy"})
+            plans += _plans(self._baselines[1].points, {"deploy"})
         points, sample = len({plan[-1].point for plan in plans}), random.Random(seed)
         trials = missed = cut_short = 0
         postponed: list[tuple[Plan, list[Point]]] = []
@@ -171,7 +171,7 @@ class _Explorer:
             trial = await self._run_trial(plan, self._before if _is_deployment(plan) else self._app)
             if trial.error is None and trial.injector.pending:
                 if only is not None:
-                    raise InvalidArgument(f"invalid only={only!r}: no such fault; the points are {_names(trial)}")
+                    raise InvalidArgument(f"invalid only={only!r}: no such fault; the points are {_point_names(trial)}")
                 missed += 1
             else:
                 trials += 1
@@ -179,25 +179,25 @@ class _Explorer:
                 if trial.error is not None:
                     self.failed.append(trial)
                 elif only is None and not _is_deployment(plan):
-                    if trial.is_cut_short:  # a later trial may reach both its compensations and the assertions
+                    if trial.is_cut_short:  # prefer a later trial that reaches both these points and the assertions
                         postponed.append((plan, trial.points))
                     else:
-                        plans += self._plans_behind(plan, trial.points, kinds)
+                        plans += self._follow_up_plans(plan, trial.points, kinds)
             while postponed and not plans:
-                plans += self._plans_behind(*postponed.pop(0), kinds)
-        return Exploration(points + len(self._further), trials, len(plans) + missed, cut_short)
+                plans += self._follow_up_plans(*postponed.pop(0), kinds)
+        return Exploration(points + len(self._extra_points), trials, len(plans) + missed, cut_short)
 
-    def _plans_behind(self, plan: Plan, points: list[Point], kinds: set[str]) -> list[Plan]:
-        """Return the trials for the points that a passing trial is the first to reach.
+    def _follow_up_plans(self, plan: Plan, points: list[Point], kinds: set[str]) -> list[Plan]:
+        """Return the plans for the points that a passing trial is the first to reach.
 
-        Those are compensations, and all that follows a cancel, such as a clean-up or a compensation's message. They get
-        no further cancel, so the search ends.
+        Those points are compensations, and everything that follows a cancel, such as a clean-up or a compensation's
+        message. No further cancel is injected at them, so the search ends.
         """
-        known = self._further | {point.name for point in self._plain[0].points}
+        known = self._extra_points | {point.name for point in self._baselines[0].points}
         is_cancel = plan[-1].kind == "cancel"
         new = [point for point in points if (is_cancel or point.is_compensation) and point.name not in known]
-        self._further.update(point.name for point in new)
-        return [plan + behind for behind in _plans(new, kinds - {"cancel"})]
+        self._extra_points.update(point.name for point in new)
+        return [plan + follow_up for follow_up in _plans(new, kinds - {"cancel"})]
 
     def _parse(self, only: str) -> Plan:
         parts = [part.split(maxsplit=2) for part in str(only).split(", ")]
@@ -206,16 +206,16 @@ class _Explorer:
             raise InvalidArgument(f"invalid only={only!r}: copy it from a report, as in 'crash after Checkout.charge'")
         return tuple(Fault(*words) for words in parts)
 
-    async def _run_plain(self, app: App) -> _Trial:
-        """Run the scenario twice without faults. Trials can be compared only if those two agree."""
+    async def _run_baseline(self, app: App) -> _Trial:
+        """Run the scenario twice without faults. Other trials can be compared with these runs only if the two agree."""
         first, second = await self._run_trial((), app), None
         if first.error is None:
             second = await self._run_trial((), app)
-            if second.error is None and (first.value != second.value or _names(first) != _names(second)):
+            if second.error is None and (first.value != second.value or _point_names(first) != _point_names(second)):
                 second.error = AssertionError(
                     "the scenario differs between two runs without faults: give each run fresh resources, and let no "
-                    f"random value decide what happens\n  first: returns {first.value!r} after {_names(first)}\n"
-                    f"  second: returns {second.value!r} after {_names(second)}"
+                    f"random value decide what happens\n  first: returns {first.value!r} after {_point_names(first)}\n"
+                    f"  second: returns {second.value!r} after {_point_names(second)}"
                 )
         self.failed.extend(trial for trial in (first, second) if trial is not None and trial.error is not None)
         return first
@@ -224,7 +224,8 @@ class _Explorer:
         """Run the scenario with some faults, in workers that begin with ``app``."""
         trial, options = _Trial(plan, Injector(plan)), self._options
         if app is not self._app or any(fault.kind == "move" for fault in plan):
-            options = {**options, "workers": options.get("workers") or 1}  # the test's calls outlive the worker
+            # A separate worker, so that the test's calls survive its replacement.
+            options = {**options, "workers": options.get("workers") or 1}
         async with contextlib.AsyncExitStack() as stack:
             resources = None if self._provide is None else self._provide()
             if isinstance(resources, contextlib.AbstractAsyncContextManager):
@@ -234,7 +235,7 @@ class _Explorer:
                 rig._outside = await stack.enter_async_context(self._app.connect(rig.client))
                 rig._app = self._app if plan else app
             await stack.enter_async_context(trial.injector.attach(rig, {app, self._app}))
-            await self._play(trial, rig, self._arguments(resources))
+            await self._run_scenario(trial, rig, self._arguments(resources))
         return trial
 
     def _arguments(self, resources: object) -> dict[str, object]:
@@ -248,11 +249,11 @@ class _Explorer:
             raise InvalidArgument(f"invalid scenario: {error}; it gets the rig, and what provide() names") from None
         return arguments
 
-    async def _play(self, trial: _Trial, rig: AppRig, arguments: dict[str, object]) -> None:
+    async def _run_scenario(self, trial: _Trial, rig: AppRig, arguments: dict[str, object]) -> None:
         """Run the scenario, and set the value or the error of the trial."""
         injector = trial.injector
 
-        async def play() -> None:
+        async def run_scenario() -> None:
             __tracebackhide__ = True
             try:
                 try:
@@ -267,31 +268,34 @@ class _Explorer:
             except BaseException as error:  # pytest.fail() and pytest.raises() do not raise an Exception
                 trial.error = error
 
-        tasks = [playing := asyncio.create_task(play())]
-        # Do not wait for the result of a stuck run, unless the scenario is one that resumes runs.
-        if self._plain and not any(plain.injector.has_been_stuck.is_set() for plain in self._plain):
+        tasks = [scenario_task := asyncio.create_task(run_scenario())]
+        # End the trial as soon as a run is stuck, unless runs also get stuck without faults: then the scenario resumes
+        # them.
+        if self._baselines and not any(baseline.injector.has_been_stuck.is_set() for baseline in self._baselines):
             tasks.append(asyncio.create_task(injector.has_been_stuck.wait()))  # type: ignore[arg-type]
         try:
             ended, _ = await asyncio.wait(tasks, timeout=self._timeout, return_when=asyncio.FIRST_COMPLETED)
-            troubles = list(injector.troubles.values())
+            problems = list(injector.problems.values())
         finally:
             for task in tasks:
                 task.cancel()
             await asyncio.wait(tasks)
-        values = [plain.value for plain in (self._plain if _is_deployment(trial.plan) else self._plain[:1])]
-        if troubles:
-            trial.error = AssertionError("; ".join(troubles))
-        elif playing not in ended:
+        values = [
+            baseline.value for baseline in (self._baselines if _is_deployment(trial.plan) else self._baselines[:1])
+        ]
+        if problems:
+            trial.error = AssertionError("; ".join(problems))
+        elif scenario_task not in ended:
             trial.error = AssertionError(f"the scenario has not ended within timeout={self._timeout:g} s")
         elif trial.error is None and trial.plan and not injector.canceled and trial.value not in values:
             trial.error = AssertionError(f"the scenario returns {trial.value!r}, but {values[0]!r} without faults")
 
-    def is_logged(self, record: logging.LogRecord) -> bool:
-        """Return whether a line of Quorate's log passes, which it does only in the trials without faults."""
-        return not self._plain
+    def should_log(self, record: logging.LogRecord) -> bool:
+        """Filter Quorate's log: let records pass only during the trials without faults."""
+        return not self._baselines
 
     def show_progress(self, text: str) -> None:
-        """Write a text behind the cursor of the terminal, if there is one. pytest captures the standard streams."""
+        """Write a text after the terminal's cursor, if there is a terminal. pytest captures the standard streams."""
         if time.monotonic() - self._started >= PROGRESS_SECONDS and "PYTEST_XDIST_WORKER" not in os.environ:
             with contextlib.suppress(OSError), open("/dev/tty", "w", encoding="ascii") as terminal:
                 terminal.write(f"\x1b7\x1b[K {text}\x1b8")
@@ -305,5 +309,5 @@ def _is_deployment(plan: Plan) -> bool:
     return any(fault.kind == "deploy" for fault in plan)
 
 
-def _names(trial: _Trial) -> str:
+def _point_names(trial: _Trial) -> str:
     return ", ".join(sorted(point.name for point in trial.points)) or "none"

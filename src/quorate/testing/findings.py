@@ -11,9 +11,9 @@ __all__ = ["ExplorationFailed", "Fault", "Finding", "Story", "describe_error"]
 
 EVENTS_BEFORE: Final = 4
 EVENTS_AFTER: Final = 12
-"""How many events a story shows before its first fault, and from its last one on."""
+"""How many events a story shows before its first fault, and how many from its last fault on."""
 
-_EVENTS: Final = {
+_FAULT_TEXTS: Final = {
     "crash before": "the worker dies before {} has had its effect",
     "crash after": "the worker dies before the outcome of {} is stored",
     "error before": "an attempt at {} fails before its code runs",
@@ -25,17 +25,17 @@ _EVENTS: Final = {
     "move at": "the run or key moves to another worker during {}",
     "deploy at": "the new app replaces the old one during {}",
 }
-_REPEAT: Final = (
+_REPEAT_ADVICE: Final = (
     "This code can run again after it has had its effect. Give the other service an idempotency key that is the same "
     "in each attempt, such as q.step_id() in a step."
 )
-_REPLAY: Final = (
+_REPLAY_ADVICE: Final = (
     "Only what is stored survives, and run() is replayed from the top. Move random values, the time and I/O into a "
     "step, and let a step return its result instead of setting an attribute."
 )
 _ADVICE: Final = {
-    "crash after": _REPEAT,
-    "error after": _REPEAT,
+    "crash after": _REPEAT_ADVICE,
+    "error after": _REPEAT_ADVICE,
     "cancel before": "Each earlier action needs a compensation, and so does a child. A compensation also runs if its "
     "action never happened. If run() catches q.Canceled, which `except Exception` does too, raise it again.",
     "cancel after": "Call on_failure() before the action that it undoes, and let it check whether undoing is still "
@@ -65,12 +65,12 @@ def describe_error(error: BaseException) -> str:
 
 @final
 class Story:
-    """The events of one trial, in order. An event that repeats itself is counted."""
+    """The events of one trial, in order. Consecutive equal events are stored once, with their count."""
 
     def __init__(self) -> None:
         self.events: Final[list[tuple[str, int]]] = []
         self.is_closed = False
-        self._faults: list[int] = []
+        self._fault_positions: list[int] = []
         """The positions of the faults among the events."""
 
     def add(self, text: str, line: str = "") -> None:
@@ -83,15 +83,15 @@ class Story:
 
     def add_fault(self, fault: Fault, subject: str, line: str) -> None:
         """Add an injected fault."""
-        self._faults.append(len(self.events))
-        self.add("FAULT: " + _EVENTS[f"{fault.kind} {fault.moment}"].format(subject), line)
+        self._fault_positions.append(len(self.events))
+        self.add("FAULT: " + _FAULT_TEXTS[f"{fault.kind} {fault.moment}"].format(subject), line)
 
     def __str__(self) -> str:
         lines = [
             f"{number:>3}. {text}" + f", {count} times" * (count > 1)
             for number, (text, count) in enumerate(self.events, 1)
         ]
-        first, last = min(self._faults, default=0), max(self._faults, default=0)
+        first, last = min(self._fault_positions, default=0), max(self._fault_positions, default=0)
         if len(lines) > last + EVENTS_AFTER:
             lines[last + EVENTS_AFTER - 3 : -2] = ["     ..."]
         if first > EVENTS_BEFORE:
@@ -125,18 +125,18 @@ class ExplorationFailed(AssertionError):
 
     def __init__(self, summary: str, findings: Sequence[Finding]) -> None:
         self.findings: Final = list(findings)
-        alike: dict[tuple[str, str], list[Finding]] = {}
+        groups: dict[tuple[str, str], list[Finding]] = {}
         for finding in findings:
-            alike.setdefault((finding.point, describe_error(finding.error)), []).append(finding)
-        super().__init__("\n\n".join([summary, *(_tell(*group) for group in alike.values())]))
+            groups.setdefault((finding.point, describe_error(finding.error)), []).append(finding)
+        super().__init__("\n\n".join([summary, *(_format_findings(*group) for group in groups.values())]))
 
 
-def _tell(finding: Finding, *others: Finding) -> str:
+def _format_findings(finding: Finding, *others: Finding) -> str:
     parts = [finding.story]
     if finding.fault:
-        advice = _ADVICE.get(f"{finding.fault} {finding.moment}", _REPLAY)
+        advice = _ADVICE.get(f"{finding.fault} {finding.moment}", _REPLAY_ADVICE)
         if finding.fault in ("crash", "move") and " is stuck at " in str(finding.error):
-            advice = _REPLAY
+            advice = _REPLAY_ADVICE
         parts.append(textwrap.fill(f"Hint: {advice}", 100))
         parts.append(f'Repeat it with explore(..., only="{finding.only}")')
         parts += [f'The same happens with only="{other.only}"' for other in others]

@@ -24,7 +24,7 @@ T = TypeVar("T")
 class SyncRig:
     """An app under test, made by :func:`run_app_sync`.
 
-    ``aio`` is its :class:`AppRig`, which has the faults: ``rig.call(rig.aio.crash(run))``.
+    ``aio`` is the underlying :class:`AppRig`, whose methods inject faults: ``rig.call(rig.aio.crash(run))``.
     """
 
     def __init__(self, rig: AppRig, loop: asyncio.AbstractEventLoop) -> None:
@@ -32,7 +32,7 @@ class SyncRig:
         self._loop = loop
 
     def call(self, call: Coroutine[Any, Any, T]) -> T:
-        """Return the result of what an async test would await: ``rig.call(Checkout.at("o1").result())``.
+        """Run a coroutine on the app's loop, and return its result: ``rig.call(Checkout.at("o1").result())``.
 
         Raises the errors of the ``call``, and ConfigError after the end of the block or inside the app's own loop.
         """
@@ -43,7 +43,7 @@ class SyncRig:
         try:
             return future.result()
         finally:
-            future.cancel()  # if Ctrl-C or the test's time limit has ended the wait
+            future.cancel()  # stops the call if Ctrl-C or the test's time limit has ended the wait
 
     def iterate(self, values: AsyncIterator[T]) -> Iterator[T]:
         """Yield the ``values`` that an async test would read with ``async for``. Raises as :meth:`call` does."""
@@ -57,7 +57,7 @@ class SyncRig:
             yield page[0]
 
     def settle(self, timeout: Duration = SETTLE_SECONDS) -> None:
-        """See :meth:`AppRig.settle`, also for ``timeout``."""
+        """Wait up to ``timeout`` until the app has settled; see :meth:`AppRig.settle`."""
         self.call(self.aio.settle(timeout))
 
     def advance(self, duration: Duration) -> None:
@@ -66,7 +66,7 @@ class SyncRig:
 
 
 def _refuse_django_test_case(app: App) -> None:
-    """Raise ConfigError in a test that never commits to one of the Django databases of an app."""
+    """Raise ConfigError inside Django's ``TestCase``, which never commits, if the app uses that test's database."""
     if aliases := [alias for alias, database in app.databases.items() if database.own_pool]:
         for connection in importlib.import_module("django.db").connections.all(initialized_only=True):
             if connection.alias in aliases and any(block._from_testcase for block in connection.atomic_blocks):

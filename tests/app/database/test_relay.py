@@ -348,7 +348,12 @@ async def test_obstacle_that_a_crashed_relay_has_reported_ends_with_it(open_till
 
 @in_event_loop
 async def test_slow_receivers_hold_up_only_their_own_rows(open_till, monkeypatch):
-    for name, value in {"PAGE_ROWS": 8, "WINDOW": 4, "MESSAGES_MAX": 10, "SEARCH_PAGES": 2}.items():
+    for name, value in {
+        "PAGE_ROWS": 8,
+        "RECEIVER_MESSAGES_MAX": 4,
+        "COMPONENT_MESSAGES_MAX": 10,
+        "SEARCH_PAGES": 2,
+    }.items():
         monkeypatch.setattr(lanes, name, value)
     async with open_till() as till, till.run() as rig:
         entries, slow = [str(number) for number in range(20)], [till.Account.at(f"slow {key}") for key in "abcde"]

@@ -270,7 +270,7 @@ def test_thread_that_waits_for_quorate_does_not_count() -> None:
 
 
 def test_step_that_waits_for_its_transaction_does_not_count(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(threads, "LAPSE_SECONDS", 10 * LONGEST_WAIT)
+    monkeypatch.setattr(threads, "UNUSED_PLACE_SECONDS", 10 * LONGEST_WAIT)
     app, may_end = q.App("writing"), threading.Event()
     shop, echo = app.database("shop"), declare_echo(app)
     engine = sqlalchemy.create_engine(f"sqlite:///{tmp_path}/shop.sqlite3")

@@ -1,4 +1,4 @@
-"""Puts the hidden parts of a stored value back into an operator's edit of it, which has masks for them. Pure."""
+"""Restores the hidden parts of a stored value in an operator's edited copy, which has masks in their place. Pure."""
 
 from __future__ import annotations
 
@@ -21,43 +21,45 @@ def has_masks(data: bytes) -> bool:
 
 
 def keep_hidden(new: bytes, stored: bytes | None) -> bytes:
-    """Return a new value with the stored parts in place of their masks. A part that was hidden stays hidden.
+    """Return the new value with each mask replaced by the stored part. A part that was hidden stays hidden.
 
     Raises InvalidArgument if it is not certain which part a mask stands for.
     """
     if stored is not None and conceal(stored, shows_names=True) == stored:  # nothing is hidden
-        return new if has_masks(stored) else _without_masks(new)
+        return new if has_masks(stored) else _refuse_masks(new)
     try:
-        return _keep(new, stored)
+        return _restore_hidden(new, stored)
     except (msgspec.DecodeError, UnicodeError, RecursionError):  # the stored value is damaged, and is being repaired
-        return _without_masks(new)
+        return _refuse_masks(new)
 
 
-def _keep(new: bytes, stored: bytes | None) -> bytes:
+def _restore_hidden(new: bytes, stored: bytes | None) -> bytes:
     if stored is None:
-        return _without_masks(new)
+        return _refuse_masks(new)
     if _is_unchanged(new, stored):
         return stored
     if marks.is_secret(stored):
-        return marks.as_secret(_without_masks(new)) or new
+        return marks.as_secret(_refuse_masks(new)) or new
     if marks.is_map(new) and marks.is_map(stored):
         before = {_unmarked(key): (key, item) for key, item in marks.pairs_of(stored)}
-        return marks.with_pairs([_keep_field(item, *before.get(key, (key, None))) for key, item in marks.pairs_of(new)])
+        return marks.with_pairs(
+            [_restore_field(item, *before.get(key, (key, None))) for key, item in marks.pairs_of(new)]
+        )
     if marks.is_array(new) and marks.is_array(stored):
         items, old_items = marks.items_of(new), marks.items_of(stored)
         if len(items) == len(old_items):
-            # An item that differs may have moved here, and must not get the secrets of its predecessor.
+            # A changed item may have moved here from another position, so it must not get the secrets of the old item.
             return marks.with_items(
-                old if _is_unchanged(item, old) else _keep(_without_masks(item), old)
+                old if _is_unchanged(item, old) else _restore_hidden(_refuse_masks(item), old)
                 for item, old in zip(items, old_items, strict=True)
             )
-    return _without_masks(new)
+    return _refuse_masks(new)
 
 
-def _keep_field(new: bytes, key: bytes, stored: bytes | None) -> tuple[bytes, bytes]:
+def _restore_field(new: bytes, key: bytes, stored: bytes | None) -> tuple[bytes, bytes]:
     if stored is not None and (marks.is_excluded(key) or marks.is_name_of_secret(key)):
-        return key, stored if new == _MASK else _without_masks(new)
-    return key, _keep(new, stored)
+        return key, stored if new == _MASK else _refuse_masks(new)
+    return key, _restore_hidden(new, stored)
 
 
 def _is_unchanged(new: bytes, stored: bytes) -> bool:
@@ -72,7 +74,7 @@ def _unmarked(data: bytes) -> bytes:
     return msgspec.msgpack.encode(msgspec.msgpack.decode(data))
 
 
-def _without_masks(data: bytes) -> bytes:
+def _refuse_masks(data: bytes) -> bytes:
     if has_masks(data):
         raise InvalidArgument(
             f'nothing was written, because it is not clear which hidden value "{MASK}" stands for: edit the output of '

@@ -230,7 +230,7 @@ async def erase_key(host: Host, owned: OwnedSlot, key: bytes, start_by: float) -
         host.environment.problems.remove(owned, key, "on_activate")
         _log.warning("an operator has erased a key of %s", owned.definition.name)  # a key may be personal data
 
-    await refuse_open_run()  # also before the deactivation, which would interrupt its steps
+    await refuse_open_run()  # check before the deactivation too, because that would interrupt the run's steps
     await host.between_instances(owned, key, erase, start_by)
 
 

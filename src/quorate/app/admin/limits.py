@@ -54,7 +54,7 @@ async def pause_limit(admin: Admin, name: str, seconds: float | None) -> None:
 
 
 def describe_limit(status: LimitStatus) -> str:
-    """Return why a limit grants no permit although it may have one, or an empty text."""
+    """Return why a limit grants no permit although one may be free, or an empty string."""
     if status.missing_workers:
         return f"has moved, and waits to hear from {', '.join(status.missing_workers)}"
     if status.paused_seconds > FOREVER_SECONDS / 2:

@@ -24,7 +24,7 @@ __all__ = ["CheckReport", "RunCheck", "RunGroup"]
 PAGE_KEYS: Final = 256
 IDS_MAX: Final = 5
 IGNORED_GROUPS_MAX: Final = 100
-"""Their reasons quote the names of stored fields, of which there may be any number."""
+"""A limit is needed because each group's reason names a stored field, and there may be any number of those."""
 
 Outcome: TypeAlias = Literal["becomes_stuck", "stays_stuck", "undeclared", "unchecked", "stuck_but_matches", "ignored"]
 
@@ -47,7 +47,10 @@ class RunGroup(msgspec.Struct):
 
 
 class CheckReport(msgspec.Struct):
-    """The numbers of runs, and a group for all but those that run now, match the code, and lose no value."""
+    """The numbers of runs, and groups of the runs that need attention.
+
+    A run is in no group if it is not stuck, matches the code, and would ignore no stored value.
+    """
 
     open: int = 0
     would_be_stuck: int = 0
@@ -60,7 +63,7 @@ class CheckReport(msgspec.Struct):
 class RunCheck:
     """One check of these workflows. Another thread may read ``open_runs`` and ``checker`` to follow it.
 
-    ``definitions`` are the components of the code, whose types read the stored results of calls and children.
+    ``definitions`` are the app's components. Their types are used to decode the stored results of calls and children.
     """
 
     def __init__(self, programs: Sequence[Program], definitions: Mapping[str, Definition] | None = None) -> None:

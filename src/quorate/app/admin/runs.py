@@ -72,7 +72,7 @@ class Effects:
 
     repeated: list[StepReport]
     resumed: list[str]
-    """The children that are resumed with it, unless they have been already."""
+    """The children that are resumed with the run, unless they have been resumed already."""
     begun_again: list[str]
     """The children that begin again as new runs."""
 

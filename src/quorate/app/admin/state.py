@@ -36,7 +36,7 @@ MAPS_MAX: Final = 100
 PAGE_MESSAGES: Final = 500
 MESSAGE_KINDS: Final[Sequence[Listed]] = ("failed", "message")
 _OWN_FIELDS: Final = ({"incarnation", "started"}, {"terms", "record"})
-"""Some fields of a run and of a schedule. Without a worker, nothing else says what kind a component is."""
+"""Fields by which a run and a schedule are recognized. Without a worker, there is no other way to tell them."""
 _OWN_MAPS: Final = ("journal", "outputs", "signals")
 
 
@@ -72,7 +72,7 @@ async def find_address(admin: Admin, component: str, text: bytes | None) -> Addr
 
 
 def is_own_record(value: bytes | msgspec.Raw) -> bool:
-    """Return whether the value of a key is a run or a schedule, which have the app's values as bytes."""
+    """Return whether a key's value is the record of a run or a schedule, which holds the app's values as bytes."""
     with contextlib.suppress(msgspec.DecodeError, UnicodeError, RecursionError):
         names = msgspec.msgpack.decode(value, type=dict[str, msgspec.Raw]).keys()
         return any(names >= fields for fields in _OWN_FIELDS)
@@ -81,7 +81,7 @@ def is_own_record(value: bytes | msgspec.Raw) -> bool:
 
 @final
 class Inspector:
-    """Reads the state of an app. Hidden parts of values are masked, unless it ``reveals`` them."""
+    """Reads the state of an app. Hidden parts of values are masked, unless ``reveals`` is true."""
 
     def __init__(self, admin: Admin, reader: Reader, *, reveals: bool = False) -> None:
         self._reveals = reveals
@@ -191,7 +191,7 @@ class Inspector:
             "state": "set aside" if row.kind == "failed" else "waiting",
             "to": {"component": message.component, **key_fields(message.place.encode() or message.key)},
             "method": message.method,
-            "arguments": self._show(message.arguments, True),  # those between runs have encoded values
+            "arguments": self._show(message.arguments, True),  # messages between runs contain encoded values
             "sent_at": timestamp(message.sent_at),
             "failures": message.failures,
             "error": message.error or None,

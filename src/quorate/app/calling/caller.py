@@ -258,17 +258,18 @@ class Caller(BaseCaller):
         self, reference: Reference, claim: Claim | None, refusal: QuorateError | None, deadline: float,
         first_deadline: float,
     ) -> float:  # fmt: skip
-        """Wait a moment for another claim of the slot, and return the deadline. Raises the last error at the deadline.
+        """Wait briefly for a new claim of the slot, and return the new deadline. Raises the last error at the deadline.
 
-        A default timeout starts again after each wait for a new owner, because it is no longer than a worker's lease.
+        A default timeout restarts after each wait for a new owner. It is no longer than a worker's lease, so it would
+        otherwise expire before a dead worker is replaced.
         """
-        starts_again = type(reference.timeout) is DefaultTimeout and self._awaits_owner(reference, claim)
+        restarts_timeout = type(reference.timeout) is DefaultTimeout and self._awaits_owner(reference, claim)
         now = time.monotonic()
         until = deadline if claim is None and refusal is None else min(now + MOVED_SECONDS, deadline)
         while now < until and not self._ended and self._table.claim(reference.definition.name, reference.slot) == claim:
             await self._watcher.change(until - now)
             now = time.monotonic()
-        if starts_again:
+        if restarts_timeout:
             latest, context = first_deadline + self._watcher.replacement_seconds, current.get()
             if context is not None and context.deadline is not None:
                 latest = min(latest, context.deadline)
@@ -280,7 +281,7 @@ class Caller(BaseCaller):
         return deadline
 
     def _awaits_owner(self, reference: Reference, claim: Claim | None) -> bool:
-        """Return whether the worker of a claim cannot be reached, or a slot without one has a worker to claim it."""
+        """Return whether a slot awaits an owner: its owner is unreachable, or it has none but a worker can claim it."""
         if claim is not None:
             owner = self._table.workers.get(claim.worker)
             return owner is None or not self._peers.is_answering(owner.name, owner.address)
@@ -301,7 +302,7 @@ class Caller(BaseCaller):
                 f"{reference}: no worker of the app {app} hosts {name}; see `quorate app status {app}`, and start a "
                 "worker with `quorate app run MODULE:APP`"
             )
-        workers = [one for one in workers if one.offers[name].where != NOT_DEDICATED]
+        workers = [worker for worker in workers if worker.offers[name].where != NOT_DEDICATED]
         if not workers and not reference.definition.is_internal:
             return Unreachable(f"{reference}: only dedicated workers have {name}; start one without --dedicated")
         missing = [sorted(set(worker.offers[name].where) - set(worker.labels)) for worker in workers]

@@ -16,7 +16,7 @@ __all__ = ["DetachedCaller"]
 
 @final
 class DetachedCaller:
-    """Stands in for the caller and for the runtime. ``missing`` is the default of ``result()`` for its handles."""
+    """Replaces both the caller and the runtime. ``missing`` is the default for ``result(missing=)`` of its handles."""
 
     def __init__(self, missing: Literal["raise", "wait"] = "raise") -> None:
         self.missing: Final = missing
@@ -34,7 +34,7 @@ class DetachedCaller:
         return attached.caller.call(attached, method, arguments, named)
 
     def stream(self, reference: Reference, method: Method, arguments: Any, named: Any) -> AsyncIterator[Any]:
-        """Do the same for a stream."""
+        """Like :meth:`call`, but for a stream."""
         attached = _attach(reference)
         return attached.caller.stream(attached, method, arguments, named)
 

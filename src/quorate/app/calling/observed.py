@@ -13,7 +13,7 @@ from quorate.app.model.methods import Method
 
 __all__ = ["ObservedCalls"]
 
-_FAILURES: Final = (Exception, asyncio.CancelledError)  # leaving a stream early is not one
+_FAILURES: Final = (Exception, asyncio.CancelledError)  # not GeneratorExit: leaving a stream early is not a failure
 
 
 @final
@@ -52,7 +52,7 @@ class ObservedCalls:
             async with contextlib.aclosing(values):
                 try:
                     first = await anext(values, values)
-                finally:  # the code between two values is not a part of the stream
+                finally:  # the caller's code between two values runs outside of the stream's context
                     for leave, _ in reversed(observed):
                         leave()
                 if first is not values:

@@ -50,7 +50,7 @@ async def sweep_erased(state: KeyState) -> bool:
 
 
 def erase_result(entry: Entry, incarnation: int) -> Entry | None:
-    """Return what replaces the entry of a result from before an incarnation, or None if it stays as it is."""
+    """Return the entry that erases a result older than ``incarnation``, or None if the entry needs no change."""
     if entry.name.startswith(TRIAL):
         return Entry("result", entry.name, None)
     result = msgspec.msgpack.decode(entry.value or b"", type=Result)

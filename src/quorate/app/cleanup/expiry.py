@@ -91,7 +91,7 @@ class ExpiryScan:
             self._schedule(definition, seconds)
 
     def add_component(self, definition: Definition) -> None:
-        """Begin the rounds of a component without ``expire=`` that the worker has added after its start."""
+        """Start the scans of a component that was added after the worker's start. It must not have ``expire=``."""
         self._schedule(definition, FIRST_SECONDS)
 
     def close(self) -> None:

@@ -1,9 +1,9 @@
-# The classes of the core whose fields the compiled modules of workflows/ read in place.
+# The core's classes whose fields the compiled modules of workflows/ access directly.
 
 cimport cython
 from libc.stdint cimport int64_t, uint8_t
 
-# The slot of each field of a run's structs, as in records.pxi. runs/records.pxi fills these tables.
+# The slot index of each field of a run's structs, as in records.pxi. runs/records.pxi fills these tables.
 cdef uint8_t[32] ENTRY_AT "ENTRY_AT"
 cdef uint8_t[32] RECORD_AT "RECORD_AT"
 
@@ -40,7 +40,7 @@ cdef extern from *:
 
 
 cdef class Steps:  # steps.pxi
-    cdef object awaiting  # the iterator that the machine waits for; None before the start and after the end
+    cdef object awaiting  # the iterator being awaited; None before the start and after the end
 
     cdef object proceed(self, object value)
     cdef object recover(self, object error)
@@ -52,22 +52,22 @@ cdef class Context(Steps):  # context.pxi
     cdef public object name
     cdef public object runtime  # set when the code starts
     cdef public object deadline  # a time, or None
-    cdef public tuple chain  # the components that wait for it, outermost first; calling one of them would never end
+    cdef public tuple chain  # the components that wait for this code, outermost first; a call to one would deadlock
     cdef public object task  # None during the first step
     cdef public object call_id
-    cdef public object barrier  # set if it can see changes that are not durable yet; waits until they are
-    cdef public object refusal  # why its writes are refused
-    cdef public int open_calls  # how many of its nested idempotent calls may still be running
+    cdef public object barrier  # set if the code can see changes that are not durable yet; waits until they are
+    cdef public object refusal  # why the code's writes are refused
+    cdef public int open_calls  # how many of the code's nested idempotent calls may still be running
     cdef public bint is_read, is_stream, has_called, has_written
 
 
 @cython.final
 cdef class StepContext(Context):  # context.pxi
     cdef public object program, run_id, attempt
-    cdef public tuple step  # the incarnation, the key and the generation, from which its id is made on demand
-    cdef public object mistake  # a reason for the run to be stuck, with its line
+    cdef public tuple step  # the incarnation, the key and the generation, from which the step's id is made on demand
+    cdef public object mistake  # a mistake in the step's code that leaves the run stuck, with its line
     cdef public object emit  # adds an encoded item to an output; None unless the workflow has outputs
-    cdef public object starts  # counts the tasks that it has started under new ids, by name and arguments; or None
+    cdef public object starts  # counts the tasks that the step has started, by name and arguments; or None
     cdef public object transaction  # set if the step has transaction=
 
 
@@ -91,17 +91,18 @@ cdef class Callback:  # runs/loop.pxi
 
 
 cdef class BaseRunLoop:  # runs/loop.pxi
-    cdef readonly dict tasks  # the unfinished ones, in the order of their creation
-    cdef readonly list failed  # the tasks that have ended with an exception which nothing had asked for by then
+    cdef readonly dict tasks  # the unfinished tasks, in the order of their creation
+    cdef readonly list failed  # the tasks that have ended with an exception that was not retrieved by then
     cdef readonly list watchers
     cdef readonly object outer_frame  # while the code runs: the innermost frame of the worker
     cdef public double now
     cdef public bint is_draining, is_quiet, tracks_clean_up
     cdef readonly object refuse, _start_timer
-    cdef public int64_t _next_hash  # of a task; runs differ, because asyncio keeps the tasks of all loops in one set
+    # The hash of the next task. Each run has its own seed, because asyncio keeps the tasks of all loops in one set.
+    cdef public int64_t _next_hash
     cdef public list _interrupted  # the callbacks of canceled futures that have yet to be sorted, or None
     cdef readonly list _ready
-    cdef readonly Py_ssize_t _done  # how many callbacks at its front have been taken
+    cdef readonly Py_ssize_t _done  # how many callbacks at the front of _ready have been taken
     cdef readonly object _outer_error
     cdef object outer, outer_task, outer_first_iteration, outer_finalizer
     cdef Py_ssize_t callbacks_max
@@ -117,9 +118,9 @@ cdef class BaseRunLoop:  # runs/loop.pxi
 @cython.final
 cdef class Step:  # runs/replay.pxi
     cdef public str kind, name, target, line, key
-    cdef public str source  # the signal, or the step that has asked a child for its outcome
+    cdef public str source  # the signal's name, or the step that has asked a child for its outcome
     cdef public bytes arguments, shape
-    cdef public object decode  # for its outcome; None if its method does that
+    cdef public object decode  # decodes the outcome; None if `method` does that
     cdef public object headers, future, method, policy, reference, until
     cdef public double since
     cdef public int64_t position  # how many outcomes the code had seen when it began the step
@@ -141,16 +142,16 @@ cdef class BaseReplay:  # runs/replay.pxi
     cdef readonly object program, instance
     cdef readonly str id
     cdef readonly BaseRunLoop loop
-    cdef readonly dict steps, waits  # those without an outcome
+    cdef readonly dict steps, waits  # the steps and the waits that have no outcome yet
     cdef public list changed  # the keys of new and of abandoned steps
     cdef public list new_waits
-    cdef public list held  # until the last outcome is durable: the functions that log what the code has logged since
+    cdef public list held  # functions that write the code's log records, held until the last outcome is durable
     cdef public list emitted  # the items that the machine has not taken yet, each with its last_emit, output and line
     cdef public int64_t position
     cdef public bint is_canceled, is_ending, is_unloaded, _has_ended_tasks
     cdef public object fault
     cdef public object warning  # a mistake that does no harm to the run
-    cdef public object must_not_complete  # None, or a function that says whether a cancel waits for the code
+    cdef public object must_not_complete  # None, or a function that returns whether a cancel is pending
     cdef public Ending ending
     cdef public object _patches, _timers, _cancellation, _settled, _restart  # each is None until the run needs it
     cdef public int64_t _begun

@@ -18,7 +18,7 @@ FOREVER_SECONDS: Final = 1e9
 
 @final
 class DefaultTimeout(float):
-    """A timeout that the program has not chosen. It starts again while a key has no owner that can be reached."""
+    """A timeout that the program has not set itself. It restarts while a key has no reachable owner."""
 
     __slots__ = ()
 

@@ -1,5 +1,7 @@
-"""Random numbers and ids. Like the clocks of ``time``, their source is looked up at each use, so a simulation can
-replace it. The generator of ``random`` would not do: it belongs to the user, and a fork would copy its state.
+"""Random numbers and ids, from ``os.urandom``.
+
+That function is looked up at each use, so a simulation can replace it, as it does the clocks of ``time``. The generator
+of ``random`` is not used, because it belongs to the user, and a fork would copy its state.
 """
 
 from __future__ import annotations

@@ -14,7 +14,8 @@ _TRANSIENT: Final = (Indeterminate, Moved, NoQuorum, NotLeader, Overloaded, Unre
 def is_transient(error: BaseException) -> bool:
     """Return whether the same request may succeed later, because a worker or a store is only unavailable for now.
 
-    This does not say that a retry is safe: after ``Indeterminate``, the request may have happened. A store raises a
-    plain ``NotHappened`` for an outage. Its other subclasses are refusals, which only a person can end.
+    This does not mean that a retry is safe: after ``Indeterminate``, the request may have happened. A store raises a
+    plain ``NotHappened`` for an outage. The other subclasses of ``NotHappened`` are refusals, which need a person to
+    act.
     """
     return isinstance(error, _TRANSIENT) or type(error) is NotHappened

@@ -34,9 +34,9 @@ P = ParamSpec("P")
 H = TypeVar("H", bound=WorkflowHandle[Any, Any])
 
 ARGUMENTS_BYTES_MAX: Final = 1_000_000
-"""The message of a row has to fit into one value of the app's store, which the sender does not know."""
-_STARTS: Final = ("start", "start_with", "execute")
-_FOR_SENT_RUNS: Final = DetachedCaller(missing="wait")
+"""A row's message must fit into one value of the app's store. The sender does not know that store's limit."""
+_START_METHODS: Final = ("start", "start_with", "execute")
+_SENT_RUN_CALLER: Final = DetachedCaller(missing="wait")
 
 
 @final
@@ -45,16 +45,16 @@ class Database:
 
     def __init__(self, app: Declarer, name: str, definitions: Mapping[str, Definition]) -> None:
         if not (isinstance(name, str) and re.fullmatch(r"[A-Za-z0-9_-]{1,64}", name)):
-            shown = "URL" if "://" in str(name) else repr(name)  # which may have a password
+            shown = "URL" if "://" in str(name) else repr(name)  # a URL may contain a password
             raise ConfigError(f"invalid name of a database {shown}: use 1 to 64 letters, digits, '-' and '_'")
         self.name: Final = name
         self.definition: Final = define_relay(app, name)
         self.own_pool: Callable[[], object] | None = None
-        """Returns the pool of a database that needs no resource, as one of Django."""
+        """Returns the pool, if the database does not get it from a resource. Set for Django's databases."""
         self._app = app
         self._owner = rows.owner_of(app.name, name)
         self._definitions = definitions
-        # Messages are checked and encoded for the state of their sender, which here is the relay without a store.
+        # Checking and encoding a message needs the state of a sender, so build one for the relay, without a store.
         slot = SimpleNamespace(storage=SimpleNamespace(store=None, window=None, clock=Clock()))
         self._sender: Any = BaseStateView(BaseKeyState(slot, None, name, EMPTY), self.definition)  # type: ignore
 
@@ -69,12 +69,13 @@ class Database:
     async def send(self, connection: Any, method: Callable[..., Any], /, *arguments: Any, **named: Any) -> Any:
         """Send a message if and only if a transaction commits: ``await shop.send(connection, resize.start, path)``.
 
-        * ``connection``: an async connection or session. Without an open transaction, its driver says when it commits.
+        * ``connection``: an async connection or session. If it has no open transaction, the driver decides when the row
+          is committed.
         * ``method``: the ``start`` of a task or a run, or an idempotent method, as for :meth:`Component.send`.
         * ``arguments``, ``named``: the arguments of that method. ``after=`` and ``deadline=`` count from now.
 
-        This inserts one row, and needs neither a worker nor a running app. Returns the handle of a run that it starts,
-        whose ``result()`` also waits for the delivery, and otherwise None.
+        This inserts one row, and needs neither a worker nor a running app. If the message starts a run, returns the
+        run's handle, whose ``result()`` also waits for the delivery. Otherwise returns None.
 
         Raises InvalidArgument if the connection, the method or its arguments do not fit, LimitExceeded if they are too
         large, ConfigError if the table is missing, and the other errors of the driver.
@@ -128,25 +129,25 @@ class Database:
             )
         sent_at, headers = now().timestamp(), self._app.extensions.outgoing_headers()
         if definition.is_workflow and message.method == "start_with":
-            data = _counted_from(sent_at, data)
+            data = _with_send_time(sent_at, data)
         return sql, msgspec.structs.replace(message, arguments=data, sent_at=sent_at, headers=headers)
 
     def _handle_of(self, message: StoredMessage, method: Any) -> WorkflowHandle[Any, Any] | None:
         definition = self._definitions[message.component]
-        if not (definition.is_workflow and message.method in _STARTS):
+        if not (definition.is_workflow and message.method in _START_METHODS):
             return None
         timeout = getattr(method.__self__, "timeout", CALL_TIMEOUT)
-        return WorkflowHandle(definition, _FOR_SENT_RUNS, message.key, definition.slot_of(message.key), timeout, None)
+        return WorkflowHandle(definition, _SENT_RUN_CALLER, message.key, definition.slot_of(message.key), timeout, None)
 
     def schema(self, dialect: Literal["postgresql", "sqlite"] = "postgresql") -> list[str]:
-        """Return the statements that create Quorate's tables in this ``dialect``. They may be repeated.
+        """Return the statements that create Quorate's tables in this ``dialect``. Running them again is safe.
 
         Raises InvalidArgument for another dialect.
         """
         return tables.statements(check_dialect(dialect))
 
     async def create_tables(self, pool: Any) -> None:
-        """Create Quorate's tables, unless they exist, and revoke the rights of roles that anybody can use.
+        """Create Quorate's tables, unless they exist, and revoke the rights of public roles on them.
 
         ``pool`` is a pool or an engine, sync or async, as the workers provide it. Raises ConfigError for anything else.
         """
@@ -169,7 +170,7 @@ class Database:
         return tables.declare(metadata)
 
     def _find_pool(self, resources: Resources) -> SqlPool:
-        """Return the resource of a worker. Raises ConfigError."""
+        """Return this database's pool, from a worker's resources or from ``own_pool``. Raises ConfigError."""
         pool = pool_of(self.own_pool() if self.own_pool else resources.named("database", self.name), self.name)
         pool.check_for_worker(self.name)
         return pool
@@ -178,8 +179,8 @@ class Database:
         return f"<Database {self.name}>"
 
 
-def _counted_from(moment: float, data: bytes) -> bytes:
-    """Return the arguments of ``start_with`` with the time from which their durations count."""
+def _with_send_time(moment: float, data: bytes) -> bytes:
+    """Return the arguments of ``start_with``, changed so that ``after`` and ``deadline`` count from ``moment``."""
     input, encoded, *notes = msgspec.msgpack.decode(data, type=list[msgspec.Raw])
     options = msgspec.msgpack.decode(encoded, type=StartOptions)
     if not options.after and options.deadline is None:

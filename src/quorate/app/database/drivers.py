@@ -1,7 +1,8 @@
 """One interface to the connections and pools of asyncpg, psycopg 3, SQLAlchemy 2 and Django.
 
-A driver is recognized by the names of its classes, so it is imported only by a program that uses it already. Statements
-have ``?`` as their placeholder, and none depends on the session, so they work through PgBouncer in transaction mode.
+A driver is recognized by the names of its classes, so Quorate never imports a driver that the program does not use.
+Statements have ``?`` as their placeholder. None depends on session state, so they work through PgBouncer in transaction
+mode.
 
 A sequence of statements is written once, as a *script*: a generator that yields each statement with its parameters, and
 receives its rows. Sync and async connections both run scripts.
@@ -30,7 +31,7 @@ T = TypeVar("T")
 Dialect: TypeAlias = Literal["postgresql", "sqlite"]
 Rows: TypeAlias = Sequence[Sequence[Any]]
 Script: TypeAlias = Generator[tuple[Any, ...], Rows, T]
-"""Yields ``(text, *parameters)``. The error of a statement is raised by whoever runs the script, and not inside it."""
+"""Yields ``(text, *parameters)``. If a statement fails, its error goes to the script's caller, not into the script."""
 
 MISSING_TABLE: Final = "42P01"
 NO_SAVEPOINT: Final = "3B001"
@@ -45,9 +46,9 @@ _SQLITE_STATES: Final = {
 
 
 def sqlstate(error: BaseException) -> str:
-    """Return the SQLSTATE of a driver's error, which SQLAlchemy or Django may have wrapped, or an empty text.
+    """Return the SQLSTATE of a driver's error, which SQLAlchemy or Django may have wrapped, or an empty string.
 
-    SQLite has none: its errors are "busy", "locked", ``MISSING_TABLE`` or ``NO_SAVEPOINT``.
+    SQLite has no SQLSTATE, so its errors map to "busy", "locked", ``MISSING_TABLE`` or ``NO_SAVEPOINT``.
     """
     library = _library_of(error)
     if library in ("sqlalchemy", "django"):
@@ -133,7 +134,7 @@ class _Asyncpg(SqlConnection):
 
         try:
             return bool(self.raw.is_closed())
-        except asyncpg.InterfaceError:  # it is back in its pool
+        except asyncpg.InterfaceError:  # the connection has been returned to its pool
             return True
 
     def execute(self, text: str, *parameters: Any) -> Any:
@@ -161,7 +162,7 @@ class _AsyncPsycopg(SqlConnection):
 
 
 class _Alchemy(SqlConnection):
-    """A connection or a session."""
+    """A connection or a session of SQLAlchemy."""
 
     @property
     def dialect(self) -> Dialect:
@@ -191,7 +192,8 @@ class _Django(SqlConnection):
 
     @property
     def is_closed(self) -> bool:
-        return bool(self.raw.closed_in_transaction and self.raw.in_atomic_block)  # otherwise Django connects again
+        # Outside of a transaction, Django reconnects by itself.
+        return bool(self.raw.closed_in_transaction and self.raw.in_atomic_block)
 
     def execute(self, text: str, *parameters: Any) -> Rows:
         with self.raw.cursor() as cursor:
@@ -213,23 +215,23 @@ class SqlPool(abc.ABC):
 
     @property
     def size(self) -> int | None:
-        """How many connections the pool lends at a time, or None without a bound."""
-        return getattr(self.raw, "max_size", None)  # as psycopg calls it
+        """The maximum number of connections that the pool lends at a time, or None if it has no limit."""
+        return getattr(self.raw, "max_size", None)  # psycopg's name for the limit
 
     @abc.abstractmethod
     def transaction(self, isolation: str | None = None, *, writes: bool = True) -> Any:
         """Return a context manager, async or not, that yields a :class:`SqlConnection` in a new transaction.
 
-        It commits at the end, and rolls back on any error. ``isolation`` is one of ``ISOLATION_LEVELS``. On SQLite, a
-        transaction that ``writes`` takes the lock for that at once.
+        It commits at the end, and rolls back on any error. ``isolation`` is one of ``ISOLATION_LEVELS``. On SQLite,
+        ``writes=True`` takes the write lock at the start.
         """
 
     def reading(self) -> Any:
-        """Do the same for a single read, without a transaction if the driver allows that."""
+        """Like :meth:`transaction`, but for a single read. It opens no transaction if the driver allows that."""
         return self.transaction(writes=False)
 
     async def run(self, script: Script[T], context: Any, thread: Executor | None = None) -> T:
-        """Run a script in the ``context`` of one of those two methods. A sync pool needs a ``thread``."""
+        """Run a script in a ``context`` from :meth:`transaction` or :meth:`reading`. A sync pool needs a ``thread``."""
 
         def run_sync() -> T:
             with context as connection:
@@ -241,17 +243,21 @@ class SqlPool(abc.ABC):
             return cast(T, await connection.run(script))
 
     def check_for_worker(self, database: str) -> None:  # noqa: B027
-        """Raise ConfigError unless several transactions can be open at a time."""
+        """Raise ConfigError if this pool cannot have several transactions open at a time, as a worker needs."""
 
     def as_request(self) -> contextlib.AbstractContextManager[None]:
-        """Return a block around which a driver treats the connection of the current thread as around a request."""
+        """Return a context manager that checks and closes this thread's connection, as Django does around a request."""
         return contextlib.nullcontext()
 
     def release(self) -> None:  # noqa: B027
         """Close the connection of the current thread, if the driver keeps one."""
 
     def _begin(self, isolation: str | None, writes: bool, is_open: Callable[[], bool] = bool) -> Script[None]:
-        """Finish the start of a transaction. SQLite is always serializable, and its driver may not have begun yet."""
+        """Apply the options of a transaction that the driver has just started.
+
+        SQLite is always serializable, so it ignores ``isolation``. Its driver may delay ``BEGIN``; ``is_open`` returns
+        whether it has been sent.
+        """
         if self.dialect == "sqlite":
             if writes and is_open():
                 yield ("ROLLBACK",)
@@ -321,14 +327,17 @@ class _AlchemyPool(SqlPool):
             )
 
     def _start(self, raw: Any, isolation: str | None, writes: bool) -> None:
-        """Begin a transaction on a sync connection. Closing that rolls back."""
+        """Begin a transaction on a sync connection. Closing the connection rolls the transaction back."""
         if self.dialect == "postgresql" and getattr(raw.connection.dbapi_connection, "autocommit", False):
             raw.execution_options(isolation_level="READ COMMITTED")
         raw.begin()
         _Alchemy(raw).run_sync(self._begin(isolation, writes, lambda: raw.connection.driver_connection.in_transaction))
 
     def _session_on(self, raw: Any) -> Any:
-        """Return a session that uses a connection in place of the engine, and leaves the commit to its owner."""
+        """Return a session that is bound to the connection ``raw`` instead of the engine.
+
+        The caller commits ``raw``.
+        """
         binds = {key: raw if bind is self._engine else bind for key, bind in (self.raw.kw.get("binds") or {}).items()}
         return self.raw(bind=raw, binds=binds, join_transaction_mode="rollback_only")
 
@@ -341,7 +350,7 @@ class _AlchemyPool(SqlPool):
             else:
                 with self._session_on(raw) as session:
                     yield _Alchemy(session)
-                    session.commit()  # this only flushes
+                    session.commit()  # this only flushes; raw.commit() commits
             raw.commit()
 
 
@@ -371,7 +380,7 @@ class _DjangoPool(SqlPool):
 
             vendor = connections[raw].vendor
         except Exception as error:  # Django is missing, not configured, or has no such alias
-            shown = "a URL" if "://" in raw else repr(raw)  # which may have a password
+            shown = "a URL" if "://" in raw else repr(raw)  # a URL may contain a password
             raise InvalidArgument(
                 f"{shown} is not the alias of a database of Django ({type(error).__name__}): pass a pool or an engine"
             ) from None
@@ -438,7 +447,7 @@ def _library_of(value: object) -> str:
     return type(value).__module__.partition(".")[0]
 
 
-@functools.lru_cache(maxsize=64)  # each send asks
+@functools.lru_cache(maxsize=64)  # called for every send
 def _name_of(cls: type) -> str:
     """Return the name of the first supported class among a class and its bases, or else its own name."""
     names = [f"{base.__module__.partition('.')[0]}.{base.__name__}" for base in cls.__mro__]

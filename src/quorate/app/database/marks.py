@@ -1,7 +1,8 @@
-"""The marks by which the SQL of a step commits once. ``workflows/attempts/transaction.py`` explains why that works.
+"""The marks that make the SQL of a step commit once. ``workflows/attempts/transaction.py`` explains why that works.
 
-A mark is a row that the step's transaction inserts first, and gives the result last. Its worker removes it when the
-outcome is in the journal. :meth:`DatabaseMarks.sweep` removes those that a crash, a repair or an erasure has left.
+A mark is a row that the step's transaction inserts before the step's code runs, and updates with the result afterward.
+The worker removes the mark when the outcome is in the journal. :meth:`DatabaseMarks.sweep` removes the marks that a
+crash, a repair or an erasure has left behind.
 """
 
 from __future__ import annotations
@@ -30,15 +31,17 @@ __all__ = ["DatabaseMarks"]
 T = TypeVar("T")
 
 LOCK_WAIT_MS: Final = 200
-"""How long one try waits for the open transaction of another attempt."""
-OWN_SECONDS: Final = 30.0
-"""The time limit of a transaction without the user's code, and of a thread's wait for the journal."""
+"""How long inserting a mark waits for another attempt's open transaction before it fails."""
+INTERNAL_TIMEOUT_SECONDS: Final = 30.0
+"""The time limit of a transaction that runs no user code, and of a thread's wait for the journal."""
 WARN_SECONDS = 30.0
-"""Conflicts that go on for this long are logged."""
-REMOVAL_SECONDS: Final = 0.05
+"""A step whose conflicts go on for this long is logged with a warning."""
+REMOVAL_DELAY_SECONDS: Final = 0.05
+"""How long marks are collected before they are deleted together."""
 BATCH_MAX: Final = 1000
+"""How many marks a sweep reads at a time."""
 _CONFLICTS: Final = ("40001", "40P01", "busy", "locked")
-"""A serialization failure, a deadlock, and another writer of SQLite."""
+"""The errors that are retried: a serialization failure, a deadlock, and SQLite's errors for a second writer."""
 _LOCK_TIMEOUT: Final = "55P03"
 
 _INSERT: Final = (
@@ -47,7 +50,7 @@ _INSERT: Final = (
 _UPDATE: Final = "UPDATE quorate_marks SET result = ? WHERE app = ? AND step = ?"
 _UPDATE_IN_TRANSACTION: Final = f"{_UPDATE} AND txid_current() = ? RETURNING 1"
 _LIST: Final = "SELECT step, workflow, run, entry FROM quorate_marks WHERE app = ? AND step > ? ORDER BY step LIMIT ?"
-_SET_BOUNDS: Final = f"""SELECT current_setting('lock_timeout'), set_config('lock_timeout', '{LOCK_WAIT_MS}', true),
+_SET_TIMEOUTS: Final = f"""SELECT current_setting('lock_timeout'), set_config('lock_timeout', '{LOCK_WAIT_MS}', true),
     set_config('statement_timeout', ?, true), set_config('idle_in_transaction_session_timeout', ?, true),
     CASE current_setting('synchronous_commit') WHEN 'off' THEN set_config('synchronous_commit', 'local', true) END"""
 _IS_LISTED: Final[dict[Dialect, str]] = {
@@ -59,7 +62,7 @@ _log = logging.getLogger("quorate.app")
 
 
 class _Claim(NamedTuple):
-    """The number of the transaction that has inserted a mark, or the result in one that was there."""
+    """The outcome of inserting a mark: the id of our transaction, or the stored result if the mark already existed."""
 
     transaction: int = 0
     result: bytes | None = None
@@ -69,7 +72,8 @@ class _Claim(NamedTuple):
 class DatabaseMarks:
     """The marks of an app in one database, for one worker.
 
-    ``run_script`` runs a script in a context of the pool, within a time limit. ``start`` starts a task of the worker.
+    ``run_script`` runs a script in a transaction of the pool, with a time limit. ``start`` starts a background task of
+    the worker.
     """
 
     def __init__(
@@ -81,12 +85,12 @@ class DatabaseMarks:
         self._pool = pool
         self._run_script = run_script
         self._start = start
-        self._turn: Any = asyncio.Lock() if pool.dialect == "sqlite" else contextlib.nullcontext()
-        """SQLite has one writer, and lets the others poll."""
-        self._share: Any = self._turn
-        """Steps wait here, and not in the pool's queue, where the relay would wait behind all of them."""
+        self._write_lock: Any = asyncio.Lock() if pool.dialect == "sqlite" else contextlib.nullcontext()
+        """SQLite allows one writer and makes the others poll, so this worker's writers wait here instead."""
+        self._pool_limit: Any = self._write_lock
+        """Leaves the relay one connection. Steps wait here, because in the pool's queue they would delay the relay."""
         if pool.dialect == "postgresql" and pool.size is not None:
-            self._share = asyncio.Semaphore(max(pool.size - 1, 1))
+            self._pool_limit = asyncio.Semaphore(max(pool.size - 1, 1))
         self._removable: list[str] = []
         self._removal: asyncio.Task[None] | None = None
 
@@ -102,14 +106,14 @@ class DatabaseMarks:
     # An attempt
 
     async def run(self, transaction: StepTransaction, code: Callable[[Any], Any]) -> bytes:
-        """See :class:`Marks`. Conflicts are retried until the step's time limit cancels this."""
+        """See :class:`Marks`. Conflicts are retried until the step's time limit cancels this call."""
         conflicts, warn_at = 0, math.inf
         while True:
             try:
                 if self._pool.is_async:
-                    async with self._share:
+                    async with self._pool_limit:
                         return await self._run_async(transaction, code)
-                async with self._share_for_thread():
+                async with self._limit_pool_for_thread():
                     loop = asyncio.get_running_loop()
                     return bytes(await call_function(self._run_sync, transaction, code, loop))
             except Exception as error:
@@ -129,12 +133,12 @@ class DatabaseMarks:
             await asyncio.sleep(backoff(conflicts, 0.005, 0.5) * (0.5 + random_fraction()))
 
     @contextlib.asynccontextmanager
-    async def _share_for_thread(self) -> AsyncIterator[None]:
-        """Hold a share of the pool. A step that has to wait lends its thread, which the steps ahead of it may need."""
+    async def _limit_pool_for_thread(self) -> AsyncIterator[None]:
+        """Hold ``_pool_limit``. A step that has to wait lends out its thread place, which earlier steps may need."""
         context: Any = current.get()
         threads, place = context.runtime.threads, current_place.get()
         lending = asyncio.get_running_loop().call_soon(threads.lend, place)
-        async with self._share:
+        async with self._pool_limit:
             lending.cancel()
             threads.take_back(place)
             yield
@@ -153,7 +157,7 @@ class DatabaseMarks:
             with self._explaining_errors():
                 await connection.run(self._store(transaction.mark, claim, result))
             return result
-        raise self._ended_by_code()  # psycopg swallows its Rollback
+        raise self._ended_by_code()  # reached if the code raised psycopg.Rollback, which psycopg swallows
 
     def _run_sync(
         self, transaction: StepTransaction, code: Callable[[Any], Any], loop: asyncio.AbstractEventLoop
@@ -163,10 +167,10 @@ class DatabaseMarks:
                 claim: _Claim = connection.run_sync(self._claim(transaction.mark, transaction.seconds))
             if claim.result is not None:
                 return claim.result
-            asyncio.run_coroutine_threadsafe(transaction.confirm(), loop).result(OWN_SECONDS)
+            asyncio.run_coroutine_threadsafe(transaction.confirm(), loop).result(INTERNAL_TIMEOUT_SECONDS)
             value = code(connection.raw)
             if transaction.emitter is not None:
-                asyncio.run_coroutine_threadsafe(transaction.emitter.flush(), loop).result(OWN_SECONDS)
+                asyncio.run_coroutine_threadsafe(transaction.emitter.flush(), loop).result(INTERNAL_TIMEOUT_SECONDS)
             result = transaction.encode(value)
             with self._explaining_errors():
                 connection.run_sync(self._store(transaction.mark, claim, result))
@@ -174,12 +178,15 @@ class DatabaseMarks:
         raise self._ended_by_code()
 
     def _claim(self, mark: StepMark, seconds: float) -> Script[_Claim]:
-        """Insert a mark. That waits for an open transaction which has inserted it, and fails if that commits."""
+        """Insert a mark, or return the result of an existing one.
+
+        If another open transaction has inserted the same mark, the insert waits for that transaction to end.
+        """
         if self._pool.dialect == "postgresql":
             limit_ms = "0" if math.isinf(seconds) else str(min(math.ceil(seconds * 1000) or 1, 2**31 - 1))
-            [(usual, *_)] = yield _SET_BOUNDS, limit_ms, limit_ms
+            [(old_lock_timeout, *_)] = yield _SET_TIMEOUTS, limit_ms, limit_ms
             text = f"{_INSERT} RETURNING txid_current(), set_config('lock_timeout', ?, true)"
-            if rows := (yield text, self._app, *mark, usual):
+            if rows := (yield text, self._app, *mark, old_lock_timeout):
                 return _Claim(rows[0][0])
         rows = yield "SELECT result FROM quorate_marks WHERE app = ? AND step = ?", self._app, mark.step
         if rows and rows[0][0] is None:
@@ -193,7 +200,7 @@ class DatabaseMarks:
         return _Claim()
 
     def _store(self, mark: StepMark, claim: _Claim, result: bytes) -> Script[None]:
-        """Give a mark its result, if the transaction is still the one that has inserted it."""
+        """Store the result in a mark. Raises StepMistake if the step's code has ended the transaction."""
         if self._pool.dialect == "sqlite":
             yield ("RELEASE quorate_step",)
             yield _UPDATE, result, self._app, mark.step
@@ -208,7 +215,7 @@ class DatabaseMarks:
 
     @contextlib.contextmanager
     def _explaining_errors(self) -> Iterator[None]:
-        """Only Quorate's statements belong in the block."""
+        """Translate the errors of Quorate's own statements. The step's code must not run inside this block."""
         try:
             with explaining_missing_tables(self._database):
                 yield
@@ -224,15 +231,15 @@ class DatabaseMarks:
     async def find_result(self, mark: StepMark) -> bytes | None:
         """See :class:`Marks`."""
 
-        def look() -> Script[bytes | None]:
-            claim = yield from self._claim(mark, OWN_SECONDS)
+        def read_result() -> Script[bytes | None]:
+            claim = yield from self._claim(mark, INTERNAL_TIMEOUT_SECONDS)
             if claim.result is None:
                 yield from self._delete([mark.step])
             return claim.result
 
         try:
             with self._explaining_errors():
-                return await self._write(look())
+                return await self._write(read_result())
         except (Obstacle, StepMistake):
             raise
         except Exception as error:
@@ -241,7 +248,7 @@ class DatabaseMarks:
             ) from None
 
     async def _write(self, script: Script[T]) -> T:
-        async with self._turn:
+        async with self._write_lock:
             result: T = await self._run_script(script, self._pool.transaction("read committed"))
             return result
 
@@ -252,19 +259,19 @@ class DatabaseMarks:
         yield text, self._app, json.dumps(step_ids)
 
     def remove(self, step_id: str) -> None:
-        """See :class:`Marks`. If that fails, :meth:`sweep` finds the mark."""
+        """See :class:`Marks`. If the removal fails, :meth:`sweep` removes the mark later."""
         self._removable.append(step_id)
         if self._removal is None or self._removal.done():
             self._removal = self._start(self._remove_all())
 
     async def finish(self, seconds: float) -> None:
-        """Give the removals that are under way some time, because the worker stops."""
+        """Wait up to ``seconds`` for pending removals. Called when the worker stops."""
         if self._removal is not None:
             await asyncio.wait([self._removal], timeout=seconds)
 
     async def _remove_all(self) -> None:
         while self._removable:
-            await asyncio.sleep(REMOVAL_SECONDS)
+            await asyncio.sleep(REMOVAL_DELAY_SECONDS)
             step_ids, self._removable = self._removable, []
             try:
                 await self._write(self._delete(step_ids))
@@ -274,28 +281,33 @@ class DatabaseMarks:
                 )
 
     async def sweep(self, is_needed: Callable[[StepMark], Awaitable[bool]], earlier: set[str]) -> set[str]:
-        """Remove the marks that their runs do not need, and return those that stay.
+        """Remove the marks that their runs no longer need, and return the step ids of the remaining marks.
 
-        Most marks are about to be removed anyway, so only those that were there ``earlier`` too are asked about.
+        Most marks are about to be removed anyway, so ``is_needed`` is called only for the marks in ``earlier``, which
+        is the result of the previous sweep.
         """
 
         def read(after: str) -> Script[list[StepMark]]:
             rows = yield _LIST, self._app, after, BATCH_MAX
             return [StepMark(step, workflow, bytes(run), entry) for step, workflow, run, entry in rows]
 
-        staying: set[str] = set()
-        silent: set[str] = set()
+        remaining: set[str] = set()
+        unreachable_workflows: set[str] = set()
         after = ""
         while marks := await self._run_script(read(after)):
             after, unneeded = marks[-1].step, []
             for mark in marks:
                 try:
-                    if mark.step in earlier and mark.workflow not in silent and not await is_needed(mark):
+                    if (
+                        mark.step in earlier
+                        and mark.workflow not in unreachable_workflows
+                        and not await is_needed(mark)
+                    ):
                         unneeded.append(mark.step)
                         continue
-                except QuorateError:  # it has no worker now, so each further question would wait as long
-                    silent.add(mark.workflow)
-                staying.add(mark.step)
+                except QuorateError:  # the workflow has no worker, so each further call would time out too
+                    unreachable_workflows.add(mark.workflow)
+                remaining.add(mark.step)
             if unneeded:
                 await self._write(self._delete(unneeded))
-        return staying
+        return remaining

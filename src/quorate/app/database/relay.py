@@ -1,10 +1,11 @@
 """The singleton that turns the rows of the outbox into ordinary messages, exactly once.
 
-Each round deletes the rows of the previous one, reads the next ones, and then stores their messages together with their
-ids in one commit of the singleton. Those ids are its whole state, and the next commit replaces them. So after any
-crash, each row in the table either has no message yet, or is named there and is deleted before anything is read.
+Each round deletes the rows of the previous round, and reads the next rows. It then stores their messages and their ids
+in one commit of the singleton. Those ids are its whole state, and the next commit replaces them. So after any crash,
+each row in the table either has no message yet, or is listed in that state and is deleted before anything is read.
 
-A former owner may still read and delete. The store refuses its commit, and it deletes only rows that have a message.
+A former owner of the singleton may still read and delete rows. That is safe: the store refuses its commit, and it
+deletes only rows whose messages are already stored.
 """
 
 from __future__ import annotations
@@ -51,24 +52,32 @@ T = TypeVar("T")
 PREFIX: Final = "outbox:"
 BUSY_SECONDS = 0.004
 IDLE_SECONDS = 0.1
-"""The pause between two polls is a tenth of the time since a row has last moved, within these two bounds."""
+"""The pause between two polls is a tenth of the time since a row was last relayed or delivered.
+
+It is at least ``BUSY_SECONDS`` and at most ``IDLE_SECONDS``.
+"""
 RETRY_SECONDS: Final = 0.1
 RETRY_SECONDS_MAX: Final = 5.0
 TIMEOUT_SECONDS: Final = 30.0
 SWEEP_SECONDS = 30.0
+"""The interval between two sweeps for marks that are no longer needed."""
 ASK_SECONDS: Final = 5.0
+"""The timeout for asking a run whether it still needs a mark."""
 STOP_SECONDS: Final = 1.0
 RECOUNT_SECONDS: Final = 1.0
+"""The shortest time between two counts of the relay's undelivered messages."""
 RECOUNT_ENTRIES: Final = 100
+"""How many messages that count reads at a time."""
 COMMIT_BYTES: Final = 1 << 20
+"""The most bytes of messages that one round commits."""
 SPARE_BYTES: Final = 512
-"""More than a stored message takes besides the receiver and the message of its row."""
+"""An upper bound on the size of a stored message, not counting the receiver and the message of its row."""
 
 _log = logging.getLogger("quorate.app")
 
 
 def is_callable(definition: Definition, name: str) -> bool:
-    """Return whether a row may name a method. Those that only Quorate itself calls are left out."""
+    """Return whether a row may call this method. Methods that only Quorate itself calls are refused."""
     extensions, method = definition.app.extensions, definition.methods.get(name)
     is_hidden = definition.extensions is not extensions or (definition.name, name) in extensions.hidden
     return method is not None and method.is_exactly_once and (not is_hidden or name == "resume")
@@ -76,9 +85,10 @@ def is_callable(definition: Definition, name: str) -> bool:
 
 @final
 class Databases:
-    """The databases of one worker. ``pools`` has their resources by name, and ``relays`` the singletons that run here.
+    """The databases of one worker. ``pools`` has their pools by name, and ``relays`` the relays that run here.
 
-    Each sync pool has one thread for the outbox, so it needs one connection even where each thread has its own.
+    Each sync pool has one thread for the outbox. So the outbox needs only one connection, even with a driver that keeps
+    a connection for each thread.
     """
 
     def __init__(
@@ -100,7 +110,7 @@ class Databases:
         self._runtime = host.environment.runtime
 
     async def close(self) -> None:
-        """Remove the last marks. Let the threads end, and give them a moment to return their connections."""
+        """Finish removing marks, and stop the threads. Wait briefly for each thread to return its connection."""
         for marks in self.marks.values():
             await marks.finish(STOP_SECONDS)
         for name, thread in self._threads.items():
@@ -119,20 +129,20 @@ class Databases:
             raise Unreachable(f"the database {name} has not answered within {TIMEOUT_SECONDS:g} s") from None
 
     async def add_rows(self, backlog: dict[str, Backlog]) -> None:
-        """Count the rows of each outbox among the waiting messages of its relay."""
+        """Add the rows of each outbox table to the count of waiting messages of its relay in ``backlog``."""
         for name, pool in self.pools.items():
             table = OutboxTable(owner_of(self.app, name), pool.dialect)
             try:
                 rows = await self.run(name, table.measure(self._storage.clock.now()))
-                pile = backlog[PREFIX + name].waiting
-            except Exception:  # the number is unknown, and the relay's health() says why
+                waiting = backlog[PREFIX + name].waiting
+            except Exception:  # the count is unknown; the relay's health() reports the error
                 backlog.pop(PREFIX + name, None)
             else:
-                pile.count, pile.age = pile.count + rows.count, max(pile.age, rows.age)
-                pile.is_partial |= rows.is_partial
+                waiting.count, waiting.age = waiting.count + rows.count, max(waiting.age, rows.age)
+                waiting.is_partial |= rows.is_partial
 
     async def needs_mark(self, mark: StepMark) -> bool:
-        """Ask a run whether it needs a mark. A workflow that this worker does not know may be a newer one."""
+        """Ask a run whether it needs a mark. Marks of an unknown workflow are kept, because newer code may have it."""
         definition = self._definitions.get(mark.workflow)
         if definition is None or not definition.is_workflow:
             return True
@@ -184,31 +194,34 @@ class Relay(Component[None]):
         self._table = OutboxTable(owner_of(databases.app, self._name), self._pool.dialect)
         self._in_flight, self._counted_at = InFlight(), -math.inf
         self._deleted: list[RowId] | None = None
-        """The rows that are known to be deleted. None before the first round."""
+        """The relayed rows that are known to be deleted from the table. None before the first round."""
         self._positions: dict[str, bytes] = {}
         self._obstacles: dict[str, str] = {}
         self._error, self._failures = "", 0
-        self._moved_at = -math.inf
+        self._last_activity_at = -math.inf
         self._waiters: list[asyncio.Future[None]] = []
         self.wake = asyncio.Event()
-        if (former := databases.relays.get(self._name)) is not None:  # it has had no on_deactivate()
+        # The previous instance ended without on_deactivate().
+        if (former := databases.relays.get(self._name)) is not None:
             former._stop()
         databases.relays[self._name] = self
         databases.outbox.relays[PREFIX + self._name] = self._note_delivery
         self._task = activation.environment.tasks.repeat(self._step, wake=self.wake)
-        self._marks: set[str] = set()
-        """The ids of the steps whose marks the last sweep has left."""
+        self._remaining_marks: set[str] = set()
+        """The step ids of the marks that remained after the last sweep."""
         self._sweeps = activation.environment.tasks.repeat(self._sweep, after=SWEEP_SECONDS)
 
     async def _sweep(self) -> float:
         try:
-            self._marks = await self.databases.marks[self._name].sweep(self.databases.needs_mark, self._marks)
-        except Exception as error:  # if the database is away, the rounds report that
+            self._remaining_marks = await self.databases.marks[self._name].sweep(
+                self.databases.needs_mark, self._remaining_marks
+            )
+        except Exception as error:  # if the database is unreachable, the relay's rounds report that
             _log.info("cannot look for unneeded marks in the database %s: %r", self._name, error)
         return SWEEP_SECONDS
 
     async def on_deactivate(self, reason: str, deadline: float) -> None:
-        """Let the last round end. A driver that is interrupted may have to drop its connection."""
+        """Let the current round finish, because a driver that is interrupted may have to drop its connection."""
         self.wake.set()
         await asyncio.wait([self._task], timeout=STOP_SECONDS)
         self._stop()
@@ -222,20 +235,20 @@ class Relay(Component[None]):
             del self.databases.relays[self._name], self.databases.outbox.relays[PREFIX + self._name]
 
     async def health(self) -> None:
-        """Raise if the last rounds have failed. A single failure may be a stale connection."""
+        """Raise if at least two rounds in a row have failed. A single failure may be just a stale connection."""
         if self._failures > 1:
             raise Unreachable(f"cannot relay the rows of the database {self._name}: {self._error}")
 
     @read
     async def first_message(self, component: str, key: bytes) -> bytes | None:
-        """Return the arguments of the first message for a key that has left the table, and is not delivered yet."""
+        """Return the arguments of the first message for a key that has been relayed but not yet delivered."""
         await self._key.load()
         pair = pair_name(self._key.address, component, key, "", self._key.committed.series or 0)
         entries = await self._key.messages_of(pair, 1)
         return msgspec.msgpack.decode(entries[0].value or b"", type=StoredMessage).arguments if entries else None
 
     async def catch_up(self) -> None:
-        """Wait until a new round has failed, or has found nothing that can be relayed. This is for tests."""
+        """For tests: wait until a round that starts after this call has failed, or has found nothing to relay."""
         if self.databases.relays.get(self._name) is self:
             self._waiters.append(waiter := asyncio.get_running_loop().create_future())
             self.wake.set()
@@ -250,7 +263,7 @@ class Relay(Component[None]):
     def _note_delivery(self, receiver: Address, count: int) -> None:
         place = receiver.slot.encode() if isinstance(receiver.slot, str) else b""
         self._in_flight.add(receiver.component, place or receiver.key, -count)
-        self._moved_at = time.monotonic()
+        self._last_activity_at = time.monotonic()
 
     async def _step(self) -> float:
         """Do one round. Returns the pause before the next one."""
@@ -260,7 +273,7 @@ class Relay(Component[None]):
             return math.inf
         try:
             choice = await self._round()
-        except Exception as error:  # each driver has its own
+        except Exception as error:  # each driver has its own exception classes
             text = first_line(f"{type(error).__name__}: {error}", 400)
             if text != self._error and not isinstance(error, Moved):
                 _log.warning("cannot relay the rows of the database %s: %s", self._name, text)
@@ -270,12 +283,13 @@ class Relay(Component[None]):
             return backoff(self._failures, RETRY_SECONDS, RETRY_SECONDS_MAX)
         self._error, self._failures, now = "", 0, time.monotonic()
         if choice is not None and choice.rows:
-            self._moved_at = now
-            return 0.0 if choice.is_complete else BUSY_SECONDS  # the deletion need not compete with the delivery
-        if choice is not None and choice.is_searching:  # a search may take a quarter of the time
+            self._last_activity_at = now
+            # Pause, so that deleting the rows does not compete with delivering them.
+            return 0.0 if choice.is_complete else BUSY_SECONDS
+        if choice is not None and choice.is_searching:  # spend at most a quarter of the time on searching
             return 3 * (now - began)
         self._release_waiters(waiters)
-        return min(max((now - self._moved_at) / 10, BUSY_SECONDS), IDLE_SECONDS)
+        return min(max((now - self._last_activity_at) / 10, BUSY_SECONDS), IDLE_SECONDS)
 
     async def _round(self) -> Choice | None:
         key, databases, store = self._key, self.databases, self._key.slot.storage.store
@@ -312,16 +326,18 @@ class Relay(Component[None]):
         if undeleted:
             yield from self._table.delete(undeleted)
         yield from choice.make()
-        rows = [*undeleted, *choice.rows.values()]  # a policy or a trigger can prevent a deletion without an error
+        # Read the deleted rows too, to check that they are gone. A policy or a trigger can prevent a deletion without
+        # an error.
+        rows = [*undeleted, *choice.rows.values()]
         return (yield from self._table.messages(rows)) if rows else {}
 
     async def _commit(self, state: object, rows: list[OutboxRow], stored: Mapping[RowId, bytes]) -> None:
-        """Store the messages of some rows, unless the relay has another ``state`` than before they were read."""
+        """Store the messages of some rows. Raises Moved if the relay's ``state`` has changed since they were read."""
         key, storage = self._key, self._key.slot.storage
         if not storage.formats.is_ready_for_messages:
             await storage.formats.prepare_message()
             await storage.formats.require("the outbox of a database")
-        while key.latest.is_erasing:  # an operator's erase would delete what is set aside now
+        while key.latest.is_erasing:  # an erase in progress would also delete the messages that we set aside
             await key.unbundle()
         if self._activation.ending is not None or not key.is_loaded or key.latest.value != state:
             raise Moved("another instance of the relay may have taken these rows")
@@ -344,7 +360,8 @@ class Relay(Component[None]):
     def _message_of(self, row: OutboxRow, data: bytes, now: float) -> StoredMessage:
         """Return the message of a row, with an error if it cannot be decoded.
 
-        It is sent ``now``, because the receiver tests an older one for having crashed an earlier worker.
+        Its send time is ``now``, not the row's. A receiver suspects an old message of having crashed an earlier worker,
+        and would run it as a trial.
         """
         receiver = self.databases.address_of(row)
         place = receiver.slot if isinstance(receiver.slot, str) else ""
@@ -357,7 +374,7 @@ class Relay(Component[None]):
         return StoredMessage(*fields, arguments, now, headers, signature=signature)
 
     async def _recount(self) -> None:
-        """Count the relay's messages again after a move, a failed commit, or a command of an operator."""
+        """Recount the undelivered messages if the counts are wrong, as after a move, a failed commit or a repair."""
         unsent = self._key.latest.unsent
         if unsent == self._in_flight.totals.total() or (
             unsent and time.monotonic() < self._counted_at + RECOUNT_SECONDS

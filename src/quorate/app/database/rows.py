@@ -1,8 +1,8 @@
 """A row of the outbox, and the statements that write and read it. docs/internals/formats.md describes the columns.
 
-Numbers are drawn at the insert and not at the commit, so a lower one may appear at any time. Each read therefore begins
-with the first row of a receiver. Numbers also repeat after a restore, so only the number and the random id together
-identify a row.
+A row gets its number at the insert and not at the commit, so a row with a lower number may appear at any time. Each
+read therefore begins with the oldest row of a receiver, and keeps no cursor. Numbers also repeat after a restore, so
+only the number and the random id together identify a row.
 """
 
 from __future__ import annotations
@@ -25,16 +25,17 @@ COUNTED_MAX: Final = 100_000
 """Counting the rows of one component stops at this number."""
 
 RowId: TypeAlias = tuple[int, int]
-"""The number and the id."""
+"""The columns ``number`` and ``id``, which together identify a row."""
 
 decode_message: Final = msgspec.msgpack.Decoder(tuple[bytes, dict[str, str] | None, bytes]).decode
-"""Returns the arguments, which stay encoded, the headers and the signature."""
+"""Decodes the column ``message`` into the arguments (still encoded), the headers and the signature."""
 
 _INSERT: Final = """INSERT INTO quorate_outbox (id, app, component, receiver, method, sent_at, format, message)
     VALUES (?, ?, ?, ?, ?, ?, ?, ?)"""
 
-# A plan may be made while the table is empty, and still be in use when it has millions of rows. The timeouts end the
-# locks of a relay that is paused. A deletion that a crash of the server undoes would deliver its rows again.
+# The planner settings force the use of indexes, because a plan made for an empty table may still be in use when the
+# table has millions of rows. The timeouts release the locks of a relay whose process is paused. Commits are
+# synchronous, because if a crash of the server undid a deletion, those rows would be delivered again.
 _SETTINGS: Final = """SELECT set_config('enable_seqscan', 'off', true), set_config('enable_bitmapscan', 'off', true),
     set_config('enable_sort', 'off', true), set_config('enable_incremental_sort', 'off', true),
     set_config('jit', 'off', true), set_config('statement_timeout', '20s', true),
@@ -43,14 +44,14 @@ _SETTINGS: Final = """SELECT set_config('enable_seqscan', 'off', true), set_conf
 
 _OF_APP: Final = f"FROM quorate_outbox WHERE {INDEXED} AND app = ?"
 
-# This takes one step in the index for each component, however many rows it has.
+# This query needs one index lookup for each component, however many rows the component has.
 _COMPONENTS: Final = f"""WITH RECURSIVE names (name) AS (
     SELECT (SELECT component {_OF_APP} ORDER BY component LIMIT 1) UNION ALL
     SELECT (SELECT component {_OF_APP} AND component > name ORDER BY component LIMIT 1) FROM names
     WHERE name IS NOT NULL
 ) SELECT name FROM names WHERE name IS NOT NULL"""
 
-# With an equality, PostgreSQL might follow the primary key through the rows of all other components.
+# BETWEEN replaces "=", with which PostgreSQL might scan the primary key through the rows of all other components.
 _BY_AGE: Final[dict[Dialect, str]] = {
     "postgresql": f"{_OF_APP} AND component BETWEEN ? AND ? ORDER BY component, number",
     "sqlite": f"{_OF_APP} AND component = ? AND component = ? ORDER BY number",
@@ -58,7 +59,7 @@ _BY_AGE: Final[dict[Dialect, str]] = {
 _BY_RECEIVER: Final = f"{_OF_APP} AND component = ? AND receiver >= ? ORDER BY receiver, number"
 _COLUMNS: Final = "number, id, component, receiver, method, format, length(message)"
 
-# A list of numbers is one text, so that all drivers can pass it, and the statement stays the same.
+# A list of numbers is passed as one string, so that all drivers can pass it, and the statement's text is constant.
 _IN_LIST: Final[dict[Dialect, str]] = {
     "postgresql": "= ANY (string_to_array(?, ',')::bigint[])",
     "sqlite": "IN (SELECT value FROM json_each('[' || ? || ']'))",
@@ -66,7 +67,7 @@ _IN_LIST: Final[dict[Dialect, str]] = {
 
 
 class OutboxRow(NamedTuple):
-    """A row without its message, of which it has the ``size``. ``receiver`` is a key, or the place of a daemon."""
+    """A row without its message. ``size`` is the message's length, and ``receiver`` a key or a daemon's place."""
 
     number: int
     id: int
@@ -78,7 +79,11 @@ class OutboxRow(NamedTuple):
 
 
 def owner_of(app: str, database: str) -> str:
-    """Return the column ``app``. Two names may lead to one table, and each row must have only one relay."""
+    """Return the value of the column ``app``.
+
+    It includes the database's name, because two declared databases may share a table, and each row must have only one
+    relay.
+    """
     return f"{app}/{database}"
 
 
@@ -90,7 +95,7 @@ def insert(app: str, message: StoredMessage) -> Script[None]:
 
 
 def first_message(app: str, component: str, key: bytes) -> Script[bytes | None]:
-    """Return the arguments of the first row for a key, if one waits."""
+    """Return the arguments of the oldest row for a key, or None if the key has no row."""
     rows = yield f"SELECT message {_OF_APP} AND component = ? AND receiver = ? ORDER BY number", app, component, key
     return decode_message(_as_bytes(rows[0][0]))[0] if rows else None
 
@@ -106,7 +111,7 @@ class OutboxTable(NamedTuple):
         return bool((yield f"SELECT 1 {_OF_APP} ORDER BY component LIMIT 1", self.app))
 
     def configure(self) -> Script[None]:
-        """Prepare a transaction for the methods below."""
+        """Apply ``_SETTINGS`` to the current transaction. Call this before the methods below."""
         if self.dialect == "postgresql":
             yield (_SETTINGS,)
 
@@ -125,27 +130,27 @@ class OutboxTable(NamedTuple):
         return list(map(_row_of, rows))
 
     def messages(self, rows: Sequence[Sequence[object]]) -> Script[dict[RowId, bytes]]:
-        """Return the messages of the existing rows with the numbers of these."""
+        """Return the messages of all rows in the table that have the same number as one of ``rows``."""
         numbers = ",".join([str(row[0]) for row in rows])
         stored = yield f"SELECT number, id, message FROM quorate_outbox WHERE number {_IN_LIST[self.dialect]}", numbers
         return {(number, id): _as_bytes(message) for number, id, message in stored}
 
     def delete(self, rows: Sequence[RowId]) -> Script[None]:
-        """Delete those rows that still exist."""
+        """Delete these rows, if they still exist."""
         numbers, ids = (",".join(map(str, column)) for column in zip(*rows, strict=True))
         in_list = _IN_LIST[self.dialect]
         yield f"DELETE FROM quorate_outbox WHERE number {in_list} AND id {in_list}", numbers, ids
 
     def measure(self, now: float) -> Script[WorkCount]:
         """Return the number of waiting rows, and the age of the oldest."""
-        pile = WorkCount()
+        waiting = WorkCount()
         yield from self.configure()
         for component in (yield from self.components()):
             first = f"SELECT sent_at {_BY_AGE[self.dialect]} LIMIT {COUNTED_MAX}"
             [(count, sent_at)] = yield f"SELECT count(*), min(sent_at) FROM ({first}) t", self.app, component, component
-            pile.count, pile.age = pile.count + count, max(pile.age, now - sent_at if count else 0.0)
-            pile.is_partial |= count == COUNTED_MAX
-        return pile
+            waiting.count, waiting.age = waiting.count + count, max(waiting.age, now - sent_at if count else 0.0)
+            waiting.is_partial |= count == COUNTED_MAX
+        return waiting
 
 
 def _row_of(values: Sequence[object]) -> OutboxRow:
@@ -154,5 +159,5 @@ def _row_of(values: Sequence[object]) -> OutboxRow:
 
 
 def _as_bytes(value: object) -> bytes:
-    """Some drivers return a memoryview, and a column of SQLite may hold any type."""
+    """Convert a value to bytes. Some drivers return a memoryview, and a column of SQLite may hold any type."""
     return bytes(value) if isinstance(value, (bytes, memoryview)) else str(value).encode()

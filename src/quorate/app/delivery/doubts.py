@@ -1,7 +1,8 @@
 """Settles the commits whose outcome is unknown, without waiting for the next call of their keys.
 
-Such a commit may still arrive, so a read that finds none of its messages or reminders proves nothing. Loading the key
-fences the commit off by a write of the head, and ``state/key.py`` then reports its stored work again.
+Such a commit may still reach the store later, so a read that finds none of its messages or reminders proves nothing.
+Loading the key rewrites its head, which *fences* the commit: the store can no longer accept it. ``state/key.py`` then
+reports the key's stored work again.
 """
 
 from __future__ import annotations
@@ -28,7 +29,10 @@ _log = logging.getLogger("quorate.app")
 
 @final
 class Doubts:
-    """The keys of one worker that are in doubt. Each stays until it is fenced, or until its slot closes."""
+    """One worker's keys that have a commit with an unknown outcome.
+
+    Each stays until it is fenced or its slot closes.
+    """
 
     def __init__(self, tasks: Tasks) -> None:
         self.is_idle = True
@@ -53,14 +57,16 @@ class Doubts:
                 keys = list(itertools.islice(self._waiting, min(left, FENCES_AT_ONCE)))
                 is_settled = await asyncio.gather(*itertools.starmap(self._fence, keys))
                 has_failed |= not all(is_settled)
-                left = left - len(keys) if any(is_settled) else 0  # a store that is down is not asked for each key
+                # If all have failed, the store is down, so end the round.
+                left = left - len(keys) if any(is_settled) else 0
             failures, self.is_idle = failures + 1 if has_failed else 0, has_failed
         self._is_running, self.is_idle = False, True
 
     async def _fence(self, owned: OwnedSlot, key: bytes) -> bool:
-        """Return whether the doubt is over. A key that fails waits behind the others."""
+        """Fence one key, and return whether it is settled. On failure, the key goes to the end of the queue."""
         del self._waiting[owned, key]
-        if owned.closing or key not in owned.state.doubts:  # the next owner fences the whole slot
+        # A closing slot needs no fence, because its next owner fences all of it.
+        if owned.closing or key not in owned.state.doubts:
             return True
         try:
             with contextlib.closing(owned.open(key)) as state:

@@ -27,13 +27,13 @@ from quorate.errors import CallFailed, Moved, Overloaded, QuorateError
 __all__ = ["Inbox"]
 
 READ_AHEAD: Final = 64
-"""For how many waiting messages of a key the receipts are read together."""
+"""How many waiting messages of a key have their receipts read at the same time."""
 
 _decode_receipt: Final = msgspec.msgpack.Decoder(Receipt).decode
 
 
 class _Lookup(NamedTuple):
-    """What the store has said about a message, and the counters of its key at that time."""
+    """The result of reading a message's receipt, and the counters of its key at that time."""
 
     state: StateView
     failures: int
@@ -108,10 +108,12 @@ class IncomingMessage(BaseIncomingMessage, Incoming):
         return None
 
     async def _read_with_others(self, state: StateView) -> _Lookup:
-        """Read for the messages that wait behind this one too, or the key would wait for the store between all of them.
+        """Read this message's receipt, and at the same time those of the messages that wait behind it.
 
-        Only a message advances the receipt of its pair, so what is read for the first one of each pair stays true. A
-        sweep may delete the receipt meanwhile, which ``releases`` detects.
+        Otherwise the key would wait for the store before each message.
+
+        Only a message advances the receipt of its pair, so the receipt that is read for the first message of each pair
+        stays valid. A sweep may delete the receipt meanwhile, which ``releases`` detects.
         """
         first = {self._pair: self}
         for other in (state.home.messages or ())[:READ_AHEAD] if state.home is not None else ():
@@ -120,8 +122,8 @@ class IncomingMessage(BaseIncomingMessage, Incoming):
         others = [other for other in first.values() if other is not self and other._has_to_read(state.key)]
         if not others:
             return await self._read(state)
-        # Each of the others reads again in its turn if this fails, and then reports the error.
-        own, *_ = await asyncio.gather(*(one._read(state) for one in (self, *others)), return_exceptions=True)
+        # Ignore the errors of the other messages. Each of them reads again in its turn, and then reports its own error.
+        own, *_ = await asyncio.gather(*(message._read(state) for message in (self, *others)), return_exceptions=True)
         if isinstance(own, BaseException):
             raise own
         return own
@@ -136,12 +138,15 @@ class IncomingMessage(BaseIncomingMessage, Incoming):
         failures, releases = key.failures, key.releases
         entry = await key.get("received", self._pair)
         receipt = Receipt(0) if entry is None or entry.value is None else _decode_receipt(entry.value)
-        refusal = "" if receipt.sequence or self.extra.after else await self._why_late(key)
+        refusal = "" if receipt.sequence or self.extra.after else await self._explain_if_late_copy(key)
         self._lookup = _Lookup(state, failures, releases, receipt, refusal)
         return self._lookup
 
-    async def _why_late(self, key: KeyState) -> str:
-        """Return why this may be a late copy from the sender's former owner, whose receipt has been released."""
+    async def _explain_if_late_copy(self, key: KeyState) -> str:
+        """Return why a message without a receipt is refused as a late copy, or an empty string if it may run.
+
+        A late copy comes from the sender's former owner, after the receipt has been released.
+        """
         if self.extra.sender is None:
             if not key.slot.storage.formats.releases_receipts:
                 return ""

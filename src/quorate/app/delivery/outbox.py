@@ -89,7 +89,7 @@ class Outbox(WorkKind):
         self._lost_at: dict[str, float] = {}
         """When a worker of each component last vanished during a delivery."""
         self.relays: Final[dict[str, Callable[[Address, int], None]]] = {}
-        """The senders that relay the rows of a database. Each is told how many messages for a receiver have left."""
+        """A callback for each relay of a database. It is told how many messages for a receiver have left the outbox."""
 
     def receiver_of(self, entry: Entry) -> Address:
         """Return the receiver of a stored message."""
@@ -232,14 +232,15 @@ class Outbox(WorkKind):
             if not error._has_run or error._is_prevented:
                 return Prevented(error, None if error._has_run else owner)
         elif self._signals.must_wait(message.component, error, message.sent_at):
-            return Prevented(error)  # without the owner, because the other messages for this run can go on
+            return Prevented(error)  # no owner is passed, so that the run's other messages are not blocked
         elif not isinstance(error, InvalidArgument):
             if changes:  # the receiver makes progress, and the message may only have arrived out of order
                 return Done(True)
             return Prevented(error, owner if is_transient(error) else None)
         policy = self._definitions[message.component].methods[message.method].retry or RETRY
         is_final = isinstance(error, InvalidArgument) and not isinstance(error, NoSuchRun)
-        if is_final and policy.attempts and state.address.component in self.relays:  # a row is set aside at once
+        # Set a relayed row aside at once, without retries.
+        if is_final and policy.attempts and state.address.component in self.relays:
             message = msgspec.structs.replace(message, failures=max(message.failures, policy.attempts - 1))
         failures = message.failures + 1
         retry_at = now if failures == policy.attempts else now + policy.pause_after(failures, storage.clock)

@@ -142,7 +142,7 @@ class Scheduler:
                 self._dispatcher.take(item, kind.receiver_of(entry) if is_at_rest else None)
 
     def doubted(self, owned: OwnedSlot, key: bytes) -> None:
-        """Have the commit of a key fenced off. Its work is scheduled after that."""
+        """Fence a key's commit whose outcome is unknown. The key's stored work is scheduled after that."""
         self._doubts.add(owned, key)
 
     def _schedule_erasure(self, owned: OwnedSlot, due: float) -> None:

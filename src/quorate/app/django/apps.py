@@ -14,13 +14,16 @@ __all__ = ["QuorateConfig"]
 
 
 class QuorateConfig(AppConfig):  # type: ignore[misc]
-    """Has the migrations of Quorate's tables, and the command ``quorate_worker``."""
+    """Provides the migrations of Quorate's tables, and the command ``quorate_worker``."""
 
     name = "quorate.app.django"
     label = "quorate"
 
     def ready(self) -> None:
-        """Register the checks. Django has those of the task backends only once its task API is imported."""
+        """Register the system checks.
+
+        Django registers its checks of task backends only when its task API is imported.
+        """
         checks.register(check_project)
-        with contextlib.suppress(ImportError):  # check_project() reports that if the settings have TASKS
+        with contextlib.suppress(ImportError):  # if the settings have TASKS, check_project() reports the missing API
             importlib.import_module("quorate.app.django.task_api")

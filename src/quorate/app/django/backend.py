@@ -1,4 +1,4 @@
-"""The backend of Django's tasks. ``enqueue`` inserts a row of the outbox, and ``get_result`` follows that row."""
+"""The backend of Django's tasks. ``enqueue`` inserts a row into the outbox, and ``get_result`` finds its state."""
 
 from __future__ import annotations
 
@@ -42,10 +42,10 @@ DEFAULTS: Final[dict[str, Any]] = {
 }  # fmt: skip
 _QUEUE: Final = r"[A-Za-z0-9_-]{1,32}"
 _ID: Final = re.compile(rf"({_QUEUE})-[0-9a-f]{{30}}")
-"""An id begins with its queue, and has fewer than 64 characters."""
+"""A task's id begins with the name of its queue, and has fewer than 64 characters."""
 
 _apps: Final[dict[str, TaskApp]] = {}
-"""By their settings. Django creates a backend for each thread, and these share one app and one connection."""
+"""The apps by their settings. Django creates a backend for each thread; those share one app and one connection."""
 
 
 class Backend(BaseTaskBackend):  # type: ignore[misc]
@@ -55,7 +55,10 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]
 
     @property
     def app(self) -> q.App:
-        """The app in which the tasks run, as for ``run_app_sync``. Raises ConfigError for an invalid option."""
+        """The app in which the tasks run, for example for ``run_app_sync``.
+
+        Raises ConfigError for an invalid option.
+        """
         return self._tasks.app
 
     @property
@@ -96,7 +99,7 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]
         return state.to_result(task, self.alias)
 
     def check(self, **kwargs: Any) -> list[Any]:
-        """Return the mistakes in the options, for ``manage.py check``, which passes ``kwargs``."""
+        """Return the errors in the options. ``manage.py check`` calls this, and its ``kwargs`` are ignored."""
         try:
             dialect_of(self._tasks.database.name)
             self._tasks.import_tasks()
@@ -110,7 +113,7 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]
 
 @final
 class TaskApp:
-    """The app of one backend, its declared tasks, and the connection of this process to its workers."""
+    """The Quorate app of one backend, its declared tasks, and this process's connection to the app's workers."""
 
     def __init__(self, backend: Backend) -> None:
         if unknown := backend.options.keys() - DEFAULTS.keys():
@@ -138,11 +141,11 @@ class TaskApp:
         self._connection: Final = SyncRunning(lambda: self.app.connect(url(self.database.name)))
 
     def import_tasks(self) -> None:
-        """Import the modules that the settings name, and note the tasks that they have at their top level."""
+        """Import the modules that the settings name, and register the tasks at their top level."""
         installed = [config for config in apps.get_app_configs() if module_has_submodule(config.module, "tasks")]
         for name in [*(f"{config.name}.tasks" for config in installed), *self._modules]:
             members = list(vars(importlib.import_module(name)).values())
-            # isinstance() would evaluate lazy objects.
+            # Test the type, because isinstance() would evaluate Django's lazy objects.
             self._declared.update({task.module_path: task for task in members if issubclass(type(task), base.Task)})
 
     def find_task(self, path: str) -> Any:
@@ -155,7 +158,8 @@ class TaskApp:
         """Insert the row of a task, and return its id. With an empty ``QUEUES``, all names share one queue."""
         queue = enqueued.queue if enqueued.queue in self.queues else "default"
         definition, key = self.queues[queue].__quorate__, f"{queue}-{random_id(15)}".encode()
-        # After a fork, at() would connect again if the parent had a connection, and that needs a worker.
+        # Build the handle directly. After a fork, at() would reopen the parent's connection, which fails without a
+        # worker.
         run: Any = q.WorkflowHandle(definition, self.app._detached, key, definition.slot_of(key), CALL_TIMEOUT, None)
         after = None if enqueued.run_after is None else enqueued.run_after - enqueued.enqueued_at
         connection = connections[self.database.name]
@@ -163,7 +167,10 @@ class TaskApp:
         return key.decode()
 
     def find_state(self, id: object) -> TaskState | None:
-        """Look for a task in the table, the relay and its run. It moves in that order, so it cannot be missed."""
+        """Look for a task in the table, then in the relay, then in its run.
+
+        A task moves through them in that order, so the search cannot miss it.
+        """
         if not (isinstance(id, str) and (match := _ID.fullmatch(id)) and match[1] in self.queues):
             return None
         workflow = self.queues[match[1]]
@@ -171,21 +178,24 @@ class TaskApp:
         with explaining_missing_tables(self.database.name):
             arguments = connection_of(connections[self.database.name]).run_sync(script)
         if arguments is not None:
-            return _waiting(workflow, id, arguments)
+            return _undelivered_state(workflow, id, arguments)
         return self._call(self._find_delivered(workflow, id))
 
     async def _find_delivered(self, workflow: type[q.Workflow[Enqueued, str]], id: str) -> TaskState | None:
-        with contextlib.suppress(q.NoSuchRun):  # most tasks are there, so the only relay is not asked for them
+        with contextlib.suppress(q.NoSuchRun):  # most tasks already have a run, so try that first and spare the relay
             return await _read_run(workflow.at(id))
         relay: Any = self.database.definition.cls
         if arguments := await relay.at().first_message(workflow.__quorate__.name, id.encode()):
-            return _waiting(workflow, id, arguments)
+            return _undelivered_state(workflow, id, arguments)
         with contextlib.suppress(q.NoSuchRun):
             return await _read_run(workflow.at(id))
         return None
 
     def _call(self, call: Coroutine[Any, Any, T]) -> T:
-        """Run a call in this process's worker, or else connect. It does not belong to a step that may be running."""
+        """Run a call on this process's worker, or else on a client connection.
+
+        The call gets an empty context, so that it is not taken for a part of a step that may be running in this thread.
+        """
         context = contextvars.Context()
         for running in self.app._running:
             if running.host is not None and running.process == os.getpid():
@@ -194,7 +204,7 @@ class TaskApp:
             return context.run(lambda: self._connection.open().call(call))
 
 
-def _waiting(workflow: Any, id: str, arguments: bytes) -> TaskState:
+def _undelivered_state(workflow: Any, id: str, arguments: bytes) -> TaskState:
     """Return the state of a task whose start has not been delivered."""
     return TaskState(id, workflow.__quorate__.methods["start_with"].decode_arguments(arguments)[0])
 
@@ -202,12 +212,14 @@ def _waiting(workflow: Any, id: str, arguments: bytes) -> TaskState:
 async def _read_run(run: q.WorkflowHandle[Enqueued, str]) -> TaskState:
     journal, under_way = await read_journal(run)
     record, program = journal.record, run._program
-    attempts = await read_attempts(run)  # after the journal, because they are stored before the outcome
+    attempts = await read_attempts(run)  # read after the journal, because attempts are stored before the outcome
     state = TaskState(run.id, program.decode(journal.entries[INPUT].value, Enqueued, "the input"), attempts=attempts)
     if record.ended is None:
         entries = [*(journal.entries | under_way).values(), *(() if under_way else record.waits)]
-        waits = any(not entry.position and (entry.until is not None or entry.kind == "sleep") for entry in entries)
-        return state._replace(status="RUNNING" if attempts and record.status == "running" and not waits else "READY")
+        is_waiting = any(not entry.position and (entry.until is not None or entry.kind == "sleep") for entry in entries)
+        return state._replace(
+            status="RUNNING" if attempts and record.status == "running" and not is_waiting else "READY"
+        )
     state, end = state._replace(finished_at=record.ended), journal.entries[END]
     if end.error is None:
         return state._replace(status="SUCCESSFUL", value=program.decode(end.value, str, "the result"))

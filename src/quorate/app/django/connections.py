@@ -1,4 +1,4 @@
-"""The databases of Django's settings: as the database of an app, and as the place where workers keep their state."""
+"""Uses a database from Django's settings as an app's database, and as the place where workers keep their state."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ def dialect_of(alias: str) -> Dialect:
 
 
 def _usable_alias(alias: str) -> str:
-    """Refuse SQLite in memory, where a writer fails at once while a worker's thread reads."""
+    """Return the alias, but refuse in-memory SQLite, where a write fails at once while a worker's thread reads."""
     if dialect_of(alias) == "sqlite" and connections[alias].is_in_memory_db():
         raise ConfigError(
             f"a worker cannot share the database {alias}, which is in memory: use a file. For tests, set "
@@ -71,13 +71,13 @@ def _usable_alias(alias: str) -> str:
     return alias
 
 
-def _given_url() -> str | None:
+def _configured_url() -> str | None:
     return getattr(settings, VARIABLE, None) or os.environ.get(VARIABLE)
 
 
 def node_directory(alias: str) -> str | None:
     """Return the directory of the node that workers embed, or None if they need none. Raises ConfigError."""
-    if _given_url() or dialect_of(alias) != "sqlite":
+    if _configured_url() or dialect_of(alias) != "sqlite":
         return None
     name = str(connections[alias].settings_dict["NAME"])
     path = name.removeprefix("file:").partition("?")[0] if name.startswith("file:") else name
@@ -87,13 +87,14 @@ def node_directory(alias: str) -> str | None:
 def url(alias: str = "default") -> str:
     """Return the URL that ``manage.py quorate_worker`` uses: ``running = app.connect_sync(url())``.
 
-    That is QUORATE_URL, from the settings or else the environment. Without it, it is the PostgreSQL database ``alias``,
-    with its password, or the socket of the node beside that SQLite database.
+    This is QUORATE_URL, from the settings or else the environment. If that is not set, the URL depends on the database
+    ``alias``. For PostgreSQL it is the database's own URL, including the password. For SQLite it is the socket of the
+    node beside the database file.
 
     Raises ConfigError for an unknown alias, another kind of database, or a path that does not suit a socket.
     """
-    if given := _given_url():
-        return given
+    if configured := _configured_url():
+        return configured
     if (directory := node_directory(alias)) is not None:
         with contextlib.suppress(ConfigError):
             if not {",", "?"} & set(directory):

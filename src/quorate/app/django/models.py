@@ -1,4 +1,4 @@
-"""Quorate does not query through this model. It lets ``flush`` empty the outbox, as after a ``TransactionTestCase``."""
+"""A model of the outbox, only so that Django's ``flush`` empties it, as after a ``TransactionTestCase``."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Finds the apps that the settings name, and checks them. It works without Django's task API until one is needed."""
+"""Finds and checks the apps that the settings name. Django's task API is imported only if ``TASKS`` is set."""
 
 from __future__ import annotations
 
@@ -39,24 +39,25 @@ def find_own_app() -> App | None:
         raise ConfigError(f"invalid QUORATE_APP={target!r} ({error}): {advice}") from error
     if not isinstance(app, App):
         raise ConfigError(f"invalid QUORATE_APP={target!r}: {advice}")
-    manage_connections(app)  # it may use the ORM without declaring a database
+    manage_connections(app)  # the app may use the ORM without declaring a database
     return app
 
 
 def check_project(**kwargs: Any) -> list[Any]:
-    """Return the mistakes that would keep a worker from starting, or would make transactions fail beside it."""
+    """Return the mistakes that would keep a worker from starting, or make transactions fail while a worker writes."""
     try:
-        own = find_own_app()
-        backends = [backend for backend in find_backends() if not backend.check()]  # Django reports the others
-        places = [(backend.app, backend._tasks.database.name) for backend in backends]
-        places += [] if own is None else [(own, "default")]
-        names = [app.name for app, _ in places]
-        for app, alias in places:
+        own_app = find_own_app()
+        # Django reports the errors of the other backends.
+        backends = [backend for backend in find_backends() if not backend.check()]
+        app_aliases = [(backend.app, backend._tasks.database.name) for backend in backends]
+        app_aliases += [] if own_app is None else [(own_app, "default")]
+        names = [app.name for app, _ in app_aliases]
+        for app, alias in app_aliases:
             if names.count(app.name) > 1:
                 raise ConfigError(f'two apps have the name {app.name}: give a backend another OPTIONS["name"]')
             if is_postgres(url(alias)) and importlib.util.find_spec("asyncpg") is None:
                 raise ConfigError("workers that keep their state in PostgreSQL need asyncpg: pip install asyncpg")
-        aliases = {name for app, _ in places for name, database in app.databases.items() if database.own_pool}
+        aliases = {name for app, _ in app_aliases for name, database in app.databases.items() if database.own_pool}
         on_sqlite = [alias for alias in sorted(aliases) if dialect_of(alias) == "sqlite"]
     except (ConfigError, ImportError) as error:
         return [checks.Error(str(error), id="quorate.E003")]

@@ -32,7 +32,7 @@ __all__ = ["VERSION", "AttemptRecord", "AttemptRunner", "Enqueued", "TaskState",
 
 VERSION: Final = 1
 TRACEBACK_BYTES_MAX: Final = 32_000
-"""The end of a longer traceback is kept."""
+"""Of a longer traceback, only the end is kept."""
 
 
 class Enqueued(msgspec.Struct, frozen=True):
@@ -48,7 +48,7 @@ class Enqueued(msgspec.Struct, frozen=True):
 
 
 class AttemptRecord(msgspec.Struct, frozen=True, omit_defaults=True):
-    """An attempt is emitted when it starts, and again with its error if it fails."""
+    """The record of one attempt. It is emitted when the attempt starts, and again with the error if it fails."""
 
     number: int
     worker: str
@@ -58,7 +58,10 @@ class AttemptRecord(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class TaskState(NamedTuple):
-    """All that is known about a run. ``value`` is JSON, and ``errors`` are those that no attempt has recorded."""
+    """Everything known about a task's run.
+
+    ``value`` is JSON, and ``errors`` has the errors that no attempt recorded.
+    """
 
     id: str
     enqueued: Enqueued
@@ -72,7 +75,10 @@ class TaskState(NamedTuple):
         """Return Django's ``TaskResult`` for a declared ``task``."""
         enqueued, attempts = self.enqueued, self.attempts
         args, kwargs = json.loads(enqueued.arguments)
-        errors = [*((one.error_class, one.traceback) for one in attempts if one.error_class), *self.errors]
+        errors = [
+            *((attempt.error_class, attempt.traceback) for attempt in attempts if attempt.error_class),
+            *self.errors,
+        ]
         result = base.TaskResult(
             task=task.using(
                 priority=enqueued.priority, queue_name=enqueued.queue, run_after=_to_datetime(enqueued.run_after),
@@ -83,7 +89,7 @@ class TaskState(NamedTuple):
             started_at=_to_datetime(attempts[0].started_at) if attempts else None,
             last_attempted_at=_to_datetime(attempts[-1].started_at) if attempts else None,
             errors=[base.TaskError(exception_class_path=path, traceback=text) for path, text in errors],
-            worker_ids=[one.worker for one in attempts],
+            worker_ids=[attempt.worker for attempt in attempts],
         )  # fmt: skip
         object.__setattr__(result, "_return_value", json.loads(self.value))
         return result
@@ -100,7 +106,7 @@ async def read_attempts(run: q.WorkflowHandle[Enqueued, str]) -> list[AttemptRec
     while True:
         page = await run.caller.call(run, page_method(run.definition.name), ("attempts", after, 0.0), {})
         for item in page.items:
-            if not isinstance(item, tuple):  # Retried, which does not make an attempt less true
+            if not isinstance(item, tuple):  # a tuple marks a retry; the records before it remain valid
                 attempt = run._program.decode(item, AttemptRecord, "an attempt")
                 attempts[attempt.number] = attempt
         if page.is_last or not page.items:
@@ -110,7 +116,7 @@ async def read_attempts(run: q.WorkflowHandle[Enqueued, str]) -> list[AttemptRec
 
 @final
 class AttemptRunner(NamedTuple):
-    """Runs the attempts of an ``app`` for the backend with an ``alias``, whose class is the ``sender`` of signals."""
+    """Runs the attempts of tasks for the backend ``alias``. ``sender`` is the backend's class, for Django's signals."""
 
     app: q.App
     alias: str
@@ -128,14 +134,14 @@ class AttemptRunner(NamedTuple):
         result = state.to_result(task, self.alias)
         signals.task_started.send_robust(self.sender, task_result=result)
         try:
-            first = [base.TaskContext(task_result=result)] if task.takes_context else []
-            value = task.func(*first, *result.args, **result.kwargs)
+            context_argument = [base.TaskContext(task_result=result)] if task.takes_context else []
+            value = task.func(*context_argument, *result.args, **result.kwargs)
             if inspect.iscoroutine(value):
                 value = q.wait(_as_async_request(value, deadline - time.monotonic()))
             if time.monotonic() >= deadline:
                 raise TimeoutError("the task has taken longer than its timeout")
             encoded = json.dumps(normalize_json(value))
-        except (q.RetryAfter, concurrent.futures.CancelledError):  # the second one if the worker is exiting
+        except (q.RetryAfter, concurrent.futures.CancelledError):  # CancelledError means that the worker is exiting
             raise
         except BaseException as error:
             failed = _with_error(state.attempts[-1], error)
@@ -169,7 +175,7 @@ async def _as_async_request(code: Coroutine[Any, Any, Any], seconds: float) -> A
     async def run() -> Any:
         try:
             return await code
-        except (SystemExit, KeyboardInterrupt) as error:  # asyncio would end the worker
+        except (SystemExit, KeyboardInterrupt) as error:  # asyncio would let these end the worker
             raise RuntimeError(f"the task has raised {error!r}") from error
 
     async with ThreadSensitiveContext():
@@ -192,7 +198,7 @@ def define_queue(runner: AttemptRunner, timeout: Any, concurrency: int) -> type[
         attempts = q.Output(AttemptRecord)
 
         async def run(self, enqueued: Enqueued) -> str:
-            # The run is stuck until it reaches a worker that has the task, because web apps are often deployed first.
+            # Web apps are often deployed before workers. These errors leave the run stuck until a worker has the task.
             if enqueued.version != VERSION:
                 raise LookupError(f"the task is stored in version {enqueued.version}: upgrade Quorate in all workers")
             if runner.find_task(enqueued.task) is None:

@@ -112,7 +112,7 @@ class HealthMonitor:
         self.find_deadlocks: Callable[[], Awaitable[dict[str, str]]] | None = None
         self.find_held_up: Callable[[Mapping[str, WorkCount | str]], Awaitable[dict[str, str]]] | None = None
         self.limits: Callable[[], dict[str, LimitLoad]] = dict
-        """A worker with workflows, limits or schedules replaces these four; see :class:`Report`."""
+        """A worker with workflows, limits or schedules replaces the four attributes above; see :class:`Report`."""
         self.add_rows: Callable[[dict[str, Backlog]], Awaitable[None]] | None = None
         """Set if the app has a database. It adds the rows of the outbox to a backlog."""
         self.growth: StoreGrowth | None = None

@@ -164,7 +164,10 @@ class Health(NamedTuple):
 
 
 def _describe_unowned(table: Table, component: str, slots: int) -> str:
-    """A worker of an earlier release hosts a limit that its code lacks only if it was there at the worker's start."""
+    """Describe unowned slots.
+
+    A worker of an earlier release hosts a limit that its code lacks only if the limit existed when that worker started.
+    """
     text = f"{component} has {_count(slots, 'slot')} without an owner"
     is_orphan = component.startswith("limit:") and table.workers and not table.candidates(component)
     return f"{text}; restart one worker, which then lets the queued runs of that limit go on" if is_orphan else text

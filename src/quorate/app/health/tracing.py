@@ -1,7 +1,8 @@
 """OpenTelemetry spans for calls, invocations and commits. Uses only the API package: the program chooses the SDK.
 
 The SDK takes about as long to drop a span as Quorate takes for a call. So if the sampler is known to drop every child
-of an unsampled span, no child is started, and the parent stands in for it. Any other sampler is asked about each span.
+of an unsampled span, no child span is started, and the parent's context is used instead. Any other sampler is asked
+about each span.
 """
 
 from __future__ import annotations
@@ -27,12 +28,12 @@ _KINDS: Final = {
     **dict.fromkeys(("cast", "message", "broadcast"), SpanKind.CONSUMER),
 }
 ORIGINS_MAX: Final = 1024
-"""How many sets of headers stay parsed. A run needs its own for each step and each commit."""
+"""How many parsed sets of headers are cached. A run looks up its set for each step and each commit."""
 
 
 @final
 class _Origin:
-    """The context that some headers carry."""
+    """The trace context that was extracted from a set of headers."""
 
     __slots__ = ("_fields", "context", "headers", "is_unsampled", "propagator")
 
@@ -98,7 +99,8 @@ class Tracing(Observer):
             _KINDS.get(call.kind, SpanKind.INTERNAL),
             _attributes(call.kind, call.component, call.method),
         )
-        context.attach(trace.set_span_in_context(span, origin.context))  # the context variables end with the invocation
+        # No detach: the invocation has its own context variables.
+        context.attach(trace.set_span_in_context(span, origin.context))
         return functools.partial(_end, span)
 
     def resume(self, headers: Mapping[str, str]) -> None:
@@ -143,7 +145,7 @@ class Tracing(Observer):
 def _attach(headers: Mapping[str, str]) -> _Origin:
     """Make the context of some headers the current one."""
     origin = _origin.get()
-    if not headers:  # some propagators begin a new trace then
+    if not headers:  # not cached, because some propagators begin a new trace for empty headers
         _origin.set(origin := _Origin(headers))
     elif origin is None or origin.headers != headers:
         _origin.set(origin := _cached_origin(id(propagate.get_global_textmap()), tuple(headers.items())))
@@ -163,7 +165,7 @@ def _drops_children(sampler: Any) -> bool:
         return False
     if type(sampler).should_sample is not sampling.ParentBased.should_sample:
         return sampler is sampling.ALWAYS_OFF
-    # If the SDK renames these private attributes, it is asked about each span again.
+    # If the SDK renames these private attributes, this returns False, and the sampler is asked about each span.
     delegates = (getattr(sampler, f"_{place}_parent_not_sampled", None) for place in ("remote", "local"))
     return all(delegate is sampling.ALWAYS_OFF for delegate in delegates)
 

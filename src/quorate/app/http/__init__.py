@@ -73,7 +73,9 @@ def router(
         parser = RequestParser(operation, schemas, limits)
         descriptions = {verb: describe_route(operation, verb, schemas) for verb in operation.verbs}
         endpoint = RouteHandler(operation, parser, authorize, seconds, streams)
-        paths.setdefault(operation.path, {}).update({verb: (endpoint, one) for verb, one in descriptions.items()})
+        paths.setdefault(operation.path, {}).update(
+            {verb: (endpoint, description) for verb, description in descriptions.items()}
+        )
         if is_open(operation.result):
             _log.warning(
                 "the router cannot mask all secrets in the responses of %s.%s, because their type has a place for "
@@ -87,8 +89,9 @@ def router(
 def _add_routes(routes: APIRouter, paths: dict[str, dict[str, tuple[RouteHandler, dict[str, Any]]]]) -> None:
     """Add the handler and the description of each path and verb.
 
-    FastAPI takes the ``Allow`` of a 405 from the first route of a path, but can describe only one verb in a route. So
-    a path with ``GET``, which also has ``HEAD``, is served by a hidden route that comes before the described ones.
+    FastAPI takes the ``Allow`` header of a 405 response from the first route of a path, but it can document only one
+    verb for each route. A path with ``GET`` also has ``HEAD``, so it gets a hidden route for all its verbs, which comes
+    before the documented routes.
     """
     for path, verbs in paths.items():
         if "GET" in verbs:

@@ -55,8 +55,8 @@ __all__ = ["Authorize", "RouteHandler", "serve_by_verb"]
 
 Authorize: TypeAlias = Callable[[Request, HttpCall], Awaitable[Allow | None] | Allow | None]
 
-QUIET_SECONDS: Final = 600.0
-"""How long a stream of a component may have no value."""
+STREAM_IDLE_SECONDS: Final = 600.0
+"""How long a component's stream may go without yielding a value."""
 _JSON: Final = "application/json"
 
 
@@ -79,24 +79,27 @@ class RouteHandler:
         self._answer: Callable[[ParsedRequest, Allow], Awaitable[Response]] = getattr(self, f"_{operation.action}")
 
     async def serve(self, request: Request, response: Response) -> Response:
-        """Answer a request. ``response`` has the headers and cookies that the host's dependencies have set."""
+        """Answer a request.
+
+        ``response`` has the headers and cookies that the web app's FastAPI dependencies have set.
+        """
         parsed = allow = None
         try:
             parsed = await self._parser.parse(request)
-            allow = await self._ask(request, parsed.call)
+            allow = await self._ask_authorize(request, parsed.call)
             values = {**(allow.headers or {}), READ_ONLY: "1"} if parsed.may_only_read else allow.headers
             with headers(**values) if values else contextlib.nullcontext():
                 answer = await self._answer(parsed, allow)
         except ClientDisconnect:
-            answer = Response(status_code=499)  # only for the host's log, as in nginx
+            answer = Response(status_code=499)  # nginx's code for a client that has left; it is only logged
         except Exception as error:
-            if parsed is not None and allow is None and not isinstance(error, HttpProblem):  # from authorize
+            if parsed is not None and allow is None and not isinstance(error, HttpProblem):  # authorize has raised it
                 if _has_handler(request, error):
                     raise
                 error = self._problem_of_authorize(error)
             answer = self._refuse(request, problem_of(error, self._extensions))
         answer.raw_headers += response.raw_headers
-        answer.headers.setdefault("Cache-Control", NO_STORE)  # a cache cannot know that a cookie has authorized it
+        answer.headers.setdefault("Cache-Control", NO_STORE)  # a cache cannot know that access depends on a cookie
         return answer
 
     def _refuse(self, request: Request, problem: HttpProblem) -> Response:
@@ -109,7 +112,7 @@ class RouteHandler:
 
     # Authorization
 
-    async def _ask(self, request: Request, call: HttpCall) -> Allow:
+    async def _ask_authorize(self, request: Request, call: HttpCall) -> Allow:
         answer: Any = (
             self._authorize(request, call)
             if self._is_async
@@ -128,7 +131,10 @@ class RouteHandler:
         raise HttpProblem("Forbidden")
 
     def _problem_of_authorize(self, error: Exception) -> Exception:
-        """Return the problem for an error of ``authorize``, which says nothing about the call that was asked for."""
+        """Return the error to report if ``authorize`` raises.
+
+        It must not look like an outcome of the requested call.
+        """
         if self._extensions.exceptions.declared_class(error) is not None:
             return error
         if isinstance(error, (NotHappened, Indeterminate)):
@@ -143,7 +149,7 @@ class RouteHandler:
         return self._at(parsed.call.key, timeout=self._timeout)
 
     async def _call(self, parsed: ParsedRequest, allow: Allow) -> Response:
-        reference = self._at(parsed.call.key, timeout=self._timeout, idempotency_key=_scoped(parsed, allow))
+        reference = self._at(parsed.call.key, timeout=self._timeout, idempotency_key=_scoped_key(parsed, allow))
         result = await getattr(reference, self._operation.name)(*parsed.call.arguments.values())
         return Response(self._encode(result), media_type=_JSON)
 
@@ -159,7 +165,7 @@ class RouteHandler:
             raise
 
     async def _stream(self, parsed: ParsedRequest, allow: Allow) -> Response:
-        reference = self._at(parsed.call.key, timeout=QUIET_SECONDS)
+        reference = self._at(parsed.call.key, timeout=STREAM_IDLE_SECONDS)
 
         async def events() -> AsyncGenerator[bytes, None]:
             if parsed.request.method == "HEAD":  # a link checker must not start the stream
@@ -174,7 +180,7 @@ class RouteHandler:
             except CallFailed as error:
                 _check_refused_change(parsed, error)
                 raise
-            yield format_event(b"null", name="end")  # without it, a browser would start the stream again
+            yield format_event(b"null", name="end")  # without this event, a browser would reconnect
 
         return self._event_stream(parsed, events())
 
@@ -188,18 +194,19 @@ class RouteHandler:
         except InvalidArgument as error:
             raise RuntimeError("authorize has returned an invalid group or priority") from error
         try:
-            await _store(starting)
+            await _await_storing(starting)
         except InvalidArgument as error:
             try:
                 await run.status()
             except NoSuchRun:
                 raise error from None
-            raise HttpProblem("AnotherInput", "use a new id for a new run") from None  # its text describes that input
+            # The original text would reveal the other input.
+            raise HttpProblem("AnotherInput", "use a new id for a new run") from None
         return Response(status_code=202)
 
     async def _signal(self, parsed: ParsedRequest, allow: Allow) -> Response:
         signal, value = self._operation.member, parsed.call.arguments["value"]
-        await _store(self._target(parsed).signal(signal, value, idempotency_key=_scoped(parsed, allow)))
+        await _await_storing(self._target(parsed).signal(signal, value, idempotency_key=_scoped_key(parsed, allow)))
         return Response(status_code=202)
 
     async def _cancel(self, parsed: ParsedRequest, allow: Allow) -> Response:
@@ -208,11 +215,12 @@ class RouteHandler:
 
     async def _resume(self, parsed: ParsedRequest, allow: Allow) -> Response:
         try:
-            await self._at(parsed.call.key, timeout=self._timeout, idempotency_key=_scoped(parsed, allow)).resume()
+            await self._at(parsed.call.key, timeout=self._timeout, idempotency_key=_scoped_key(parsed, allow)).resume()
         except (NoSuchRun, RunEnded):
             raise
         except InvalidArgument:
-            raise HttpProblem("NotResumable", "an operator has to repair it") from None  # its text names steps and runs
+            # The original text would reveal steps and runs.
+            raise HttpProblem("NotResumable", "an operator has to repair it") from None
         return Response(status_code=202)
 
     async def _status(self, parsed: ParsedRequest, allow: Allow) -> Response:
@@ -232,7 +240,8 @@ class RouteHandler:
             assert operation.program is not None
             listing = find_runs(operation.program.cls, group=allow.group, **arguments)
             runs = [msgspec.convert(run, RunStatus, from_attributes=True) async for run in listing]
-            # The cursor of a full page is that of its last run. Any other one might name a run of another group.
+            # Return a cursor only for a full page, where it points to the last run. Otherwise it might reveal a run of
+            # another group.
             cursor = listing.cursor if len(runs) == arguments["limit"] else None
             return Response(msgspec.json.encode(RunPage(runs, cursor)), media_type=_JSON)
 
@@ -256,7 +265,7 @@ class RouteHandler:
             except QuorateError as error:
                 if not is_transient(error):
                     raise
-            status = await run.status()  # a timeout alone does not tell a run that goes on from an outage
+            status = await run.status()  # after a timeout, the run may still be going on, or there may be an outage
             if status.ended is None:
                 return _status_response(status, 202)
             return Response(self._encode(await run.result(timeout=self._timeout)), media_type=_JSON)
@@ -266,7 +275,7 @@ class RouteHandler:
                 return await until_disconnect(parsed.request.receive, wait())
         except NoSuchRun:
             raise
-        except InvalidArgument as error:  # no fault of the request
+        except InvalidArgument as error:  # this is the server's fault, so do not answer 422
             raise RuntimeError("the result of a run does not fit its type in this process") from error
 
     async def _output(self, parsed: ParsedRequest, allow: Allow) -> Response:
@@ -274,7 +283,7 @@ class RouteHandler:
 
         async def events() -> AsyncGenerator[bytes, None]:
             try:
-                if (await run.status()).ended is None:  # otherwise the first item, or its absence, decides the status
+                if (await run.status()).ended is None:  # for an ended run, wait for the first item to choose 200 or 204
                     yield b""
                 async for number, item in run.events(self._operation.member, after=parsed.after):
                     if isinstance(item, Retried):
@@ -284,7 +293,8 @@ class RouteHandler:
             except QuorateError as error:
                 if not is_transient(error):
                     raise
-                yield format_problem(problem_of(error, self._extensions), self._extensions)  # with any Accept
+                # Sent as an event, whatever Accept says.
+                yield format_problem(problem_of(error, self._extensions), self._extensions)
 
         return self._event_stream(parsed, events())
 
@@ -300,7 +310,7 @@ def serve_by_verb(handlers: Mapping[str, RouteHandler]) -> Callable[[Request, Re
 
 def _accepts_events(request: Request) -> bool:
     ranges = ",".join(request.headers.getlist("Accept")).lower().split(",")
-    return any(one.partition(";")[0].strip() == MEDIA_TYPE for one in ranges)
+    return any(media_range.partition(";")[0].strip() == MEDIA_TYPE for media_range in ranges)
 
 
 def _check_refused_change(parsed: ParsedRequest, error: CallFailed) -> None:
@@ -310,18 +320,18 @@ def _check_refused_change(parsed: ParsedRequest, error: CallFailed) -> None:
 
 
 def _has_handler(request: Request, error: Exception) -> bool:
-    """Return whether the host answers an error itself, as it does for ``HTTPException``."""
+    """Return whether the web app has its own handler for an error, as it does for ``HTTPException``."""
     handlers = getattr(request.app, "exception_handlers", ())
     return any(cls in handlers for cls in type(error).__mro__ if cls is not Exception)
 
 
-def _scoped(parsed: ParsedRequest, allow: Allow) -> str | None:
-    """Return the idempotency key under which no other principal can find the result."""
+def _scoped_key(parsed: ParsedRequest, allow: Allow) -> str | None:
+    """Return the request's idempotency key combined with its principal, so that no other principal gets the result."""
     key = parsed.idempotency_key
     return None if key is None else f"http {len(key)} {key} {allow.principal}"
 
 
-async def _store(request: Awaitable[None]) -> None:
+async def _await_storing(request: Awaitable[None]) -> None:
     try:
         await request
     except LimitExceeded:

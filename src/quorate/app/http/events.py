@@ -1,4 +1,4 @@
-"""Responses that last: server-sent events, and work that ends when its client or its server does."""
+"""Long-lived responses: server-sent events, and work that is canceled when the client leaves or the server stops."""
 
 from __future__ import annotations
 
@@ -27,20 +27,21 @@ __all__ = [
 T = TypeVar("T")
 
 FIRST_EVENT_SECONDS: Final = 1.0
-"""How long the status waits for the first event. A later error becomes an event."""
+"""How long the HTTP status is held back for the first event. An error after that is sent as an event."""
 PING_SECONDS: Final = 15.0
-"""Proxies close a connection that is quiet for long."""
+"""The interval of the comments that keep a stream open. Proxies close a connection that is idle for long."""
 STALL_SECONDS: Final = 60.0
 """A client that accepts no data for this long loses its stream."""
 SHUTDOWN_POLL_SECONDS: Final = 1.0
 RETRY_MILLISECONDS: Final = (1000, 3000)
-"""The range of a browser's pause after an outage. Each gets another one, so that they do not all return at once."""
+"""The range of a browser's pause after an outage. Each pause is random, so that browsers do not return together."""
 MEDIA_TYPE: Final = "text/event-stream"
 NO_STORE: Final = "private, no-store"
 COMMENT: Final = b":\n\n"
-_HEADERS: Final = {"Cache-Control": NO_STORE, "X-Accel-Buffering": "no"}  # the second one is for nginx
+# X-Accel-Buffering turns off nginx's buffering.
+_HEADERS: Final = {"Cache-Control": NO_STORE, "X-Accel-Buffering": "no"}
 _LINE_BREAKS: Final = {character.encode(): b"\\u%04x" % ord(character) for character in "\x85\u2028\u2029"}
-"""JSON allows these in text, but clients that use ``str.splitlines()``, such as httpx, end a line there."""
+"""JSON allows these in strings. We escape them, because httpx and other users of ``splitlines()`` end a line there."""
 
 
 @final
@@ -53,7 +54,7 @@ class RequestCounter:
 
     @contextlib.contextmanager
     def hold(self) -> Iterator[None]:
-        """Take a place for a block. Raises HttpProblem if none is free."""
+        """Count one request for the duration of a block. Raises HttpProblem if the limit is reached."""
         if self._free < 1:
             raise HttpProblem("Overloaded", f"too many {self._name} are open: try again later")
         self._free -= 1
@@ -76,13 +77,15 @@ async def until_disconnect(receive: Receive, work: Awaitable[T]) -> T:
 async def until_shutdown(work: Awaitable[T]) -> T:
     """Return the result of some work. If uvicorn begins to stop first, cancel it and raise ConnectionLost.
 
-    uvicorn waits for all responses before it ends the lifespan, and ASGI has no event for the time before that. Its
-    signal handlers are methods of its server, which has the flag.
+    uvicorn waits for all responses before it ends the lifespan, and ASGI has no event for the start of a shutdown. So
+    this polls ``should_exit`` of uvicorn's server, which it finds because the signal handlers are methods of that
+    server.
     """
     servers = [getattr(signal.getsignal(number), "__self__", None) for number in (signal.SIGTERM, signal.SIGINT)]
 
     async def listen() -> None:
-        await asyncio.sleep(SHUTDOWN_POLL_SECONDS)  # a stopping server may still take requests, which must not spin
+        # A stopping server may still accept requests. Sleep first, so that their clients do not retry in a tight loop.
+        await asyncio.sleep(SHUTDOWN_POLL_SECONDS)
         while not any(getattr(server, "should_exit", False) for server in servers):
             await asyncio.sleep(SHUTDOWN_POLL_SECONDS)
 
@@ -121,16 +124,17 @@ def format_problem(problem: HttpProblem, extensions: Extensions) -> bytes:
 
 
 def retry_response(problem: HttpProblem, extensions: Extensions) -> Response:
-    """Return a problem as a whole stream. An ``EventSource`` connects again only after the status 200 (HTML §9.2.3)."""
+    """Return a problem as a stream with status 200. An ``EventSource`` reconnects only after 200 (HTML §9.2.3)."""
     return Response(format_problem(problem, extensions), 200, _HEADERS, MEDIA_TYPE)
 
 
 @final
 class EventStream(Response):
-    """Sends formatted events. The status is that of an early error, or 204 if there are no events.
+    """Sends formatted events. The HTTP status is 200, or 204 if there are no events, or that of an early error.
 
-    The source yields empty bytes to say that its first event may take long. The status then waits for that event only
-    for ``FIRST_EVENT_SECONDS``. ``refuse`` returns the response for an early error.
+    The status is held back until the first event. The source may yield empty bytes to say that its first event may take
+    long, and the status is then held back for at most ``FIRST_EVENT_SECONDS``. ``refuse`` returns the response for an
+    early error, which is one that occurs before the status is sent.
     """
 
     media_type = MEDIA_TYPE
@@ -144,7 +148,7 @@ class EventStream(Response):
         self._events = events
         self._streams = streams
         self._extensions = extensions
-        self._context = contextvars.copy_context()  # has the headers of the call
+        self._context = contextvars.copy_context()  # carries the headers of the call
         self._refuse = refuse
         self._is_head = False
         self._state: Literal["new", "open", "ended"] = "new"
@@ -152,20 +156,20 @@ class EventStream(Response):
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Serve the stream until it ends, fails or loses its client."""
-        other: Response | None = None
+        replacement: Response | None = None
         self._is_head = scope["method"] == "HEAD"
         try:
             with self._streams.hold():
                 await until_disconnect(receive, self._context.run(asyncio.create_task, self._forward(send)))
-            other = Response(status_code=204) if self._state == "new" else None
+            replacement = Response(status_code=204) if self._state == "new" else None
         except ClientDisconnect:
-            other = Response(status_code=499) if self._state == "new" else None
+            replacement = Response(status_code=499) if self._state == "new" else None
         except HttpProblem as problem:
-            other = self._refuse(problem)
-        if other is not None:
-            missing = [header for header in self.raw_headers if header not in other.raw_headers]
-            other.raw_headers += [header for header in missing if header[0] != b"content-type"]
-            await other(scope, receive, send)
+            replacement = self._refuse(problem)
+        if replacement is not None:
+            missing = [header for header in self.raw_headers if header not in replacement.raw_headers]
+            replacement.raw_headers += [header for header in missing if header[0] != b"content-type"]
+            await replacement(scope, receive, send)
         if self.background is not None:
             await self.background()
 
@@ -192,7 +196,7 @@ class EventStream(Response):
                     pinging = pinging or asyncio.create_task(self._ping(send))
         finally:
             if pinging is not None and pinging.cancel():
-                await asyncio.wait([pinging])  # it may be sending the status
+                await asyncio.wait([pinging])  # the ping may be in the middle of sending the status
 
     async def _ping(self, send: Send) -> None:
         await asyncio.sleep(FIRST_EVENT_SECONDS)
@@ -208,7 +212,9 @@ class EventStream(Response):
                     await send({"type": "http.response.start", "status": 200, "headers": self.raw_headers})
                     self._state = "open"
                 if self._state == "open":
-                    has_more = not (is_last or self._is_head)  # the server reports the end of a HEAD as a disconnect
+                    # The response to HEAD ends with its first write. The server then reports a disconnect, which ends
+                    # the stream.
+                    has_more = not (is_last or self._is_head)
                     await send({"type": "http.response.body", "body": data, "more_body": has_more})
                     self._state = "open" if has_more else "ended"
 

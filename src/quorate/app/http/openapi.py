@@ -18,9 +18,9 @@ __all__ = ["describe_route"]
 
 _JSON: Final = "application/json"
 _TEXT: Final = {"type": "string"}
-_ALWAYS: Final = ("Forbidden", "InvalidArgument", "Overloaded", "Failed", "NotHappened", "Indeterminate")
-_OF_BODIES: Final = ("TooLarge", "NotJson", "Compressed")
-_OF_RUNS: Final = {
+_COMMON_PROBLEMS: Final = ("Forbidden", "InvalidArgument", "Overloaded", "Failed", "NotHappened", "Indeterminate")
+_BODY_PROBLEMS: Final = ("TooLarge", "NotJson", "Compressed")
+_RUN_PROBLEMS: Final = {
     "start": ("AnotherInput",),
     "status": ("NoSuchRun",),
     "result": ("NoSuchRun", "Canceled", "WaitTimeout"),
@@ -29,16 +29,19 @@ _OF_RUNS: Final = {
     "signal": ("NoSuchRun", "RunEnded"),
     "output": ("NoSuchRun", "Compacted"),
 }
-_OF_HOST: Final = {"type": "object", "properties": {"detail": {}}}
+_WEB_APP_ERROR: Final = {"type": "object", "properties": {"detail": {}}}
 
 
 def describe_route(operation: Operation, verb: str, schemas: Schemas) -> dict[str, Any]:
     """Return the options of ``add_api_route`` that document a route. Raises ConfigError."""
     component, successes = operation.definition.name, _successes(operation, schemas)
     extra: Schema = {"parameters": list(_parameters(operation, verb, schemas))}
-    if verb != "GET":  # also without arguments, so that generated clients send the content type
+    if verb != "GET":  # require a body even without arguments, so that generated clients send Content-Type
         extra["requestBody"] = {"required": True, "content": {_JSON: {"schema": _body(operation, schemas)}}}
-    others = {"description": "An error of the web app, such as a missing login", "model": schemas.carrier(_OF_HOST)}
+    others = {
+        "description": "An error of the web app, such as a missing login",
+        "model": schemas.type_with_definitions(_WEB_APP_ERROR),
+    }
     return {
         "name": f"{component}.{operation.name}",
         "summary": operation.name,
@@ -55,11 +58,13 @@ def _parameters(operation: Operation, verb: str, schemas: Schemas) -> Iterator[S
         return {"in": place, "name": name, "schema": schema, "description": description or None, "required": required}
 
     if operation.key_name:
-        key = _in_url(operation.definition.key_type, schemas)
+        key = _url_schema(operation.definition.key_type, schemas)
         yield parameter("path", operation.key_name, key, "Write `-` here to pass it as `?key=` instead.", True)
         yield parameter("query", "key", key, "Only for one that is empty, is `-`, has a slash or has only dots.")
-    for one in operation.parameters if verb == "GET" else ():
-        yield parameter("query", one.name, _in_url(one.annotation, schemas), required=one.default is NO_DEFAULT)
+    for field in operation.parameters if verb == "GET" else ():
+        yield parameter(
+            "query", field.name, _url_schema(field.annotation, schemas), required=field.default is NO_DEFAULT
+        )
     if operation.takes_idempotency_key:
         description = "A repeated request with the same key takes effect once, and gets the first result."
         yield parameter("header", "Idempotency-Key", {**_TEXT, "pattern": IDEMPOTENCY_KEY.pattern}, description)
@@ -71,20 +76,20 @@ def _parameters(operation: Operation, verb: str, schemas: Schemas) -> Iterator[S
         yield parameter("query", "after", number, "The same, if the header is missing.")
 
 
-def _in_url(annotation: Any, schemas: Schemas) -> Schema:
+def _url_schema(annotation: Any, schemas: Schemas) -> Schema:
     schema = schemas.of(annotation, "validation")
     if not schemas.json_types(schema).isdisjoint(("object", "array")):
         return {**_TEXT, "contentMediaType": _JSON, "contentSchema": schema}
-    if is_text(annotation, schemas) and "anyOf" in schema:  # text cannot stand for null
+    if is_text(annotation, schemas) and "anyOf" in schema:  # a URL has no way to write null as text
         return {"anyOf": [option for option in schema["anyOf"] if option.get("type") != "null"]}
     return schema
 
 
 def _body(operation: Operation, schemas: Schemas) -> Schema:
-    properties = {one.name: schemas.of(one.annotation, "validation") for one in operation.parameters}
+    properties = {field.name: schemas.of(field.annotation, "validation") for field in operation.parameters}
     if operation.takes_value:
         return next(iter(properties.values()))
-    required = [one.name for one in operation.parameters if one.default is NO_DEFAULT]
+    required = [field.name for field in operation.parameters if field.default is NO_DEFAULT]
     return {"type": "object", "properties": properties, "required": required, "additionalProperties": False}
 
 
@@ -102,7 +107,7 @@ def _successes(operation: Operation, schemas: Schemas) -> dict[int, Schema]:
 
 
 def _events(operation: Operation, value: Schema, schemas: Schemas) -> dict[int, Schema]:
-    """Describe the events. OpenAPI 3.1 has no ``itemSchema``, so its tools take ``schema`` for that of one event."""
+    """Describe the events. OpenAPI 3.1 has no ``itemSchema``, so its tools read ``schema`` as that of one event."""
 
     def event(name: str, data: Schema, description: str) -> Schema:
         properties = {
@@ -127,7 +132,7 @@ def _events(operation: Operation, value: Schema, schemas: Schemas) -> dict[int, 
 
 def _failures(operation: Operation, verb: str, schemas: Schemas) -> dict[int, Schema]:
     """Describe the errors. Any method, middleware or ``authorize`` may raise any declared error."""
-    types = [*_ALWAYS, *_OF_RUNS.get(operation.action, ()), *(() if verb == "GET" else _OF_BODIES)]
+    types = [*_COMMON_PROBLEMS, *_RUN_PROBLEMS.get(operation.action, ()), *(() if verb == "GET" else _BODY_PROBLEMS)]
     problem = schemas.add("Problem", _problem({**_TEXT, "enum": list(TYPES)}, field=_TEXT, after={"type": "integer"}))
     cases = [(*TYPES[name], problem) for name in types]
     exceptions = operation.definition.extensions.exceptions
@@ -159,5 +164,5 @@ def _problem(type: Schema, **more: Schema) -> Schema:
 def _attribute(annotation: Any, schemas: Schemas) -> Schema:
     try:
         return schemas.of(annotation, "serialization")
-    except ConfigError:  # a parameter of the constructor need not become an attribute
+    except ConfigError:  # a parameter of the constructor may never become an attribute, so allow any type
         return {}

@@ -28,8 +28,8 @@ __all__ = ["Operation", "RunPage", "RunStatus", "find_operations"]
 Action: TypeAlias = Kind | Literal["start", "status", "result", "cancel", "resume", "list", "signal", "output"]
 
 _VERBS: Final = {"start": "PUT", "status": "GET", "result": "GET", "list": "GET", "output": "GET"}
-_OF_WORKFLOW: Final = ("start", "status", "result", "cancel")
-"""The requests that the name of a workflow exposes."""
+_DEFAULT_REQUESTS: Final = ("start", "status", "result", "cancel")
+"""The requests that are exposed if ``expose`` lists a workflow itself."""
 _LIST_PARAMETERS: Final = (
     Field("status", 0, Status | None, None),
     Field("reverse", 1, bool, False),
@@ -94,7 +94,7 @@ class Operation:
 
     @property
     def task(self) -> Task[Any, Any] | None:
-        """The task whose runs it is about, if any."""
+        """The task that this operation belongs to, or None."""
         return None if self.program is None else self.program.task
 
     @property
@@ -112,7 +112,7 @@ class Operation:
 
     @property
     def verbs(self) -> tuple[str, ...]:
-        """The HTTP methods. A parameter that is called ``key`` cannot share the query with the component's key."""
+        """The HTTP methods. A method with a parameter ``key`` has no GET, because ``?key=`` is the component's key."""
         if self.action in ("read", "stream"):
             has_clash = self.key_name and any(parameter.name == "key" for parameter in self.parameters)
             return ("POST",) if has_clash else ("GET", "POST")
@@ -132,7 +132,7 @@ def find_operations(app: App, expose: Iterable[object]) -> list[Operation]:
     operations: dict[tuple[str, str], Operation] = {}
     for item in expose:
         owner, member = item if isinstance(item, tuple) and len(item) == 2 else (None, item)
-        requests: Sequence[str] = _OF_WORKFLOW
+        requests: Sequence[str] = _DEFAULT_REQUESTS
         if isinstance(member, RunRequest):
             requests, member = (member.name,), member.workflow
         shown = getattr(member, "__qualname__", None) or getattr(member, "name", None) or repr(member)
@@ -143,7 +143,7 @@ def find_operations(app: App, expose: Iterable[object]) -> list[Operation]:
             for operation in _operations_of(definition, member)
             if operation.program is None or operation.member is not None or operation.name in requests
         ]
-        if requests is not _OF_WORKFLOW and not (matches and matches[0].name in requests and matches[0].program):
+        if requests is not _DEFAULT_REQUESTS and not (matches and matches[0].name in requests and matches[0].program):
             raise ConfigError(f"cannot expose {item!r}: expected a workflow of the app {app.name} in q.request()")
         owners = list(dict.fromkeys(operation.definition.cls.__name__ for operation in matches))
         if not owners:

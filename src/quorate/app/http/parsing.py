@@ -1,4 +1,4 @@
-"""Reads the key, the arguments and the options of a request. Whatever could have two meanings is refused."""
+"""Reads the key, the arguments and the options of a request. Ambiguous input is refused."""
 
 from __future__ import annotations
 
@@ -36,11 +36,12 @@ Fields: TypeAlias = dict[str, list[str]]
 
 DEPTH_MAX: Final = 64
 INLINE_BYTES_MAX: Final = 4096
+"""A longer body or query is parsed in a thread, and not in the event loop."""
 WAITING_BODIES_MAX: Final = 128
 WAIT_SECONDS_MAX: Final = 300
 QUERY_FIELDS_MAX: Final = 1000
 EXPONENT_MAX: Final = 1000
-"""Of a ``Decimal``. Rounding or printing 1e999999999 would block a worker."""
+"""The largest exponent of a ``Decimal``. Rounding or printing 1e999999999 would block a worker."""
 IDEMPOTENCY_KEY: Final = re.compile(r'^(?:"((?:[ !#-\[\]-~]|\\["\\]){1,255})"|([!#-~][ -~]{0,254}))$')
 """A string of RFC 8941, or printable ASCII that does not begin with a quote."""
 _HEADERS: Final = {
@@ -51,7 +52,7 @@ _HEADERS: Final = {
     )
 }  # fmt: skip
 _NOT_BRACKETS: Final = bytes(set(range(256)) - set(b"[]{}"))
-_LEAVES: Final = frozenset({str, int, bool, float, Decimal, type(None)})
+_SCALAR_TYPES: Final = frozenset({str, int, bool, float, Decimal, type(None)})
 
 _log = logging.getLogger("quorate.app")
 
@@ -65,21 +66,24 @@ class ParsedRequest(NamedTuple):
     wait: int
     after: int | None
     may_only_read: bool
-    """Whether a link or an image on another site has opened a stream, perhaps with the user's cookies."""
+    """True if a link or an image on another site has opened a stream, perhaps with the user's cookies.
+
+    Such a request must not change anything.
+    """
 
 
 def is_text(annotation: Any, schemas: Schemas) -> bool:
-    """Return whether a URL has values of this type as plain text. It has all others as JSON."""
+    """Return whether values of this type are written in a URL as plain text. All other types are written as JSON."""
     types = schemas.json_types(schemas.of(annotation, "validation"))
     return "string" in types and types.isdisjoint(("object", "array"))
 
 
 @final
 class BodyLimits:
-    """The bounds on the bodies of one router.
+    """The limits on the request bodies of one router.
 
-    Reading takes time and memory for each value, up to a second for a megabyte of small ones. So long bodies are read
-    in a thread, one at a time, and the event loop goes on serving other requests.
+    Parsing takes time and memory for each value, up to a second for a megabyte of small values. So long bodies are
+    parsed in a thread, one at a time, while the event loop serves other requests.
     """
 
     def __init__(self, size: int, timeout: float) -> None:
@@ -124,32 +128,32 @@ class RequestParser:
                 headers.setdefault(_HEADERS[header], []).append(text.decode("latin-1"))
         key = self._key(scope, query) if self._key_name else None
         if is_safe := scope["method"] in ("GET", "HEAD"):
-            read, source = self._arguments_in, scope["query_string"]
+            read, source = self._arguments_from_query, scope["query_string"]
         else:
-            read, source = self._arguments_of, await self._body(request, headers)
+            read, source = self._arguments_from_body, await self._body(request, headers)
         arguments = read(source) if len(source) <= INLINE_BYTES_MAX else await self._limits.read_in_turn(read, source)
         call = HttpCall(operation.definition.name, key, operation.name, MappingProxyType(arguments))
         wait, after = 0, None
         if operation.action == "result":
-            wait = _number(query.get("wait", ()), "wait", WAIT_SECONDS_MAX) or 0
-        elif operation.action == "output":  # a browser repeats the URL when it resumes, so the header counts first
+            wait = _parse_number(query.get("wait", ()), "wait", WAIT_SECONDS_MAX) or 0
+        elif operation.action == "output":  # a reconnecting browser repeats the old URL, so the header takes precedence
             last = headers.get("Last-Event-ID")
-            after = _number(last or query.get("after", ()), "Last-Event-ID" if last else "after", 2**53 - 1)
+            after = _parse_number(last or query.get("after", ()), "Last-Event-ID" if last else "after", 2**53 - 1)
         is_link = is_safe and "cross-site" in headers.get("Sec-Fetch-Site", ()) and "Origin" not in headers
         may_only_read = is_link and operation.action == "stream"
         return ParsedRequest(call, request, self._idempotency_key(headers), wait, after, may_only_read)
 
     def _key(self, scope: Scope, query: Fields) -> Any:
         name, definition = self._key_name, self._operation.definition
-        text, other = scope["path_params"][name], _single(query.get("key", ()), "key")
+        text, query_key = scope["path_params"][name], _single_value(query.get("key", ()), "key")
         raw_path = scope.get("raw_path") or b""
         # The server has decoded the path before routing, so an encoded slash has already split the key.
         is_garbled = b"%" in raw_path and (b"%2f" in raw_path.lower() or not _is_utf8(unquote_to_bytes(raw_path)))
         if is_garbled or not text.strip("."):
             raise invalid(name, "a path cannot carry this key: write - in its place, and pass it in UTF-8 as ?key=")
-        if (text == "-") is (other is None):
+        if (text == "-") is (query_key is None):
             raise invalid(name, "give the key once: either in the path, or as ?key= with - in the path")
-        key: Any = text if other is None else other
+        key: Any = text if query_key is None else query_key
         try:
             if definition.key_type is not str:
                 if len(key) > INLINE_BYTES_MAX:
@@ -159,13 +163,14 @@ class RequestParser:
                 _check_numbers(key, name)
             size = len(definition.encode_key(key))
         except InvalidArgument as error:
-            raise _refusal(name, error) from None
+            raise _problem_of_invalid_value(name, error) from None
         if name == "id" and not 0 < size <= ID_BYTES_MAX:
             raise invalid(name, f"invalid id of {size} bytes: use 1 to {ID_BYTES_MAX}")
         return key
 
     async def _body(self, request: Request, headers: Fields) -> bytes:
-        # A page of another site can send this type only if the host's CORS rules allow it.
+        # This prevents CSRF: a page on another site can send this content type only if the web app's CORS rules allow
+        # it.
         types = headers.get("Content-Type", ())
         if len(types) != 1 or types[0].partition(";")[0].strip().lower() != "application/json":
             raise HttpProblem("NotJson", "send this header also if the request has no body")
@@ -181,11 +186,12 @@ class RequestParser:
             raise HttpProblem("TooLarge", f"a body may have at most {self._limits.size:,} bytes")
         request._body = b"".join(chunks)  # as request.body() does, so that authorize can read it again
         is_encoded = any(coding.lower() != "identity" for coding in headers.get("Content-Encoding", ()))
-        if is_encoded and not _is_utf8(request._body):  # middleware may have decompressed it, and left the header
+        # Middleware may have decompressed the body without removing the header.
+        if is_encoded and not _is_utf8(request._body):
             raise HttpProblem("Compressed", "send the body without compression")
         return request._body
 
-    def _arguments_of(self, body: bytes, /) -> dict[str, Any]:
+    def _arguments_from_body(self, body: bytes, /) -> dict[str, Any]:
         if len(body) > self._limits.values and _count_values(body) > self._limits.values:
             raise HttpProblem("TooLarge", f"a body may have at most {self._limits.values:,} values")
         if self._operation.takes_value:
@@ -193,29 +199,31 @@ class RequestParser:
             return self._convert({name: _parse(body or b"null", name)})
         return self._convert(_parse(body, "") if body else {})
 
-    def _arguments_in(self, text: bytes, /) -> dict[str, Any]:
-        """Return the arguments in a query. Its other parameters may be meant for the host."""
+    def _arguments_from_query(self, text: bytes, /) -> dict[str, Any]:
+        """Return the arguments in a query. Other parameters are ignored, because they may be meant for the web app."""
         query = _parse_query(text)
-        texts = {name: one for name in self._is_text if (one := _single(query.get(name, ()), name)) is not None}
-        return self._convert({name: _from_text(one, self._is_text[name], name) for name, one in texts.items()})
+        texts = {
+            name: value for name in self._is_text if (value := _single_value(query.get(name, ()), name)) is not None
+        }
+        return self._convert({name: _from_text(value, self._is_text[name], name) for name, value in texts.items()})
 
     def _convert(self, values: Any) -> dict[str, Any]:
         try:
             arguments = dict(zip(self._is_text, read_arguments(self._operation, values), strict=True))
         except InvalidField as error:
-            raise _refusal(error.field, error) from None
+            raise _problem_of_invalid_value(error.field, error) from None
         for name in values:
             _check_numbers(arguments[name], name)
         return arguments
 
     def _idempotency_key(self, headers: Fields) -> str | None:
         name, operation = "Idempotency-Key", self._operation
-        if (text := _single(headers.get(name, ()), name)) is None:
+        if (text := _single_value(headers.get(name, ()), name)) is None:
             return None
         if not operation.takes_idempotency_key:
             if operation.action in ("call", "cast"):
                 raise invalid(name, f"{operation.name} is not idempotent, so a repeated request would run it again")
-            return None  # safe to repeat anyway
+            return None  # the other operations are safe to repeat without a key
         if (match := IDEMPOTENCY_KEY.fullmatch(text)) is None:
             raise invalid(name, f"invalid {name}: expected 1 to 255 printable ASCII characters")
         return match[2] or re.sub(r"\\(.)", r"\1", match[1])
@@ -236,14 +244,14 @@ def _is_utf8(data: bytes) -> bool:
     return data.decode(errors="ignore").encode() == data
 
 
-def _single(texts: Sequence[str], name: str) -> str | None:
+def _single_value(texts: Sequence[str], name: str) -> str | None:
     if len(texts) > 1:
         raise invalid(name, f"{name} is given {len(texts)} times: give it once")
     return texts[0] if texts else None
 
 
-def _number(texts: Sequence[str], name: str, highest: int) -> int | None:
-    text = _single(texts, name)
+def _parse_number(texts: Sequence[str], name: str, highest: int) -> int | None:
+    text = _single_value(texts, name)
     if text is not None and not (re.fullmatch(r"[0-9]{1,16}", text) and int(text) <= highest):
         raise invalid(name, f"invalid {name}: expected a whole number from 0 to {highest}")
     return None if text is None else int(text)
@@ -254,7 +262,7 @@ def _from_text(text: str, is_text: bool, field: str) -> Any:
 
 
 def _parse(text: bytes, field: str) -> Any:
-    if b"\0" in text:  # the parser would take it for UTF-16, in which the depth cannot be measured as below
+    if b"\0" in text:  # the parser would read it as UTF-16, for which _depth() is wrong
         raise invalid(field, "invalid JSON: expected UTF-8")
     if len(text) > DEPTH_MAX and text.count(b"[") + text.count(b"{") > DEPTH_MAX and _depth(text) > DEPTH_MAX:
         raise invalid(field, f"the JSON is nested too deeply: at most {DEPTH_MAX} levels are allowed")
@@ -263,15 +271,17 @@ def _parse(text: bytes, field: str) -> Any:
     except InvalidArgument as error:
         raise invalid(field, str(error)) from None
     if (b"$" in text or b"\\u" in text) and any(type(part) is dict and "$msgpack" in part for part in _parts(value)):
-        raise invalid(field, "$msgpack is only for the command line: write the value as JSON")  # it has any depth
+        # Its content would bypass the depth limit.
+        raise invalid(field, "$msgpack is only for the command line: write the value as JSON")
     return value
 
 
-def _refusal(field: str, error: BaseException) -> HttpProblem:
-    """Return the problem for a value that its type refuses. The text of a bug in a validator is only for the log."""
+def _problem_of_invalid_value(field: str, error: BaseException) -> HttpProblem:
+    """Return the problem for a value that fails validation. If a validator has a bug, its error is only logged."""
     link: BaseException | None = error
     while link is not None:
-        if type(link) is ValueError and not isinstance(link.__cause__, ValueError | None):  # the codec has wrapped it
+        # The codec has wrapped an unexpected exception of a validator.
+        if type(link) is ValueError and not isinstance(link.__cause__, ValueError | None):
             _log.warning("a validator or converter has failed in an HTTP request", exc_info=link.__cause__)
             return invalid(field, f"{field}: the value is invalid")
         link = link.__context__
@@ -279,7 +289,7 @@ def _refusal(field: str, error: BaseException) -> HttpProblem:
 
 
 def _check_numbers(argument: Any, field: str) -> None:
-    """Refuse NaN and the like, however it was written: pydantic and ``Decimal`` also take it from text."""
+    """Refuse NaN, infinities and huge exponents. This checks decoded values, because they may come from strings too."""
     for part in _parts(argument):
         if isinstance(part, float) and not math.isfinite(part):
             raise invalid(field, f"{field}: {part} is not allowed: expected a finite number")
@@ -291,7 +301,7 @@ def _parts(value: Any) -> list[Any]:
     """Return a value and all that it contains."""
     parts = [value]
     for part in parts:
-        if type(part) in _LEAVES:
+        if type(part) in _SCALAR_TYPES:
             continue
         if isinstance(part, dict):
             parts += [*part, *part.values()]
@@ -300,7 +310,7 @@ def _parts(value: Any) -> list[Any]:
         elif hasattr(part, "__pydantic_extra__"):  # a model
             parts += [*vars(part).values(), *(part.__pydantic_extra__ or {}).values()]
         elif is_record(type(part)):
-            parts += [getattr(part, one.name, None) for one in fields_of(type(part))]
+            parts += [getattr(part, field.name, None) for field in fields_of(type(part))]
     return parts
 
 

@@ -52,15 +52,15 @@ TYPES: Final = {
     "Indeterminate": (504, "The request may or may not have taken effect"),
 }
 """The status and the title of each type of problem that is not a declared error."""
-_SHOWN: Final = (NoSuchRun, RunEnded, InvalidArgument)
-_HIDDEN: Final = (Canceled, WaitTimeout)
-"""These have the reason of a run as their text, which may name other runs."""
+_TEXT_IS_SHOWN: Final = (NoSuchRun, RunEnded, InvalidArgument)
+_TEXT_IS_HIDDEN: Final = (Canceled, WaitTimeout)
+"""The text of these errors is the reason why a run ended, which may name other runs."""
 _TEMPORARY: Final = (Overloaded, NotHappened, Indeterminate)
 LOG_PAUSE_SECONDS: Final = 1.0
 
 _log = logging.getLogger("quorate.app")
 _quiet_until: Final[dict[type, float]] = {}
-"""For each class of error, when it may be logged again. An outage fails every request in the same way."""
+"""For each class of error, the time at which it may be logged again. An outage would log it for every request."""
 
 
 @final
@@ -103,7 +103,7 @@ def unavailable(name: str, cause: Exception) -> HttpProblem:
 
 
 def _shortened(text: str) -> str:
-    """Bound a text that may quote the request, and escape what UTF-8 cannot encode."""
+    """Truncate a text that may quote the request, and escape the characters that UTF-8 cannot encode."""
     text = text if len(text) <= DETAIL_CHARACTERS_MAX else f"{text[: DETAIL_CHARACTERS_MAX - 1]}…"
     return text.encode(errors="backslashreplace").decode()
 
@@ -125,9 +125,9 @@ def problem_of(error: Exception, extensions: Extensions) -> HttpProblem:
         return problem
     if isinstance(error, Compacted) and error.first_available is not None:
         return HttpProblem("Compacted", str(error), after=error.first_available - 1)
-    for cls in (*_SHOWN, *_HIDDEN):
+    for cls in (*_TEXT_IS_SHOWN, *_TEXT_IS_HIDDEN):
         if isinstance(error, cls):
-            return HttpProblem(cls.__name__, str(error) if cls in _SHOWN else "")
+            return HttpProblem(cls.__name__, str(error) if cls in _TEXT_IS_SHOWN else "")
     for temporary in _TEMPORARY:
         if isinstance(error, temporary):
             return unavailable(temporary.__name__, error)

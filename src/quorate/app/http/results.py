@@ -1,7 +1,7 @@
 """Results, events and the attributes of errors as JSON. Pure.
 
-The codec keeps all data of a value, because it stores it. A response shows a model as pydantic does, and leaves the
-rest to ``values/hidden.py``, so that secrets and excluded fields stay on the server.
+The codec keeps all data of a value, because values are stored. A response must leave secrets and excluded fields on the
+server. So it dumps models as pydantic does, and uses ``values/hidden.py`` for all other values.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ _cached_adapter: Callable[[Any], pydantic.TypeAdapter[Any]] = functools.lru_cach
 
 
 @final
-class _OutsideHandle(WorkflowHandle[Any, Any]):
+class _ConcealingHandle(WorkflowHandle[Any, Any]):
     __slots__ = ()
 
     def _decode(self, data: bytes, type: Any, role: str) -> Any:
@@ -37,19 +37,26 @@ class _OutsideHandle(WorkflowHandle[Any, Any]):
 
 
 def references_for(operation: Operation, at: Callable[..., Any]) -> Callable[..., Any]:
-    """Return a function like ``at``, in whose results and events nothing hidden arrives as plain data."""
+    """Wrap ``at``, so that hidden parts of results and events are concealed before they are decoded as plain data."""
     if not needs_concealing(operation.result):
         return at
     method = None if operation.program else operation.definition.methods[operation.name].for_outside()
 
-    def outside_at(key: Any, **options: Any) -> Any:
-        to = at(key, **options)
+    def concealing_at(key: Any, **options: Any) -> Any:
+        reference = at(key, **options)
         if method is None:
-            return _OutsideHandle(to.definition, to.caller, to.key, to.slot, to.timeout, to.idempotency_key)
-        send = to.caller.stream if method.is_stream else to.caller.call
-        return SimpleNamespace(**{operation.name: lambda *arguments: send(to, method, arguments, {})})
+            return _ConcealingHandle(
+                reference.definition,
+                reference.caller,
+                reference.key,
+                reference.slot,
+                reference.timeout,
+                reference.idempotency_key,
+            )
+        send = reference.caller.stream if method.is_stream else reference.caller.call
+        return SimpleNamespace(**{operation.name: lambda *arguments: send(reference, method, arguments, {})})
 
-    return outside_at
+    return concealing_at
 
 
 def adapter_for(annotation: Any, codec: Codec, *, is_response: bool) -> pydantic.TypeAdapter[Any] | None:
@@ -60,20 +67,20 @@ def adapter_for(annotation: Any, codec: Codec, *, is_response: bool) -> pydantic
 
 
 def _has_pydantic_dataclass(annotation: Any) -> bool:
-    """msgspec would treat one as a plain dataclass, and show its excluded fields."""
+    """Return whether a type has a pydantic dataclass. msgspec would treat it as plain, and show excluded fields."""
     classes = (class_of(kind) for kinds, _ in parts(annotation) for kind in kinds)
     return any(isinstance(cls, type) and is_pydantic_dataclass(cls) for cls in classes)
 
 
-def _with_exclusions(annotation: Any) -> list[Any]:
-    """Return the records of a type that have excluded fields, except for models."""
+def _records_with_exclusions(annotation: Any) -> list[Any]:
+    """Return the records in a type that have excluded fields and are not pydantic models."""
     kinds = [kind for place, _ in parts(annotation) for kind in place if is_record(class_of(kind))]
     return [kind for kind in kinds if not models.is_model(kind) and models.exclusions(class_of(kind))]
 
 
 def remove_excluded(annotation: Any, definitions: dict[str, dict[str, Any]]) -> None:
-    """Remove from msgspec's schemas of a type's records the fields that responses lack."""
-    for kind in _with_exclusions(annotation):
+    """Update msgspec's schemas for a type: remove excluded fields, and make conditionally excluded ones optional."""
+    for kind in _records_with_exclusions(annotation):
         keys, excluded = {field.key: field.name for field in fields_of(kind)}, models.exclusions(class_of(kind))
         for schema in definitions.values():
             is_named = schema.get("title", "").partition("[")[0] == class_of(kind).__name__
@@ -105,4 +112,8 @@ def json_encoder(annotation: Any, codec: Codec) -> Callable[[Any], bytes]:
         data = msgspec.msgpack.encode(msgspec.to_builtins(value, str_keys=True, enc_hook=to_plain))
         return msgspec.json.encode(msgspec.msgpack.decode(conceal(mark(data, annotation, value))))
 
-    return encode_without_excluded if _with_exclusions(annotation) else msgspec.json.Encoder(enc_hook=to_plain).encode
+    return (
+        encode_without_excluded
+        if _records_with_exclusions(annotation)
+        else msgspec.json.Encoder(enc_hook=to_plain).encode
+    )

@@ -1,7 +1,8 @@
-"""JSON schemas of an app's types, and their way into the OpenAPI document of the host.
+"""JSON schemas of an app's types, and the code that adds them to the web app's OpenAPI document.
 
-msgspec and pydantic each describe the types that they decode. The names of records get the app's name as a prefix,
-because routes refer to them before FastAPI has seen the host's own models, which may have the same names.
+msgspec and pydantic each describe the types that they decode. The names of records get the app's name as a prefix, to
+avoid clashes with the web app's own models. FastAPI cannot resolve such a clash, because our routes refer to the names
+before it has seen those models.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ _LOCAL: Final = "#/$defs/"
 _JSON_TYPES: Final = {str: "string", int: "integer", float: "number", bool: "boolean", type(None): "null"}
 _NULL: Final = {"type": "null"}
 _names: Final[weakref.WeakKeyDictionary[App, dict[str, str]]] = weakref.WeakKeyDictionary()
-"""For each app, the content that each name stands for. Several routers may share one document."""
+"""For each app, the content of the schema behind each name. Kept by app, as several routers may share a document."""
 
 
 @final
@@ -51,12 +52,12 @@ class Schemas:
         """Return the schema of a type in requests ("validation") or in responses. Raises ConfigError."""
         try:
             if (adapter := adapter_for(annotation, self._codec, is_response=mode == "serialization")) is not None:
-                tops, rest = adapter.json_schemas([(0, mode, adapter)], by_alias=False)
-                schema, local = tops[0, mode], rest.get("$defs", {})
+                top_schemas, rest = adapter.json_schemas([(0, mode, adapter)], by_alias=False)
+                schema, local = top_schemas[0, mode], rest.get("$defs", {})
             else:
                 if mode == "serialization":
                     _check_keys(annotation)
-                schema = msgspec.json.schema(annotation, schema_hook=lambda cls: self._of_custom(cls, mode))
+                schema = msgspec.json.schema(annotation, schema_hook=lambda cls: self._schema_of_custom_type(cls, mode))
                 local = schema.pop("$defs", {})
                 if mode == "serialization":
                     remove_excluded(annotation, local)
@@ -68,15 +69,17 @@ class Schemas:
         names = {_LOCAL + name: _SHARED + self._choose_name(name, _content_of(name, local)) for name in local}
         for name, definition in local.items():
             shared = names[_LOCAL + name].removeprefix(_SHARED)
-            self._named[shared] = _renamed(definition, names) | {"title": shared}  # generators name classes by it
+            # Client generators use the title as the class name.
+            self._named[shared] = _renamed(definition, names) | {"title": shared}
         renamed: Schema = _renamed(schema, names)
         return renamed
 
-    def _of_custom(self, cls: Any, mode: Mode) -> Schema:
+    def _schema_of_custom_type(self, cls: Any, mode: Mode) -> Schema:
         if models.is_pydantic(class_of(cls)) and not models.is_bare_secret(cls):
             return self.of(cls, mode)
         is_dict = isinstance(class_of(cls), type) and issubclass(class_of(cls), dict)
-        return {"type": "object"} if is_dict else {"title": name_of(cls)}  # a converter may return anything
+        # A converter may return anything, so allow any type.
+        return {"type": "object"} if is_dict else {"title": name_of(cls)}
 
     def add(self, name: str, schema: Schema) -> Schema:
         """Give a schema a name, and return a reference to it."""
@@ -87,7 +90,7 @@ class Schemas:
     def _choose_name(self, name: str, content: str) -> str:
         base = self._prefix + re.sub(r"[^A-Za-z0-9_]", "_", name)
         candidates = itertools.chain([base], (f"{base}{number}" for number in itertools.count(2)))
-        return next(one for one in candidates if self._contents.setdefault(one, content) == content)
+        return next(candidate for candidate in candidates if self._contents.setdefault(candidate, content) == content)
 
     def json_types(self, schema: Schema) -> set[str]:
         """Return the JSON types that a schema allows, with "object" for one that allows anything."""
@@ -99,10 +102,11 @@ class Schemas:
             return {_JSON_TYPES.get(type(value), "object") for value in schema["enum"]}
         return {schema.get("type", "object")}
 
-    def carrier(self, schema: Schema) -> Any:
+    def type_with_definitions(self, schema: Schema) -> Any:
         """Return a type for FastAPI that has this schema, and adds all named schemas to the document.
 
-        A router cannot change the document itself. FastAPI only collects the definitions that pydantic meets.
+        A router cannot change the document itself. FastAPI collects only the definitions that pydantic visits, so this
+        type makes pydantic visit them all.
         """
 
         def describe(_: object, handler: pydantic.GetJsonSchemaHandler) -> Schema:
@@ -125,7 +129,7 @@ def _check_keys(annotation: Any) -> None:
 
 
 def _allow_null_floats(schema: Any) -> None:
-    """Add null to each float of a schema that may be NaN or infinite, because a response has null for those."""
+    """Allow null for each float in a schema that may be NaN or infinite, because responses write those as null."""
 
     def may_be_null(part: Schema) -> bool:
         is_bounded = part.keys() & {"minimum", "exclusiveMinimum"} and part.keys() & {"maximum", "exclusiveMaximum"}
@@ -156,16 +160,16 @@ def _references(part: Any) -> Iterator[str]:
 
 
 def _content_of(name: str, local: dict[str, Schema]) -> str:
-    """Return a text that differs if a definition does, or one that it refers to."""
+    """Return a definition and all those that it refers to as one string, by which schemas are compared."""
     reached = [name]
-    for one in reached:
-        reached += [other for other in dict.fromkeys(_references(local.get(one))) if other not in reached]
-    return json.dumps([local.get(one) for one in reached], default=repr)
+    for current in reached:
+        reached += [other for other in dict.fromkeys(_references(local.get(current))) if other not in reached]
+    return json.dumps([local.get(current) for current in reached], default=repr)
 
 
 def _renamed(part: Any, names: dict[str, str]) -> Any:
     if isinstance(part, dict):
-        # pydantic calls a secret "writeOnly", but responses have its mask.
+        # pydantic marks a secret as "writeOnly". Drop that, because responses do have the field, with a mask.
         return {key: _renamed(item, names) for key, item in part.items() if (key, item) != ("writeOnly", True)}
     if isinstance(part, list):
         return [_renamed(item, names) for item in part]

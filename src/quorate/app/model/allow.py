@@ -30,7 +30,8 @@ def request(workflow: object, name: RequestName) -> RunRequest:
     """Name one request of a workflow for the ``expose`` of a router: ``expose=[q.request(Review, "status")]``.
 
     * ``workflow``: the class of the workflow, or a task.
-    * ``name``: "start", "status", "result" or "cancel", which the class alone exposes together, or "resume" or "list".
+    * ``name``: "start", "status", "result", "cancel", "resume" or "list". Listing the class itself in ``expose``
+      exposes the first four.
 
     Raises ConfigError for another name.
     """

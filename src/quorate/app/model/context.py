@@ -74,7 +74,8 @@ def headers(**values: str) -> Iterator[Mapping[str, str]]:
 def read_only_refusal(context: Context) -> AccessDenied | None:
     """Return the error for a change, if the running code may only read.
 
-    Other code than reads and streams ignores the header, which an older worker may have stored in a message or a run.
+    Only reads and streams obey the header. Other code ignores it, because an older worker may have stored it in a
+    message or a run.
     """
     if (context.is_read or context.is_stream) and READ_ONLY in (current_headers.get() or ()):
         return AccessDenied("this request may only read, because a link on another site has caused it: use POST")

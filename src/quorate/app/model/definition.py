@@ -37,7 +37,7 @@ class Declarer(NamedTuple):
     extensions: Extensions
     runtime: Callable[[], Runtime]
     for_references: Callable[[], Any] | None = None
-    """Takes the place of ``runtime`` in ``at()``, which needs only the attribute ``reference`` of the result."""
+    """If set, ``at()`` calls this instead of ``runtime``. Its result needs only the attribute ``reference``."""
 
 
 @final
@@ -171,7 +171,7 @@ class Definition(BaseDefinition):
     def _key_as_json(self, key: Any) -> bytes:
         try:
             return msgspec.json.encode(msgspec.convert(key, self.key_type))
-        except (msgspec.ValidationError, TypeError):  # it may be a date of freezegun
+        except (msgspec.ValidationError, TypeError):  # the key may be one of freezegun's date classes
             plain = msgspec.convert(with_base_classes(key), self.key_type, dec_hook=self.extensions.codec.from_plain)
             return msgspec.json.encode(plain)
 

@@ -94,7 +94,7 @@ _current_call: Final[ContextVar[CallInfo]] = ContextVar("quorate.call")
 
 
 class _CallRecorder(Observer):
-    """Keeps the description of each invocation for the middleware of its threads."""
+    """Stores the ``CallInfo`` of each invocation in a context variable, where thread middleware finds it."""
 
     def invoke(self, call: CallInfo) -> None:
         _current_call.set(call)
@@ -119,12 +119,15 @@ class Extensions(BaseExtensions):
         self.injectors[:] = [other for other in self.observers if type(other).inject is not Observer.inject]
 
     def add_thread_middleware(self, middleware: ThreadMiddleware) -> None:
-        """Add middleware for plain functions, inside of all that was added before."""
+        """Add middleware for plain functions. It runs inside the middleware that was added before."""
         self._thread_middleware.append(middleware)
         self.add_observer(_CallRecorder())
 
     def in_thread_middleware(self, function: Callable[[], Any], default: CallInfo) -> Callable[[], Any]:
-        """Return a function inside all thread middleware. ``default`` describes code that no observer has seen."""
+        """Wrap a function in all thread middleware.
+
+        ``default`` is the ``CallInfo`` outside of an observed invocation.
+        """
         for middleware in reversed(self._thread_middleware):
             function = functools.partial(middleware, _current_call.get(default), function)
         return function

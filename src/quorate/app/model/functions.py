@@ -25,7 +25,7 @@ __all__ = ["call_function", "now", "resolve", "wait"]
 T = TypeVar("T")
 
 KEEP_PLACE_SECONDS: Final = 0.02
-"""A thread keeps its place during a short wait for Quorate, such as a read of its state."""
+"""A thread that waits for Quorate keeps its place in the pool for this long, which covers a read of its state."""
 
 
 async def call_function(function: Callable[..., Any], /, *arguments: Any, **named: Any) -> Any:
@@ -44,7 +44,7 @@ async def resolve(result: Any) -> Any:
     return result
 
 
-@functools.lru_cache(maxsize=256)  # asking an abstract class takes longer than a middleware that does nothing
+@functools.lru_cache(maxsize=256)  # issubclass() with an ABC takes longer than an empty middleware
 def _is_unfinished(cls: type) -> bool:
     return issubclass(cls, (Awaitable, AsyncGeneratorType, GeneratorType))
 
@@ -60,7 +60,7 @@ async def _run_in_thread(function: Callable[[], Any]) -> Any:
     )
     place = current_place.get()
     if place is None or place.is_used or place.state != "held":
-        # Each run of a job has another name.
+        # Pass no name for a job. The pool keeps a weight for each name, and each run of a job has a different one.
         place = await threads.acquire(component, context.name if component != "jobs" else "")
     outcome: futures.Future[Any] = futures.Future()
     variables, ended = contextvars.copy_context(), asyncio.Event()
@@ -80,7 +80,8 @@ async def _run_in_thread(function: Callable[[], Any]) -> Any:
             try:
                 await ended.wait()
             except asyncio.CancelledError as error:  # noqa: PERF203
-                cancellation = cancellation or error  # AnyIO recognizes its own by the message
+                # Keep the first one, because AnyIO recognizes its own by the message.
+                cancellation = cancellation or error
                 if not outcome.cancel() and context.deadline is not None:
                     threads.canceled[place] = LateThread(
                         component, _subject_of(context), context.name, context.deadline
@@ -94,7 +95,7 @@ async def _run_in_thread(function: Callable[[], Any]) -> Any:
 
 
 def _component_of(context: Context) -> str:
-    """Return the component whose code runs in a context. Jobs and subscriptions count as one."""
+    """Return the component whose code runs in a context. All jobs and subscriptions count as one component, "jobs"."""
     if isinstance(context, StepContext):
         return str(context.program.name)
     return context.chain[-1].partition(" ")[0] if context.chain else "jobs"
@@ -129,6 +130,6 @@ def wait(call: Coroutine[Any, Any, T], /) -> T:
     runtime, place = context.runtime, current_place.get()
     future = asyncio.run_coroutine_threadsafe(call, runtime.loop)
     if place is not None and not futures.wait([future], KEEP_PLACE_SECONDS).done:
-        runtime.loop.call_soon_threadsafe(runtime.threads.lend, place)  # what it waits for may need a thread
+        runtime.loop.call_soon_threadsafe(runtime.threads.lend, place)  # the awaited call may need a thread itself
         future.add_done_callback(lambda _: runtime.loop.call_soon_threadsafe(runtime.threads.take_back, place))
     return future.result()

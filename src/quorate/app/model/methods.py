@@ -201,13 +201,13 @@ def starts_run(function: Callable[P, R], /) -> Callable[P, R]:
 
 
 def tolerates_duplicates(function: Callable[P, R], /) -> Callable[P, R]:
-    """Mark a method of Quorate to which even a late copy of a message does no harm; see ``delivery/inbox.py``."""
+    """Mark one of Quorate's own methods as safe to receive a message twice, even late; see ``delivery/inbox.py``."""
     setattr(function, _TOLERATES_DUPLICATES, True)
     return function
 
 
 def without_parameters(function: Callable[..., Any], names: Container[str]) -> Any:
-    """Return a wrapper of a function for which a :class:`Method` sees only the other parameters."""
+    """Return a wrapper of a function whose signature lacks the parameters in ``names``."""
     wrapper, signature = _as_coroutine_function(function), inspect.signature(function)
     wrapper.__signature__ = signature.replace(
         parameters=[parameter for parameter in signature.parameters.values() if parameter.name not in names]
@@ -322,7 +322,7 @@ class Method(BaseMethod):
         self._has_warned = self._has_passed_check = False
 
     def for_outside(self) -> Method:
-        """Return this method for a caller that shows its results: what is hidden does not arrive as plain data."""
+        """Return a variant of this method that conceals the hidden parts of results, for a caller that shows them."""
         if not needs_concealing(self.result_type):
             return self
         method = Method(self.component, self.name, self.function, self.codec)
@@ -330,7 +330,7 @@ class Method(BaseMethod):
         return method
 
     def mark_arguments(self, type_of: Callable[..., Any]) -> None:
-        """Mark hidden parts by the type that a function returns for the arguments. Their annotations do not say it."""
+        """Mark the hidden parts of arguments by the type that ``type_of(*arguments)`` returns, not by annotations."""
         encode, mark_encoded = self._encode_arguments, Checks(self.codec).mark_encoded
         self._encode_arguments = lambda arguments: mark_encoded(encode(arguments), type_of(*arguments))
 
@@ -339,7 +339,7 @@ class Method(BaseMethod):
 
         The program may still work: it may never call the method, or always leave that field empty.
         """
-        if self._has_passed_check:  # tests start many workers, and checking is most of each start
+        if self._has_passed_check:  # tests start many workers, and this check takes most of each start
             return
         problems = self._type_problems()
         for problem in problems:

@@ -119,7 +119,7 @@ class Resources:
         return self._select(f"{where}: the parameter ", (need for need, _ in _parameters(function, skip)))
 
     def named(self, kind: str, name: str) -> object:
-        """Return the resource for something that has the same name, such as a database. Raises ConfigError."""
+        """Return the resource called ``name``. ``kind``, such as "database", is for the error. Raises ConfigError."""
         return self._select(f"the {kind} ", [_Need(name, None, True)])[name]
 
     def _select(self, prefix: str, needs: Iterable[_Need]) -> dict[str, object]:

@@ -1,7 +1,8 @@
-"""The threads of one worker: which plain function may start, and in which thread.
+"""The threads of one worker: decides when each plain (not async) function may start, and in which thread.
 
-A function needs a *place*. Components take turns for places, and none is given while threads that compute in Python
-keep the event loop waiting for the GIL. Only the event loop changes the places.
+To run, a function needs a *place*, of which the pool has a fixed number. Components take turns in getting places. While
+busy Python threads keep the event loop waiting for the GIL, a component that already has a place gets no more. Only the
+event loop grants and releases places.
 """
 
 from __future__ import annotations
@@ -23,21 +24,25 @@ __all__ = ["LateThread", "StepThreads", "ThreadPlace", "ThreadPool", "current_pl
 
 IDLE_SECONDS: Final = 10.0
 """A thread without work ends after this long, and with it the connections that libraries keep for each thread."""
-UNTESTED_MAX: Final = 2
-"""How many functions may start before the event loop measures what they cost it."""
+UNMEASURED_MAX: Final = 2
+"""How many functions may start before the event loop measures again how long it waits for the GIL."""
 LIGHT_WEIGHT: Final = 1 / 8
-"""How much a function counts toward that if its last call used less processor time than one switch interval."""
-WAIT_INTERVALS_MAX: Final = 1.6
+"""A function counts only this much toward that limit if its last call used less CPU time than one switch interval."""
+GIL_WAIT_INTERVALS_MAX: Final = 1.6
 """How long the loop may wait for the GIL on average, in switch intervals. Each computing thread adds about one."""
-LAPSE_SECONDS: Final = 1.0
-"""An attempt loses a place that it has not used after this long, because it may wait for code that needs one."""
+UNUSED_PLACE_SECONDS: Final = 1.0
+"""An attempt loses a place that it has not used after this long, because it may be waiting for code that needs one."""
 RESERVED_SECONDS: Final = 0.1
-"""A place whose function has not begun after this long no longer holds up the next measurement."""
+"""A measurement waits for the function of a granted place to begin, but at most this long."""
 
 
 @final
 class ThreadPlace:
-    """The right to run one function: "queued", then "held" ("lent" while it waits for Quorate), then "free"."""
+    """The right to run one function in a thread.
+
+    Its state is "queued", then "held", then "free". While the function waits for Quorate, the state is "lent", and
+    another function may use the place.
+    """
 
     def __init__(self, component: str, name: str, granted: asyncio.Future[None]) -> None:
         self.component: Final = component
@@ -47,7 +52,7 @@ class ThreadPlace:
         self.granted_at = math.inf
         self.is_used = False
         self.has_begun = False
-        """Set by the thread."""
+        """Whether the function has begun to run. Set by its thread."""
 
 
 class LateThread(NamedTuple):
@@ -59,7 +64,7 @@ class LateThread(NamedTuple):
     deadline: float
 
     def describe(self) -> str:
-        """Return what has happened, and what helps."""
+        """Return a message that says what has happened and what to do."""
         return (
             f"the thread of {self.name}() still runs {time.monotonic() - self.deadline:.0f} s after its time limit, "
             "and cannot be stopped: give its blocking calls a timeout, or use a task with process=True"
@@ -75,33 +80,36 @@ _Work: TypeAlias = tuple[ThreadPlace, Callable[[], None], Callable[[], object]]
 
 @final
 class ThreadPool:
-    """Runs at most ``count`` plain functions at a time. ``name`` begins the names of its threads."""
+    """Runs at most ``count`` plain functions at a time. ``name`` is the prefix of its threads' names."""
 
     def __init__(self, name: str, count: int, component_max: int) -> None:
         self.count: Final = count
         self.component_max: Final = component_max
-        """How many functions of one component may have begun, including those that wait for Quorate."""
+        """How many functions of one component may be running, including those that have lent out their places."""
         self.canceled: Final[dict[ThreadPlace, LateThread]] = {}
         self._names = (f"{name}_{number}" for number in itertools.count())
         self._loop = asyncio.get_running_loop()
         self._queues: dict[str, deque[ThreadPlace]] = {}
-        """By component, in the order of their turns. Lines and attempts bound their length."""
+        """The waiting places of each component, in the order of the components' turns.
+
+        The limits on waiting invocations and on attempts bound the length of each queue.
+        """
         self._held = Counter[str]()
-        self._untested: dict[ThreadPlace, float] = {}
-        """The places that were granted since the last measurement, with their weights."""
+        self._unmeasured: dict[ThreadPlace, float] = {}
+        """The places that were granted since the last measurement of the GIL wait, with their weights."""
         self._weights: dict[tuple[str, str], float] = {}
-        """By component and function. Threads write it."""
-        self._allowance = UNTESTED_MAX
-        self._gil_seconds = 0.0
+        """The weight of each function, by component and name: 1 or ``LIGHT_WEIGHT``. Written by the threads."""
+        self._unmeasured_limit = UNMEASURED_MAX
+        self._gil_wait_seconds = 0.0
         """The moving average of the loop's wait for the GIL."""
         self._measure_at = 0.0
         self._timer: asyncio.TimerHandle | None = None
         self._lock = threading.Lock()
-        """Guards the next four, which the threads share with the event loop."""
+        """Guards the next four attributes, which the threads share with the event loop."""
         self._work: deque[_Work] = deque()
         self._idle: dict[queue.SimpleQueue[None], None] = {}
-        """The bells of the idle threads."""
-        self._is_thread_coming = False
+        """The idle threads, each represented by the queue on which it waits to be woken."""
+        self._is_wakeup_pending = False
         self._is_closed = False
 
     def close(self) -> None:
@@ -113,7 +121,7 @@ class ThreadPool:
 
     @property
     def is_busy(self) -> bool:
-        """Whether a function runs. Any thread may ask."""
+        """Whether any function holds a place. Safe to read from any thread."""
         return bool(self._held)
 
     def overdue(self) -> list[LateThread]:
@@ -139,31 +147,31 @@ class ThreadPool:
         return place
 
     def release(self, place: ThreadPlace) -> None:
-        """Give a place to the next function. Repeating this does nothing."""
+        """Free a place for the next function. Repeating this does nothing."""
         self.lend(place)
         place.state = "free"
 
     def take_back(self, place: ThreadPlace) -> None:
-        """Count a thread again. It does not wait for a turn, because it may hold a lock that the others need."""
+        """Take back a lent place at once, even above the limit: its thread may hold a lock that other threads need."""
         if place.state == "lent":
             place.state = "held"
             self._held[place.component] += 1
 
     def lend(self, place: ThreadPlace) -> None:
-        """Stop counting a thread."""
+        """Let another function use a held place, until :meth:`take_back`."""
         if place.state == "held":
             place.state = "lent"
             self._held[place.component] -= 1
-            self._untested.pop(place, None)
+            self._unmeasured.pop(place, None)
             if not self._held[place.component]:
                 del self._held[place.component]
             self._grant()
 
     def _grant(self) -> None:
         while self._queues and self._held.total() < self.count:
-            # A component without a thread always gets one, so that the work of others cannot silence it.
+            # A component without a place is served despite the GIL, so that busy components cannot starve it.
             component = next(iter(self._queues))
-            if component in self._held and not self._has_room():
+            if component in self._held and not self._can_start_thread():
                 if (idle := next((name for name in self._queues if name not in self._held), None)) is None:
                     self._grant_later()
                     return
@@ -175,7 +183,7 @@ class ThreadPool:
             if not place.granted.cancelled():
                 place.state, place.granted_at = "held", time.monotonic()
                 self._held[component] += 1
-                self._untested[place] = self._weights.get((component, place.name), 1.0)
+                self._unmeasured[place] = self._weights.get((component, place.name), 1.0)
                 place.granted.set_result(None)
 
     def _grant_later(self) -> None:
@@ -186,56 +194,62 @@ class ThreadPool:
         if self._timer is None:
             self._timer = self._loop.call_later(max(self._measure_at - time.monotonic(), 0.001), grant)
 
-    def _has_room(self) -> bool:
-        """Return whether the event loop can bear another thread."""
-        if sum(self._untested.values()) >= self._allowance and (now := time.monotonic()) >= self._measure_at:
-            tested = [place for place in self._untested if place.has_begun or now > place.granted_at + RESERVED_SECONDS]
-            if tested or not self._untested:
-                for place in tested:
-                    del self._untested[place]
-                self._measure()
-        return sum(self._untested.values()) < self._allowance
+    def _can_start_thread(self) -> bool:
+        """Return whether another thread may start without making the event loop wait too long for the GIL."""
+        if sum(self._unmeasured.values()) >= self._unmeasured_limit and (now := time.monotonic()) >= self._measure_at:
+            measured = [
+                place for place in self._unmeasured if place.has_begun or now > place.granted_at + RESERVED_SECONDS
+            ]
+            if measured or not self._unmeasured:
+                for place in measured:
+                    del self._unmeasured[place]
+                self._measure_gil_wait()
+        return sum(self._unmeasured.values()) < self._unmeasured_limit
 
-    def _measure(self) -> None:
-        """Give the GIL away, and set the allowance by how long it takes to get it back."""
+    def _measure_gil_wait(self) -> None:
+        """Release the GIL, measure how long it takes to get it back, and limit further starts accordingly."""
         began, used, interval = time.monotonic(), time.process_time(), sys.getswitchinterval()
         time.sleep(1e-5)
-        # On a busy machine the loop also waits for a processor, but then this process uses none.
+        # On a busy machine the loop also waits for a processor. This process then uses no CPU time, so capping the wait
+        # by the CPU time used leaves that part out.
         seconds = min(time.monotonic() - began, 8 * (time.process_time() - used))
-        self._gil_seconds += (min(seconds, 8 * interval) - self._gil_seconds) / 4
-        if self._gil_seconds > WAIT_INTERVALS_MAX * interval:
-            self._allowance, self._measure_at = 0, time.monotonic() + min(4 * seconds, 1.0)
+        self._gil_wait_seconds += (min(seconds, 8 * interval) - self._gil_wait_seconds) / 4
+        if self._gil_wait_seconds > GIL_WAIT_INTERVALS_MAX * interval:
+            self._unmeasured_limit, self._measure_at = 0, time.monotonic() + min(4 * seconds, 1.0)
         else:
-            self._allowance = UNTESTED_MAX if seconds < interval else 1
+            self._unmeasured_limit = UNMEASURED_MAX if seconds < interval else 1
 
     # Threads
 
     def start(self, place: ThreadPlace, function: Callable[[], None], on_end: Callable[[], object]) -> None:
-        """Call a function that does not raise in a thread, and then ``on_end`` in the event loop."""
+        """Call ``function`` in a thread, and then ``on_end`` in the event loop. ``function`` must not raise."""
         place.is_used = True
         with self._lock:
             self._work.append((place, function, on_end))
             try:
-                self._call_thread()
+                self._wake_thread()
             except RuntimeError:  # the system has no more threads
                 self._work.pop()
                 raise
 
-    def _call_thread(self) -> None:
-        """Get one thread at a time for the waiting work. It calls the next, unless a quick function frees one first."""
-        if self._work and not self._is_thread_coming:
+    def _wake_thread(self) -> None:
+        """Wake or start a thread for the waiting work, unless one is already on its way.
+
+        That thread wakes the next one if work remains. So quick functions can share a few threads.
+        """
+        if self._work and not self._is_wakeup_pending:
             if self._idle:
-                self._idle.popitem()[0].put(None)  # the one that has worked last, so that the others can end
+                self._idle.popitem()[0].put(None)  # the most recently used thread, so that the others can time out
             else:
                 threading.Thread(target=self._serve, name=next(self._names)).start()
-            self._is_thread_coming = True
+            self._is_wakeup_pending = True
 
     def _serve(self) -> None:
-        bell: queue.SimpleQueue[None] = queue.SimpleQueue()
-        work = self._take_work(bell, was_called=True)
-        while work is not None or self._wait_for_call(bell):
+        wakeups: queue.SimpleQueue[None] = queue.SimpleQueue()
+        work = self._take_work(wakeups, was_woken=True)
+        while work is not None or self._wait_for_wakeup(wakeups):
             if work is None:
-                work = self._take_work(bell, was_called=True)
+                work = self._take_work(wakeups, was_woken=True)
                 continue
             place, function, on_end = work
             place.has_begun, used = True, time.thread_time()
@@ -243,39 +257,44 @@ class ThreadPool:
             if place.name:
                 is_light = time.thread_time() - used < sys.getswitchinterval()
                 self._weights[place.component, place.name] = LIGHT_WEIGHT if is_light else 1.0
-            work = self._take_work(bell)  # before the loop hears of the end, or it would start another thread
+            # Before on_end, or the loop would start another thread for the next function.
+            work = self._take_work(wakeups)
             with contextlib.suppress(RuntimeError):  # the loop is closed
                 self._loop.call_soon_threadsafe(on_end)
             del function, on_end  # an idle thread keeps no arguments alive
 
-    def _take_work(self, bell: queue.SimpleQueue[None], *, was_called: bool = False) -> _Work | None:
+    def _take_work(self, wakeups: queue.SimpleQueue[None], *, was_woken: bool = False) -> _Work | None:
         """Return the oldest work, or else count the thread as idle."""
         with self._lock:
-            if was_called:
-                self._is_thread_coming = False
+            if was_woken:
+                self._is_wakeup_pending = False
             if not self._work:
-                self._idle[bell] = None
+                self._idle[wakeups] = None
                 return None
             work = self._work.popleft()
-            with contextlib.suppress(RuntimeError):  # the other work then waits for the threads that exist
-                self._call_thread()
+            # No new thread can start, so the remaining work waits for an existing one.
+            with contextlib.suppress(RuntimeError):
+                self._wake_thread()
             return work
 
-    def _wait_for_call(self, bell: queue.SimpleQueue[None]) -> bool:
-        """Return whether an idle thread has been called in time."""
+    def _wait_for_wakeup(self, wakeups: queue.SimpleQueue[None]) -> bool:
+        """Wait for work as an idle thread. Returns False if none has come in time, and the thread should end."""
         try:
-            bell.get(timeout=0 if self._is_closed else IDLE_SECONDS)
+            wakeups.get(timeout=0 if self._is_closed else IDLE_SECONDS)
         except queue.Empty:
             with self._lock:
-                if self._idle.pop(bell, False) is None:
+                if self._idle.pop(wakeups, False) is None:
                     return False
-            bell.get()
+            wakeups.get()
         return True
 
 
 @final
 class StepThreads:
-    """The share of one workflow. An attempt reserves its place, so that the wait does not count toward its timeout."""
+    """The thread places of one workflow's steps.
+
+    An attempt reserves its place before it starts, so that the wait does not count toward its timeout.
+    """
 
     def __init__(self, threads: ThreadPool, workflow: str) -> None:
         self._threads = threads
@@ -284,7 +303,7 @@ class StepThreads:
         self._timers: dict[ThreadPlace, asyncio.TimerHandle] = {}
 
     async def acquire(self, step: str) -> None:
-        """Wait for a place for a step, and make it that of the current task."""
+        """Wait for a place for a step, and store it in the current task's ``current_place``."""
         await self._attempts.acquire()
         try:
             place = await self._threads.acquire(self._workflow, step)
@@ -292,15 +311,18 @@ class StepThreads:
             self._attempts.release()
             raise
         current_place.set(place)
-        self._timers[place] = asyncio.get_running_loop().call_later(LAPSE_SECONDS, self._lapse, place)
+        self._timers[place] = asyncio.get_running_loop().call_later(
+            UNUSED_PLACE_SECONDS, self._release_if_unused, place
+        )
 
-    def _lapse(self, place: ThreadPlace) -> None:
+    def _release_if_unused(self, place: ThreadPlace) -> None:
         if not place.is_used and place.state == "held":
             self._threads.release(place)
 
     def release(self) -> None:
-        """End the attempt of the current task."""
+        """Release the place of the current task's attempt."""
         self._attempts.release()
-        if (place := current_place.get()) in self._timers:  # the garbage collector may close it in another context
+        # False if the garbage collector closes the attempt in another context.
+        if (place := current_place.get()) in self._timers:
             self._timers.pop(place).cancel()
             self._threads.release(place)

@@ -33,7 +33,7 @@ class Finalizer:
         self._format_in_store = 0
         self._known_format = table.finalized_format if table.declarations else NEWEST_FORMAT
         self._known_older: list[str] = []
-        """What the log need not say again: the finalized format, also that of a new app, and the older workers."""
+        """The last finalized format and older workers that were logged. A new app counts as logged already."""
         watcher.listen(self._notice)
 
     def _notice(self) -> None:

@@ -7,9 +7,10 @@ Releasing the receipts of messages is such a feature, because older workers do n
 app enables it with its first message. In an app that has had older workers, an operator must enable it, so that it can
 roll back.
 
-No feature enables format 4 or 5 by being used. An app has one once it is *finalized* for it: from its start if it is
-new, and otherwise when that has been requested and the last older worker has left. ``finalizer.py`` waits for that.
-An operator requests format 5. A declaration that needs format 4 requests only that, and so keeps the way back to 0.4.
+Using a feature never enables format 4 or 5. An app gets such a format when it is *finalized* for it. A new app is
+finalized from its start. Any other app is finalized once that has been requested and the last older worker has left;
+``finalizer.py`` waits for that. An operator requests format 5. A declaration that needs format 4 requests only format
+4, so the app can still roll back to Quorate 0.4.
 """
 
 from __future__ import annotations
@@ -57,7 +58,10 @@ class FormatGuard:
         self._checked_changes: dict[int, int] = {}
         self._marking = asyncio.Lock()
         self._finalized_format, self._finalized_at = 0, -1
-        """``Table.finalized_format``, which each new run reads, and the ``placement_changes`` for which it holds."""
+        """A cache of ``Table.finalized_format``, and the ``placement_changes`` it is valid for.
+
+        Each new run reads it.
+        """
 
     @property
     def has_erasing_format(self) -> bool:
@@ -168,7 +172,7 @@ class FormatGuard:
             await self._require_request(NEWEST_FORMAT, need)
 
     async def _require_request(self, format: int, need: str) -> None:
-        """Carry out the request for a format. Raises Unsupported if there is none, or while it has to wait."""
+        """Finalize the app if that was requested. Raises Unsupported if it was not, or while older workers run."""
         # The table may not show a request that has just been made.
         if self._table.requested_format < format and await self._client.get(FINALIZE[format]) is None:
             raise Unsupported(
@@ -190,9 +194,9 @@ class FormatGuard:
         return await self.finish_finalizing(format)
 
     async def finish_finalizing(self, format: int) -> list[str]:
-        """Carry out a stored request as far as the workers allow, and return the older ones that prevent the rest."""
+        """Finalize the app as far as its workers allow. Returns the older workers that prevent reaching ``format``."""
         older = await self._finish(format)
-        if older and format > RUNS_FORMAT:  # workers of Quorate 0.4 do not hold back the features that they know
+        if older and format > RUNS_FORMAT:  # try format 4 too, which workers of Quorate 0.4 do not block
             await self._finish(RUNS_FORMAT)
         return older
 

@@ -306,14 +306,15 @@ class Membership:
                 self._start(self._write_plan(plan))
             placer.releasing.update(decisions.releases)
             for at in range(0, len(decisions.releases), at_once):
-                slot_ids = decisions.releases[at : at + at_once]  # a variable for the slots would keep their keys
+                # A variable holding the slots would keep their keys in memory.
+                slot_ids = decisions.releases[at : at + at_once]
                 self._start(self._release(session, placer, [host.owned[slot_id] for slot_id in slot_ids]))
             timeout = None if decisions.wake_at is None else max(decisions.wake_at - time.monotonic(), 0.001)
             with contextlib.suppress(asyncio.TimeoutError):
                 await wait_for(self._changed.wait(), timeout)
 
     def prolong(self) -> None:
-        """Keep the session although the event loop is late. Any thread may call this."""
+        """Extend the session's time limit while the event loop is delayed. Any thread may call this."""
         if (session := self._session) is not None:
             with contextlib.suppress(QuorateError):
                 session.limit(self._ttl)

@@ -365,7 +365,7 @@ class Placer:
     ) -> Iterator[SlotId]:
         """Yield the daemon's slot if this worker should claim it. A daemon needs no plan: the oldest worker of a node
         owns the node's slot."""
-        if me.dedicated:  # a daemon has no where=
+        if me.dedicated:  # a dedicated worker hosts no daemons, as they have no where=
             return
         slot = me.name
         owner: str | None = me.name

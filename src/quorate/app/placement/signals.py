@@ -1,7 +1,7 @@
-"""Lets a signal wait for a newer worker: during a deployment, its run may belong to one that does not know it yet.
+"""Lets a signal wait for a newer worker. During a deployment, its run may be on a worker that does not know it yet.
 
-The sender decides that, so it also works if the receiver runs Quorate 0.4. That release refuses an unknown signal with
-a plain InvalidArgument, and so all releases are recognized by the words of that refusal.
+The sender makes this decision, so it also works if the receiver runs Quorate 0.4. That release refuses an unknown
+signal with a plain InvalidArgument, so for all releases the refusal is recognized by its text.
 """
 
 from __future__ import annotations
@@ -34,7 +34,10 @@ def refused_signal(error: QuorateError) -> str | None:
 
 @final
 class DeclaredSignals:
-    """The signals that any worker has declared lately. The worker that delivers a message may have older code."""
+    """The signals that any worker has declared recently.
+
+    The worker that delivers a message may not know them itself.
+    """
 
     def __init__(self, watcher: TableWatcher, clock: Clock) -> None:
         self._table = watcher.table
@@ -43,7 +46,10 @@ class DeclaredSignals:
         self._worker_changes = -1
         self._live: list[tuple[str, str]] = []
         self._left_at: dict[tuple[str, str], float] = {}
-        """When each workflow's signal was last declared. A change of the workers drops those that have expired."""
+        """When each signal, by workflow and name, was last declared.
+
+        Expired entries are dropped when the workers change.
+        """
         self._update()
         watcher.listen(self._update)
 
@@ -57,10 +63,11 @@ class DeclaredSignals:
         self._live = list(dict.fromkeys((workflow, name) for workflow, offer in offers for name in offer.signals))
 
     def must_wait(self, workflow: str, error: QuorateError, sent_at: float) -> bool:
-        """Return whether an error refuses a signal that a newer worker may yet accept."""
+        """Return whether ``error`` is the refusal of a signal that a newer worker may still accept."""
         if (name := refused_signal(error)) is None:
             return False
-        # If the message is older than this worker, one that declares the signal may have left just before its start.
+        # If the message is older than this worker, a worker that declares the signal may have left just before this one
+        # started.
         unwatched_until = self._watched_since if sent_at < self._watched_since else -math.inf
         left_at = self._left_at.get((workflow, name), unwatched_until)
         return (workflow, name) in self._live or self._clock.now() < left_at + GRACE_SECONDS

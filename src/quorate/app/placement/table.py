@@ -41,7 +41,7 @@ RUNS_FORMAT: Final = 4
 Only a finalized app uses it.
 """
 NEWEST_FORMAT: Final = 5
-"""The version that workers of Quorate 0.4 cannot read. An app that they have finalized is finalized again for it."""
+"""The format that workers of Quorate 0.4 cannot read. An app that was finalized on 0.4 must be finalized again."""
 RELEASES: Final = {1: "0.1", 2: "0.2", 3: "0.3", 4: "0.4", 5: "0.5"}
 """The first release with each format."""
 MARKERS: Final = {format: f", for Quorate {release} and later" for format, release in RELEASES.items() if format > 1}
@@ -66,15 +66,17 @@ DRAINS: Final = "live/drains/"
 CERTIFICATES: Final = "live/certificates/"
 IMPORTED: Final = "live/imported"
 FINALIZE: Final = {RUNS_FORMAT: "live/finalize", NEWEST_FORMAT: "live/finalize-5"}
-"""The row that requests each format. They are separate, because commands of Quorate 0.4 overwrite the first one."""
+"""The row that requests each format. Each has its own row, because commands of Quorate 0.4 overwrite the first one."""
 RECEIPTS: Final = "live/receipts"
 NEW_APP: Final = b"new"
 RELEASED: Final = b"released"
 """The values of the row ``RECEIPTS``. An app that an older worker has created has no such row."""
 
 NOT_DEDICATED: Final = ("(not dedicated)",)
-"""The ``where`` with which a dedicated worker offers the components outside of its pool. No worker has this label, so
-the planners of earlier releases leave that worker out too."""
+"""The ``where`` with which a dedicated worker offers the components that have no ``where`` of their own.
+
+No worker has this label, so even the planners of earlier releases give that worker none of their slots.
+"""
 
 
 class Worker(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -110,7 +112,7 @@ class Worker(msgspec.Struct, frozen=True, omit_defaults=True):
     dedicated: bool = False
 
     def restrict(self, offer: Offer, *, is_internal: bool) -> Offer:
-        """Return an offer as this worker announces it. A dedicated one stands by for Quorate's own components."""
+        """Return an offer as this worker announces it. A dedicated worker is a standby for Quorate's own components."""
         if not self.dedicated or offer.where:
             return offer
         return msgspec.structs.replace(offer, where=NOT_DEDICATED, is_standby=is_internal)
@@ -209,16 +211,22 @@ class Table:
     def requested_format(self) -> int:
         """The highest format for which the app is finalized or will be, or 0.
 
-        A copy that an older command has made has only the markers.
+        The markers of declarations count too, because a copy made by an older command lacks the request rows.
         """
         marked = self.format
         return max((format for format, row in FINALIZE.items() if row in self.requests or format <= marked), default=0)
 
     @property
     def finalized_format(self) -> int:
-        """The highest requested format below which no worker runs, or can start with one of these components; or 0."""
+        """The highest requested format that has taken effect, or 0.
+
+        It has taken effect if no older worker runs, and the markers keep one from starting with any of these
+        components.
+        """
         requested = [format for format in FINALIZE if format <= self.requested_format]
-        return max((one for one in requested if not (self.older_workers(one) or self.unmarked(one))), default=0)
+        return max(
+            (format for format in requested if not (self.older_workers(format) or self.unmarked(format))), default=0
+        )
 
     @property
     def is_finalized(self) -> bool:
@@ -227,7 +235,7 @@ class Table:
 
     @property
     def rolls_back_to(self) -> str | None:
-        """The earlier release to which the app can go back, or None. A single marker ends a way back."""
+        """The earlier release to which the app can roll back, or None. One marked component is enough to prevent it."""
         format = max(self.format, self.finalized_format, ERASING_FORMAT)
         return None if format == NEWEST_FORMAT else RELEASES[format]
 
@@ -358,6 +366,6 @@ class Table:
             and (offer := worker.offers.get(component)) is not None
         ]
         workers = [worker for worker, offer in offers if not offer.where or set(offer.where) <= set(worker.labels)]
-        # Earlier releases know no standby. They agree all the same, because only a candidate writes a plan.
+        # Earlier releases do not know standbys. That causes no conflict, because only a candidate writes a plan.
         workers = workers or [worker for worker, offer in offers if offer.is_standby]
         return sorted(workers, key=lambda worker: (worker.joined, worker.name))

@@ -40,7 +40,7 @@ class TableWatcher:
 
     @property
     def replacement_seconds(self) -> float:
-        """The longest time in which a dead worker with the default lease loses its slots, with a margin."""
+        """The longest time until a dead worker with the default lease loses its slots, plus a margin."""
         return 35.0 if self._client.capabilities.service == "consul" else 10.0  # Consul needs three leases of 10 s
 
     async def start(self) -> None:

@@ -111,7 +111,7 @@ class Host(BaseHost):
         self._caller = caller
         self._provide = provide
         self.definitions: Final = definitions
-        """Shared by the parts of this worker. It may grow while the worker runs; see ``limits/late.py``."""
+        """Shared by the parts of this worker. Components may be added while the worker runs; see ``limits/late.py``."""
         self._ending: dict[tuple[SlotId, bytes], asyncio.Future[None]] = {}
         """Deactivations and repairs in progress. A key waits for its own, even if its slot was lost and regained."""
         self._forwarding: set[asyncio.Task[None]] = set()

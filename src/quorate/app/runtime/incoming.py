@@ -145,7 +145,8 @@ class Stream(Incoming):
                     self._credits -= 1
                     self.send(Reply(self.call.id, data))
         except QuorateError as error:
-            if state.refusal is None or type(error) is type(self.refusal) is AccessDenied:  # or it may only read
+            # A read-only request's refusal is passed on too.
+            if state.refusal is None or type(error) is type(self.refusal) is AccessDenied:
                 raise
             raise Refused(Indeterminate(str(error))) from None  # a write that it has waited for was dropped
 

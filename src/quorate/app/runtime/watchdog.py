@@ -40,7 +40,7 @@ class Watchdog:
         self, functions: Iterable[tuple[str, Callable[..., Any]]], on_block: Callable[[asyncio.Task[Any] | None], None]
     ) -> None:
         self.on_starved: Callable[[], None] = lambda: None
-        """Called in the thread while the loop is late only because it waits for its turns at the GIL."""
+        """Called in the watchdog's thread when the loop is late only because it is waiting for the GIL."""
         self._on_block = on_block
         self._unblocked_at = -math.inf
         self._names: dict[CodeType, list[str]] = {}
@@ -84,8 +84,8 @@ class Watchdog:
         looked_at = time.monotonic()
         while not self._stopped.wait(BEAT_SECONDS / 2):
             due, now = self._due, time.monotonic()
-            is_late = now - looked_at > BEAT_SECONDS / 2 + LATE_SECONDS  # then this thread has waited for the GIL too
-            if is_late and now > due + BEAT_SECONDS and not self._places(self._frames()):
+            is_late = now - looked_at > BEAT_SECONDS / 2 + LATE_SECONDS  # if so, this thread has waited for the GIL too
+            if is_late and now > due + BEAT_SECONDS and not self._user_frames(self._frames()):
                 self.on_starved()
             looked_at = now
             if due != reported and (seconds := time.monotonic() - due) >= BLOCKED_SECONDS - BEAT_SECONDS / 2:
@@ -98,8 +98,8 @@ class Watchdog:
         innermost = sys._current_frames().get(self._thread_id)
         return [] if innermost is None else list(traceback.walk_stack(innermost))
 
-    def _places(self, frames: list[tuple[FrameType, int]]) -> list[tuple[CodeType, int]]:
-        """Return where the loop is in the program's own code, innermost first."""
+    def _user_frames(self, frames: list[tuple[FrameType, int]]) -> list[tuple[CodeType, int]]:
+        """Return the frames of the program's own code as code and line, innermost first."""
         return [
             (frame.f_code, line) for frame, line in frames if _is_foreign(frame) and frame.f_code not in self._outer
         ]
@@ -107,7 +107,7 @@ class Watchdog:
     def _report(self, seconds: float, *, needs_method: bool) -> bool:
         if not (frames := self._frames()) or not self._loop.is_running():
             return False
-        places = self._places(frames)
+        places = self._user_frames(frames)
         methods = [(code, line) for code, line in places if code in self._names]
         if needs_method and not methods:
             return False

@@ -1,7 +1,8 @@
 """Schedules that a program makes at run time. Each due time starts one run of a workflow or a task.
 
-A schedule is a key of a hidden sharded component. It has the record of a job, and ``jobs/record.py`` decides for both.
-Unlike a job, it waits in a reminder and starts its runs by messages, so it needs no memory between its due times.
+A schedule is a key of a hidden sharded component. It stores the same record as a job, and ``jobs/record.py`` has the
+logic for both. Unlike a job, a schedule is woken by a reminder and starts its runs by messages, so it is not kept in
+memory between its due times.
 
 Read the files in this order: when, records, component, client, held_up.
 """

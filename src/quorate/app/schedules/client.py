@@ -1,4 +1,4 @@
-"""What a program uses: ``app.schedules()`` returns :class:`Schedules`. It checks all input before it sends any."""
+"""The public interface: :class:`Schedules`, from ``app.schedules()``. It checks all input before sending it."""
 
 from __future__ import annotations
 
@@ -21,9 +21,9 @@ P = ParamSpec("P")
 In = TypeVar("In")
 
 NAME_BYTES_MAX: Final = 200
-"""Leaves room for the time in the id of a run."""
+"""The id of a run is the name plus the due time, so this leaves room for the time."""
 ARGUMENTS_BYTES_MAX: Final = 32 << 10
-"""Each step of a schedule stores its arguments again, and once more for each run that it starts."""
+"""Kept small, because every update of a schedule stores the arguments again, as does every run that it starts."""
 
 
 @final
@@ -48,7 +48,7 @@ class Schedules:
         * ``target``: a task or a workflow of this app.
         * ``args``, ``kwargs``: the arguments of the task, or the input of the workflow.
 
-        A pause stays, and so do active runs. Repeating the call changes nothing.
+        A paused schedule stays paused, and active runs continue. Repeating the call changes nothing.
 
         Raises InvalidArgument, and LimitExceeded for arguments of over 32 KiB. Nothing is stored then.
         """
@@ -80,7 +80,7 @@ class Schedules:
         """Yield the schedules whose names start with ``prefix``, sorted by name. Raises InvalidArgument."""
         if not isinstance(prefix, str):
             raise InvalidArgument(f"invalid prefix={prefix!r}: expected the beginning of a name")
-        # No name has the highest character, because it is not printable.
+        # The upper bound is safe: no name contains U+10FFFF, because that character is not printable.
         matches = self._by_name.find(since=prefix, before=prefix + "\U0010ffff")
 
         async def statuses() -> AsyncIterator[ScheduleStatus]:
@@ -106,7 +106,9 @@ class Schedules:
         return id
 
     async def delete(self, name: str) -> bool:
-        """Delete the schedule ``name``, and return whether it existed. Active runs go on, and waiting ones never start.
+        """Delete the schedule ``name``, and return whether it existed.
+
+        Active runs continue, and waiting ones never start.
 
         Raises InvalidArgument for an invalid name.
         """

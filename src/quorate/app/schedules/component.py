@@ -1,7 +1,7 @@
 """The hidden component ``schedules``. Its keys are the names of the schedules.
 
-Each step stores the record, the messages that start its runs, and the next reminder in one commit, so a due time starts
-exactly one run. The schedule follows a run as a parent does, and is sent its outcome.
+Each update stores the record, the messages that start the runs, and the next reminder in one commit, so a due time
+starts exactly one run. The schedule registers as the parent of each run, and so receives the run's outcome.
 """
 
 from __future__ import annotations
@@ -43,19 +43,19 @@ __all__ = ["ScheduleKey", "define_schedules"]
 SLOTS: Final = 64
 IDLE_SECONDS: Final = 10.0
 HISTORY_MAX: Final = 10
-ERROR_MAX: Final = 200
+ERROR_LENGTH_MAX: Final = 200
 STARTS_MAX: Final = 8
-"""How many runs one step starts, and how many it asks."""
-ASK_SECONDS: Final = 0.5
-"""Short, because the reminders of other schedules may be waiting."""
-ASK_AGAIN_SECONDS: Final = 600.0
-"""While due times wait for a run, the schedule checks this often that the run exists."""
+"""How many runs one update of a schedule starts, and how many active runs it checks."""
+CHECK_TIMEOUT_SECONDS: Final = 0.5
+"""The timeout for reading a run's status. It is short, because the reminders of other schedules may be waiting."""
+RECHECK_SECONDS: Final = 600.0
+"""While an active run delays due times, the schedule checks this often that the run still exists."""
 REMINDER: Final = b"due"
-NO_RUN: Final = "its start was set aside or dropped"
+NO_RUN_ERROR: Final = "its start was set aside or dropped"
 
 
 @contextlib.contextmanager
-def _refusing() -> Iterator[None]:
+def _passing_errors_on() -> Iterator[None]:
     """Pass Quorate's errors to the caller unchanged, instead of as CallFailed."""
     try:
         yield
@@ -75,47 +75,47 @@ class ScheduleKey(Component[str]):
     @read
     async def look(self) -> StoredSchedule | None:
         """Return the schedule, if it exists."""
-        with _refusing():
+        with _passing_errors_on():
             return await self.state.get(StoredSchedule, default=None)
 
     @call(idempotent=True)
     async def set(self, terms: Terms) -> None:
         """Create the schedule, or replace its terms."""
-        with _refusing():
+        with _passing_errors_on():
             await self._activation.state.key.slot.storage.formats.require_finalized("a schedule")
             schedule = await self.look()
             if schedule is None:
-                await self._step(StoredSchedule(self.key, terms, Record(self._now())))
+                await self._advance(StoredSchedule(self.key, terms, Record(self._now())))
             elif schedule.terms != terms:
-                await self._step(msgspec.structs.replace(schedule, terms=terms))
+                await self._advance(msgspec.structs.replace(schedule, terms=terms))
 
     @call(idempotent=True)
     async def set_paused(self, paused: bool) -> None:
         """Pause or resume the schedule."""
-        with _refusing():
-            record = (schedule := await self._require()).record
+        with _passing_errors_on():
+            record = (schedule := await self._load_existing()).record
             if paused != record.paused:
                 record.paused, record.after = paused, max(record.after, self._now())
-                await self._step(schedule)
+                await self._advance(schedule)
 
     @call(idempotent=True)
     async def trigger(self) -> str | None:
         """Add a run now. Returns its id, or None if it is skipped."""
-        with _refusing():
-            schedule = await self._require()
-            await self._ask_runs(schedule)
-            # The clock of a test stands still, and each run needs its own id.
+        with _passing_errors_on():
+            schedule = await self._load_existing()
+            await self._check_active_runs(schedule)
+            # Each run needs its own id, even under a test's clock that stands still.
             schedule.triggered_us = max(round(self._now() * 1e6), schedule.triggered_us + 1)
             moment = datetime(1970, 1, 1) + timedelta(microseconds=schedule.triggered_us)
             id, record = f"{self.key}@{moment:%Y-%m-%dT%H:%M:%S.%f}Z by hand", schedule.record
             trigger(record, id, _policy(schedule), self._now())
-            await self._step(schedule)
+            await self._advance(schedule)
             return id if any(run.id == id for run in record.active + record.waiting) else None
 
     @call(idempotent=True)
     async def delete(self) -> bool:
-        """Erase the schedule, and return whether it existed. The starts that it has sent are still delivered."""
-        with _refusing():
+        """Erase the schedule, and return whether it existed. Start messages that it has sent are still delivered."""
+        with _passing_errors_on():
             if exists := await self.look() is not None:
                 await self.state.erase()
             return exists
@@ -123,24 +123,27 @@ class ScheduleKey(Component[str]):
     @call(idempotent=True, retry=Retry(attempts=None))
     @tolerates_duplicates
     async def child_ended(self, incarnation: str, step: str, outcome: JournalEntry) -> None:
-        """Note the end of a run, and start the one that waits for it."""
+        """Note the end of a run, and start the next run if one was waiting for that."""
         schedule, id = await self.look(), step.removesuffix("#0")
         if schedule is not None and id in schedule.started:
-            self._end(schedule, id, "" if outcome.error is None else outcome.error.message or outcome.error.kind)
-            is_idle = not (schedule.record.active or schedule.record.waiting)  # then its reminder is still right
-            with _refusing():
-                await (self._store(schedule) if is_idle else self._step(schedule))
+            self._note_run_ended(
+                schedule, id, "" if outcome.error is None else outcome.error.message or outcome.error.kind
+            )
+            # If so, the stored reminder needs no update.
+            is_idle = not (schedule.record.active or schedule.record.waiting)
+            with _passing_errors_on():
+                await (self._store(schedule) if is_idle else self._advance(schedule))
 
     async def on_reminder(self, name: str) -> None:
         """Start the runs that are due. Unlike an idempotent call, a reminder has to open its own transaction."""
         if (schedule := await self.look()) is None:
             return
-        await self._ask_runs(schedule)
+        await self._check_active_runs(schedule)
         state, context = self._activation.state, current.get()
         assert context is not None, "a reminder is an invocation"
         state.begin(context)
         try:
-            await self._step(schedule)
+            await self._advance(schedule)
             state.commit()
         except BaseException:
             state.abort()
@@ -150,60 +153,67 @@ class ScheduleKey(Component[str]):
     def _now(self) -> float:
         return self._activation.environment.runtime.clock.now()
 
-    async def _require(self) -> StoredSchedule:
+    async def _load_existing(self) -> StoredSchedule:
         if (schedule := await self.look()) is None:
             raise InvalidArgument(f"there is no schedule {self.key!r}: create it with set(), or see list()")
         return schedule
 
-    def _end(self, schedule: StoredSchedule, id: str, error: str) -> None:
+    def _note_run_ended(self, schedule: StoredSchedule, id: str, error: str) -> None:
         del schedule.started[id]
-        settle(schedule.record, schedule.terms.policy, self._now(), {id: error[:ERROR_MAX]}, schedule.started.keys())
+        settle(
+            schedule.record, schedule.terms.policy, self._now(), {id: error[:ERROR_LENGTH_MAX]}, schedule.started.keys()
+        )
 
-    async def _ask_runs(self, schedule: StoredSchedule) -> None:
-        """Ask the runs that would hold up a start. An outcome may be on its way, or a run may never have started."""
+    async def _check_active_runs(self, schedule: StoredSchedule) -> None:
+        """Check whether the runs that would block a new run are still active.
+
+        A run may have ended while its outcome is still on its way, or it may never have started.
+        """
         is_delivered = not self._activation.state.key.latest.unsent
 
         async def ask(id: str, workflow: Definition) -> None:
-            reference = workflow.reference(id, ASK_SECONDS)
+            reference = workflow.reference(id, CHECK_TIMEOUT_SECONDS)
             try:
                 run = await reference.caller.call(reference, record_method(workflow.name), (), {})
-            except QuorateError as error:  # any other error leaves the run active
+            except QuorateError as error:  # after any error but NoSuchRun, the run counts as active
                 if isinstance(error, NoSuchRun):
-                    self._end(schedule, id, NO_RUN)
+                    self._note_run_ended(schedule, id, NO_RUN_ERROR)
             else:
                 if run.ended is not None:
-                    self._end(schedule, id, "" if run.status == "completed" else run.reason or run.status)
+                    self._note_run_ended(schedule, id, "" if run.status == "completed" else run.reason or run.status)
 
         if schedule.terms.policy.overlap == "allow" and len(schedule.record.active) < WAITING_MAX:
             return
         runs = dict(itertools.islice(schedule.started.items(), STARTS_MAX))
         for id, name in runs.items():
             is_declared = name in self.definitions or name in workflows_of(self.table)
-            # The next start then waits in the outbox, where health shows it. One is enough.
+            # Give up on a run whose workflow no worker declares. The next start message then waits in the outbox, where
+            # the health check reports it. While that message waits, its run stays active, so that no more pile up.
             if not is_declared and (is_delivered or name != schedule.terms.workflow):
-                self._end(schedule, id, f"no worker declares {name}")
+                self._note_run_ended(schedule, id, f"no worker declares {name}")
         if is_delivered:
             known = [(id, self.definitions[name]) for id, name in runs.items() if name in self.definitions]
             await asyncio.gather(*itertools.starmap(ask, known))
 
-    async def _step(self, schedule: StoredSchedule) -> None:
+    async def _advance(self, schedule: StoredSchedule) -> None:
         """Bring a schedule up to date, and store it. Must run in a transaction."""
         state, terms, record, now = self._activation.state, schedule.terms, schedule.record, self._now()
         rule, since = rule_of(terms.timing), self._activation.owned.state.since
-        begin, again = advance(record, self.key, rule, _policy(schedule), now, {}, schedule.started.keys(), since)
-        for run in begin[STARTS_MAX:]:
-            run.begun, again = False, now
-        for run in begin[:STARTS_MAX]:
+        due_runs, wake_at = advance(record, self.key, rule, _policy(schedule), now, {}, schedule.started.keys(), since)
+        for run in due_runs[STARTS_MAX:]:
+            run.begun, wake_at = False, now
+        for run in due_runs[:STARTS_MAX]:
             schedule.started[run.id] = terms.workflow
             parent = Parent(SCHEDULES, self.key.encode(), SCHEDULES, f"{run.id}#0", terms.options)
             arguments = msgspec.msgpack.encode((parent, terms.arguments))
-            # The message names its workflow, so it waits in the outbox if this version of the program lacks that.
+            # The message is addressed by the workflow's name, so it waits in the outbox if this version of the program
+            # lacks the workflow.
             message = StoredMessage(new_message_id(), terms.workflow, run.id.encode(), "", "follow", arguments, now)
             await state.send(message)
-        if schedule.started and not record.paused and (record.waiting or again == math.inf):
-            again = min(again, now + ASK_AGAIN_SECONDS)
+        if schedule.started and not record.paused and (record.waiting or wake_at == math.inf):
+            wake_at = min(wake_at, now + RECHECK_SECONDS)
         await self._store(schedule)
-        await state.set_reminder(REMINDER, None if again == math.inf else min(again, now + FOREVER_SECONDS))
+        await state.set_reminder(REMINDER, None if wake_at == math.inf else min(wake_at, now + FOREVER_SECONDS))
 
     async def _store(self, schedule: StoredSchedule) -> None:
         del schedule.record.history[:-HISTORY_MAX]
@@ -211,7 +221,7 @@ class ScheduleKey(Component[str]):
 
 
 def _policy(schedule: StoredSchedule) -> JobPolicy:
-    """Return the policy that applies now. Even ``overlap="allow"`` has a bound, because runs may never end."""
+    """Return the policy that applies now. With too many active runs, "allow" becomes "skip", as runs may never end."""
     policy = schedule.terms.policy
     if policy.overlap == "allow" and len(schedule.record.active) > WAITING_MAX:
         return msgspec.structs.replace(policy, overlap="skip")

@@ -1,4 +1,4 @@
-"""Finds the schedules that stuck runs hold up, for the health of an app. Without a stuck run, it reads nothing."""
+"""Finds the schedules that stuck runs block, for an app's health check. Without a stuck run, it reads nothing."""
 
 from __future__ import annotations
 
@@ -12,20 +12,21 @@ __all__ = ["find_held_up"]
 
 RUNS_MAX: Final = 1000
 """How many stuck runs of a workflow are read, oldest first."""
-LOOKS_MAX: Final = 20
+SCHEDULES_MAX: Final = 20
 """How many schedules are read for each workflow."""
 NAMED_MAX: Final = 3
+"""How many schedules the message about one workflow names."""
 
 
 async def find_held_up(definitions: Mapping[str, Any], stuck: Mapping[str, WorkCount | str]) -> dict[str, str]:
     """Return a sentence for each workflow whose stuck runs keep schedules from starting further ones."""
     sentences = {}
-    for workflow, pile in stuck.items():
-        if workflow not in definitions or isinstance(pile, str) or not pile.count:
+    for workflow, stuck_runs in stuck.items():
+        if workflow not in definitions or isinstance(stuck_runs, str) or not stuck_runs.count:
             continue
         runs = definitions[workflow].cls.by_status.find("stuck", limit=RUNS_MAX)
         ids, held_up = [id async for id, run in runs if run.parents and "@" in id], []
-        for id in ids[:LOOKS_MAX]:
+        for id in ids[:SCHEDULES_MAX]:
             async for name, schedule in definitions[SCHEDULES].cls.by_name.find(id.rpartition("@")[0]):
                 if id in schedule.started and schedule.terms.policy.overlap != "allow" and not schedule.record.paused:
                     held_up.append(f"the schedule {name!r} waits for the stuck run {id!r} of {workflow}")

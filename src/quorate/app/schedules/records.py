@@ -20,7 +20,7 @@ SCHEDULES: Final = "schedules"
 
 
 class Terms(msgspec.Struct, frozen=True):
-    """What ``set`` was given. ``arguments`` are those of the workflow's ``start``, encoded."""
+    """The arguments of ``Schedules.set``. ``arguments`` has the encoded arguments of the workflow's ``start``."""
 
     timing: Timing
     policy: JobPolicy
@@ -36,7 +36,7 @@ class StoredSchedule(msgspec.Struct, omit_defaults=True):
     terms: Terms
     record: Record
     started: dict[str, str] = {}
-    """The workflow of each run that was started and has not ended. ``set`` may have replaced it in the terms."""
+    """The workflow of each active run, by the run's id. It may differ from ``terms.workflow`` after a ``set``."""
     triggered_us: int = 0
     """The time in the id of the last triggered run."""
 

@@ -16,7 +16,7 @@ from quorate.errors import ConfigError, InvalidArgument
 __all__ = ["Cron", "Every", "rule_of"]
 
 rule_of: Final = functools.lru_cache(maxsize=1024)(schedule_of)
-"""Returns the due times of a stored timing. Many schedules share an expression."""
+"""Returns the rule that computes the due times of a stored timing. Cached, as many schedules share an expression."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -35,7 +35,7 @@ class _When:
         try:
             timing = self._rule().timing
             policy = create_policy(self.missed, self.overlap, 0, self.jitter, "schedule")
-        except ConfigError as error:  # unlike those of a job, these values may come from the program's own users
+        except ConfigError as error:  # unlike a job's options, these values may be input from the program's users
             raise InvalidArgument(str(error)) from None
         vars(self).update(_timing=timing, _policy=policy, jitter=policy.jitter)
 

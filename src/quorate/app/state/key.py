@@ -131,7 +131,7 @@ class SlotState:
     """The keys of one owned slot that are in use.
 
     ``written`` is called with the entries of each commit that may have been stored, and with whether that is certain.
-    ``doubted`` is called with each key whose commit has an unknown outcome, and has to see that the key is loaded.
+    ``doubted`` is called with each key whose commit has an unknown outcome, and must arrange for the key to be loaded.
     """
 
     __slots__ = (
@@ -150,7 +150,8 @@ class SlotState:
         self.written = written
         self.doubted = doubted
         self.doubts: dict[bytes, list[tuple[Kind, bytes]]] = {}
-        """For each key that is in doubt, the timed entries that its commit may store."""
+        """For each key with a commit of unknown outcome: the entries with a due time that this commit may have stored.
+        """
         self.expire = storage.expiries.get(slot_id[0])
         self.indexer = storage.indexers.get(slot_id[0])
         self.is_compact = False
@@ -272,7 +273,7 @@ class KeyState(BaseKeyState):
             else:
                 self.committed = self.latest = head
                 self._in_doubt = False
-        # A read before the fence may have overtaken the commit, so all that it has found is void.
+        # An earlier read may have run before the commit arrived, so check its entries again now that it is fenced.
         self._check_again(self.slot.doubts.pop(self.address.key))
 
     def _check_again(self, names: list[tuple[Kind, bytes]]) -> None:

@@ -188,7 +188,7 @@ class StateView(BaseStateView, State):
             await self.save(changes)
 
     def add_message(self, changes: Changes, message: StoredMessage) -> None:
-        """Add a message to the result of :meth:`edit`, once the key is prepared for one. Raises Overloaded."""
+        """Add a message to ``changes`` from :meth:`edit`. The key must be prepared for messages. Raises Overloaded."""
         key = self.key
         waiting = key.latest.unsent + len(changes.messages)
         if waiting >= OUTBOX_MAX and (waiting >= HANDLER_OUTBOX_MAX or not _is_handling_message()):
@@ -293,7 +293,11 @@ class StateView(BaseStateView, State):
         return result
 
     async def _find_unless_erased(self, call_id: CallId) -> msgspec.Raw | None:
-        """A key with a scope ends with the erasure, because the next run with that id has nothing to do with it."""
+        """Find a call's result, but treat an erased one as missing.
+
+        An idempotency key with a scope expires when its run is erased, because a later run with the same id is
+        unrelated.
+        """
         try:
             result: msgspec.Raw | None = await find_result(self.key, call_id)
         except CallFailed:

@@ -86,7 +86,7 @@ class ProblemSlot(Protocol):
 
 
 ProblemId: TypeAlias = tuple[SlotId, bytes, str]
-"""The slot, the key and the action. That of a step begins with ``_STEP``."""
+"""The slot, the key and the action. The action of a step begins with ``_STEP``."""
 _STEP: Final = "step:"
 
 
@@ -193,7 +193,7 @@ class Problems:
             self._discard(component, [id for id in problems if id[:2] == (owned.slot_id, key)])
 
     def set_steps(self, owned: ProblemSlot, key: bytes, steps: Mapping[str, FailingStep]) -> None:
-        """List these steps of a run, by name, and no others."""
+        """Replace the listed failing steps of a run with ``steps``, which maps names to their failures."""
         component = owned.slot_id[0]
         if not (steps or component in self._problems):
             return

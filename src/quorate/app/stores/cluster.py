@@ -72,7 +72,7 @@ PAGE_BYTES: Final = 4 << 20
 TRANSACTIONS_MAX: Final = 32
 """The maximum number of transactions in flight. Further commits wait, and share the next one."""
 BUSY_LOADS: Final = 2
-"""With so many loads and commits in flight, the further loads of a pass of the loop are sent together."""
+"""With this many loads and commits in flight, further loads from one pass of the event loop are sent together."""
 SHARED_LOADS_MAX: Final = 64
 """The maximum number of loads in one group."""
 BUSY_COMMITS: Final = 16
@@ -123,7 +123,7 @@ class ClusterStore(BaseClusterStore):
         return _decode_entry(kind, name, value) if version else None
 
     def _load_row(self, name: bytes) -> _Loading:
-        """Return the version and the value of a row. A missing one has the version 0."""
+        """Return the version and the value of a row. A missing row has the version 0."""
         future: _Loading = asyncio.Future(loop=self._loop)
         is_busy = self._loads + self._commits_in_flight >= BUSY_LOADS
         self._loads += 1
@@ -146,7 +146,7 @@ class ClusterStore(BaseClusterStore):
                 self._cork.flush()
 
     def _load_together(self, backend: NativeBackend, loads: list[_Load]) -> Flow[None]:
-        """Read several rows. After an error, each load goes on alone with the time that it has left."""
+        """Read several rows together. After an error, each load is retried alone, with the time that it has left."""
         names, timeouts, futures = zip(*loads, strict=True)
         began = time.monotonic()
         try:
@@ -156,7 +156,7 @@ class ClusterStore(BaseClusterStore):
                 if (seconds_left := began + timeout - time.monotonic()) > 0:
                     self._client._runner.launch(self._load(name, seconds_left, future))
                 else:
-                    self._fail_load(future, copy.copy(error))  # callers add their key to the message
+                    self._fail_load(future, copy.copy(error))  # a copy, because each caller adds its key to the message
         else:
             for future, row in zip(futures, rows, strict=True):
                 self._end_load(future, row)

@@ -55,7 +55,7 @@ class Field(NamedTuple):
     default: Any = NO_DEFAULT
     factory: Callable[..., Any] | None = None
     is_settable: bool = True
-    """False if decoding may leave it out: attrs' private fields, and those with ``init=False``."""
+    """False if decoding may not set the field, as for attrs' private fields and those with ``init=False``."""
 
 
 def class_of(annotation: Any) -> Any:
@@ -64,7 +64,7 @@ def class_of(annotation: Any) -> Any:
 
 
 def name_of(annotation: Any) -> str:
-    """Return an annotation as a message shows it."""
+    """Return the name of an annotation for error messages."""
     return annotation.__name__ if isinstance(annotation, type) and not get_args(annotation) else str(annotation)
 
 
@@ -103,11 +103,11 @@ def members(annotation: Any) -> list[Any]:
 
 def _substitute(annotation: Any, parameters: Sequence[Any], arguments: Sequence[Any]) -> Any:
     """Replace the type variables in an annotation."""
-    chosen = dict(zip(parameters, arguments, strict=False))
+    substitutions = dict(zip(parameters, arguments, strict=False))
     if isinstance(annotation, TypeVar):
-        return chosen.get(annotation, Any)
-    if chosen and get_origin(annotation) and (variables := getattr(annotation, "__parameters__", ())):
-        return annotation[tuple(chosen.get(variable, Any) for variable in variables)]
+        return substitutions.get(annotation, Any)
+    if substitutions and get_origin(annotation) and (variables := getattr(annotation, "__parameters__", ())):
+        return annotation[tuple(substitutions.get(variable, Any) for variable in variables)]
     return annotation
 
 
@@ -117,11 +117,13 @@ def fields_of(annotation: Any) -> tuple[Field, ...]:
     if not is_record(cls):
         return ()
     if models.is_model(cls) and not cls.__pydantic_complete__ and cls.model_rebuild(raise_errors=False) is False:
-        return _fields.__wrapped__(cls)  # it names a class that is not defined yet
+        return _fields.__wrapped__(cls)  # not cached, because the model refers to a class that is not defined yet
     if cls is annotation:
         return _fields(cls)
     parameters, arguments = getattr(cls, "__parameters__", ()), get_args(annotation)
-    return tuple(one._replace(annotation=_substitute(one.annotation, parameters, arguments)) for one in _fields(cls))
+    return tuple(
+        field._replace(annotation=_substitute(field.annotation, parameters, arguments)) for field in _fields(cls)
+    )
 
 
 @functools.lru_cache(maxsize=4096)
@@ -129,7 +131,7 @@ def _fields(cls: Any) -> tuple[Field, ...]:
     if models.is_model(cls):
         return tuple(_pydantic_field(name, info.annotation, info) for name, info in cls.model_fields.items())
     hints: dict[str, Any] = {}
-    with contextlib.suppress(NameError, TypeError):  # decoding reports it
+    with contextlib.suppress(NameError, TypeError):  # decoding reports an annotation that cannot be resolved
         hints = {name: hint for name, hint in get_type_hints(cls).items() if class_of(hint) is not ClassVar}
     return tuple(field._replace(annotation=hints.get(field.name, Any)) for field in _untyped_fields(cls, hints))
 
@@ -149,10 +151,10 @@ def _untyped_fields(cls: Any, hints: dict[str, Any]) -> Iterator[Field]:
             factory = None if field.default_factory is dataclasses.MISSING else field.default_factory
             yield Field(field.name, field.name, Any, default, factory, field.init)
     elif hasattr(cls, "__attrs_attrs__"):
-        for one in cls.__attrs_attrs__:
-            factory = getattr(one.default, "factory", None)
-            default = NO_DEFAULT if factory or type(one.default).__name__ == "_Nothing" else one.default
-            yield Field(one.name, one.name, Any, default, factory, not one.name.startswith("_"))
+        for attribute in cls.__attrs_attrs__:
+            factory = getattr(attribute.default, "factory", None)
+            default = NO_DEFAULT if factory or type(attribute.default).__name__ == "_Nothing" else attribute.default
+            yield Field(attribute.name, attribute.name, Any, default, factory, not attribute.name.startswith("_"))
     elif hasattr(cls, "__struct_fields__"):
         config = cls.__struct_config__
         with contextlib.suppress(NameError, TypeError):
@@ -168,7 +170,7 @@ def _untyped_fields(cls: Any, hints: dict[str, Any]) -> Iterator[Field]:
 
 
 def parts(annotation: Any, *, into_records: bool = True) -> Iterator[tuple[list[Any], bool]]:
-    """Yield the members at each place in an annotation, and whether pydantic may decode that place."""
+    """Walk an annotation. For each nested type, yield its union members, and whether pydantic may decode it."""
     places, seen = deque([(annotation, False)]), list[tuple[Any, bool]]()  # not every annotation is hashable
     while places:
         place, is_pydantic = places.popleft()
@@ -186,7 +188,10 @@ def parts(annotation: Any, *, into_records: bool = True) -> Iterator[tuple[list[
 
 
 def _names_pydantic(kinds: list[Any], seen: list[Any]) -> bool:
-    """The codec leaves a whole annotation to pydantic if it names one of its types and msgspec cannot decode it."""
+    """Return whether any of these types mentions a type of pydantic.
+
+    If so, and if msgspec cannot decode the annotation, the codec leaves all of it to pydantic.
+    """
     for kind in kinds:
         if models.is_pydantic(class_of(kind)):
             return True
@@ -198,7 +203,10 @@ def _names_pydantic(kinds: list[Any], seen: list[Any]) -> bool:
 
 
 def ambiguities(annotation: Any) -> Iterator[str]:
-    """Describe the unions in an annotation whose members look alike when encoded. msgspec itself refuses them."""
+    """Yield each pair of union members that look alike when encoded.
+
+    Only unions that pydantic decodes are checked, because msgspec refuses ambiguous unions itself.
+    """
     for kinds, is_pydantic in parts(annotation):
         for first, second in itertools.combinations(kinds if is_pydantic else (), 2):
             if _look_alike(first, second) or _look_alike(second, first):
@@ -218,7 +226,7 @@ def _look_alike(first: Any, second: Any) -> bool:
     if issubclass(cls, _READ_FROM_TEXT) or cls.__module__.startswith(_TEXT_MODULES):
         return other is str or (cls, other) in ((Decimal, float), (Decimal, int), (datetime, date))
     if is_record(cls) and is_record(other):
-        return _literals(first) == _literals(second) and _keys(first) == _keys(second)
+        return _literal_fields(first) == _literal_fields(second) and _keys(first) == _keys(second)
     if is_record(cls):
         return issubclass(other, (list, tuple) if issubclass(cls, tuple) else Mapping)
     arrays = (list, tuple, deque, Set)
@@ -229,6 +237,6 @@ def _keys(record: Any) -> set[str | int]:
     return {field.key for field in fields_of(record)}
 
 
-def _literals(record: Any) -> dict[str, Any]:
+def _literal_fields(record: Any) -> dict[str, Any]:
     kinds = ((field.name, kind) for field in fields_of(record) for kind in members(field.annotation))
     return {name: get_args(kind) for name, kind in kinds if class_of(kind) is Literal}

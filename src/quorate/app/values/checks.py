@@ -1,4 +1,4 @@
-"""Encodes values only if they can be read back as they are; see :mod:`fidelity` for what counts as a change."""
+"""Encodes a value only if it can be read back unchanged; see :mod:`fidelity` for what counts as a change."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ def _with_structs(annotation: Any, outer: tuple[Any, ...] = ()) -> Any:
 
 @final
 class _Reader:
-    """Reads values back as one type."""
+    """Decodes encoded values again as one type, to check that they survive the round trip."""
 
     def __init__(self, codec: Codec, annotation: Any, decoder: msgspec.msgpack.Decoder[Any] | None = None) -> None:
         self._codec = codec
@@ -72,24 +72,25 @@ class _Reader:
         if self._is_exact and decoder is None:
             with contextlib.suppress(TypeError, ValueError, NameError):  # such as a field name that structs reserve
                 structs = _with_structs(annotation)
-                if codec.adapt(structs) is structs:  # or else pydantic decodes it, which does not know structs
+                # Otherwise pydantic decodes the type, and it does not support structs.
+                if codec.adapt(structs) is structs:
                     self._decode = codec.decoder(structs).decode
 
     def check(self, value: Any, data: bytes) -> tuple[bytes, bool]:
-        """Return the bytes of a value, and whether there is nothing left to check.
+        """Return the final bytes of a value, and whether it is fully checked.
 
         Raises DecodeError if the type cannot read the bytes, and ValueError if it would change the value.
         """
         decoded = self._decode(data)
         if self.mark is not None:
             data = self.mark(data, value)
-        if self._is_exact:  # comparing dataclasses takes longer than decoding them
+        if self._is_exact:  # skip the comparison, which takes longer for dataclasses than decoding them
             return data, True
         is_same = is_equal(value, decoded)
         if not self._may_change or (is_same and self._trusts_equality):
             return data, is_same
         if not is_same and has_moved_keys(value):
-            data = self._codec.encode(copy.deepcopy(value))  # the copy is built in the visible order
+            data = self._codec.encode(copy.deepcopy(value))  # a copy has its keys in the order after move_to_end()
             data = mark(data, self._annotation, value)
             decoded = self._decode(data)
         for change in find_changes(value, decoded, self._annotation):
@@ -113,7 +114,7 @@ class Checks:
             return _Reader(self._codec, annotation)
 
     def encoder(self, annotation: Any, decoder: msgspec.msgpack.Decoder[Any]) -> Callable[[Any], bytes]:
-        """Return the encoder for arguments or results of a type. For most types it has nothing to check."""
+        """Return the encoder for arguments or results of a type. Most types need no check, and get a plain encoder."""
         if not may_change(annotation):
             marker = marker_for(annotation)
             return self._encode if marker is None else lambda value: marker(self._encode(value), value)
@@ -121,11 +122,11 @@ class Checks:
 
         def encode(value: Any) -> bytes:
             data = self._encode(value)
-            if type(value) is msgspec.Raw:  # a result that has been checked
+            if type(value) is msgspec.Raw:  # a result that is already encoded and checked
                 return data
             try:
                 return reader.check(value, data)[0]
-            except msgspec.DecodeError:  # the receiver reports that, unless its version of the type can read it
+            except msgspec.DecodeError:  # leave this to the receiver, whose version of the type may be able to read it
                 return data
 
         return encode
@@ -150,18 +151,18 @@ class Checks:
 
         Raises one of ENCODING_ERRORS if a class in the value cannot read its own instance, or would change it.
         """
-        data, cls, misfit = self._encode(value), type(value), ""
+        data, cls, type_error = self._encode(value), type(value), ""
         if cls in SCALARS and (cls is expected or expected is Any):
             return data, ""
         if expected is not Any:
             try:
                 reader = self._reader(expected)
-                data, is_done = reader.check(value, data)
-                if is_done and (cls in reader.classes or not is_record(cls)):
+                data, is_checked = reader.check(value, data)
+                if is_checked and (cls in reader.classes or not is_record(cls)):
                     return data, ""
             except DECODING_ERRORS as error:
-                misfit = str(error)
-        return self._check_own_types(value, data), misfit
+                type_error = str(error)
+        return self._check_own_types(value, data), type_error
 
     def _check_own_types(self, value: Any, data: bytes) -> bytes:
         if is_record(type(value)):
@@ -184,11 +185,11 @@ class Checks:
 
     def _check_as(self, cls: type, annotation: Any, value: Any, data: bytes) -> bytes:
         try:
-            data, is_done = self._reader(annotation).check(value, data)
+            data, is_checked = self._reader(annotation).check(value, data)
         except DECODING_ERRORS as error:
             raise ValueError(
                 f"{error}; {name_of(cls)} could not read this value back: correct the value or the annotation"
             ) from None
-        if not is_done:  # a field of type Any may hold a model
+        if not is_checked:  # a field of type Any may hold a model, which is not yet validated
             self._codec.encode_validated(value)
         return data

@@ -28,7 +28,7 @@ __all__ = ["Codec", "custom_classes", "with_base_classes"]
 
 _DICTS: Final = (Counter, OrderedDict, defaultdict)
 _ENCODED_WITH_SUBCLASSES: Final = (list, tuple, dict, set, frozenset, uuid.UUID)
-"""msgspec never asks how to encode a subclass of these, but it does ask how to decode one."""
+"""msgspec encodes subclasses of these without calling our hook, although it does call the hook to decode them."""
 _TO_BASE: Final[dict[str, Callable[[Any, Any], Any]]] = {
     "datetime.datetime": lambda base, value: base.combine(base.date(value), base.timetz(value)),
     "datetime.date": lambda base, value: base.fromordinal(base.toordinal(value)),
@@ -38,7 +38,10 @@ _TO_BASE: Final[dict[str, Callable[[Any, Any], Any]]] = {
     "datetime.timedelta": lambda base, value: base.__pos__(value),
     "decimal.Decimal": lambda base, value: base(value),
 }
-"""msgspec does not encode subclasses of these. They go by name, because freezegun replaces the classes in modules."""
+"""Converts a subclass of one of these classes to that class, because msgspec does not encode such subclasses.
+
+The keys are names, because freezegun replaces the classes in their modules.
+"""
 SAMPLES: Final = 8
 """How many values of a class with a converter are encoded twice, to find out whether their bytes vary."""
 
@@ -49,12 +52,12 @@ class _Converter(NamedTuple):
 
 
 class _StandIn(type):
-    """Takes the place of an annotation that only pydantic can decode, such as a union of models."""
+    """Replaces an annotation that only pydantic can decode, such as a union of models, in the type given to msgspec."""
 
     annotation: Any
 
     def __instancecheck__(cls, instance: object) -> bool:
-        return True  # msgspec checks the result of its hook
+        return True  # msgspec checks with isinstance() what the decoding hook returns
 
 
 @final
@@ -65,12 +68,18 @@ class Codec:
         self._converters: dict[type, _Converter] = {}
         self._samples: Counter[type] = Counter()
         self.varying: Final[set[type]] = set()
-        """The classes whose converter has returned different data for one value, as one that encrypts does."""
+        """The classes whose converter has returned different data for the same value, as an encrypting one does."""
         self.named_classes: Final[dict[str, type]] = {}
-        """The classes as which varying values are decoded for a comparison."""
+        """Classes by name.
+
+        Values of ``varying`` classes are decoded into these, because their bytes cannot be compared.
+        """
         self.encode: Final = msgspec.msgpack.Encoder(enc_hook=self._to_marked).encode
         self.encode_validated: Final = msgspec.msgpack.Encoder(enc_hook=self._to_valid_plain).encode
-        """Also validates models, because one that was changed in place might never be readable again."""
+        """Like ``encode``, but also validates models.
+
+        A model that was changed in place might otherwise be unreadable.
+        """
         self._cached_decoder = functools.lru_cache(maxsize=1024)(self.decoder)
 
     def register(self, cls: type, encode: Callable[[Any], Any], decode: Callable[[Any], Any]) -> None:
@@ -116,14 +125,17 @@ class Codec:
         """Return whether a converter or pydantic encodes a class."""
         return self._converter(cls) is not None or models.is_pydantic(cls)
 
-    def _sample(self, value: Any, converter: _Converter) -> None:
+    def _check_if_varying(self, value: Any, converter: _Converter) -> None:
         self._samples[type(value)] += 1
         if self.digest(converter.encode(value)) != self.digest(converter.encode(value)):
             self.varying.add(type(value))
             self._samples[type(value)] = SAMPLES
 
     def name_class(self, cls: type) -> str:
-        """Return the name under which ``named_classes`` has a class, or the base class that has its converter."""
+        """Add a class to ``named_classes``, and return its name.
+
+        If a base class has the converter, add that instead.
+        """
         cls = next((base for base in cls.__mro__ if base in self._converters), cls)
         self.named_classes[cls.__qualname__] = cls
         return cls.__qualname__
@@ -133,24 +145,28 @@ class Codec:
         return mark_dump(value, plain, self.encode) if hasattr(value, "__get_pydantic_core_schema__") else plain
 
     def _to_plain(self, value: Any, omit: models.Omit | None = None) -> Any:
-        """Return the plain data of a value. With ``omit``, it is for a digest."""
+        """Return the plain data of a value.
+
+        ``omit`` is passed only for a digest, and selects the fields to leave out.
+        """
         converter = self._converter(type(value))
         if converter is None and not models.is_pydantic(type(value)):
             return _as_base_class(value)
         with _as_value_error():
             if converter is not None:
                 if self._samples[type(value)] < SAMPLES:
-                    self._sample(value, converter)
+                    self._check_if_varying(value, converter)
                 return converter.encode(value)
             if omit is not None:
-                with contextlib.suppress(Exception):  # only its serializer can encode some field
+                with contextlib.suppress(Exception):  # fails if a field can be encoded only by its serializer
                     return models.dump_bare(value, omit)
             return self._faithful_dump(value) if models.has_two_dumps(value.__class__) else models.dump(value)
 
     def _faithful_dump(self, value: Any) -> Any:
-        """Dump a model with excluded fields. One of them may need its serializer, and another be masked by it.
+        """Dump a model with excluded fields in a form that is read back unchanged.
 
-        The bare form is the one of Quorate 0.3, so it is used whenever it is read back unchanged.
+        There are two forms: with the model's serializers, and *bare*, without them. One field may need its serializer,
+        while another is masked by its own. Quorate 0.3 wrote the bare form, so that form is preferred.
         """
         full = None
         with contextlib.suppress(Exception):  # serializers and validators may raise anything
@@ -187,7 +203,7 @@ class Codec:
         return _StandIn(str(annotation), (), {"annotation": annotation})
 
     def from_plain(self, annotation: Any, data: Any) -> Any:
-        """Build a value of a type that msgspec does not know. msgspec refuses a result of another type."""
+        """The decoding hook: build a value of a type that msgspec does not know. msgspec checks the result's type."""
         cls = get_origin(annotation) or annotation
         with _as_value_error():
             if isinstance(cls, _StandIn):
@@ -262,9 +278,10 @@ class Codec:
             return []
         if kept == bytes(stored):
             return []
-        with contextlib.suppress(msgspec.DecodeError, TypeError):  # keys of a dict may need their type
+        # A dict with complex keys cannot be decoded without its type.
+        with contextlib.suppress(msgspec.DecodeError, TypeError):
             old = self.decode(stored)
-            return sorted(set(_missing(old, self.decode(kept))) & set(_missing(old, self.decode(new))))
+            return sorted(set(_missing_fields(old, self.decode(kept))) & set(_missing_fields(old, self.decode(new))))
         return []
 
 
@@ -297,7 +314,8 @@ def _as_base_class(value: Any) -> Any:
     name, base = type(value).__name__, _base_class(type(value))
     if base is None:
         raise TypeError(f"objects of type {name} have no encoding; see app.codec()")
-    if (plain := _TO_BASE[_full_name(base)](base, value)) != value and value == value:  # it may have nanoseconds
+    # The subclass has more data, such as nanoseconds.
+    if (plain := _TO_BASE[_full_name(base)](base, value)) != value and value == value:
         raise TypeError(f"this {name} would change as a {base.__name__}: convert it, or declare app.codec({name}, ...)")
     return plain
 
@@ -310,13 +328,13 @@ def with_base_classes(key: Any) -> Any:
 
 
 def _replaced_class(cls: Any) -> Any:
-    """Return ``datetime`` or the like for a class that stands in for it, as freezegun's do, or else None."""
+    """If a class stands in for ``datetime`` or the like, as freezegun's do, return the real class, and else None."""
     base = _base_class(cls)
     return base if base is not None and issubclass(base, cls) else None
 
 
 def _factory_of(annotation: Any) -> Callable[[], Any] | None:
-    """Return the factory of a ``defaultdict`` whose values have this type. Functions cannot be stored."""
+    """Derive the factory of a ``defaultdict`` from the type of its values, because a function cannot be stored."""
     kind, *others = members(annotation)
     cls = class_of(kind)
     if others or cls is Any or not isinstance(cls, type):
@@ -328,7 +346,7 @@ def _accepts_plain_data(cls: type) -> bool:
     """Return whether plain data is an instance of a class, as it is of ``object`` and ``Iterable``."""
     try:
         return any(issubclass(plain, cls) for plain in (*SCALARS, list, dict))
-    except TypeError:  # a Protocol
+    except TypeError:  # issubclass() refuses a Protocol
         return False
 
 
@@ -356,15 +374,15 @@ def _fields_of(value: Any) -> dict[Any, Any] | None:
     return tag | {name: item for name in names if (item := getattr(value, name, msgspec.UNSET)) is not msgspec.UNSET}
 
 
-def _missing(old: Any, new: Any) -> Iterator[str]:
+def _missing_fields(old: Any, new: Any) -> Iterator[str]:
     if isinstance(old, dict) and isinstance(new, dict):
         for name, item in old.items():
-            yield from _missing(item, new[name]) if name in new else [str(name)]
+            yield from _missing_fields(item, new[name]) if name in new else [str(name)]
     elif isinstance(old, list) and isinstance(new, list):
-        if len(old) > len(new):  # a struct with array_like=True
+        if len(old) > len(new):  # a struct with array_like=True has lost a field
             yield f"number {len(new) + 1}"
         for pair in zip(old, new, strict=False):
-            yield from _missing(*pair)
+            yield from _missing_fields(*pair)
 
 
 @contextlib.contextmanager

@@ -50,41 +50,43 @@ if sys.version_info >= (3, 14):
 __all__ = ["Exceptions", "is_prevention", "members_of"]
 
 DECLARED_BYTES_MAX: Final = VALUE_BYTES_MAX // 4
-"""The attributes of a declared exception must fit into one reply with its message, and with those of a nested call."""
+"""The size limit of an encoded exception. One reply must hold it, its message, and the same for a nested call."""
 LOGGED_CHARACTERS_MAX: Final = 20_000
 """The limit for an exception's text in the log. Writing megabytes would block the worker."""
 TRACEBACKS_PER_SECOND: Final = 10
-"""The limit per exception class. Formatting a traceback costs more than ten calls, so further errors get one line."""
+"""The limit per exception class; further errors get one line. A traceback takes as long to format as ten calls."""
 _VALUE_CLASSES: Final = (date, datetime, time_of_day, timedelta, Decimal, UUID, tuple, set, frozenset, bytearray)
 _NO_TEXT: Final = "(its __str__ raised too)"
 
-_split: Final = msgspec.msgpack.Decoder(tuple[list[str], list[msgspec.Raw], dict[str, msgspec.Raw]]).decode
+_decode_declared: Final = msgspec.msgpack.Decoder(tuple[list[str], list[msgspec.Raw], dict[str, msgspec.Raw]]).decode
 _log = logging.getLogger("quorate.app")
 
 
 def members_of(error: BaseException) -> tuple[BaseException, ...]:
     """Return the members of an exception group, and nothing for any other exception."""
-    home = builtins if sys.version_info >= (3, 11) else sys.modules.get("exceptiongroup")  # the backport
-    return cast(Any, error).exceptions if isinstance(error, getattr(home, "BaseExceptionGroup", ())) else ()
+    module = builtins if sys.version_info >= (3, 11) else sys.modules.get("exceptiongroup")  # the backport
+    return cast(Any, error).exceptions if isinstance(error, getattr(module, "BaseExceptionGroup", ())) else ()
 
 
 def is_prevention(error: BaseException) -> bool:
-    """Return whether user code was prevented from doing its work, as by an outage, rather than failing itself.
+    """Return whether an error means that user code was prevented from working, as by an outage, and did not fail.
 
-    That depends on where the error was raised: a program may raise Quorate's errors too, or have classes of the same
-    names.
+    The answer depends on where the error was raised, because a program may raise Quorate's errors too, or have classes
+    of the same names.
     """
-    if isinstance(error, CallFailed):  # of a nested call
+    if isinstance(error, CallFailed):  # raised by a nested call
         return error._is_prevented or not error._has_run
     if members := members_of(error):
         return all(map(is_prevention, members))
     if not (is_transient(error) or isinstance(error, (AccessDenied, Unsupported, LimitExceeded))):
         return False
-    if isinstance(error, QuorateError) and error._is_from_store:  # a store may be the user's own code
+    # A custom store is user code, but its errors are still outages.
+    if isinstance(error, QuorateError) and error._is_from_store:
         return True
     modules = [frame.f_globals.get("__name__", "") for frame, _ in traceback.walk_tb(error.__traceback__)]
     origin = next((name for name in reversed(modules) if not name.startswith(("asyncio.", "concurrent."))), "")
-    if origin.startswith("quorate.app."):  # a nested call that is too slow or too large would fail again
+    # A nested call that is too slow or too large would fail again, so it is a failure.
+    if origin.startswith("quorate.app."):
         return isinstance(error, Overloaded) or not isinstance(error, (RequestTimeout, LimitExceeded))
     return origin.startswith("quorate.") and not origin.startswith("quorate.testing.")
 
@@ -96,10 +98,10 @@ class Exceptions:
     def __init__(self, codec: Codec) -> None:
         self._codec = codec
         self._outage_logged_at = -math.inf
-        self._second = 0
+        self._current_second = 0
         self._tracebacks: Counter[str] = Counter()
         self._classes: dict[str, type[Exception]] = {}
-        self._plain_attributes: set[tuple[type, str]] = set()
+        self._warned_attributes: set[tuple[type, str]] = set()
         self.types_of: Final[Callable[..., dict[str, Any]]] = functools.cache(_attribute_types)
         self.statuses: Final[dict[type, int]] = {}
         """The HTTP status of each declared class."""
@@ -131,7 +133,7 @@ class Exceptions:
     def capture(self, error: BaseException, where: str, *, has_caller: bool = False) -> CallFailed:
         """Return the failure for an exception of user code, and log it unless it is declared and has a caller.
 
-        Raises the exception again if it does not come from that code.
+        A KeyboardInterrupt that may come from Ctrl-C, and not from that code, is raised again.
         """
         if isinstance(error, KeyboardInterrupt) and _can_be_ctrl_c():
             raise error
@@ -144,7 +146,7 @@ class Exceptions:
             failure._declared = self.encode(error)
             failure._is_outage, failure._is_prevented = is_transient(error), is_prevention(error)
         shown = _shortened(str(failure))
-        if failure._is_outage:  # every retry of every key fails in the same way
+        if failure._is_outage:  # log at most once a second, because all keys fail in the same way
             if time.monotonic() >= self._outage_logged_at + 1.0:
                 self._outage_logged_at = time.monotonic()
                 _log.warning("%s", shown)
@@ -155,8 +157,8 @@ class Exceptions:
         return failure
 
     def _may_log_traceback(self, name: str) -> bool:
-        if (second := int(time.monotonic())) != self._second:
-            self._second = second
+        if (second := int(time.monotonic())) != self._current_second:
+            self._current_second = second
             self._tracebacks.clear()
         self._tracebacks[name] += 1
         return self._tracebacks[name] <= TRACEBACKS_PER_SECOND
@@ -164,10 +166,11 @@ class Exceptions:
     def text_of(self, error: BaseException) -> str:
         """Return the text of an exception, even if its ``__str__`` raises.
 
-        Python's default text has the ``repr()`` of each argument, so the hidden parts of those are left out.
+        Python's default text contains the ``repr()`` of each argument. Secrets and other hidden parts are removed from
+        the arguments first.
         """
-        if (failure := self._failure_behind(error)) is not None and failure.original.text:
-            return failure.original.text  # a secret may have arrived as plain data
+        if (failure := self._original_failure(error)) is not None and failure.original.text:
+            return failure.original.text  # use the worker's text, because a secret may have arrived here as plain data
         if type(error).__str__ is BaseException.__str__ and not SCALARS.issuperset(map(type, error.args)):
             error = Exception(*(self._shown_argument(error, argument) for argument in error.args))
         return _text_of(error)
@@ -182,22 +185,25 @@ class Exceptions:
                 return self._codec.decode(shown)
         return argument
 
-    def _failure_behind(self, error: BaseException) -> CallFailed | None:
+    def _original_failure(self, error: BaseException) -> CallFailed | None:
         """Return the failure from which an exception was restored, unless the exception has been changed since."""
         cause = error.__cause__
         if isinstance(cause, CallFailed) and (copy := self.restore(cause)) is not None:
             with contextlib.suppress(*ENCODING_ERRORS):
-                ours, theirs = (self._codec.digest((one.args, self.attributes_of(one))) for one in (error, copy))
+                ours, theirs = (
+                    self._codec.digest((exception.args, self.attributes_of(exception))) for exception in (error, copy)
+                )
                 return cause if (ours, type(error).__name__) == (theirs, type(copy).__name__) else None
         return None
 
     def shown_attributes(self, error: BaseException) -> Iterator[tuple[str, Any, Any]]:
         """Yield the name, the value and the type of each attribute of a declared exception that a client may see.
 
-        A value is read as its annotation, so a subclass loses its own fields. Raises one of ENCODING_ERRORS.
+        Each value is decoded as its annotated type, which drops the extra fields of a subclass. Raises one of
+        ENCODING_ERRORS.
         """
-        failure, types = self._failure_behind(error), self.types_of(self.declared_class(error))
-        received = {} if failure is None else _split(failure._declared)[2]
+        failure, types = self._original_failure(error), self.types_of(self.declared_class(error))
+        received = {} if failure is None else _decode_declared(failure._declared)[2]
         for name, value in self.attributes_of(error).items():
             if name.startswith("_"):
                 continue
@@ -205,9 +211,10 @@ class Exceptions:
             data = received[name] if name in received else mark(self._codec.encode(_escaped(value)), annotation, value)
             try:
                 shown = self._codec.decode(conceal(data, annotation), annotation)
-            except DECODING_ERRORS:  # the attribute differs from the parameter of that name
+            except DECODING_ERRORS:  # the attribute has another type than the constructor's parameter of that name
                 shown, annotation = self._codec.decode(conceal(data)), Any
-            if not (annotation is Any and _has_fields(shown)):  # it may have been a record with excluded fields
+            # An untyped dict may have been a record with excluded fields.
+            if not (annotation is Any and _has_fields(shown)):
                 yield name, shown, annotation
 
     def is_declared(self, error: BaseException) -> bool:
@@ -219,8 +226,8 @@ class Exceptions:
         names = [cls.__name__ for cls in type(error).__mro__ if self._classes.get(cls.__name__) is cls]
         if not names:
             return b""
-        if (failure := self._failure_behind(error)) is not None:
-            return failure._declared  # it still has the marks of what has arrived as plain data
+        if (failure := self._original_failure(error)) is not None:
+            return failure._declared  # reuse the received bytes, which still mark the hidden parts of untyped values
         args = tuple(map(_escaped, error.args))
         attributes = {name: _escaped(value) for name, value in self.attributes_of(error).items()}
         try:
@@ -235,10 +242,10 @@ class Exceptions:
         return data
 
     def _find_hints(self, cls: type[Exception], args: tuple[Any, ...], attributes: dict[str, Any]) -> Iterator[str]:
-        """Yield ``attribute=source`` for each attribute or argument whose type does not follow from its own name.
+        """Yield a hint, ``attribute=source``, for each attribute or argument whose type its own name does not tell.
 
-        The source is another annotated name of the class, or ``module:class``. Hints are sent in the list of class
-        names, where callers of Quorate 0.2 ignore them.
+        The source says where the caller finds the type: it is another annotated name of the class, or ``module:class``.
+        Hints are sent in the list of class names, where callers that run Quorate 0.2 ignore them.
         """
         types = self.types_of(cls)
         for name, value in (*attributes.items(), *((str(number), value) for number, value in enumerate(args))):
@@ -253,8 +260,8 @@ class Exceptions:
                             yield f"{name}={source}"
                         break
             else:
-                if name in attributes and (cls, name) not in self._plain_attributes:
-                    self._plain_attributes.add((cls, name))
+                if name in attributes and (cls, name) not in self._warned_attributes:
+                    self._warned_attributes.add((cls, name))
                     advice = _advice_for(cls, name)
                     _log.warning("the attribute %s of %s arrives as plain data: %s", name, cls.__name__, advice)
 
@@ -262,15 +269,16 @@ class Exceptions:
         """Return the declared exception behind a failure, if this process knows its class. No constructor runs."""
         if not failure._declared:
             return None
-        names, args, attributes = _split(failure._declared)
+        names, args, attributes = _decode_declared(failure._declared)
         cls = next((self._classes[name] for name in names if name in self._classes), None)
         if cls is None:
             return None
         try:
             error = self._build(cls, args, attributes, dict(name.split("=", 1) for name in names if "=" in name))
-            if _text_of(error) == _NO_TEXT != failure.original.text:  # it needs an attribute that is plain data now
+            # __str__ fails on an attribute that arrived as plain data.
+            if _text_of(error) == _NO_TEXT != failure.original.text:
                 _replace_text(error, failure.original.text)
-        except Exception as problem:  # it must not hide the failure of the call
+        except Exception as problem:  # this error must not hide the failure of the call
             _warn_of_attributes(cls.__name__, f"cannot be restored: {problem}")
             return None
         object.__setattr__(error, "__cause__", failure)
@@ -289,12 +297,13 @@ class Exceptions:
         def decode(name: str, data: msgspec.Raw) -> Any:
             try:
                 return self._codec.decode(data, _type_of(hints.get(name, name), types))
-            except DECODING_ERRORS:  # the attribute differs from the parameter of that name
+            except DECODING_ERRORS:  # the attribute has another type than the constructor's parameter of that name
                 return self._codec.decode(data)
 
         for name, data in attributes.items():
             object.__setattr__(error, name, values.setdefault(name, decode(name, data)))
-        # Without a hint, an argument that became an attribute gets its type too, so that str(error) stays the same.
+        # If an argument has no hint and equals an attribute, reuse the attribute's typed value, so that str(error)
+        # stays the same.
         by_data = {bytes(attributes[name]): value for name, value in values.items()}
         arguments = [
             by_data[bytes(data)] if str(number) not in hints and bytes(data) in by_data else decode(str(number), data)
@@ -309,7 +318,7 @@ def _has_fields(value: Any) -> bool:
 
 
 def _replace_text(error: Exception, text: str) -> None:
-    """Move an error to a subclass of the same name whose ``str()`` is a given text."""
+    """Make ``str(error)`` return ``text``, by changing the error's class to a new subclass of the same name."""
     cls = type(error)
     namespace = {"__str__": lambda _: text, "__slots__": (), "__module__": cls.__module__}
     object.__setattr__(error, "__class__", type(cls.__name__, (cls,), namespace))
@@ -340,24 +349,24 @@ def _type_of(source: str, types: dict[str, Any]) -> Any:
 
 def _has_same_classes(value: Any, copy: Any) -> bool:
     """Return whether equal values also have the same classes. An ``IntEnum`` member equals its number."""
-    ours, theirs = (Counter(map(type, contents(one, into_records=False))) for one in (value, copy))
+    ours, theirs = (Counter(map(type, contents(side, into_records=False))) for side in (value, copy))
     return ours == theirs
 
 
 def _annotations(cls: type[Exception]) -> Iterator[tuple[str, Any]]:
     """Yield the annotations of a class's properties, of its constructors' parameters and of the class itself.
 
-    Each comes with its type, or with the error of resolving it. A later one replaces an earlier one.
+    Each name comes with its type, or with the error raised in resolving it. If a name repeats, the last one counts.
     """
     for name, member in inspect.getmembers(cls, lambda member: isinstance(member, property)):
-        yield from ((name, hint) for part, hint in _resolved(member.fget) if part == "return")
+        yield from ((name, hint) for part, hint in _resolved_annotations(member.fget) if part == "return")
     bases = cls.__mro__[::-1]
     for annotated in (*(vars(base).get("__init__") for base in bases), *bases):
-        yield from _resolved(annotated)
+        yield from _resolved_annotations(annotated)
 
 
-def _resolved(annotated: Any) -> Iterator[tuple[str, Any]]:
-    """Resolve each annotation by itself, because the name in another one may exist only for type checkers."""
+def _resolved_annotations(annotated: Any) -> Iterator[tuple[str, Any]]:
+    """Resolve annotations one by one, so that a name that exists only for type checkers does not break the others."""
     if isinstance(annotated, type):
         names = dict(vars(annotated)) | getattr(sys.modules.get(annotated.__module__), "__dict__", {})
     elif inspect.isfunction(annotated):

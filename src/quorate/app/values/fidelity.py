@@ -1,8 +1,8 @@
 """Compares a value with its decoded copy, so that a sender can refuse a value that would arrive changed.
 
 Not every difference is a change. A ``dict`` passed for a dataclass is converted as the annotation asks, ``Any`` arrives
-as plain data, and validators may rewrite a field. A change is a value that has a declared type and still loses it, or a
-field that decoding does not set.
+as plain data, and validators may rewrite a field. Only two things count as changes: a value loses its type although
+that type is declared, or decoding does not set a field.
 """
 
 from __future__ import annotations
@@ -84,7 +84,7 @@ def _without_scalars(items: Iterable[Any]) -> list[Any]:
 
 
 def has_moved_keys(value: Any) -> bool:
-    """Return whether a value has an ``OrderedDict`` after ``move_to_end()``, whose new order msgspec does not see."""
+    """Return whether a value has an ``OrderedDict`` reordered by ``move_to_end()``. msgspec writes the old order."""
     return any(
         isinstance(part, OrderedDict) and list(part) != list(dict.keys(part))
         for part in contents(value, into_records=True)
@@ -121,7 +121,7 @@ def _changes(value: Any, copy: Any, kinds: list[Any]) -> Iterator[str]:
         for position, (item, copied) in enumerate(zip(value, copy, strict=True)):
             changes = list(_changes(item, copied, item_kinds(kinds, position) if is_tuple else items))
             if changes and (is_tuple or is_equal(item, copied) or not any(is_equal(item, other) for other in copy)):
-                yield from changes  # or else a validator has only moved the item
+                yield from changes  # if an equal item is elsewhere in the list, a validator has only moved it
 
 
 def _has_lost_class(value: Any, copy: Any, kinds: list[Any]) -> bool:
@@ -150,7 +150,7 @@ def _changed_fields(value: Any, copy: Any, kinds: list[Any]) -> Iterator[str]:
 
 
 def _is_computed(record: Any, field: Field) -> bool:
-    """Return whether ``__post_init__`` sets a field: it names the field, or the value is not the default."""
+    """Guess whether ``__post_init__`` sets a field: its code names the field, or the value is not the default."""
     code = getattr(getattr(record, "__post_init__", None), "__code__", None)
     if code is None:
         return False
@@ -166,7 +166,8 @@ def _changed_items(value: dict[Any, Any], copy: dict[Any, Any], kinds: list[Any]
         )
     if any(len(members(key)) > 1 for kind in kinds for key in get_args(kind)[:1]):
         yield from _changed_members(value, copy, item_kinds(kinds, 0))
-    named = {field.name: members(field.annotation) for kind in kinds for field in fields_of(kind)}  # of a TypedDict
+    # The fields of a TypedDict.
+    named = {field.name: members(field.annotation) for kind in kinds for field in fields_of(kind)}
     items = item_kinds(kinds, 1)
     for key, item in value.items():
         if key in copy:
@@ -175,9 +176,9 @@ def _changed_items(value: dict[Any, Any], copy: dict[Any, Any], kinds: list[Any]
 
 def _changed_members(value: Iterable[Any], copy: Any, kinds: list[Any]) -> Iterator[str]:
     """Compare the items of sets, or the keys of dicts. They have no order by which to pair them."""
-    gained = [item for item in copy if item not in value] or list(copy)
+    candidates = [item for item in copy if item not in value] or list(copy)
     for lost in (item for item in value if item not in copy):
-        changes = [next(_changes(lost, item, kinds), None) for item in gained[:8]]
+        changes = [next(_changes(lost, item, kinds), None) for item in candidates[:8]]
         if changes and all(changes):
             yield from filter(None, changes[:1])
 

@@ -1,7 +1,8 @@
 """Tells the receiver of a value which fields its pydantic models have generated, such as an id from ``uuid4``.
 
-A generated value is sent like any other, so it arrives as given. The ``start`` of a workflow has to know better,
-because the same request may come again with another such value. Its sender therefore adds the paths of those fields.
+A generated value is sent like any other, so the receiver would take it for one that the caller has set. The ``start``
+of a workflow must tell the two apart, because a repeated request may carry a different generated value. So its sender
+adds the paths of the generated fields.
 """
 
 from __future__ import annotations
@@ -19,20 +20,25 @@ __all__ = ["generated_paths", "is_generated", "mark_generated", "may_be_generate
 
 @final
 class _FieldsSet(set[str]):
-    """The ``model_fields_set`` of a received model. Its items stay as they are, because stored digests use them."""
+    """The ``model_fields_set`` of a received model, plus the names of its ``generated`` fields.
+
+    The set's own items are unchanged, because stored digests depend on them.
+    """
 
     generated: frozenset[str] = frozenset()
 
 
 def is_generated(record: Any, name: str) -> bool:
     """Return whether a model has generated a field, in this process or in the one that sent it."""
-    given = getattr(record, "__pydantic_fields_set__", None)
-    return (isinstance(given, _FieldsSet) and name in given.generated) or models.is_generated(record, name)
+    fields_set = getattr(record, "__pydantic_fields_set__", None)
+    return (isinstance(fields_set, _FieldsSet) and name in fields_set.generated) or models.is_generated(record, name)
 
 
 def may_be_generated(record: Any, name: str) -> bool:
     """Return whether a record is a model, and has a factory for a field."""
-    return models.is_model(type(record)) and any(one.factory and one.name == name for one in fields_of(type(record)))
+    return models.is_model(type(record)) and any(
+        field.factory and field.name == name for field in fields_of(type(record))
+    )
 
 
 def generated_paths(value: Any) -> list[str]:
@@ -45,9 +51,9 @@ def mark_generated(value: Any, paths: Iterable[str]) -> None:
     wanted = set(paths)
     for path, record, name in _fields_with_factories(value, ""):
         if path in wanted and models.is_model(type(record)):
-            given = _FieldsSet(record.model_fields_set)
-            given.generated = getattr(record.model_fields_set, "generated", given.generated) | {name}
-            object.__setattr__(record, "__pydantic_fields_set__", given)
+            fields_set = _FieldsSet(record.model_fields_set)
+            fields_set.generated = getattr(record.model_fields_set, "generated", fields_set.generated) | {name}
+            object.__setattr__(record, "__pydantic_fields_set__", fields_set)
 
 
 def _fields_with_factories(value: Any, path: str) -> Iterator[tuple[str, Any, str]]:

@@ -28,7 +28,7 @@ MASK: Final = "**********"
 UNKNOWN: Final[Any] = object()
 """Stands for a value of which only the bytes and the declared type are known."""
 
-_OPEN: Final = (Any, object, dict, list, tuple, set, frozenset)
+_UNTYPED: Final = (Any, object, dict, list, tuple, set, frozenset)
 _CONTAINERS: Final = (dict, list, tuple, deque, set, frozenset)
 _MASK: Final = msgspec.msgpack.encode(MASK)
 _NONE: Final = msgspec.msgpack.encode(None)
@@ -38,7 +38,7 @@ _is_secret: Final[Callable[[Any], bool]] = functools.lru_cache(maxsize=4096)(mod
 
 
 def is_open(annotation: Any) -> bool:
-    """Return whether a type has a place for any value. A model that is put there arrives as plain data."""
+    """Return whether a type is *open*: some part of it accepts any value. A model put there arrives as plain data."""
     return any(_takes_anything(kind) for kinds, _ in parts(annotation) for kind in kinds)
 
 
@@ -53,12 +53,12 @@ def _keeps_extras(cls: Any) -> bool:
 
 def _takes_anything(kind: Any) -> bool:
     cls = class_of(kind)
-    is_bare = cls in _OPEN or getattr(cls, "__module__", "") in ("collections", "collections.abc")
+    is_bare = cls in _UNTYPED or getattr(cls, "__module__", "") in ("collections", "collections.abc")
     return isinstance(cls, TypeVar) or (is_bare and not get_args(kind) and not is_record(cls))
 
 
 class _Field(NamedTuple):
-    """``conditions`` has None if the field is always excluded, and otherwise each ``exclude_if``."""
+    """A field of a record. ``conditions`` has its ``exclude_if`` functions, or None for one that is always excluded."""
 
     name: str
     place: _Place
@@ -67,7 +67,7 @@ class _Field(NamedTuple):
 
 @final
 class _Place:
-    """What the annotations say about one place in a value. Its parts are made on first use."""
+    """What the annotations say about one position in a value. The places inside it are created on first use."""
 
     def __init__(self, kinds: list[Any], declared: Any = None) -> None:
         roots = [kind for kind in kinds if getattr(kind, "__pydantic_root_model__", False)]
@@ -98,11 +98,11 @@ class _Place:
 
     @functools.cached_property
     def is_plain_array(self) -> bool:
-        """Whether the type hides no scalar item of an array."""
+        """Whether an array at this place is not a record, and has no item that is declared as a secret."""
         return not self._records and not any(self.item(position).is_secret for position in range(self._width))
 
     def narrowed(self, cls: type) -> _Place:
-        """Return the place for a record of a known class."""
+        """Return this place as it applies to a record whose actual class is ``cls``."""
         if cls not in self._narrowed:
             bases = [kind for base in cls.__mro__ for kind in self._records if class_of(kind) is base]
             declared = next(iter(bases or self._records[: len(self._kinds) == 1]), cls)
@@ -158,13 +158,13 @@ def _place_of(annotation: Any) -> _Place:
 
 
 def mark(data: bytes, annotation: Any, value: Any = UNKNOWN) -> bytes:
-    """Return an encoded value with marks on its hidden parts. Each model must have passed :func:`mark_dump`."""
+    """Return an encoded value with marks on its hidden parts. Models in it must be encoded by :func:`mark_dump`."""
     return _mark(data, _place_of(annotation), value, False) or data
 
 
 def mark_dump(model: Any, dumped: Any, encode: Callable[[Any], bytes]) -> Any:
-    """Return the dump of one of pydantic's types, or its marked bytes if it has hidden parts."""
-    hides, may_hide = _risks(model.__class__)
+    """Return the dump of a pydantic value unchanged, or as marked bytes if the value has hidden parts."""
+    hides, may_hide = _hiding_of_class(model.__class__)
     if not (hides or (may_hide and _has_hidden(model))):
         return dumped
     data = encode(dumped)
@@ -172,9 +172,9 @@ def mark_dump(model: Any, dumped: Any, encode: Callable[[Any], bytes]) -> Any:
 
 
 def marker_for(annotation: Any) -> Callable[[bytes, Any], bytes] | None:
-    """Return a function of a value's bytes and the value that adds its marks, or None if the type needs none."""
+    """Return a function ``(data, value)`` that adds the marks for this type, or None if the type needs none."""
     classes = _classes_in(annotation)
-    if any(map(_hides, classes)):
+    if any(map(_declares_hidden_parts, classes)):
         return lambda data, value: mark(data, annotation, value)
     # Searching the bytes for the fields of subclasses is much faster than visiting each record.
     names = {key.encode() if isinstance(key, str) else b"" for cls in classes for key in _keys_of_subclasses(cls)}
@@ -187,7 +187,7 @@ def _classes_in(annotation: Any) -> list[Any]:
     return [class_of(kind) for kinds, _ in parts(annotation) for kind in kinds]
 
 
-def _hides(cls: Any) -> bool:
+def _declares_hidden_parts(cls: Any) -> bool:
     return models.is_secret(cls) or (is_record(cls) and bool(models.exclusions(cls)))
 
 
@@ -202,18 +202,18 @@ def _keys_of_subclasses(cls: Any) -> Iterator[str | int]:
 
 
 @functools.lru_cache(maxsize=1024)
-def _risks(cls: Any) -> tuple[bool, bool]:
-    """Return whether a class declares hidden parts, and whether its instances may have others."""
+def _hiding_of_class(cls: Any) -> tuple[bool, bool]:
+    """Return whether a class declares hidden parts, and whether its instances may have undeclared ones."""
     classes = _classes_in(cls)
     has_subclasses = any(is_record(inner) and inner.__subclasses__() for inner in classes[1:])
-    return any(map(_hides, classes)), has_subclasses or needs_concealing(cls)
+    return any(map(_declares_hidden_parts, classes)), has_subclasses or needs_concealing(cls)
 
 
 @functools.lru_cache(maxsize=4096)
-def _layout(cls: Any) -> tuple[bool, tuple[str, ...]]:
-    """Return whether a class declares hidden parts, and the attributes in which an instance may have others."""
+def _hiding_and_attributes(cls: Any) -> tuple[bool, tuple[str, ...]]:
+    """Return whether a class declares hidden parts, and the attributes in which to look for undeclared ones."""
     extras = ("__pydantic_extra__",) if _keeps_extras(cls) else ()
-    return any(map(_hides, _classes_in(cls))), (*(field.name for field in fields_of(cls)), *extras)
+    return any(map(_declares_hidden_parts, _classes_in(cls))), (*(field.name for field in fields_of(cls)), *extras)
 
 
 def _has_hidden(value: Any) -> bool:
@@ -227,9 +227,9 @@ def _has_hidden(value: Any) -> bool:
             for items in (part, part.values()) if isinstance(part, dict) else (part,):
                 if not SCALARS.issuperset(map(type, items)):
                     pending += items
-        elif id(part) not in seen:  # a serializer may cut a cycle
+        elif id(part) not in seen:  # a value may contain a cycle that its serializer leaves out
             seen.add(id(part))
-            hides, names = _layout(cls)
+            hides, names = _hiding_and_attributes(cls)
             if hides:
                 return True
             pending += [getattr(part, name, None) for name in names]
@@ -237,7 +237,7 @@ def _has_hidden(value: Any) -> bool:
 
 
 def _mark(data: bytes, place: _Place, value: Any, is_in_dump: bool) -> bytes | None:
-    """Return None for a secret that has no mark of its own, so that its container gets one."""
+    """Return ``data`` with marks. Returns None for a secret that cannot be marked; the caller marks its container."""
     cls = type(value)
     if (cls in SCALARS and not place.is_secret) or marks.is_secret(data):
         return data
@@ -255,7 +255,7 @@ def _mark(data: bytes, place: _Place, value: Any, is_in_dump: bool) -> bytes | N
         marked = _mark_pairs(marks.pairs_of(data), place, value, is_in_dump)
     elif marks.is_array(data):
         marked = _mark_items(marks.items_of(data), place, value, is_in_dump)
-    else:  # a serializer may have turned a record into text
+    else:  # a serializer may have turned a record with secrets into text
         marked = None if _has_hidden(value) else data
     return marked or marks.as_secret(data)
 
@@ -287,9 +287,12 @@ def _mark_pairs(pairs: list[tuple[bytes, bytes]], place: _Place, value: Any, is_
         if field is not None and not is_dict:
             part = getattr(value, field.name, UNKNOWN)
         new_key: bytes | None = key
-        if place.lacks(name) or (field is not None and any(_applies(test, part) for test in field.conditions)):
+        if place.lacks(name) or (
+            field is not None and any(_is_excluded_by(condition, part) for condition in field.conditions)
+        ):
             new_key, new_item = marks.as_excluded(key), item
-        elif field is None and part is UNKNOWN and is_in_dump and _has_hidden(value):  # made by a serializer
+        elif field is None and part is UNKNOWN and is_in_dump and _has_hidden(value):
+            # A serializer has added this key, which may hold a hidden value.
             return None
         elif (inner := _mark(item, place.item(1) if field is None else field.place, part, is_in_dump)) is not None:
             new_item = inner
@@ -301,8 +304,8 @@ def _mark_pairs(pairs: list[tuple[bytes, bytes]], place: _Place, value: Any, is_
     return marks.with_pairs(marked)
 
 
-def _applies(condition: Callable[[Any], Any] | None, value: Any) -> bool:
-    with contextlib.suppress(Exception):  # the app's condition must not keep a value from being stored
+def _is_excluded_by(condition: Callable[[Any], Any] | None, value: Any) -> bool:
+    with contextlib.suppress(Exception):  # an error in the app's condition must not prevent storing the value
         return condition is None or value is UNKNOWN or bool(condition(value))
     return True
 
@@ -323,7 +326,7 @@ def conceal(data: bytes | msgspec.Raw, annotation: Any = Any, *, shows_names: bo
 
 
 def conceal_encoded(data: bytes) -> bytes:
-    """Return one of Quorate's records with masks in the encoded values that it has as bytes, at any depth.
+    """Mask the hidden parts in one of Quorate's own records, which holds the app's encoded values as bytes.
 
     This is not for an app's own state, whose bytes may look like an encoded value by chance.
     """
@@ -353,12 +356,14 @@ def _conceal(data: bytes, place: _Place | None, shows_names: bool, is_in_secret:
         return data
     if marks.is_array(data):
         items = enumerate(marks.items_of(data))
-        return marks.with_items(_conceal(item, _inside(place, at, at), shows_names, is_secret) for at, item in items)
+        return marks.with_items(
+            _conceal(item, _inner_place(place, position, position), shows_names, is_secret) for position, item in items
+        )
     if not marks.is_map(data):
         return data
     pairs = []
     for key, item in marks.pairs_of(data):
-        inner = _inside(place, name := marks.name_of(key), 1)
+        inner = _inner_place(place, name := marks.name_of(key), 1)
         if not (marks.is_excluded(key) and (place.is_open or (place.keeps_extras and name not in place.fields))):
             pairs.append((key, _conceal(item, inner, shows_names, is_secret or marks.is_name_of_secret(key))))
         elif shows_names:
@@ -366,8 +371,11 @@ def _conceal(data: bytes, place: _Place | None, shows_names: bool, is_in_secret:
     return marks.with_pairs(pairs)
 
 
-def _inside(place: _Place, key: Any, position: int) -> _Place | None:
-    """Return None for a part that no annotation describes. A serializer has made it, and a validator needs it."""
+def _inner_place(place: _Place, key: Any, position: int) -> _Place | None:
+    """Return the place of a field or an item, or None if no annotation describes it.
+
+    Such a part was added by a serializer. It must stay unchanged, because a validator may need it.
+    """
     if place.is_open or (place.keeps_extras and key not in place.fields):
         return _place_of(Any)
     inner = place.fields[key].place if key in place.fields else place.item(position)

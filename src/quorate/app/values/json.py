@@ -48,11 +48,11 @@ Position: TypeAlias = tuple[str | int, ...]
 """The fields and indexes that lead into a value."""
 
 PROBES_MAX: Final = 100
-"""How often the reader may decode one value again, to learn what its type does with a part."""
+"""How many times the reader may decode one value again to learn how its type treats a part; see ``_Reader``."""
 
 _TAGS: Final = frozenset({"$bytes", "$time", "$float", "$map", "$msgpack"})
 _SECONDS_MAX: Final = 253_402_300_799
-_AT: Final = re.compile(r" - at `(?:key` in `)?\$(.*)`$")
+_ERROR_PATH: Final = re.compile(r" - at `(?:key` in `)?\$(.*)`$")
 _EXPECTS_TEXT: Final = re.compile(r"Expected `str[^`]*`, got `(int|float|bool|null)`|should be a valid string")
 
 
@@ -118,7 +118,7 @@ def to_json(data: bytes | msgspec.Raw) -> Any:
 def show(data: bytes | msgspec.Raw, *, has_encoded: bool = False) -> Any:
     """Return a stored value for an operator: in the types of JSON, and with a mask for each hidden part.
 
-    ``has_encoded`` is for one of Quorate's own records, which have the app's values as bytes.
+    Pass ``has_encoded`` for one of Quorate's own records, which hold the app's encoded values as bytes.
     """
     shown = conceal(data, shows_names=True)
     return to_json(conceal_encoded(shown) if has_encoded else shown)
@@ -170,13 +170,13 @@ def _untagged(value: Any) -> Any:
         case [("$float", text)]:
             return float(text)
         case [("$map", pairs)]:
-            return _unique(_untagged(pairs))
+            return _dict_without_duplicates(_untagged(pairs))
         case [("$msgpack", text)]:
             return msgspec.msgpack.decode(base64.b64decode(text, validate=True), type=msgspec.Raw)
     return {key: _untagged(item) for key, item in value.items()}
 
 
-def _unique(pairs: Sequence[tuple[Any, Any]]) -> dict[Any, Any]:
+def _dict_without_duplicates(pairs: Sequence[tuple[Any, Any]]) -> dict[Any, Any]:
     members = {}
     for key, item in pairs:
         if key in members:
@@ -185,13 +185,14 @@ def _unique(pairs: Sequence[tuple[Any, Any]]) -> dict[Any, Any]:
     return members
 
 
-_decode_json: Final = json.JSONDecoder(parse_float=Number, object_pairs_hook=_unique).decode
+_decode_json: Final = json.JSONDecoder(parse_float=Number, object_pairs_hook=_dict_without_duplicates).decode
 
 
 def parse_json(text: bytes, *, is_shell: bool = False) -> Any:
     """Parse JSON in any Unicode encoding, with or without a byte order mark. Raises InvalidArgument.
 
-    A number that is not an integer becomes a :class:`Number`. With ``is_shell``, the error shows a shell's quotes.
+    A number that is not an integer becomes a :class:`Number`. With ``is_shell``, the example in an error is quoted for
+    a shell.
     """
     try:
         return _decode_json(text.decode(json.detect_encoding(text), "surrogatepass"))
@@ -224,25 +225,27 @@ def read_arguments(method: Callee, values: Any, *, is_shell: bool = False) -> tu
     """Convert a parsed JSON object to all arguments of a method, in order. Raises InvalidField; see ``read_value``."""
     names = [parameter.name for parameter in method.parameters]
     if not isinstance(values, dict):
-        raise _invalid("", f"{method.shown}: expected a JSON object of arguments; {_known(names)}")
+        raise _invalid("", f"{method.shown}: expected a JSON object of arguments; {_list_parameters(names)}")
     for name in values:
         if name not in names:
-            raise _invalid(name, f"{method.shown}: unexpected argument {name!r}; {_known(names)}")
+            raise _invalid(name, f"{method.shown}: unexpected argument {name!r}; {_list_parameters(names)}")
     for parameter in method.parameters:
         if parameter.name not in values and parameter.default is NO_DEFAULT:
             raise _invalid(parameter.name, f"{method.shown}: the argument {parameter.name!r} is missing")
     try:
         return tuple(
-            read_value(values[one.name], one.annotation, method.codec, name=one.name, is_shell=is_shell)
-            if one.name in values
-            else one.default
-            for one in method.parameters
+            read_value(
+                values[parameter.name], parameter.annotation, method.codec, name=parameter.name, is_shell=is_shell
+            )
+            if parameter.name in values
+            else parameter.default
+            for parameter in method.parameters
         )
     except InvalidField as error:
         raise _invalid(error.field, f"{method.shown}: {error}") from None
 
 
-def _known(names: list[str]) -> str:
+def _list_parameters(names: list[str]) -> str:
     return f"the parameters are: {', '.join(names) or 'none'}"
 
 
@@ -252,15 +255,16 @@ def read_value(value: Any, annotation: Any, codec: Codec, *, name: str = "", is_
     A ``Decimal`` gets the digits that were written. A field that the type would ignore is refused, and so is a number
     that would be rounded, unless it is declared as a ``float``. Keys of a dict may be numbers in quotes.
 
-    With ``is_shell``, hints show a shell's quotes. Without it, text for ``bytes`` is Base64, as in a JSON schema.
+    With ``is_shell``, the hints in errors are quoted for a shell. Without it, a string for ``bytes`` is read as Base64,
+    as in a JSON schema.
     """
     if _is_plain(value, annotation):
         return value
     try:
-        if _literal_check(annotation)(value):
-            return codec.decode(_encode_literal(value), annotation)
+        if _fast_path_check(annotation)(value):
+            return codec.decode(_encode_directly(value), annotation)
     except (TypeError, ValueError, OverflowError, RecursionError, msgspec.DecodeError):
-        pass  # the reader finds the field, and also takes an annotation that cannot be hashed
+        pass  # fall back to _Reader, which names the invalid field, and supports unhashable annotations
     try:
         return _Reader(annotation, codec, name, is_shell).read(value)
     except RecursionError:
@@ -268,28 +272,31 @@ def read_value(value: Any, annotation: Any, codec: Codec, *, name: str = "", is_
 
 
 def _is_plain(value: Any, annotation: Any) -> bool:
-    """Return whether a value is certain to be read as it is."""
+    """Return whether a value already has its declared type, and needs no conversion."""
     return type(value) is annotation and (
         (annotation is str and value.isascii()) or (annotation is int and value.bit_length() < 64)
     )
 
 
-_encode_literal: Final = msgspec.msgpack.Encoder(enc_hook=float).encode
+_encode_directly: Final = msgspec.msgpack.Encoder(enc_hook=float).encode
 
 
 @functools.lru_cache(maxsize=1024)
-def _literal_check(annotation: Any) -> Callable[[Any], bool]:
-    """Return a test for values that need no reader: they have no tag, Base64, unknown field or digits to keep."""
+def _fast_path_check(annotation: Any) -> Callable[[Any], bool]:
+    """Return a function that tests whether a value can be decoded directly, without ``_Reader``.
+
+    Such a value has no ``$`` tag, no Base64, no unknown field, and no number whose digits must be kept.
+    """
     kinds = [kind for kind in members(annotation) if kind is not type(None)]
     kind = kinds[0] if len(kinds) == 1 else Any
     cls, arguments = class_of(kind), get_args(kind)
     takes_text = not _is_only(_with_roots(kinds), (bytes, bytearray))
     is_root = getattr(kind, "__pydantic_root_model__", False)
-    checks: dict[Any, Callable[[Any], bool]] = {}  # filled late, because a type may contain itself
+    checks: dict[Any, Callable[[Any], bool]] = {}  # filled on first use, because a type may contain itself
 
     def check_field(name: str) -> Callable[[Any], bool]:
         fields = _declared_fields(kind) if isinstance(kind, type) and not is_root else {}
-        return checks.setdefault(name, _literal_check(fields[name])) if name in fields else lambda _: False
+        return checks.setdefault(name, _fast_path_check(fields[name])) if name in fields else lambda _: False
 
     def check(value: Any) -> bool:
         if type(value) is str:
@@ -297,13 +304,13 @@ def _literal_check(annotation: Any) -> Callable[[Any], bool]:
         if type(value) is Number:
             return kind is float and value.is_in_range
         if type(value) is list:
-            return cls in (list, set) and len(arguments) == 1 and all(map(_literal_check(arguments[0]), value))
+            return cls in (list, set) and len(arguments) == 1 and all(map(_fast_path_check(arguments[0]), value))
         if type(value) is not dict:
             return True
         if not _TAGS.isdisjoint(value):
             return False
         if cls is dict and arguments[:1] == (str,):
-            return all(map(_literal_check(arguments[1]), value.values()))
+            return all(map(_fast_path_check(arguments[1]), value.values()))
         for name, item in value.items():  # noqa: SIM110 - twice as fast as all()
             if not (checks.get(name) or check_field(name))(item):
                 return False
@@ -314,7 +321,7 @@ def _literal_check(annotation: Any) -> Callable[[Any], bool]:
 
 @functools.lru_cache(maxsize=1024)
 def _declared_fields(cls: type) -> dict[str | int, Any]:
-    """Return the annotations of the fields that a class does not ignore. They need no echo."""
+    """Return the annotations of the fields that decoding sets. ``_Reader`` need not check that those are kept."""
     return {field.key: field.annotation for field in fields_of(cls) if field.is_settable}
 
 
@@ -326,23 +333,26 @@ def _invalid(field: str, message: str) -> InvalidField:
 
 @final
 class _Reader:
-    """Reads one value.
+    """Converts one JSON value to a type, and refuses it if the type would silently change it.
 
-    Only the codec knows what a type does with a value, for pydantic and converters too. So the reader decodes the
-    value, encodes the result again, and compares that *echo* with what was written. If the echo of a number is text, as
-    for a ``Decimal``, the number is passed as its digits. For a field without an echo, a *probe* shows whether the type
-    ignores it: the value is decoded again, with some text in that place.
+    Only the codec knows what a type does with a value, especially with pydantic and converters. So the reader decodes
+    the value, encodes the result again, and compares that *echo* with the input. If a number comes back as a string, as
+    for a ``Decimal``, the reader passes its original digits instead. If a field is missing from the echo, a *probe*
+    shows whether the type ignores it: the reader decodes the value again, with a test string in that field.
     """
 
     def __init__(self, annotation: Any, codec: Codec, name: str, is_shell: bool) -> None:
         self._annotation, self._codec, self._name, self._is_shell = annotation, codec, name, is_shell
         self._numbers: dict[Position, Number] = {}
-        self._places: dict[Position, object] = {}
-        """For each number and field, a name that it shares with those of the same declaration."""
-        self._probes: dict[object, bool | None] = {}
-        self._inner: dict[tuple[int, str | int], list[Any]] = {}
-        self._in_models: set[int] = set()
-        """The ids of the lists in ``_inner`` that pydantic decodes. Its schemas have plain text for ``bytes``."""
+        self._declaration_ids: dict[Position, object] = {}
+        """For each number and field to check, an id of its declaration. Positions with the same id share one probe."""
+        self._probe_results: dict[object, bool | None] = {}
+        self._inner_kinds: dict[tuple[int, str | int], list[Any]] = {}
+        self._pydantic_kind_ids: set[int] = set()
+        """The ids of the lists in ``_inner_kinds`` that pydantic decodes.
+
+        It reads ``bytes`` as plain text, not Base64.
+        """
 
     def read(self, written: Any) -> Any:
         value = self._prepare(written, _with_roots(members(self._annotation)), ())
@@ -350,34 +360,38 @@ class _Reader:
             result = self._decode(value)
         except InvalidField as error:
             raise _invalid(error.field, f"{error}{self._quoting_hint(written, str(error))}") from None
-        if not self._places:
+        if not self._declaration_ids:
             return result
         echo = self._echo(result)
         self._check_fields(value, echo)
-        digits = _decimals(self._numbers, echo)
+        digits = _digits_of_decimals(self._numbers, echo)
         value = _replaced(value, digits) if digits else value
         for position, number in self._numbers.items():
             if position in digits or number.is_exact:
                 continue
-            # Only a declared float may round. Unlike Any, it does not accept a string.
-            is_float = isinstance(echo.get(position), float) and not self._keeps(value, position, number.text)
+            # Only a declared float may be rounded. A probe tells it from Any, because a float does not accept a string.
+            is_float = isinstance(echo.get(position), float) and not self._keeps_text(value, position, number.text)
             if not (is_float and number.is_in_range):
-                raise self._error(_shown(position), number.loss)
+                raise self._error(_format_position(position), number.loss)
         return self._decode(value) if digits else result
 
     def _prepare(self, value: Any, kinds: list[Any], position: Position) -> Any:
-        """Note the numbers and fields of a value, and tag what JSON can only write as text."""
+        """Record the numbers and fields to check. Add ``$`` tags where strings stand for bytes or numeric keys."""
         if isinstance(value, Number):
             if value.is_integer() and abs(value) <= 2**53 and _takes_only_integers(kinds) and value.is_exact:
                 return int(value)  # in a JSON schema, 1.0 is an integer
             self._numbers[position] = value
-            self._places.setdefault(position, id(kinds) if kinds else _field(position))
+            self._declaration_ids.setdefault(position, id(kinds) if kinds else _without_indexes(position))
             return float(value)
         if isinstance(value, str):
-            is_base64 = not self._is_shell and _is_only(kinds, (bytes, bytearray)) and id(kinds) not in self._in_models
+            is_base64 = (
+                not self._is_shell and _is_only(kinds, (bytes, bytearray)) and id(kinds) not in self._pydantic_kind_ids
+            )
             return {"$bytes": value} if is_base64 else value
         if isinstance(value, list):
-            return [self._prepare(item, self._inside(kinds, at), (*position, at)) for at, item in enumerate(value)]
+            return [
+                self._prepare(item, self._kinds_inside(kinds, at), (*position, at)) for at, item in enumerate(value)
+            ]
         if not isinstance(value, dict):
             return value
         is_tagged = len(value) == 1 and value.keys() <= _TAGS
@@ -389,26 +403,26 @@ class _Reader:
             if key in declared and _is_plain(item, declared[key]):
                 prepared[key] = item
                 continue
-            inner, at = self._inside(kinds, key), (*position, key)
+            inner, at = self._kinds_inside(kinds, key), (*position, key)
             if not (is_tagged or key in declared):
-                self._places[at] = id(inner) if inner else _field(at)
+                self._declaration_ids[at] = id(inner) if inner else _without_indexes(at)
             prepared[key] = self._prepare(item, inner, at)
         return prepared
 
-    def _inside(self, kinds: list[Any], step: str | int) -> list[Any]:
-        """Return the types of a field or an item, as the same list for each place with the same declaration."""
+    def _kinds_inside(self, kinds: list[Any], step: str | int) -> list[Any]:
+        """Return the types of a field or an item. Positions with the same declaration get the same list object."""
         if not any(is_record(class_of(kind)) or class_of(kind) is tuple for kind in kinds) and step not in _TAGS:
             step = "" if isinstance(step, str) else 0
-        if (inner := self._inner.get((id(kinds), step))) is None:
+        if (inner := self._inner_kinds.get((id(kinds), step))) is None:
             if step == "$map":
                 inner = [list[tuple[key, item]] for key in item_kinds(kinds, 0) for item in item_kinds(kinds, 1)]  # type: ignore[valid-type]
             else:
                 fields = [field for kind in kinds for field in fields_of(kind) if field.key == step]
                 inner = [kind for field in fields for kind in members(field.annotation)]
                 inner += [] if step in _TAGS else item_kinds(kinds, 1 if isinstance(step, str) else step)
-            inner = self._inner[id(kinds), step] = _with_roots(inner)
-            if id(kinds) in self._in_models or any(models.is_pydantic(class_of(kind)) for kind in kinds):
-                self._in_models.add(id(inner))
+            inner = self._inner_kinds[id(kinds), step] = _with_roots(inner)
+            if id(kinds) in self._pydantic_kind_ids or any(models.is_pydantic(class_of(kind)) for kind in kinds):
+                self._pydantic_kind_ids.add(id(inner))
         return inner
 
     def _decode(self, value: Any) -> Any:
@@ -416,9 +430,9 @@ class _Reader:
             return self._codec.decode(from_json(value), self._annotation)
         except InvalidArgument as error:
             position = next((at for at, part in reversed(list(_parts(value))) if not _is_encodable(part)), ())
-            raise self._error(_shown(position), str(error)) from None
+            raise self._error(_format_position(position), str(error)) from None
         except msgspec.DecodeError as error:
-            at = _AT.search(text := str(error))
+            at = _ERROR_PATH.search(text := str(error))
             problem, path = (text[: at.start()], at[1]) if at else (text, "")
             if not path and isinstance(self._annotation, type):
                 problem = problem.replace("Expected `object`", f"Expected `{self._annotation.__name__}`")
@@ -432,23 +446,28 @@ class _Reader:
         except (TypeError, ValueError, OverflowError) as error:
             raise self._error("", f"the value cannot be encoded: {error}") from None
 
-    def _keeps(self, value: Any, position: Position, text: str) -> bool | None:
-        """Return whether text at a position would be in the result, or None if it would be refused."""
-        place = (self._places[position], text.startswith("probe"))
-        if place not in self._probes:
-            if len(self._probes) == PROBES_MAX:
-                raise self._error(_shown(position), "too many fields cannot be checked: send a smaller value")
-            self._probes[place] = None
+    def _keeps_text(self, value: Any, position: Position, text: str) -> bool | None:
+        """Probe a position: return whether ``text`` there would reach the result, or None if it would be refused."""
+        probe_key = (self._declaration_ids[position], text.startswith("probe"))
+        if probe_key not in self._probe_results:
+            if len(self._probe_results) == PROBES_MAX:
+                raise self._error(_format_position(position), "too many fields cannot be checked: send a smaller value")
+            self._probe_results[probe_key] = None
             with contextlib.suppress(InvalidField):
-                self._probes[place] = text in self._echo(self._decode(_replaced(value, {position: text}))).values()
-        return self._probes[place]
+                self._probe_results[probe_key] = (
+                    text in self._echo(self._decode(_replaced(value, {position: text}))).values()
+                )
+        return self._probe_results[probe_key]
 
     def _check_fields(self, value: Any, echo: Mapping[Position, Any]) -> None:
-        """Refuse a field that its type ignores. A type may also leave out a field because it has the default value."""
-        for position in self._places:
+        """Refuse a field that its type ignores.
+
+        This takes a probe, as a type may also omit a field with its default.
+        """
+        for position in self._declaration_ids:
             is_missing = position not in echo and isinstance(echo.get(position[:-1]), dict)
-            if is_missing and self._keeps(value, position, f"probe {random_id(8)}") is False:
-                field = f"{self._name}{_shown(position)}".removeprefix(".")
+            if is_missing and self._keeps_text(value, position, f"probe {random_id(8)}") is False:
+                field = f"{self._name}{_format_position(position)}".removeprefix(".")
                 advice = "check its spelling, and write the name of a field instead of its alias"
                 raise _invalid(field, f"unknown field {field}: {advice}")
 
@@ -469,7 +488,7 @@ class _Reader:
 
 
 def _with_roots(kinds: list[Any]) -> list[Any]:
-    """Add the type of the root of each ``RootModel``, and leave out None."""
+    """Return some types without None, and with the root type of each ``RootModel`` added."""
     roots = [kind for kind in kinds if getattr(kind, "__pydantic_root_model__", False)]
     inner = [kind for root in roots for kind in members(fields_of(root)[0].annotation)]
     return [kind for kind in (*kinds, *inner) if kind is not type(None)]
@@ -480,7 +499,7 @@ def _is_only(kinds: list[Any], classes: tuple[type, ...]) -> bool:
 
 
 def _takes_only_integers(kinds: list[Any]) -> bool:
-    """Return whether some types have a place for an integer, and none for another number."""
+    """Return whether some of these types accept an integer, and none accepts any other number."""
     classes: set[Any] = set()
     for kind in kinds:
         if isinstance(cls := class_of(kind), type) and issubclass(cls, Enum):
@@ -491,7 +510,7 @@ def _takes_only_integers(kinds: list[Any]) -> bool:
 
 
 def _with_number_keys(value: dict[str, Any], kinds: list[Any]) -> list[list[Any]]:
-    """Return the pairs of an object for a dict whose keys are declared as numbers, or else nothing."""
+    """Return an object's pairs with their keys parsed, if the keys are declared as numbers, and else an empty list."""
     if any(is_record(class_of(kind)) for kind in kinds) or not _is_only(item_kinds(kinds, 0), (int, float)):
         return []
     with contextlib.suppress(ValueError):
@@ -500,7 +519,7 @@ def _with_number_keys(value: dict[str, Any], kinds: list[Any]) -> list[list[Any]
 
 
 def _is_encodable(part: Any) -> bool:
-    """Return whether a part has a stored form, without regard to the items of lists and objects."""
+    """Return whether a part can be encoded. The items of lists and objects are not checked."""
     if isinstance(part, list) or (isinstance(part, dict) and not part.keys() & _TAGS):
         return True
     with contextlib.suppress(InvalidArgument):
@@ -509,25 +528,25 @@ def _is_encodable(part: Any) -> bool:
 
 
 def _path_inside(error: msgspec.DecodeError) -> str:
-    """Return the rest of the path to a wrong field. msgspec's path ends at a model, and before a missing field."""
+    """Return the rest of the path to an invalid field. msgspec's path stops at a model, or before a missing field."""
     if hasattr(cause := error.__cause__ and error.__cause__.__context__, "errors"):
         is_short = cause.error_count() <= models.PROBLEMS_MAX  # type: ignore[union-attr]
-        return _shown(cause.errors()[0]["loc"]) if is_short else ""  # type: ignore[union-attr]
+        return _format_position(cause.errors()[0]["loc"]) if is_short else ""  # type: ignore[union-attr]
     named = re.match(r"Object (?:missing required|contains unknown) field `(.*?)`", str(error))
     return f".{named[1]}" if named else ""
 
 
-def _decimals(numbers: Mapping[Position, Number], echo: Mapping[Position, Any]) -> dict[Position, str]:
-    """Return the digits of the numbers that have become text. Indexes are ignored, because a set has no order."""
+def _digits_of_decimals(numbers: Mapping[Position, Number], echo: Mapping[Position, Any]) -> dict[Position, str]:
+    """Return the original digits of the numbers whose echo is a string. Indexes are ignored, as a set has no order."""
     texts = set()
     for position, part in echo.items() if numbers else ():
         if isinstance(part, str):
             with contextlib.suppress(ValueError):
-                texts.add((_field(position), float(part)))
+                texts.add((_without_indexes(position), float(part)))
     return {
         position: number.text
         for position, number in numbers.items()
-        if (_field(position), float(number)) in texts and not isinstance(echo.get(position), (int, float))
+        if (_without_indexes(position), float(number)) in texts and not isinstance(echo.get(position), (int, float))
     }
 
 
@@ -548,12 +567,12 @@ def _replaced(value: Any, parts: Mapping[Position, Any], position: Position = ()
     return value
 
 
-def _field(position: Position) -> Position:
+def _without_indexes(position: Position) -> Position:
     """Return a position without its indexes."""
     return tuple(step for step in position if isinstance(step, str))
 
 
-def _shown(position: Position) -> str:
+def _format_position(position: Position) -> str:
     return "".join(f"[{step}]" if isinstance(step, int) else f".{step}" for step in position)
 
 

@@ -40,7 +40,8 @@ _HEADERS: Final = {
     **dict.fromkeys(range(0x90, 0xA0), (_ARRAY_32, 0)), 0xDC: (_ARRAY_32, 2), 0xDD: (_ARRAY_32, 4),
     **dict.fromkeys(range(0x80, 0x90), (_MAP_32, 0)), 0xDE: (_MAP_32, 2), 0xDF: (_MAP_32, 4),
 }  # fmt: skip
-"""For the first byte of a value that has a length: that of its longest form, and the bytes of the length after it."""
+"""For each first byte of a value with a length: the first byte of its longest form, and the size of its length field.
+"""
 _SECRET: Final = re.compile(rb"[\xdb\xc6\xdd\xdf]\0\0|\xd3(?:[\0-\x7f]|\xff{4}[\x80-\xff])")
 _ANY_MARK: Final = re.compile(_SECRET.pattern + rb"|\xda\0")
 
@@ -138,7 +139,7 @@ def is_name_of_secret(name: bytes) -> bool:
 
 
 def copy_marks(data: bytes, source: bytes) -> bytes:
-    """Return a value with the marks that an earlier encoding of it has in the same places."""
+    """Return ``data`` with the marks that ``source``, an earlier encoding of the value, has in the same places."""
     if is_secret(data) or not may_have_marks(source):
         return data
     if is_secret(source):

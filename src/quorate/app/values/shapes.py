@@ -1,12 +1,13 @@
-"""Compares arguments with earlier ones whose types had other fields. Pure.
+"""Compares the arguments of a call with those of an earlier call, although their classes may have changed. Pure.
 
-A digest of all arguments changes when a class gains or loses a field. A *shape* has a digest for each *column* instead:
-a field such as ``order.items.price``, with all its values and their places. Two shapes match if their common columns
-are equal, and if each column that only the newer one has contains nothing but defaults. A column that only the older
-one has belongs to a field that has been removed. The size of a shape depends on the types, not on the number of items.
+A digest of all arguments changes when a class gains or loses a field. So a *shape* has one digest for each *column*
+instead. A column is a field such as ``order.items.price``, with all its values and their locations. Two shapes match if
+their common columns are equal, and if each column that only the newer one has contains nothing but defaults. A column
+that only the older one has is ignored, because its field has been removed. The size of a shape depends on the types,
+not on the number of items.
 
-A value whose bytes *vary*, because its converter encrypts it, has no digest that could be compared. Its column has only
-its place, and the shape keeps its bytes, which are decoded for a comparison.
+A value is *varying* if it is encoded differently each time, as by a converter that encrypts it. Its digest cannot be
+compared. So its column records only its location, and the shape keeps its bytes, which are decoded for a comparison.
 
 Shapes are stored, so the names and the digests of columns must never change.
 """
@@ -35,24 +36,25 @@ from quorate.mapping import models
 __all__ = ["OldDigestTest", "Shapes", "has_default", "has_varying", "is_stored_by_name"]
 
 COLUMNS_MAX: Final = 200
-"""With more columns, a shape has only one digest: it still ignores an added field, but not a removed one."""
+"""A shape with more columns keeps only one overall digest. It then tolerates an added field, but not a removed one."""
 GENERATED_MAX: Final = 16
+"""How many generated fields a shape lists."""
 VARYING_BYTES_MAX: Final = 4096
-"""The most that a shape keeps of values whose bytes vary. Further ones are not compared."""
+"""The most bytes of varying values that a shape keeps. Values beyond this limit are not compared."""
 GUESSES_MAX: Final = 256
 """How many earlier versions of the types are tried against a digest that was stored without a shape."""
 GUESSES_MIN: Final = 16
 GUESSED_BYTES: Final = 1 << 20
-"""Large arguments get fewer guesses, because each one hashes all of them."""
+"""The budget of bytes for all guesses. Large arguments get fewer guesses, because each guess hashes all of them."""
 _KEY_BYTES: Final = 4
 _DIGEST_BYTES: Final = 6
 _ABSENT: Final = msgspec.msgpack.Ext(0, b"")
-"""Stands for a value that was not given, or was generated."""
+"""Stands for a value that the caller did not set, or that a model generated."""
 _SETS: Final = (set, frozenset)
 _SEQUENCES: Final = (list, tuple, deque)
 
 OldDigestTest: TypeAlias = Callable[[models.Omit, models.Omit], bool]
-"""Returns whether a stored digest matches, given the fields that were generated and those that the types lacked."""
+"""Returns whether a stored digest matches. Takes two predicates: is a field generated, and did the old type lack it?"""
 _Location: TypeAlias = tuple[int | bytes, ...]
 """The positions in lists and the keys in dicts that lead to a value."""
 
@@ -61,7 +63,10 @@ _is_record: Final[Callable[[Any], bool]] = functools.lru_cache(maxsize=4096)(is_
 
 
 class _Varying(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """A value whose bytes vary. With a ``field``, ``data`` is the model whose serializer encodes that field."""
+    """A varying value.
+
+    If ``field`` is set, ``data`` is the whole model, because only its serializer encodes that field.
+    """
 
     column: bytes
     location: bytes
@@ -71,10 +76,14 @@ class _Varying(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class _Shape(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """``given`` and ``defaults`` are the keys and digests of columns. Those in ``defaults`` have no other values."""
+    """The stored form of a shape.
+
+    ``defaults`` has the key and the digest of each column that contains only default values. ``given`` has the same for
+    all other columns.
+    """
 
     digest: bytes
-    """The digest of the columns in ``given``, which is all that is left if there are too many."""
+    """The digest of all columns in ``given``. With more than ``COLUMNS_MAX`` columns, only this digest is stored."""
     given: bytes = b""
     defaults: bytes = b""
     generated: tuple[bytes, ...] = ()
@@ -91,7 +100,7 @@ _decode: Final = msgspec.msgpack.Decoder(_FullShape).decode
 
 
 def is_stored_by_name(annotation: Any) -> bool:
-    """Return whether a stored value of a type can be compared without a shape, whichever fields its classes lose."""
+    """Return whether stored values of a type can be compared without a shape, even after its classes lose fields."""
     for kinds, is_pydantic in parts(annotation):
         for cls in filter(is_record, map(class_of, kinds)):
             config = getattr(cls, "__struct_config__", None)
@@ -109,30 +118,36 @@ def _hash(data: bytes, size: int = _DIGEST_BYTES) -> bytes:
 
 
 @functools.lru_cache(maxsize=4096)
-def _key(name: str) -> bytes:
+def _column_key(name: str) -> bytes:
     return _hash(name.encode(errors="surrogatepass"), _KEY_BYTES)
 
 
 def _field_key(record: Any, name: str) -> bytes:
-    return _key(f"{type(record).__name__}.{name}")
+    return _column_key(f"{type(record).__name__}.{name}")
 
 
-def _split(columns: bytes) -> dict[bytes, bytes]:
+def _digests_by_column(columns: bytes) -> dict[bytes, bytes]:
     size = _KEY_BYTES + _DIGEST_BYTES
-    return {columns[at : at + _KEY_BYTES]: columns[at + _KEY_BYTES : at + size] for at in range(0, len(columns), size)}
+    return {
+        columns[start : start + _KEY_BYTES]: columns[start + _KEY_BYTES : start + size]
+        for start in range(0, len(columns), size)
+    }
 
 
 def _different_columns(old: _Shape, new: _Shape) -> set[bytes] | None:
-    """Return the keys of the columns that differ, as far as they are known, or None if the shapes match."""
+    """Return None if the shapes match, and else the keys of the differing columns, which is empty if unknown."""
     if not ((old.given or old.defaults) and (new.given or new.defaults)):
         return None if old.digest == new.digest else set()
-    stored = _split(old.given + old.defaults)
-    keys = {key for key, digest in _split(new.given).items() if stored.get(key) != digest}
-    return keys | {key for key, digest in _split(new.defaults).items() if stored.get(key, digest) != digest} or None
+    stored = _digests_by_column(old.given + old.defaults)
+    keys = {key for key, digest in _digests_by_column(new.given).items() if stored.get(key) != digest}
+    return (
+        keys | {key for key, digest in _digests_by_column(new.defaults).items() if stored.get(key, digest) != digest}
+        or None
+    )
 
 
 def has_varying(shape: bytes) -> bool:
-    """Return whether the arguments of a shape, which may be empty, have another digest each time."""
+    """Return whether a shape, which may be empty, has varying values. Its arguments then have no stable digest."""
     return bool(shape) and _decode(shape).varying is not None
 
 
@@ -140,8 +155,8 @@ def _varying_of(shape: _Shape) -> tuple[_Varying, ...] | None:
     return shape.varying if isinstance(shape, _FullShape) else None
 
 
-def _by_place(values: Sequence[_Varying]) -> dict[tuple[bytes, bytes], list[_Varying]]:
-    """Group values by column and location. The items of a set share both."""
+def _group_by_location(values: Sequence[_Varying]) -> dict[tuple[bytes, bytes], list[_Varying]]:
+    """Group values by column and location. All items of a set are in one group."""
     groups: dict[tuple[bytes, bytes], list[_Varying]] = {}
     for value in values:
         groups.setdefault((value.column, value.location), []).append(value)
@@ -149,7 +164,7 @@ def _by_place(values: Sequence[_Varying]) -> dict[tuple[bytes, bytes], list[_Var
 
 
 def _is_same(one: Any, other: Any) -> bool:
-    """Compare two decoded values, also if their class has no ``__eq__``."""
+    """Compare two decoded values, even if their class has no ``__eq__``. Returns True if they cannot be compared."""
     with contextlib.suppress(Exception):  # not everything can be pickled
         has_own_equality = any("__eq__" in vars(cls) for cls in type(one).__mro__[:-1])
         return is_equal(one, other) or (not has_own_equality and pickle.dumps(one) == pickle.dumps(other))
@@ -169,13 +184,13 @@ def _is_default(value: Any, default: Any) -> bool:
 
 
 def has_default(record: Any, name: str) -> bool:
-    """Return whether a field has its default, so that other versions of its class may lack it."""
+    """Return whether a field has its default value. If so, it does no harm if another version lacks the field."""
     fields = [field for field in fields_of(type(record)) if field.name == name]
     return bool(fields) and _is_default(getattr(record, name, NO_DEFAULT), constant_default(fields[0]))
 
 
-class _Member(NamedTuple):
-    """A field of a record. ``suffix`` extends the name of the record's column."""
+class _FieldLayout(NamedTuple):
+    """A field of a record. Its column's name is that of the record's column plus ``suffix``."""
 
     field: Field
     suffix: str
@@ -185,7 +200,7 @@ class _Member(NamedTuple):
 
 @final
 class _Place:
-    """What the annotations say about one place in the arguments. Its parts are made on first use."""
+    """What the annotations say about one position in the arguments. The places inside it are created on first use."""
 
     def __init__(self, kinds: list[Any]) -> None:
         self._kinds = kinds
@@ -199,9 +214,9 @@ class _Place:
         self.is_tuple: Final = any(
             class_of(kind) is tuple and ... not in get_args(kind) and get_args(kind) for kind in kinds
         )
-        """Whether each position has a type of its own."""
+        """Whether this is a tuple of fixed length, in which each position has its own type."""
         self._items: dict[int, _Place] = {}
-        self._layouts: dict[Any, tuple[str, list[_Member]]] = {}
+        self._layouts: dict[Any, tuple[str, list[_FieldLayout]]] = {}
 
     def item(self, position: int) -> _Place:
         """Return the place of an item. The keys of a dict have the position 0, and its values 1."""
@@ -210,12 +225,12 @@ class _Place:
             self._items[position] = _Place(item_kinds(self._kinds, position))
         return self._items[position]
 
-    def layout(self, cls: Any) -> tuple[str, list[_Member]]:
-        """Return the text that tells a class from the others in its union, and its fields."""
+    def layout(self, cls: Any) -> tuple[str, list[_FieldLayout]]:
+        """Return a tag that distinguishes a class from the others in its union, and the fields of the class."""
         if cls not in self._layouts:
             fields = fields_of(next((kind for kind in self._records if class_of(kind) is cls), cls))
             variant = self._variant(cls, fields)
-            self._layouts[cls] = variant, [_member(field, variant) for field in fields]
+            self._layouts[cls] = variant, [_layout_of_field(field, variant) for field in fields]
         return self._layouts[cls]
 
     def _variant(self, cls: Any, fields: Sequence[Field]) -> str:
@@ -223,26 +238,27 @@ class _Place:
             return f"<{cls.__struct_config__.tag}>"
         if len(self._records) < 2:
             return ""
-        return f"<{next((values[0] for _, values in _literals(fields) if len(values) == 1), cls.__name__)}>"
+        return f"<{next((values[0] for _, values in _literal_fields(fields) if len(values) == 1), cls.__name__)}>"
 
     def record_of(self, value: dict[Any, Any]) -> Any:
         """Return the class that fits a dict best."""
 
-        def misfits(kind: Any) -> tuple[int, int]:
+        def count_mismatches(kind: Any) -> tuple[int, int]:
             fields = fields_of(kind)
-            wrong = sum(value.get(field.key, values[0]) not in values for field, values in _literals(fields))
+            wrong = sum(value.get(field.key, values[0]) not in values for field, values in _literal_fields(fields))
             return wrong, len(value.keys() ^ {field.key for field in fields})
 
         kinds = self.records_of_dicts
-        return class_of(kinds[0] if len(kinds) == 1 else min(kinds, key=misfits))
+        return class_of(kinds[0] if len(kinds) == 1 else min(kinds, key=count_mismatches))
 
 
-def _member(field: Field, variant: str) -> _Member:
-    name = field.key if isinstance(field.key, str) else field.name  # a position changes when a field is removed
-    return _Member(field, f"{variant}.{name}", constant_default(field), _Place(members(field.annotation)))
+def _layout_of_field(field: Field, variant: str) -> _FieldLayout:
+    # Use a name, because positions shift when a field is removed.
+    name = field.key if isinstance(field.key, str) else field.name
+    return _FieldLayout(field, f"{variant}.{name}", constant_default(field), _Place(members(field.annotation)))
 
 
-def _literals(fields: Sequence[Field]) -> Iterator[tuple[Field, tuple[Any, ...]]]:
+def _literal_fields(fields: Sequence[Field]) -> Iterator[tuple[Field, tuple[Any, ...]]]:
     for field in fields:
         kind, *others = members(field.annotation)
         if class_of(kind) is Literal and not others:
@@ -250,7 +266,7 @@ def _literals(fields: Sequence[Field]) -> Iterator[tuple[Field, tuple[Any, ...]]
 
 
 class _Column(NamedTuple):
-    """``label`` is for messages: it has the names that the code uses, and never a key of a dict."""
+    """The name of a column, and its ``label`` for messages. A label has names from the code, and never a dict's key."""
 
     name: str
     label: str
@@ -258,59 +274,60 @@ class _Column(NamedTuple):
 
 @final
 class _Columns:
-    """The columns of some arguments, while they are collected."""
+    """Collects the values of some arguments by column, and builds their shape."""
 
     def __init__(self, codec: Codec, is_generated: models.Omit, keeps_generated: bool) -> None:
         self._codec = codec
         self._keeps_generated = keeps_generated
         self._is_generated = is_generated
-        self._cells: list[tuple[str, bytes]] = []
-        """The name of a column, with one encoded value and its location."""
-        self._given: set[str] = set()
-        self._set_items: dict[str, list[slice]] = {}
+        self._encoded_values: list[tuple[str, bytes]] = []
+        """One pair for each value: the name of its column, and the encoded location and value."""
+        self._non_default_columns: set[str] = set()
+        self._set_item_ranges: dict[str, list[slice]] = {}
+        """For each column of sets, the part of ``_encoded_values`` that each item has added."""
         self._generated: set[bytes] = set()
         self.labels: dict[str, str] = {}
         self.has_records = False
         self._varying: list[_Varying] = []
 
-    def _put(self, value: Any, column: _Column, at: _Location, is_default: bool) -> None:
+    def _add_encoded(self, value: Any, column: _Column, location: _Location, is_default: bool) -> None:
         name = column.name
-        self._cells.append((name, _encode((at, value))))
+        self._encoded_values.append((name, _encode((location, value))))
         self.labels[name] = column.label
         if not is_default:
-            self._given.add(name)
+            self._non_default_columns.add(name)
 
-    def add(self, value: Any, place: _Place, column: _Column, at: _Location, is_default: bool) -> None:
-        """Add a value and its parts. ``is_default`` says that it is a default, or lies inside of one."""
+    def add(self, value: Any, place: _Place, column: _Column, location: _Location, is_default: bool) -> None:
+        """Add a value and its parts. ``is_default`` says that the value is a default, or is a part of one."""
         cls = type(value)
         if cls in SCALARS or value is _ABSENT:
-            self._put(_plain_number(value) if cls is float else value, column, at, is_default)
+            self._add_encoded(_plain_number(value) if cls is float else value, column, location, is_default)
         elif _is_record(cls):
-            self._add_record(value, cls, place, column, at, is_default)
+            self._add_record(value, cls, place, column, location, is_default)
         elif isinstance(value, dict) and place.records_of_dicts:
-            self._add_record(value, place.record_of(value), place, column, at, is_default)
+            self._add_record(value, place.record_of(value), place, column, location, is_default)
         elif isinstance(value, dict) and not SCALARS.issuperset(map(type, itertools.chain(value, value.values()))):
-            self._add_dict(value, place, column, at, is_default)
+            self._add_dict(value, place, column, location, is_default)
         elif isinstance(value, _SEQUENCES) and SCALARS.issuperset(map(type, value)):
-            self._put(("items", list(map(_plain_number, value))), column, at, is_default)
+            self._add_encoded(("items", list(map(_plain_number, value))), column, location, is_default)
         elif isinstance(value, _SEQUENCES):
-            self._put(("list", len(value)), column, at, is_default)
+            self._add_encoded(("list", len(value)), column, location, is_default)
             for position, item in enumerate(value):
                 item_column = _Column(f"{column.name}[{position if place.is_tuple else ''}]", column.label)
-                self.add(item, place.item(position), item_column, (*at, position), is_default)
+                self.add(item, place.item(position), item_column, (*location, position), is_default)
         elif isinstance(value, _SETS) and not SCALARS.issuperset(map(type, value)):
-            self._add_set([(item,) for item in value], place, column, at, is_default)
+            self._add_set([(item,) for item in value], place, column, location, is_default)
         else:
-            digest = self._digest(value)  # the codec finds out meanwhile whether it varies
+            digest = self._digest(value)  # this also lets the codec detect whether the class is varying
             if cls in self._codec.varying:
-                self._put_varying(value, "", column, at, is_default)
+                self._add_varying(value, "", column, location, is_default)
             else:
-                self._put(("digest", digest), column, at, is_default)
+                self._add_encoded(("digest", digest), column, location, is_default)
 
-    def _put_varying(self, value: Any, field: str, column: _Column, at: _Location, is_default: bool) -> None:
+    def _add_varying(self, value: Any, field: str, column: _Column, location: _Location, is_default: bool) -> None:
         cls, data = self._codec.name_class(type(value)), self._codec.encode(value)
-        self._varying.append(_Varying(_key(column.name), _hash(_encode(at)), cls, field, data))
-        self._put(("varies",), column, at, is_default)
+        self._varying.append(_Varying(_column_key(column.name), _hash(_encode(location)), cls, field, data))
+        self._add_encoded(("varies",), column, location, is_default)
 
     def _digest(self, value: Any) -> bytes:
         try:
@@ -318,35 +335,41 @@ class _Columns:
         except ENCODING_ERRORS:  # such as a path in a model
             return self._codec.digest(models.dump(value))
 
-    def _add_dict(self, value: dict[Any, Any], place: _Place, column: _Column, at: _Location, is_default: bool) -> None:
+    def _add_dict(
+        self, value: dict[Any, Any], place: _Place, column: _Column, location: _Location, is_default: bool
+    ) -> None:
         keys = contents(list(value), into_records=False)
         if any(_is_record(type(part)) or type(part) in self._codec.varying for part in keys):
-            self._add_set(list(value.items()), place, column, at, is_default)
+            self._add_set(list(value.items()), place, column, location, is_default)
             return
-        self._put(("dict", len(value)), column, at, is_default)
+        self._add_encoded(("dict", len(value)), column, location, is_default)
         item_column = _Column(f"{column.name}[]", column.label)
         for key, item in value.items():
-            self.add(item, place.item(1), item_column, (*at, self._digest(key)), is_default)
+            self.add(item, place.item(1), item_column, (*location, self._digest(key)), is_default)
 
     def _add_set(
-        self, items: list[tuple[Any, ...]], place: _Place, column: _Column, at: _Location, is_default: bool
+        self, items: list[tuple[Any, ...]], place: _Place, column: _Column, location: _Location, is_default: bool
     ) -> None:
-        """Add items that have no location of their own, because their order would depend on their fields."""
-        self._put(("set", len(items)), column, at, is_default)
+        """Add the items of a set. They share the set's location, because any order would depend on their fields."""
+        self._add_encoded(("set", len(items)), column, location, is_default)
         for item in items:
-            first = len(self._cells)
+            first = len(self._encoded_values)
             for position, part in enumerate(item):
                 self.add(
-                    part, place.item(position), _Column(f"{column.name}{{{position}}}", column.label), at, is_default
+                    part,
+                    place.item(position),
+                    _Column(f"{column.name}{{{position}}}", column.label),
+                    location,
+                    is_default,
                 )
-            self._set_items.setdefault(column.name, []).append(slice(first, len(self._cells)))
+            self._set_item_ranges.setdefault(column.name, []).append(slice(first, len(self._encoded_values)))
 
     def _add_record(
-        self, record: Any, cls: Any, place: _Place, column: _Column, at: _Location, is_default: bool
+        self, record: Any, cls: Any, place: _Place, column: _Column, location: _Location, is_default: bool
     ) -> None:
         self.has_records = True
         variant, fields = place.layout(cls)
-        self._put(("record", variant), column, at, is_default)
+        self._add_encoded(("record", variant), column, location, is_default)
         for field, suffix, default, inner in fields:
             value = self._value_of(record, field, default)
             is_unchanged = value is _ABSENT or _is_default(value, default)
@@ -354,20 +377,27 @@ class _Columns:
                 self._generated.add(_field_key(record, field.name))
                 value, is_unchanged = value if self._keeps_generated else _ABSENT, True
             is_unchanged |= is_default
-            field_column, first = _Column(column.name + suffix, f"{column.label}.{field.name}"), len(self._cells)
+            field_column, first = (
+                _Column(column.name + suffix, f"{column.label}.{field.name}"),
+                len(self._encoded_values),
+            )
             try:
-                self.add(value, inner, field_column, at, is_unchanged)
-            except Exception:  # pydantic has its own classes of errors
+                self.add(value, inner, field_column, location, is_unchanged)
+            except Exception:  # pydantic raises its own exception classes
                 if not models.is_model(type(record)):
                     raise
-                del self._cells[first:]  # only the model's serializers can encode this field
+                del self._encoded_values[first:]  # only the model's serializers can encode this field
                 if (digest := self._digest_in_model(record, field.name)) == self._digest_in_model(record, field.name):
-                    self._put(("digest", digest), field_column, at, is_unchanged)
+                    self._add_encoded(("digest", digest), field_column, location, is_unchanged)
                 else:
-                    self._put_varying(record, field.name, field_column, at, is_unchanged)
+                    self._add_varying(record, field.name, field_column, location, is_unchanged)
         if (extras := getattr(record, "__pydantic_extra__", None)) is not None:
             self.add(
-                extras, _Place([]), _Column(f"{column.name}{variant}+", column.label), at, is_default or not extras
+                extras,
+                _Place([]),
+                _Column(f"{column.name}{variant}+", column.label),
+                location,
+                is_default or not extras,
             )
 
     def _digest_in_model(self, model: Any, name: str) -> bytes:
@@ -375,8 +405,8 @@ class _Columns:
         return self._digest(dumped.get(name, dumped) if isinstance(dumped, dict) else dumped)
 
     @property
-    def is_needed(self) -> bool:
-        """Whether a digest of all arguments may differ although they match."""
+    def needs_shape(self) -> bool:
+        """Whether a plain digest is not enough, because it may differ for arguments that match."""
         return self.has_records or bool(self._varying)
 
     def _value_of(self, record: Any, field: Field, default: Any) -> Any:
@@ -385,31 +415,36 @@ class _Columns:
         value = getattr(record, field.name, msgspec.UNSET)
         if value is msgspec.UNSET:
             return _ABSENT
-        if value is default is None:  # a model knows whether None was given, and its receiver can see that
+        if value is default is None:  # for a model, an explicit None differs from an unset field
             return None if field.name in getattr(record, "model_fields_set", (field.name,)) else _ABSENT
         return value
 
     def shape(self, *, is_bounded: bool = True) -> _Shape:
         """Return the shape of all that has been added."""
         columns: dict[str, list[bytes]] = {}
-        for name, cell in self._cells:
-            columns.setdefault(name, []).append(cell)
-        for name, items in self._set_items.items():
-            # Columns do not say which values belong to the same item of a set. A further one does. Its name has the
-            # columns that it covers, so it is compared only if none of them has been removed.
-            rows = [sorted(cell for cell in self._cells[item] if cell[0] in self._given) for item in items]
-            joint = " ".join([name, "of", *sorted({inner for row in rows for inner, _ in row})])
-            columns[joint], self.labels[joint] = list(map(_encode, rows)), self.labels[name]
-        given, defaults = list[bytes](), list[bytes]()
-        for name, cells in columns.items():
-            (given if name in self._given else defaults).append(_key(name) + _hash(b"".join(sorted(cells))))
-        joined = b"".join(sorted(given))
+        for name, encoded in self._encoded_values:
+            columns.setdefault(name, []).append(encoded)
+        for name, items in self._set_item_ranges.items():
+            # Columns do not say which values belong to the same item of a set, so add a joint column that does. Its
+            # name lists the columns that it covers, so it is compared only if none of them has been removed.
+            rows = [
+                sorted(encoded for encoded in self._encoded_values[item] if encoded[0] in self._non_default_columns)
+                for item in items
+            ]
+            joint_column = " ".join([name, "of", *sorted({inner for row in rows for inner, _ in row})])
+            columns[joint_column], self.labels[joint_column] = list(map(_encode, rows)), self.labels[name]
+        non_defaults, defaults = list[bytes](), list[bytes]()
+        for name, values in columns.items():
+            (non_defaults if name in self._non_default_columns else defaults).append(
+                _column_key(name) + _hash(b"".join(sorted(values)))
+            )
+        joined = b"".join(sorted(non_defaults))
         digest, generated = _hash(joined, 8), tuple(sorted(self._generated)[:GENERATED_MAX])
         listed = (b"", b"") if is_bounded and len(columns) > COLUMNS_MAX else (joined, b"".join(sorted(defaults)))
         if not self._varying:
             return _Shape(digest, *listed, generated)
         kept, size = list[_Varying](), 0
-        for group in _by_place(self._varying).values():
+        for group in _group_by_location(self._varying).values():
             if (needed := len(_encode(group))) + size <= VARYING_BYTES_MAX or not is_bounded:
                 kept += group
                 size += needed
@@ -418,12 +453,13 @@ class _Columns:
 
 @final
 class Shapes:
-    """Makes and compares the shapes of the arguments for some parameters."""
+    """Makes and compares the shapes of the arguments of one method."""
 
     def __init__(self, codec: Codec, parameters: Sequence[Field]) -> None:
         self._codec = codec
         self._parameters = [
-            (_Place(members(one.annotation)), _Column(str(one.key), one.name), one.default) for one in parameters
+            (_Place(members(parameter.annotation)), _Column(str(parameter.key), parameter.name), parameter.default)
+            for parameter in parameters
         ]
 
     def _columns(
@@ -432,7 +468,8 @@ class Shapes:
         columns = _Columns(self._codec, is_generated, keeps_generated)
         for value, (place, column, default) in zip(values, self._parameters, strict=True):
             is_default = _is_default(value, default)
-            # The default of a parameter may change, as it may for the digest of a step.
+            # Leave out the value of a scalar default, so that the default may change. The digest of a step does the
+            # same.
             columns.add(_ABSENT if is_default and type(value) in SCALARS else value, place, column, (), is_default)
         return columns
 
@@ -442,26 +479,29 @@ class Shapes:
         With ``keeps_generated``, a value that a model has generated must be equal if both versions have that field.
         """
         if not SCALARS.issuperset(map(type, values)):
-            with contextlib.suppress(*ENCODING_ERRORS):  # too deep for a shape, so the digests have to be equal
-                if (columns := self._columns(values, is_generated, keeps_generated)).is_needed:
+            with contextlib.suppress(*ENCODING_ERRORS):  # too deep for a shape, so fall back to comparing digests
+                if (columns := self._columns(values, is_generated, keeps_generated)).needs_shape:
                     return _encode(columns.shape())
         return b""
 
     @staticmethod
     def match(old: bytes, new: bytes) -> bool:
-        """Return whether there are two shapes, and they match without decoding any value."""
+        """Return whether both shapes are present and match.
+
+        Returns False if that would take decoding varying values.
+        """
         if not (old and new) or (stored := _decode(old)).varying:
             return False
         return _different_columns(stored, _decode(new)) is None
 
     def match_varying(self, old: bytes, new: bytes) -> bool:
-        """Return whether two shapes have values whose bytes vary, and match."""
+        """Return whether both shapes have varying values, and match."""
         with contextlib.suppress(*ENCODING_ERRORS, msgspec.DecodeError):
             return has_varying(old) and has_varying(new) and self._differences(_decode(old), _decode(new)) is None
         return False
 
     def _differences(self, old: _Shape, new: _Shape) -> set[bytes] | None:
-        """Like :func:`_different_columns`, and also compare the decoded values of those whose bytes vary."""
+        """Like :func:`_different_columns`, but also decode and compare the varying values."""
         if (different := _different_columns(old, new)) is not None or not _varying_of(old):
             return different
         classes = self._codec.named_classes
@@ -470,12 +510,13 @@ class Shapes:
             decoded = self._codec.decode(value.data, classes[value.cls])
             return getattr(decoded, value.field) if value.field else decoded
 
-        stored, keys = _by_place(_varying_of(old) or ()), set[bytes]()
-        for place, group in _by_place(_varying_of(new) or ()).items():
+        stored, keys = _group_by_location(_varying_of(old) or ()), set[bytes]()
+        for place, group in _group_by_location(_varying_of(new) or ()).items():
             both = stored.get(place, []) + group
-            if place in stored and all(value.cls in classes for value in both):  # a model may be in undecoded bytes
+            # Skip classes that the codec has not registered. A model may so far have been seen only as undecoded bytes.
+            if place in stored and all(value.cls in classes for value in both):
                 earlier = list(map(decode, stored[place]))
-                if not all(any(_is_same(value, one) for one in earlier) for value in map(decode, group)):
+                if not all(any(_is_same(value, old_value) for old_value in earlier) for value in map(decode, group)):
                     keys.add(place[0])
         return keys or None
 
@@ -483,10 +524,12 @@ class Shapes:
         self, values: Sequence[Any], shape: bytes, old_values: Sequence[Any] | None, old_shape: bytes,
         has_old_digest: OldDigestTest,
     ) -> str | None:  # fmt: skip
-        """Return which field differs from earlier arguments, or None if they match. The text may be empty.
+        """Compare arguments with earlier ones. Returns None if they match, and else a text about the differing field.
 
-        ``values`` and ``old_values`` have been decoded with today's types. ``shape`` is the one that their sender made,
-        if it is known: only the sender knows which fields it has generated.
+        The text is empty if that field is unknown.
+
+        ``values`` and ``old_values`` have been decoded with the current types. ``shape`` is the shape that the sender
+        of ``values`` made, or empty. It is preferred, because only the sender knows which fields it has generated.
         """
         try:
             columns = self._columns(values)
@@ -498,7 +541,9 @@ class Shapes:
                 keys = different
             if old_values is not None:
                 omit = _generated_in(new) if not old_shape else lambda record, name: False
-                before, now = (self._columns(one, omit).shape(is_bounded=False) for one in (old_values, values))
+                before, now = (
+                    self._columns(arguments, omit).shape(is_bounded=False) for arguments in (old_values, values)
+                )
                 if (different := self._differences(before, now)) is None:
                     return None
                 keys = different
@@ -506,20 +551,23 @@ class Shapes:
                 return None
         except (*ENCODING_ERRORS, msgspec.DecodeError):
             return ""
-        return next((f"{label} differs" for name, label in columns.labels.items() if _key(name) in keys), "")
+        return next((f"{label} differs" for name, label in columns.labels.items() if _column_key(name) in keys), "")
 
     def had_digest(self, values: Sequence[Any], shape: bytes, has_digest: OldDigestTest) -> bool:
-        """Return whether arguments had a digest before their classes gained some last fields, if any, with defaults."""
+        """Return whether a stored digest matches these arguments, under the current or an earlier version of the types.
+
+        Earlier versions are guessed by leaving out trailing fields that have their default values.
+        """
         if has_varying(shape):
-            return True  # their digest cannot be made again, so their shape has to do
+            return True  # varying values have no stable digest, so rely on the shape alone
         generated = _generated_in(_decode(shape)) if shape else is_generated
         guesses = min(max(GUESSED_BYTES // len(self._codec.encode(values)), GUESSES_MIN), GUESSES_MAX)
-        versions = _earlier_versions(_last_defaults(values, generated))
+        versions = _earlier_versions(_trailing_default_fields(values, generated))
         return any(has_digest(generated, lacks) for lacks in itertools.islice(versions, guesses))
 
 
 def _generated_in(shape: _Shape) -> models.Omit:
-    """Return the test for the fields that the sender of a shape has generated. Decoding has marked them as given."""
+    """Return a predicate for the fields that a shape's sender has generated. After decoding, they look explicit."""
 
     def was_generated(record: Any, name: str) -> bool:
         is_named = _field_key(record, name) in shape.generated and may_be_generated(record, name)
@@ -528,8 +576,8 @@ def _generated_in(shape: _Shape) -> models.Omit:
     return was_generated
 
 
-def _last_defaults(values: Sequence[Any], is_generated: models.Omit) -> dict[type, list[str]]:
-    """Return for each class its last fields that have their defaults in all instances, starting with the very last."""
+def _trailing_default_fields(values: Sequence[Any], is_generated: models.Omit) -> dict[type, list[str]]:
+    """Return for each class the trailing fields that have their defaults in all instances, last field first."""
     last: dict[type, list[tuple[str, Any]]] = {}
     for record in contents(list(values), into_records=True):
         if _is_record(cls := type(record)):
@@ -543,16 +591,19 @@ def _last_defaults(values: Sequence[Any], is_generated: models.Omit) -> dict[typ
 
 
 def _earlier_versions(last: dict[type, list[str]]) -> Iterator[models.Omit]:
-    """Yield the tests for the fields that earlier versions of some classes lacked, with the fewest fields first."""
+    """Yield a predicate for each possible earlier version of some classes, which says whether it lacked a field.
+
+    Versions that lack fewer fields come first.
+    """
     classes = sorted(last, key=lambda cls: cls.__qualname__)
     pending = deque([((0,) * len(classes), 0)])
     while pending:
         counts, first = pending.popleft()
         lacking = {cls: last[cls][:count] for cls, count in zip(classes, counts, strict=True)}
         yield functools.partial(_lacks, lacking)
-        for at in range(first, len(classes)):  # in one order only, so that no version comes twice
-            if counts[at] < len(last[classes[at]]):
-                pending.append(((*counts[:at], counts[at] + 1, *counts[at + 1 :]), at))
+        for index in range(first, len(classes)):  # start at `first`, so that no version is yielded twice
+            if counts[index] < len(last[classes[index]]):
+                pending.append(((*counts[:index], counts[index] + 1, *counts[index + 1 :]), index))
 
 
 def _lacks(lacking: dict[type, list[str]], record: Any, name: str) -> bool:

@@ -1,8 +1,8 @@
 """Finds the arguments, and the fields of arguments, that another version of a method would drop.
 
-Only the sender knows whether such a value is its default, and so may be dropped. Each call and message therefore
-carries the *signature* of the sender's method: a hash of its parameters and fields, and their defaults. A receiver with
-the same signature has nothing to check.
+A value may be dropped only if it is the sender's default, and only the sender knows its defaults. Each call and message
+therefore carries the *signature* of the sender's method: a hash of its parameters and fields, and their defaults. A
+receiver with the same signature has nothing to check.
 """
 
 from __future__ import annotations
@@ -28,20 +28,20 @@ __all__ = ["constant_default", "dropped_arguments", "signature_of"]
 
 DEFAULT_BYTES_MAX: Final = 256
 """A longer default is ignored, because it would be sent with every call."""
-_SET: Final = 1
+_SET_EXTENSION: Final = 1
 """The extension type of a default that is a set. Its items are sorted, because each process has its own order."""
 _PLAIN_MODULES: Final = ("builtins", "collections", "datetime", "decimal", "fractions", "pathlib")
 
 
 class _Entry(NamedTuple):
-    """A field in a signature: its encoded default or nothing, and the numbers of the records that it may contain."""
+    """A field in a signature: its encoded default (empty if none), and the indexes of the records it may contain."""
 
     default: bytes
     records: Sequence[int] = ()
 
 
 class _Record(NamedTuple):
-    """A class in a signature. ``keys`` has two bytes for each field, and is None if the class may send any key."""
+    """A class in a signature. ``keys`` has a two-byte checksum of each field's key, or None if any key may be sent."""
 
     entries: dict[str | int, _Entry]
     keys: bytes | None
@@ -56,7 +56,7 @@ _decode: Final = msgspec.msgpack.Decoder(tuple[bytes, list[_Record]]).decode
 def signature_of(parameters: Sequence[Field], codec: Codec, *, has_notes: bool = False) -> bytes:
     """Return the signature of a method. Its first record is the list of parameters.
 
-    With ``has_notes``, a receiver may drop whatever follows the arguments for these parameters.
+    With ``has_notes``, Quorate appends its own data after the arguments, which a receiver may drop.
     """
     if not parameters:
         return b""
@@ -71,7 +71,8 @@ def signature_of(parameters: Sequence[Field], codec: Codec, *, has_notes: bool =
         is_open = sends_other_keys(annotation) if records else not has_notes
         records.append(_Record(entries, None if is_open else b"".join(map(_checksum, entries))))
     digest = hashlib.blake2b(msgspec.msgpack.encode(records), digest_size=6).digest()
-    # A required field matters only if it leads to a record, or if another member of a union has a default by its name.
+    # Keep the signature small. A required field is needed only if it contains a record, or if another member of a union
+    # has a field of that name with a default.
     optional = {key for record in records for key, entry in record.entries.items() if entry.default}
     needed = [
         _Record({key: entry for key, entry in entries.items() if key in optional or entry.records}, keys)
@@ -114,18 +115,20 @@ def _encode_default(field: Field, codec: Codec) -> bytes:
 
 
 def _encode_set(items: list[Any]) -> bytes:
-    return msgspec.msgpack.encode(msgspec.msgpack.Ext(_SET, b"".join(sorted(map(msgspec.msgpack.encode, items)))))
+    return msgspec.msgpack.encode(
+        msgspec.msgpack.Ext(_SET_EXTENSION, b"".join(sorted(map(msgspec.msgpack.encode, items))))
+    )
 
 
 def _is_constant(factory: Callable[..., Any]) -> bool:
     """Return whether a factory can be called without effects: ``list`` or ``lambda: ["a"]``, but not ``uuid4``."""
     if inspect.isfunction(factory):
         constructors = [factory.__globals__.get(name, dict) for name in factory.__code__.co_names]
-        return not factory.__closure__ and all(map(_is_constructor, constructors)) and not _has_attributes(factory)
+        return not factory.__closure__ and all(map(_is_constructor, constructors)) and not _uses_attributes(factory)
     return _is_constructor(factory)
 
 
-def _has_attributes(function: Any) -> bool:
+def _uses_attributes(function: Any) -> bool:
     """Return whether a function uses any attribute other than a member of an enum."""
     names, known = function.__code__.co_names, function.__globals__ | function.__builtins__
     members = {
@@ -151,14 +154,14 @@ def dropped_arguments(names: Sequence[str], arguments: Sequence[Any], data: byte
         except (msgspec.DecodeError, TypeError):  # a dict whose keys are records
             sent = raw
         if position < len(arguments):
-            dropped += _dropped(arguments[position], sent, sender.inside(position), names[position])
+            dropped += _dropped_parts(arguments[position], sent, sender.inside(position), names[position])
         elif not sender.may_drop(position, sent):
             dropped.append(f"argument number {position + 1}")
     return list(dict.fromkeys(dropped))
 
 
 class _Sender(NamedTuple):
-    """The records of a signature, and those that the sender may have put at one place of its arguments."""
+    """The records of the sender's signature, and in ``here`` those that it may have sent at the current position."""
 
     records: list[_Record]
     here: list[_Record]
@@ -168,7 +171,7 @@ class _Sender(NamedTuple):
         return _Sender(self.records, [self.records[number] for number in numbers])
 
     def may_drop(self, key: str | int, sent: Any) -> bool:
-        """Return whether a value is the sender's default, or one that the sender drops too, like a subclass's field."""
+        """Return whether a value may be dropped: it is the sender's default, or the sender's type lacks the field."""
         if self.here and not any(record.may_send(key) for record in self.here):
             return True
         defaults = [entries[key].default for entries, _ in self.here if key in entries]
@@ -177,40 +180,44 @@ class _Sender(NamedTuple):
 
 def _is_same(sent: Any, default: bytes) -> bool:
     if msgspec.msgpack.encode(sent) == default or (isinstance(sent, list) and _encode_set(sent) == default):
-        return True  # NaN is not equal to itself
+        return True  # compare the bytes first, because NaN is not equal to itself
     try:
         return bool(sent == msgspec.msgpack.decode(default))
-    except (msgspec.DecodeError, TypeError):  # there is no default
+    except (msgspec.DecodeError, TypeError):  # the field has no default
         return False
 
 
-def _dropped(value: Any, sent: Any, sender: _Sender, path: str) -> Iterator[str]:
+def _dropped_parts(value: Any, sent: Any, sender: _Sender, path: str) -> Iterator[str]:
     if type(sent) in SCALARS:
         return
     if _is_root_model(value):
-        yield from _dropped(value.root, sent, sender, path)
+        yield from _dropped_parts(value.root, sent, sender, path)
     elif is_record(type(value)) and isinstance(sent, (dict, list)):
         yield from _dropped_fields(value, sent, sender, path)
     elif isinstance(value, dict) and isinstance(sent, dict):
-        is_converted = not any(key in sent for key in value) and len(value) == len(sent)  # keys such as a UUID
+        # Decoding has converted the keys, as to UUIDs.
+        is_converted = not any(key in sent for key in value) and len(value) == len(sent)
         items = dict(zip(sent, value.values(), strict=True)) if is_converted else value
         for key, item in sent.items():
-            if key in items:  # of a dict, or of a TypedDict
+            if key in items:  # an item of a dict, or a field of a TypedDict
                 inner = sender.inside(key)
-                yield from _dropped(items[key], item, inner if inner.here else sender, path)
+                yield from _dropped_parts(items[key], item, inner if inner.here else sender, path)
             elif len(value) < len(sent) and not sender.may_drop(key, item):
                 yield f"{path}.{key}"
     elif isinstance(value, (list, tuple, deque, set, frozenset)) and isinstance(sent, list) and value:
-        # A set has another order, and may have merged items that differ only in a dropped field.
+        # A set cannot be paired with the sent list by position: its order differs, and items that differ only in a
+        # dropped field may have merged.
         is_set = isinstance(value, (set, frozenset))
         for position, item in enumerate(sent):
             if is_set:
-                yield from min((list(_dropped(one, item, sender, path)) for one in _samples(value)), key=len)
+                yield from min(
+                    (list(_dropped_parts(sample, item, sender, path)) for sample in _one_of_each_type(value)), key=len
+                )
             elif len(value) == len(sent):
-                yield from _dropped(value[position], item, sender, path)  # type: ignore[index]
+                yield from _dropped_parts(value[position], item, sender, path)  # type: ignore[index]
 
 
-def _samples(items: Any) -> list[Any]:
+def _one_of_each_type(items: Any) -> list[Any]:
     return list({type(item): item for item in items}.values())
 
 
@@ -221,7 +228,9 @@ def _dropped_fields(value: Any, sent: dict[Any, Any] | list[Any], sender: _Sende
         kept.add(0 if config.array_like else config.tag_field)
     for key, item in sent.items() if isinstance(sent, dict) else enumerate(sent):
         if key in fields:
-            yield from _dropped(getattr(value, fields[key], None), item, sender.inside(key), f"{path}.{fields[key]}")
+            yield from _dropped_parts(
+                getattr(value, fields[key], None), item, sender.inside(key), f"{path}.{fields[key]}"
+            )
         elif key not in kept and not sender.may_drop(key, item) and not _is_consumed(value, sent, key):
             yield f"{path}.{key}"
 
@@ -231,12 +240,14 @@ def _is_consumed(value: Any, sent: Any, key: Any) -> bool:
     if not (models.is_model(type(value)) and value.__pydantic_decorators__.model_validators):
         return False
     try:
-        other = models.validate(type(value), {name: sent[name] for name in sent if name != key})
+        without_field = models.validate(type(value), {name: sent[name] for name in sent if name != key})
         again = models.validate(type(value), sent)
     except (TypeError, ValueError):
         return True
-    first, second, without = (vars(model) | (model.__pydantic_private__ or {}) for model in (value, again, other))
-    # A generated id or time differs in each validation, whatever was sent.
+    first, second, without = (
+        vars(model) | (model.__pydantic_private__ or {}) for model in (value, again, without_field)
+    )
+    # Compare only the values on which two validations agree, because a generated id or time differs each time.
     return any(
         is_equal(item, second.get(name)) and not is_equal(item, without.get(name)) for name, item in first.items()
     )

@@ -1,4 +1,4 @@
-"""Terms, which are the results of index functions, as bytes that sort as the values do in Python. Pure.
+"""Encodes *terms*, the results of index functions, as bytes that sort as the values do in Python. Pure.
 
 A term is a sequence of parts, and ends with ``END``. A part is one byte for its family, followed by a prefix-free
 encoding. Stored rows depend on these encodings, so they must never change. ``core/state/indexes.pxi`` encodes text and
@@ -25,7 +25,7 @@ Scalar: TypeAlias = str | bytes | bool | int | float | Decimal | UUID | enum.Enu
 Term: TypeAlias = Scalar | tuple[Scalar, ...] | None
 
 END: Final = b"."
-"""Lower than the byte of each family, so that a tuple sorts before its extensions."""
+"""Ends a term. It is lower than each family's byte, so a tuple sorts before longer tuples that begin with it."""
 
 FAMILIES: Final = {
     b"b": "bytes",
@@ -73,7 +73,7 @@ def encode_part(value: Any) -> bytes:
 
 
 def split_parts(data: bytes) -> list[bytes]:
-    """Return the encoded parts with which some bytes begin. The first byte of each is its family.
+    """Return the encoded parts at the start of ``data``. The first byte of each part is its family.
 
     >>> [part[:1] for part in split_parts(encode_term(("anna", 2)))]
     [b's', b'n']
@@ -102,7 +102,7 @@ def _encode_int(value: int) -> bytes:
 
 
 def _encode_decimal(value: Decimal) -> bytes:
-    """Return the nearest float, and unless that is exact, the side on which the value lies and all its digits."""
+    """Encode a number as its nearest float. If that is inexact, append ``<`` or ``>``, and all the number's digits."""
     nearest = math.nan if value.is_nan() else float(value)
     if value.is_nan() or value == (exact := Decimal.from_float(nearest)):
         return encode_float_part(nearest)

@@ -24,7 +24,7 @@ def ignoring_removed_fields(decode: Callable[[Any], Any], annotation: Any) -> Ca
         try:
             return decode(data)
         except msgspec.ValidationError:
-            with contextlib.suppress(msgspec.DecodeError):  # the first error says more
+            with contextlib.suppress(msgspec.DecodeError):  # raise the first error, which is more informative
                 return decode(without_removed_fields(data, annotation))
             raise
 
@@ -41,7 +41,7 @@ def _is_named_tuple(kind: Any) -> bool:
 
 
 def _shorten(data: bytes, kinds: list[Any]) -> bytes:
-    """Work on the bytes, because a dict whose keys are records cannot be decoded without its type."""
+    """Drop surplus items at any depth. Works on bytes, as a dict with records as keys cannot be decoded untyped."""
     if not kinds or not (marks.is_map(data) or marks.is_array(data)):
         return data
     fields: dict[Any, list[Any]] = {}

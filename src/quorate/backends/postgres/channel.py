@@ -31,8 +31,11 @@ __all__ = ["Head", "StatementChannel"]
 CONNECTIONS: Final = 3
 """The most connections for statements. Requests leave one of them to the renewal of sessions."""
 STATEMENT_SECONDS: Final = 6.0
-"""The least time for a statement. The ``timeout`` of a URL also limits calls, and may be much shorter. This is above
-the routines' ``lock_timeout``, so a commit that waits for a lock does not cost its connection."""
+"""The minimum timeout of a statement. The ``timeout`` of a URL also limits calls, and may be much shorter.
+
+This value exceeds the routines' ``lock_timeout``, so a commit that waits for a lock gets an error from the server, and
+keeps its connection.
+"""
 PAUSE_SECONDS: Final = (0.05, 0.5)
 """The first and the longest pause between attempts to attach."""
 CHANGES_MAX: Final = 3
@@ -150,7 +153,7 @@ class StatementChannel:
         try:
             rows = await self.database.fetch(_ATTACH, self.url.schema, self.revision, is_urgent=True)
         except NotReady as error:
-            if self.head is None:  # a running client waits for the rows that it has known
+            if self.head is None:  # only at the start; a running client has seen rows, so it waits for them
                 await refuse_empty_copy(self.database, TABLES)
             raise Unreachable(str(error)) from None
         except ConfigError as error:
@@ -162,7 +165,7 @@ class StatementChannel:
         if self.head is None and fields.get("routines", 1) < ROUTINES:
             try:
                 await self.database.fetch(create_statement(self.url.max_lease))
-            except QuorateError as error:  # the earlier ones work too
+            except QuorateError as error:  # the old routines still work
                 _log.info("the routines of an earlier release stay until their owner's client connects: %s", error)
         return Head._make(fields[name] for name in Head._fields)
 

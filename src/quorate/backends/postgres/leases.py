@@ -4,7 +4,8 @@ No server process ends a session, and no wall clock does. A session's row counts
 all rows, and ends a session whose count has stood still for a whole lease, on that client's monotonic clock and in one
 run of the server. The last renewal was sent before the client first saw its count, so the holder has given up by then.
 
-A client's own leases count the time for which its machine sleeps (``lease_clock``). Its waits for others do not.
+A client measures its own leases with ``lease_clock``, which includes the time for which its machine sleeps. It measures
+its waits for other clients' leases without that time.
 
 A program that only tries a lock would exit before that. So it stays if a holder is *overdue*: by the server's time of
 day, its last renewal is more than a lease ago. If that clock is wrong, the program only waits for the next renewal.

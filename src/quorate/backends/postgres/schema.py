@@ -31,7 +31,7 @@ HISTORY_BYTES: Final = 16 << 20
 """The size of the history, if a change counts as its key, its old and its new value, and 200 bytes."""
 
 ROUTINES: Final = 2
-"""The version of the routines. Each keeps the signatures and results of the earlier ones, which report no version."""
+"""The version of the routines. Each version keeps the signatures and results of earlier ones; 1 reports no number."""
 
 # Free space keeps the new version of a row in its page, so that no index is written. Truncation would lock a table.
 _TABLES: Final = """
@@ -103,7 +103,8 @@ _CHECK: Final = """SELECT * INTO _head FROM {schema}.quorate_kv_head h WHERE h.v
         RAISE 'it was restarted or replaced' USING ERRCODE = 'QR003';
     END IF;"""
 
-# Sends the notification that `quorate_kv_apply` has left. A lock timeout after the commit would look like a rollback.
+# Commits, and then sends the notification that `quorate_kv_apply` has prepared. The lock timeout is switched off for
+# that, because an error after the commit would look like a rollback.
 _COMMIT_AND_NOTIFY: Final = """_news := current_setting('quorate.news', true);
     COMMIT;
     IF _news <> '' THEN
@@ -485,7 +486,7 @@ BEGIN
 END $$;
 """
 
-# The first routines left Neon's branch out of the place. Adding it must not begin an era.
+# Version 1 of the routines left Neon's branch id out of `place`. Add it here, so that the change begins no new era.
 _KEEP_PLACE: Final = """
 UPDATE {schema}.quorate_kv_head SET place = {schema}.quorate_kv_place()
 WHERE version = 1 AND {schema}.quorate_kv_place() = place || '/' || current_setting('neon.timeline_id', true);

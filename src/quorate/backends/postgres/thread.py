@@ -139,7 +139,7 @@ class LoopThread:
         else:
             self.deliver(reply.set, value)
         finally:
-            del self._requests[reply]  # a done callback would take another turn of the loop, while the caller waits
+            del self._requests[reply]  # not in a done callback, which would delay the caller by a pass of the loop
 
     def start(self, coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         """Run a task until it ends or the thread is closed. Only the loop's own thread may call this."""

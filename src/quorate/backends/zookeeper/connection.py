@@ -111,7 +111,7 @@ class SessionConnection:
         self._wanted = ttl
         self._shown = shown
         self._report = report
-        self._confirmed = 0.0  # when the last request with an answer of the leader was sent, by `lease_clock`
+        self._confirmed = 0.0  # when the last request that the leader answered was sent, by `lease_clock`
         self._renewing_since: float | None = None  # when the unanswered renewal was sent
         self._closed: Reply[None] | None = None
         self.client: Final = client

@@ -32,7 +32,8 @@ KEY: Final = KeyType()
 class PathParam(click.Path):
     """A path in which ``~`` is expanded, because no shell does that after ``--option=``.
 
-    With ``has_variables``, so is ``$HOME``. That is for the paths of a node, which also come from files and variables.
+    With ``has_variables``, variables such as ``$HOME`` are expanded too. That is for the paths of a node, which may
+    also come from configuration files and the environment.
     """
 
     def __init__(self, *, has_variables: bool = False, **settings: Any) -> None:

@@ -161,7 +161,7 @@ cdef class Outgoing(Awaitable):
     cdef readonly tuple arguments
     cdef readonly dict named
     cdef public double deadline
-    cdef readonly double first_deadline  # before a default timeout has started again; 0 if the sender has set the time
+    cdef readonly double first_deadline  # the deadline before any restart of a default timeout; 0 if the sender set it
     cdef readonly Claim claim  # of the slot, in the table, at the last attempt
     cdef readonly Claim owner  # of the last attempt
     cdef public Call call

@@ -80,7 +80,7 @@ cdef class BaseMethod:
         return self._without_dropped(data, decoded, self._bind(arguments, named)) if self._has_records else data
 
     def start_encoded(self, component, data):
-        """Do what ``decode_arguments`` and then ``start`` do."""
+        """Decode the arguments and start the method. This is a faster ``decode_arguments`` plus ``start``."""
         try:
             arguments = self._decode_exact(data)
         except msgspec.DecodeError:

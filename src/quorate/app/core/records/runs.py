@@ -35,7 +35,7 @@ RUNNING: Final = b"quorate.running"
 ERASURE: Final = b"~"
 """The beginning of the reminder of an ended run. Its time follows, so that the names are in the order of time."""
 BLOCKED: Final = "blocked: "
-"""The beginning of the failure of an attempt that could not use its step's mark. The run's status shows it."""
+"""The prefix of the failure text of an attempt that could not insert or read its step's mark. Shown in the status."""
 
 Status: TypeAlias = Literal["queued", "running", "stuck", "completed", "failed", "canceled"]
 Kind: TypeAlias = Literal["input", "step", "call", "read", "sleep", "signal", "child", "cancel", "end"]
@@ -111,7 +111,7 @@ class JournalEntry(msgspec.Struct, omit_defaults=True, gc=False):
     resumed: float = 0.0
     """When a repair has forgotten all that followed this outcome or input. The code goes on from that time."""
     saved_as: str = ""
-    """The entry from which this outcome was taken without an attempt; see ``workflows/journal/kept.py``."""
+    """The saved entry from which this outcome was copied, without an attempt; see ``workflows/journal/kept.py``."""
     mark: tuple[str, str] | None = None
     """The database in which an attempt has begun a transaction, and the step's id; see ``attempts/transaction.py``."""
 
@@ -212,19 +212,19 @@ class RunRecord(RunHead, frozen=True, omit_defaults=True, kw_only=True):
     has_results: bool = False
     """Whether a call has left its result in a row, which the erasure has to hide."""
     waits_for_clean_up: bool = False
-    """Whether the run waits for all clean-up of its tasks when it ends. Otherwise it ends as in Quorate 0.4."""
+    """Whether the run, when it ends, waits for its tasks to clean up. Otherwise it ends as in Quorate 0.4."""
     is_cancel_by_deadline: bool = False
-    """Whether only the deadline has asked for ``cancel``, so that a repair with a new deadline takes it back."""
+    """Whether ``cancel`` was set only by the deadline. If so, a repair with a new deadline withdraws the cancel."""
     left_limit_at: int | None = None
-    """After how many outcomes ``leave_limit()`` has returned the run's permit."""
+    """How many outcomes the run had when ``leave_limit()`` returned its permit."""
     creator: tuple[str, int, int] | None = None
-    """Of the parent that has created the run: its incarnation, the number of that start, and its ``renewals``."""
+    """Identifies the start that created a child run: the parent's incarnation, the start's number, and ``renewals``."""
     has_replaced: bool = False
-    """Whether the run has taken the place of one that was not erased, because its parent has begun that again."""
+    """Whether this run has replaced an unerased run with the same id, because its repaired parent started it again."""
     renewals: int = 0
-    """How often a repair has forgotten starts of children. It is a part of the name of each later subscription."""
+    """How many repairs have discarded starts of children. This number is part of each later subscription's name."""
     earlier: int = 0
-    """How many outcomes of children the run has kept at restarts; see ``workflows/journal/earlier.py``."""
+    """How many outcomes of children the run has saved across its restarts; see ``workflows/journal/earlier.py``."""
 
 
 def is_for_next_owner(name: bytes, due: float | None) -> bool:

@@ -85,8 +85,8 @@ cdef class BaseKeyState:
     cdef public dict unused_maps  # the maps that a sweep is about to forget; a write removes its map from them
     cdef public object _version
     cdef public bint _in_doubt  # whether a commit with an unknown outcome may still take effect
-    cdef dict receipts  # that this object has stored, by pair
-    cdef dict messages  # the same, by pair and then by name
+    cdef dict receipts  # the receipts that this object has stored, by pair
+    cdef dict messages  # the messages that this object has stored, by pair and then by name
     cdef Py_ssize_t message_count
     cdef public list _loading  # set while a task loads the key: the futures of the other tasks that wait for that
     cdef object preloading  # the future of a load for which no task waits
@@ -316,7 +316,7 @@ cdef class BaseKeyState:
         self.receipts, self.messages, self.message_count = None, None, 0
 
     def _cached_messages(self, bytes pair not None):
-        """Return the committed messages of a pair, in order. None means that only the store can tell."""
+        """Return the committed messages of a pair, in order, or None if the cache is incomplete."""
         if self.messages is None or self.message_count != self.committed.unsent:
             return None
         cdef dict of_pair = self.messages.get(pair, {})

@@ -75,7 +75,7 @@ def calls_of_messages(
         ))
         if message.failures:  # it will probably fail again, so sending the others would be wasted
             break
-        if method.tolerates_duplicates:  # it leaves no receipt that would keep the next one behind it
+        if method.tolerates_duplicates:  # send it alone, because it leaves no receipt by which the next one is ordered
             break
         after = sequence_of(entry.name)
     for number, extra in enumerate(reversed(inherited), 1):

@@ -3,8 +3,8 @@
 cpdef enum:
     OVERHEAD_BYTES = 128  # at least that of a result, or of a head, without its value
 
-# How long a result outlives the deadline of its call. Clocks may differ by a minute, and a default timeout may grow by
-# TableWatcher.replacement_seconds.
+# How long a result outlives the deadline of its call. This covers a minute of difference between clocks, plus
+# TableWatcher.replacement_seconds, by which a default timeout may be extended.
 KEPT_SECONDS = 95.0
 RESULTS_MAX = 2000  # in one head
 

@@ -19,7 +19,7 @@ cdef class BaseIncomingMessage(BaseInvocation):
     cdef public int _turn_holders  # no other suspect runs until this one is answered, and its code has ended
     cdef public bint _has_trial
     cdef readonly object _poison
-    cdef public int64_t _releases  # of the key, when the receipt was read
+    cdef public int64_t _releases  # the key's count of released receipts at the time the receipt was read
     cdef bint needs_no_receipt
 
     _check_receipt = _skip = _add_sweep = _end_trial = _before_answer = abstract
@@ -58,7 +58,9 @@ cdef class BaseIncomingMessage(BaseInvocation):
 
     cdef object _record(self, BaseStateView state, Changes changes, result):
         if self.needs_no_receipt:
-            if not changes:  # only a commit shows that this worker still owns the key, and that earlier ones are durable
+            # Force a commit. Only a commit proves that this worker still owns the key, and that earlier commits are
+            # durable.
+            if not changes:
                 changes.add(Entry("received", self._pair, None))
             return None
         epoch = state.key.slot.epoch if self.extra.inherited > 1 else 0  # the next message needs no commit for its mark

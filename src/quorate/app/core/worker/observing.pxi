@@ -1,4 +1,4 @@
-# What middleware and metrics add to each invocation and each commit. model/extensions.py has the interface of observers.
+# The work that middleware and metrics add to each invocation and commit. model/extensions.py defines the observers.
 
 cdef enum:
     BOUNDS_COUNT = 18
@@ -18,7 +18,7 @@ cdef class BaseExtensions:
     """The middleware and the observers of one app."""
 
     cdef readonly list middleware, observers
-    cdef readonly set hidden  # Quorate's own methods in the components of workflows, which neither of them sees
+    cdef readonly set hidden  # Quorate's own methods of workflows, which middleware and observers do not see
     cdef object info_class
 
     def __init__(self, info_class):
@@ -90,7 +90,7 @@ cdef class BaseCallStatistics:
 @cython.internal
 @cython.no_gc
 cdef class Stopwatch:
-    """Times an invocation, or a commit if it has no method. It is called at the end, with the error or None."""
+    """Times an invocation, or a commit if ``method`` is None. Call it at the end, with the error or None."""
 
     cdef BaseCallStatistics statistics
     cdef object component, method

@@ -136,7 +136,10 @@ cdef class BaseActivation:
             loading.cancel()
 
     def begin_own_turn(self):
-        """Keep calls out until :meth:`end_own_turn`, as a call does that waits for its commit. False if the key is busy."""
+        """Block calls until :meth:`end_own_turn`, like a call that waits for its commit.
+
+        Returns False if the key is busy.
+        """
         if self._running or self._uncommitted:
             return False
         self._uncommitted += 1

@@ -1,1 +1,1 @@
-"""The migrations of Quorate's tables. A released one never changes: a new version of the tables is a new one."""
+"""The migrations of Quorate's tables. Never change a released migration; add a new one instead."""

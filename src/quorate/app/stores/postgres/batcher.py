@@ -33,7 +33,7 @@ class Batcher(Generic[Request, Result]):
 
     @property
     def is_gathering(self) -> bool:
-        """Whether many requests share the statements at present, and the next group has room for more."""
+        """Whether the batcher is busy enough to group requests, and its next group has room for more."""
         waiting = len(self._waiting)
         is_busy = self._group_size + waiting >= BUSY_REQUESTS
         return is_busy and waiting < GROUP_REQUESTS_MAX and self._waiting_bytes < GROUP_BYTES_MAX

@@ -56,7 +56,7 @@ class Catalog:
 
     async def warn_of_readers(self) -> None:
         """Log a warning if other roles can read the tables of a store or of the coordination service in ``public``."""
-        with contextlib.suppress(Unreachable):  # advice must not keep a worker from starting
+        with contextlib.suppress(Unreachable):  # a failed check must not keep a worker from starting
             await warn_of_readers(self._database, TABLES + COORDINATION_TABLES)
 
     async def _has_table(self, name: str) -> bool:

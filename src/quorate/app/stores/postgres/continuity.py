@@ -85,7 +85,10 @@ class Continuity:
         self._attaching: asyncio.Task[QuorateError | None] | None = None
         self._id = random_id(8)
         self._numbers = itertools.count(2)
-        """For a write with the number 1, ``quorate_count`` sweeps old writers, but reads every page of their table."""
+        """The numbers of writes.
+
+        They start at 2, because for number 1 ``quorate_count`` sweeps old writers with a full scan.
+        """
         self._has_swept = False
         self._acknowledged: dict[str, tuple[int, float]] = {}
         """The number and time of the last write, by writer."""

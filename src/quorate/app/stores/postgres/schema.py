@@ -405,7 +405,7 @@ BEGIN
 END $$;
 """.replace("{writer_days}", str(WRITER_DAYS))
 
-# Whichever role upgrades, the additions get the owner and the grants of the existing tables; see `privately`.
+# Whichever role runs the upgrade, new objects get the owner and the grants of the existing tables; see `privately`.
 _ADOPT: Final = """
 DECLARE
     _heads pg_class := (SELECT c FROM pg_class c WHERE oid = '{schema}.quorate_heads'::regclass);

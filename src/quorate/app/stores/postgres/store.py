@@ -245,10 +245,11 @@ class PostgresStore:
         return refusal
 
     def _lane_of(self, slot: Slot) -> Batcher[Commit, int]:
-        """Return the lane for a commit. A few commits wait less in two lanes, but many cost less in one."""
+        """Return the lane for a commit. Under light load, two lanes cut latency. Under heavy load, one costs less."""
         last = self._last_commits.get(slot)
         if last is not None and not last[1].done():
-            return last[0]  # overlapping shared locks of two lanes could starve the slot's next owner
+            # Keep the slot in one lane. Overlapping shared locks of two lanes could starve the slot's next owner.
+            return last[0]
         return self._lanes[0 if self._lanes[0].is_gathering else hash(slot) % LANES]
 
     async def _commit_group(self, lane: str, commits: list[Commit]) -> list[int | Moved]:

@@ -53,9 +53,9 @@ async def schedules(target: str, name: str, url: str | None, timeout: float, as_
             return
         documents = [_describe(status) async for status in program.schedules().list(prefix=name)]
     rows = [
-        [one["name"], one["description"], one["target"], one["next"] or "paused", len(one["active"]),
-         *next(([run["state"], run["error"]] for run in one["runs"]), ["", ""])]
-        for one in documents
+        [entry["name"], entry["description"], entry["target"], entry["next"] or "paused", len(entry["active"]),
+         *next(([run["state"], run["error"]] for run in entry["runs"]), ["", ""])]
+        for entry in documents
     ]  # fmt: skip
     columns = ["name", "schedule", "target", "next run", "active", "last run", "error"]
     print_page({"schedules": documents, "next": None}, as_json, "schedules", columns, rows)

@@ -35,7 +35,10 @@ EXIT_USAGE: Final = 2
 """The exit code of a worker that will keep failing until its code or an option changes."""
 
 GC_THRESHOLDS: Final = (10_000, 2)
-"""With Python's defaults, the collector visits the objects of each call that waits for its commit, and frees none."""
+"""Raised thresholds for the garbage collector.
+
+With Python's defaults, it keeps visiting the objects of calls that wait for their commits, and frees none of them.
+"""
 
 _log = logging.getLogger("quorate.cli")
 

@@ -22,7 +22,7 @@ from quorate.errors import ConfigError, QuorateError
 __all__ = ["Command"]
 
 THREADS: Final = 16
-"""The default for the project's own app, and for a queue without a bound on its concurrency."""
+"""The default number of threads for the project's own app, and for a queue with unlimited concurrency."""
 EXIT_SECONDS: Final = 5.0
 """How long the process waits for its threads after the workers have stopped."""
 
@@ -66,23 +66,23 @@ class Command(BaseCommand):  # type: ignore[misc]
 
 
 def _create_workers(options: dict[str, Any]) -> list[tuple[Running, str]]:
-    """Return each worker, with the alias of the database in or beside which it keeps its state."""
-    shared = {name: options[name] for name in ("name", "advertise", "listen", "stop_seconds")}
-    shared |= {} if options["threads"] is None else {"threads": options["threads"]}
-    task_apps, own, workers = [backend._tasks for backend in find_backends()], find_own_app(), []
+    """Return each worker, with the alias of the database from which its URL is derived."""
+    shared_options = {name: options[name] for name in ("name", "advertise", "listen", "stop_seconds")}
+    shared_options |= {} if options["threads"] is None else {"threads": options["threads"]}
+    task_apps, own_app, workers = [backend._tasks for backend in find_backends()], find_own_app(), []
     queues = {queue for tasks in task_apps for queue in tasks.queues}
     if unknown := set(options["queue"]) - queues:
         raise ConfigError(f"unknown queue {min(unknown)!r}: TASKS has {', '.join(sorted(queues)) or 'none'}")
     for tasks in task_apps:
         tasks.import_tasks()
-        alias, taken = tasks.database.name, tasks.queues.keys() & (options["queue"] or queues)
-        labels = [tasks.queues[queue].__quorate__.name for queue in sorted(taken)]
-        if labels:  # with fewer threads, the long tasks of one queue would hold up the others
+        alias, chosen_queues = tasks.database.name, tasks.queues.keys() & (options["queue"] or queues)
+        labels = [tasks.queues[queue].__quorate__.name for queue in sorted(chosen_queues)]
+        if labels:  # one thread for each concurrent task, so that no queue delays another
             defaults: dict[str, Any] = {"threads": (tasks.concurrency or THREADS) * len(labels)}
-            workers.append((tasks.app.run(url(alias), labels=labels, **(defaults | shared)), alias))
-    if own is not None:
+            workers.append((tasks.app.run(url(alias), labels=labels, **(defaults | shared_options)), alias))
+    if own_app is not None:
         defaults = {"threads": THREADS, "processes": options["processes"]}
-        workers.append((own.run(url(), labels=options["label"], **(defaults | shared)), "default"))
+        workers.append((own_app.run(url(), labels=options["label"], **(defaults | shared_options)), "default"))
     if not workers:
         raise ConfigError('there is nothing to run: name "quorate.app.django.Backend" in TASKS, or set QUORATE_APP')
     return workers
@@ -94,7 +94,7 @@ def _exit_despite_threads() -> None:
 
 
 async def _serve(workers: list[Running], exit_timer: threading.Timer) -> None:
-    """Run the workers until a signal comes or one fails. They stop at the same time, so each has its whole delay."""
+    """Run the workers until a signal arrives or one fails. They stop concurrently, so each gets the full stop time."""
     loop, stop = asyncio.get_running_loop(), asyncio.Event()
 
     def on_signal() -> None:
