@@ -58,6 +58,9 @@ def test_two_settings_and_two_commands_run_a_task(project):
         assert shell("early.refresh()") == "Unreachable"
         shell("connection.close() or (child := os.fork()) or os._exit(add.enqueue(1).status != 'READY')")
         assert shell("os.waitpid(child, 0)[1]") == "0"
+        id = shell("early.id")
+    with project.shell() as shell:  # this process has never been connected, and the node has stopped with the worker
+        assert shell(f"add.get_result({id})") == "Unreachable"
 
 
 def test_backend_in_the_tests_of_a_project(project):

@@ -30,7 +30,7 @@ from quorate.app.django.queues import VERSION, AttemptRunner, Enqueued, TaskStat
 from quorate.app.django.task_api import BaseTaskBackend, InvalidTask, base, exceptions, normalize_json, signals
 from quorate.app.sync import SyncRunning
 from quorate.app.workflows.operations.control import read_journal
-from quorate.errors import ConfigError, InvalidArgument
+from quorate.errors import ConfigError, InvalidArgument, NoQuorum, Unreachable
 
 __all__ = ["Backend", "TaskApp"]
 
@@ -179,7 +179,13 @@ class TaskApp:
             arguments = connection_of(connections[self.database.name]).run_sync(script)
         if arguments is not None:
             return _undelivered_state(workflow, id, arguments)
-        return self._call(self._find_delivered(workflow, id))
+        try:
+            return self._call(self._find_delivered(workflow, id))
+        except (NoQuorum, Unreachable) as error:  # on SQLite, the node runs in a worker and stops with it
+            raise Unreachable(
+                f"cannot read the result {id}: no worker of the queue {match[1]!r} answers; start one with "
+                "`python manage.py quorate_worker`, and let this process reach its port"
+            ) from error
 
     async def _find_delivered(self, workflow: type[q.Workflow[Enqueued, str]], id: str) -> TaskState | None:
         with contextlib.suppress(q.NoSuchRun):  # most tasks already have a run, so try that first and spare the relay
