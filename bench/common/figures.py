@@ -72,7 +72,7 @@ TABLE = re.compile(r"(?:^\|.*\n)+", re.M)
 COPY = re.compile(r"^(<!-- table (\d+) of bench/results/(\S+) -->\n)(?:\|.*\n)*", re.M)
 README_TIMES = {
     "acquire and release a lock": "acquire + release, p50 / p99",
-    "leader killed → next write": "leader killed → next put",
+    "the leader hangs → next write, with default settings": "leader paused → next put",
 }
 """The rows of the README's table that compare Quorate with etcd, and their columns in peers.md."""
 TIME = re.compile(r"\d[\d,.]* (?:µs|ms|s)\b")
@@ -122,9 +122,8 @@ def with_current_figures(readme: str) -> str:
     """Replace the three figures of the README. The workflows are those that run with metrics and erasure."""
     systems, _, three_steps, *_ = map(cells, tables("workflows.md")[7].splitlines())
     rates = {system.partition(" ")[0]: rate for system, rate in zip(systems[:-1], three_steps, strict=False)}
-    rows = {
-        "workflows of three steps a second": f"{rates['Quorate']} | Restate: {rates.get('Restate', 'not measured')}"
-    }
+    ours, theirs = rates["Quorate"], rates.get("Restate", "not measured")
+    rows = {"workflows a second, with three steps each": f"{ours} | Restate: {theirs}"}
     for label, column in README_TIMES.items():
         rows[label] = f"{time_in_peers('Quorate, over sockets', column)} | etcd: {time_in_peers('etcd', column)}"
     for label, figures in rows.items():

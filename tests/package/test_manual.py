@@ -104,8 +104,8 @@ def test_stale_figures_are_replaced() -> None:
     updates = runpy.run_path(str(TREE / "bench/common/figures.py"))["PAGES"]
     for page, row in (
         ("README.md", "acquire and release a lock"),
-        ("README.md", "leader killed → next write"),
-        ("README.md", "workflows of three steps a second"),
+        ("README.md", "the leader hangs → next write, with default settings"),
+        ("README.md", "workflows a second, with three steps each"),
         ("docs/benchmarks.md", "Quorate, over sockets"),
     ):
         stale, count = re.subn(rf"^(\| {row} \| )[\d,.]+", r"\g<1>0", PAGES[page], flags=re.M)
