@@ -51,8 +51,8 @@ def router(
       ``q.request(Review, "status")``. For a member that several classes inherit, write a pair: ``(Cart, Cart.add)``.
     * ``authorize``: is called with the request and its :class:`~quorate.app.HttpCall`, and returns
       :class:`~quorate.app.Allow`. Any other result, and any exception, refuses the request.
-    * ``timeout``: how long a call may take. The default of 15 seconds also leaves time for the replacement of a
-      dead worker.
+    * ``timeout``: how long a call may take. The default of 15 seconds restarts while the call waits for a dead
+      worker to be replaced.
     * ``max_body_bytes``: larger bodies are refused with 413.
     * ``max_streams``: how many streams and waits for a result may be open. Further ones are refused with 429.
 

@@ -99,7 +99,8 @@ class RouteHandler:
                 error = self._problem_of_authorize(error)
             answer = self._refuse(request, problem_of(error, self._extensions))
         answer.raw_headers += response.raw_headers
-        answer.headers.setdefault("Cache-Control", NO_STORE)  # a cache cannot know that access depends on a cookie
+        # Forbid caching by default, because a cache cannot know that access depends on a cookie.
+        answer.headers.setdefault("Cache-Control", NO_STORE)
         return answer
 
     def _refuse(self, request: Request, problem: HttpProblem) -> Response:
@@ -133,7 +134,7 @@ class RouteHandler:
     def _problem_of_authorize(self, error: Exception) -> Exception:
         """Return the error to report if ``authorize`` raises.
 
-        It must not look like an outcome of the requested call.
+        The client must not mistake that error for an outcome of the call that it requested, which has not been made.
         """
         if self._extensions.exceptions.declared_class(error) is not None:
             return error
@@ -161,7 +162,7 @@ class RouteHandler:
         try:
             return await until_disconnect(parsed.request.receive, self._call(parsed, allow))
         except CallFailed as error:
-            _check_refused_change(parsed, error)
+            _raise_if_write_refused(parsed, error)
             raise
 
     async def _stream(self, parsed: ParsedRequest, allow: Allow) -> Response:
@@ -178,7 +179,7 @@ class RouteHandler:
                     async for value in values:
                         yield format_event(self._encode(value))
             except CallFailed as error:
-                _check_refused_change(parsed, error)
+                _raise_if_write_refused(parsed, error)
                 raise
             yield format_event(b"null", name="end")  # without this event, a browser would reconnect
 
@@ -200,7 +201,7 @@ class RouteHandler:
                 await run.status()
             except NoSuchRun:
                 raise error from None
-            # The original text would reveal the other input.
+            # Do not pass on the error's text, which would reveal the input of the existing run.
             raise HttpProblem("AnotherInput", "use a new id for a new run") from None
         return Response(status_code=202)
 
@@ -219,7 +220,7 @@ class RouteHandler:
         except (NoSuchRun, RunEnded):
             raise
         except InvalidArgument:
-            # The original text would reveal steps and runs.
+            # Do not pass on the error's text, which would reveal the names of steps and runs.
             raise HttpProblem("NotResumable", "an operator has to repair it") from None
         return Response(status_code=202)
 
@@ -265,7 +266,8 @@ class RouteHandler:
             except QuorateError as error:
                 if not is_transient(error):
                     raise
-            status = await run.status()  # after a timeout, the run may still be going on, or there may be an outage
+            # The wait has timed out or met an outage. The status tells whether the run is still going on.
+            status = await run.status()
             if status.ended is None:
                 return _status_response(status, 202)
             return Response(self._encode(await run.result(timeout=self._timeout)), media_type=_JSON)
@@ -283,7 +285,9 @@ class RouteHandler:
 
         async def events() -> AsyncGenerator[bytes, None]:
             try:
-                if (await run.status()).ended is None:  # for an ended run, wait for the first item to choose 200 or 204
+                # Empty bytes let the stream send status 200 before its first item. For an ended run, hold the status
+                # back instead: it is 204 if there are no items.
+                if (await run.status()).ended is None:
                     yield b""
                 async for number, item in run.events(self._operation.member, after=parsed.after):
                     if isinstance(item, Retried):
@@ -293,7 +297,7 @@ class RouteHandler:
             except QuorateError as error:
                 if not is_transient(error):
                     raise
-                # Sent as an event, whatever Accept says.
+                # Send the error as an event, even if the Accept header does not ask for an event stream.
                 yield format_problem(problem_of(error, self._extensions), self._extensions)
 
         return self._event_stream(parsed, events())
@@ -313,7 +317,7 @@ def _accepts_events(request: Request) -> bool:
     return any(media_range.partition(";")[0].strip() == MEDIA_TYPE for media_range in ranges)
 
 
-def _check_refused_change(parsed: ParsedRequest, error: CallFailed) -> None:
+def _raise_if_write_refused(parsed: ParsedRequest, error: CallFailed) -> None:
     """Raise HttpProblem if a method has failed because its request may only read."""
     if parsed.may_only_read and error._is_prevented and error.original.type == AccessDenied.__name__:
         raise HttpProblem("Forbidden", "a request from another site may only read: use POST") from None
@@ -326,7 +330,10 @@ def _has_handler(request: Request, error: Exception) -> bool:
 
 
 def _scoped_key(parsed: ParsedRequest, allow: Allow) -> str | None:
-    """Return the request's idempotency key combined with its principal, so that no other principal gets the result."""
+    """Return the request's idempotency key combined with its principal (the user that ``authorize`` named).
+
+    Another user who sends the same key therefore does not get this user's result.
+    """
     key = parsed.idempotency_key
     return None if key is None else f"http {len(key)} {key} {allow.principal}"
 

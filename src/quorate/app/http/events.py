@@ -27,21 +27,28 @@ __all__ = [
 T = TypeVar("T")
 
 FIRST_EVENT_SECONDS: Final = 1.0
-"""How long the HTTP status is held back for the first event. An error after that is sent as an event."""
+"""How long a stream waits for its first event before it sends status 200. A later error is sent as an event."""
 PING_SECONDS: Final = 15.0
 """The interval of the comments that keep a stream open. Proxies close a connection that is idle for long."""
 STALL_SECONDS: Final = 60.0
 """A client that accepts no data for this long loses its stream."""
 SHUTDOWN_POLL_SECONDS: Final = 1.0
 RETRY_MILLISECONDS: Final = (1000, 3000)
-"""The range of a browser's pause after an outage. Each pause is random, so that browsers do not return together."""
+"""The range of the delay before a browser reconnects after an outage.
+
+Each delay is random, so that browsers do not all reconnect at once.
+"""
 MEDIA_TYPE: Final = "text/event-stream"
 NO_STORE: Final = "private, no-store"
 COMMENT: Final = b":\n\n"
+"""An empty comment in the format of server-sent events, which clients ignore."""
 # X-Accel-Buffering turns off nginx's buffering.
 _HEADERS: Final = {"Cache-Control": NO_STORE, "X-Accel-Buffering": "no"}
 _LINE_BREAKS: Final = {character.encode(): b"\\u%04x" % ord(character) for character in "\x85\u2028\u2029"}
-"""JSON allows these in strings. We escape them, because httpx and other users of ``splitlines()`` end a line there."""
+"""Escapes for the Unicode line breaks that JSON allows in strings.
+
+httpx and other clients that use ``splitlines()`` would end a line at these characters.
+"""
 
 
 @final
@@ -78,8 +85,8 @@ async def until_shutdown(work: Awaitable[T]) -> T:
     """Return the result of some work. If uvicorn begins to stop first, cancel it and raise ConnectionLost.
 
     uvicorn waits for all responses before it ends the lifespan, and ASGI has no event for the start of a shutdown. So
-    this polls ``should_exit`` of uvicorn's server, which it finds because the signal handlers are methods of that
-    server.
+    this function polls ``should_exit`` of uvicorn's server object. It gets that object from the installed signal
+    handlers, which are bound methods of it.
     """
     servers = [getattr(signal.getsignal(number), "__self__", None) for number in (signal.SIGTERM, signal.SIGINT)]
 
@@ -130,11 +137,11 @@ def retry_response(problem: HttpProblem, extensions: Extensions) -> Response:
 
 @final
 class EventStream(Response):
-    """Sends formatted events. The HTTP status is 200, or 204 if there are no events, or that of an early error.
+    """Sends formatted events. The HTTP status is 200, 204 if there are no events, or an error status.
 
-    The status is held back until the first event. The source may yield empty bytes to say that its first event may take
-    long, and the status is then held back for at most ``FIRST_EVENT_SECONDS``. ``refuse`` returns the response for an
-    early error, which is one that occurs before the status is sent.
+    The status is held back until the first event. The ``events`` generator may yield empty bytes to say that its first
+    event may take long. The status is then held back for at most ``FIRST_EVENT_SECONDS``. ``refuse`` returns the
+    response for an error that occurs before the status is sent.
     """
 
     media_type = MEDIA_TYPE

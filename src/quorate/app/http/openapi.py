@@ -107,7 +107,7 @@ def _successes(operation: Operation, schemas: Schemas) -> dict[int, Schema]:
 
 
 def _events(operation: Operation, value: Schema, schemas: Schemas) -> dict[int, Schema]:
-    """Describe the events. OpenAPI 3.1 has no ``itemSchema``, so its tools read ``schema`` as that of one event."""
+    """Describe the events. OpenAPI 3.1 has no ``itemSchema``, so tools read ``schema`` as describing one event."""
 
     def event(name: str, data: Schema, description: str) -> Schema:
         properties = {
@@ -164,5 +164,7 @@ def _problem(type: Schema, **more: Schema) -> Schema:
 def _attribute(annotation: Any, schemas: Schemas) -> Schema:
     try:
         return schemas.of(annotation, "serialization")
-    except ConfigError:  # a parameter of the constructor may never become an attribute, so allow any type
+    except ConfigError:
+        # The type has no JSON schema. It may belong to a constructor parameter that never becomes an attribute, so
+        # allow any value instead of failing.
         return {}

@@ -99,7 +99,7 @@ class Operation:
 
     @property
     def key_name(self) -> str:
-        """The name of the key in the path; empty for a singleton and for a list."""
+        """The name of the path parameter for the key or the run's id; empty for a singleton and for a list of runs."""
         if self.action == "list":
             return ""
         return "id" if self.program else "key" if self.definition.declaration.kind == "sharded" else ""
@@ -112,7 +112,10 @@ class Operation:
 
     @property
     def verbs(self) -> tuple[str, ...]:
-        """The HTTP methods. A method with a parameter ``key`` has no GET, because ``?key=`` is the component's key."""
+        """The HTTP verbs.
+
+        A read or a stream with a parameter named ``key`` has no GET, because ``?key=`` is the component's key.
+        """
         if self.action in ("read", "stream"):
             has_clash = self.key_name and any(parameter.name == "key" for parameter in self.parameters)
             return ("POST",) if has_clash else ("GET", "POST")

@@ -271,7 +271,7 @@ def _parse(text: bytes, field: str) -> Any:
     except InvalidArgument as error:
         raise invalid(field, str(error)) from None
     if (b"$" in text or b"\\u" in text) and any(type(part) is dict and "$msgpack" in part for part in _parts(value)):
-        # Its content would bypass the depth limit.
+        # The data inside a $msgpack tag would bypass the limit on nesting depth.
         raise invalid(field, "$msgpack is only for the command line: write the value as JSON")
     return value
 
@@ -280,7 +280,7 @@ def _problem_of_invalid_value(field: str, error: BaseException) -> HttpProblem:
     """Return the problem for a value that fails validation. If a validator has a bug, its error is only logged."""
     link: BaseException | None = error
     while link is not None:
-        # The codec has wrapped an unexpected exception of a validator.
+        # A ValueError caused by another kind of exception is the codec's wrapper for a bug in a validator.
         if type(link) is ValueError and not isinstance(link.__cause__, ValueError | None):
             _log.warning("a validator or converter has failed in an HTTP request", exc_info=link.__cause__)
             return invalid(field, f"{field}: the value is invalid")

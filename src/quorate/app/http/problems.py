@@ -57,6 +57,7 @@ _TEXT_IS_HIDDEN: Final = (Canceled, WaitTimeout)
 """The text of these errors is the reason why a run ended, which may name other runs."""
 _TEMPORARY: Final = (Overloaded, NotHappened, Indeterminate)
 LOG_PAUSE_SECONDS: Final = 1.0
+"""The shortest time between two log lines about an overload or outage with the same class of error."""
 
 _log = logging.getLogger("quorate.app")
 _quiet_until: Final[dict[type, float]] = {}
@@ -95,7 +96,7 @@ def invalid(field: str, detail: str) -> HttpProblem:
 
 
 def unavailable(name: str, cause: Exception) -> HttpProblem:
-    """Return the problem of an overload or an outage, and log its cause, which the client must not see."""
+    """Return the HTTP error for an overload or an outage. ``cause`` is only logged: the client must not see it."""
     if (now := time.monotonic()) >= _quiet_until.get(type(cause), now):
         _quiet_until[type(cause)] = now + LOG_PAUSE_SECONDS
         _log.warning("an HTTP request has ended with %s: %s: %s", name, type(cause).__name__, _shortened(str(cause)))

@@ -37,7 +37,11 @@ class _ConcealingHandle(WorkflowHandle[Any, Any]):
 
 
 def references_for(operation: Operation, at: Callable[..., Any]) -> Callable[..., Any]:
-    """Wrap ``at``, so that hidden parts of results and events are concealed before they are decoded as plain data."""
+    """Wrap a class's ``at()``, so that its references mask secrets and drop excluded fields in results and events.
+
+    This must happen before decoding, because an untyped part is decoded as plain data, in which secrets cannot be
+    found.
+    """
     if not needs_concealing(operation.result):
         return at
     method = None if operation.program else operation.definition.methods[operation.name].for_outside()
@@ -74,7 +78,7 @@ def _has_pydantic_dataclass(annotation: Any) -> bool:
 
 def _records_with_exclusions(annotation: Any) -> list[Any]:
     """Return the records in a type that have excluded fields and are not pydantic models."""
-    kinds = [kind for place, _ in parts(annotation) for kind in place if is_record(class_of(kind))]
+    kinds = [kind for union_members, _ in parts(annotation) for kind in union_members if is_record(class_of(kind))]
     return [kind for kind in kinds if not models.is_model(kind) and models.exclusions(class_of(kind))]
 
 

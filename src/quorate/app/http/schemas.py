@@ -35,7 +35,10 @@ _LOCAL: Final = "#/$defs/"
 _JSON_TYPES: Final = {str: "string", int: "integer", float: "number", bool: "boolean", type(None): "null"}
 _NULL: Final = {"type": "null"}
 _names: Final[weakref.WeakKeyDictionary[App, dict[str, str]]] = weakref.WeakKeyDictionary()
-"""For each app, the content of the schema behind each name. Kept by app, as several routers may share a document."""
+"""For each app, a map from each schema's name to its content.
+
+The map belongs to the app and not to a router, because several routers may share one OpenAPI document.
+"""
 
 
 @final

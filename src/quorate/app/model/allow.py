@@ -62,8 +62,8 @@ class Allow:
 
     * ``principal``: the user or service that asks. Each principal has its own idempotency keys.
     * ``headers``: travel with the call, as those of :func:`headers` do.
-    * ``group``, ``priority``: the options of ``start``, if the request starts a run. A list has the runs of
-      this ``group``, and is refused without one.
+    * ``group``, ``priority``: the options of ``start``, if the request starts a run. A "list" request returns the
+      runs of this ``group``, and is refused without one.
 
     Raises InvalidArgument for an empty principal or a value of the wrong type, and LimitExceeded for long headers.
     """

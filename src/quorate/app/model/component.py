@@ -171,7 +171,7 @@ class Component(Generic[K]):
 
         * ``key``: the key of a sharded component. Singletons and daemons have none.
         * ``timeout``: seconds that each call may take, including its retries and all nested calls. The default of 5
-          also leaves time for the replacement of a dead worker; a value that you pass is kept exactly.
+          restarts while the call waits for a dead worker to be replaced; a value that you pass never restarts.
         * ``node``, ``worker``: the name of the node or worker whose daemon is called.
         * ``idempotency_key``: lets any process repeat an idempotent call and get the first result.
 

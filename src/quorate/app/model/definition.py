@@ -103,7 +103,10 @@ class Definition(BaseDefinition):
         self.has_reminders: Final = cls.on_reminder is not Component.on_reminder
         self.is_workflow: Final = hasattr(cls, "__quorate_program__")
         self.key_scopes: dict[str, Callable[..., str]] = {}
-        """By method, a function of a head and a call's arguments that returns the scope of its ``idempotency_key``."""
+        """By method name, a function that returns the scope of a call's ``idempotency_key``.
+
+        It takes the instance's stored head record, followed by the call's arguments.
+        """
         self._warnings: set[str] = set()
 
     def warn_once(self, text: str, *, about: str = "") -> None:
@@ -171,7 +174,7 @@ class Definition(BaseDefinition):
     def _key_as_json(self, key: Any) -> bytes:
         try:
             return msgspec.json.encode(msgspec.convert(key, self.key_type))
-        except (msgspec.ValidationError, TypeError):  # the key may be one of freezegun's date classes
+        except (msgspec.ValidationError, TypeError):  # the key may be an instance of freezegun's date classes
             plain = msgspec.convert(with_base_classes(key), self.key_type, dec_hook=self.extensions.codec.from_plain)
             return msgspec.json.encode(plain)
 

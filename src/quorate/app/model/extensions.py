@@ -74,7 +74,7 @@ class Observer:
         return None
 
     def send(self, kind: str, component: str, method: str) -> Outgoing | None:
-        """Called when the current context makes a call. Called only on observers that add headers."""
+        """Called when the current context makes an outgoing call, but only on observers that override ``inject``."""
         return None
 
     def inject(self, headers: dict[str, str]) -> None:
@@ -126,7 +126,7 @@ class Extensions(BaseExtensions):
     def in_thread_middleware(self, function: Callable[[], Any], default: CallInfo) -> Callable[[], Any]:
         """Wrap a function in all thread middleware.
 
-        ``default`` is the ``CallInfo`` outside of an observed invocation.
+        The middleware receives the ``CallInfo`` of the current invocation, or ``default`` if none has been recorded.
         """
         for middleware in reversed(self._thread_middleware):
             function = functools.partial(middleware, _current_call.get(default), function)

@@ -24,8 +24,11 @@ __all__ = ["call_function", "now", "resolve", "wait"]
 
 T = TypeVar("T")
 
-KEEP_PLACE_SECONDS: Final = 0.02
-"""A thread that waits for Quorate keeps its place in the pool for this long, which covers a read of its state."""
+LEND_PLACE_AFTER_SECONDS: Final = 0.02
+"""How long a function may block in ``q.wait()`` before another function may use its place in the thread pool.
+
+This is long enough for a read of a component's state.
+"""
 
 
 async def call_function(function: Callable[..., Any], /, *arguments: Any, **named: Any) -> Any:
@@ -36,7 +39,10 @@ async def call_function(function: Callable[..., Any], /, *arguments: Any, **name
 
 
 async def resolve(result: Any) -> Any:
-    """Await a result for as long as it is awaitable, which a decorator that is unaware of coroutines requires."""
+    """Await ``result`` repeatedly until it is no longer awaitable.
+
+    A decorator that is unaware of coroutines may return a coroutine without awaiting it.
+    """
     while _is_unfinished(type(result)):  # type: ignore[arg-type]
         if type(result) in (AsyncGeneratorType, GeneratorType) and not inspect.isawaitable(result):
             raise TypeError(f"{result.__qualname__} yields values, so its code has not run: only a @stream may yield")
@@ -60,7 +66,8 @@ async def _run_in_thread(function: Callable[[], Any]) -> Any:
     )
     place = current_place.get()
     if place is None or place.is_used or place.state != "held":
-        # Pass no name for a job. The pool keeps a weight for each name, and each run of a job has a different one.
+        # Pass no name for a job. The pool remembers the CPU use of each name, and each run of a job has a different
+        # name.
         place = await threads.acquire(component, context.name if component != "jobs" else "")
     outcome: futures.Future[Any] = futures.Future()
     variables, ended = contextvars.copy_context(), asyncio.Event()
@@ -80,7 +87,7 @@ async def _run_in_thread(function: Callable[[], Any]) -> Any:
             try:
                 await ended.wait()
             except asyncio.CancelledError as error:  # noqa: PERF203
-                # Keep the first one, because AnyIO recognizes its own by the message.
+                # Keep the first CancelledError, because AnyIO recognizes its own cancellations by their message.
                 cancellation = cancellation or error
                 if not outcome.cancel() and context.deadline is not None:
                     threads.canceled[place] = LateThread(
@@ -129,7 +136,7 @@ def wait(call: Coroutine[Any, Any, T], /) -> T:
         )
     runtime, place = context.runtime, current_place.get()
     future = asyncio.run_coroutine_threadsafe(call, runtime.loop)
-    if place is not None and not futures.wait([future], KEEP_PLACE_SECONDS).done:
+    if place is not None and not futures.wait([future], LEND_PLACE_AFTER_SECONDS).done:
         runtime.loop.call_soon_threadsafe(runtime.threads.lend, place)  # the awaited call may need a thread itself
         future.add_done_callback(lambda _: runtime.loop.call_soon_threadsafe(runtime.threads.take_back, place))
     return future.result()

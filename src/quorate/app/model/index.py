@@ -176,7 +176,7 @@ class Matches(Listing[tuple[K, V]]):
 
 
 def check_limit(limit: int | None) -> None:
-    """Raise InvalidArgument unless this is the ``limit=`` of a search."""
+    """Raise InvalidArgument unless ``limit`` is None or a non-negative integer."""
     if limit is not None and (isinstance(limit, bool) or not isinstance(limit, int) or limit < 0):
         raise InvalidArgument(f"invalid limit={limit!r}: expected a number of matches, or None for all")
 

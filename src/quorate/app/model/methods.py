@@ -322,7 +322,7 @@ class Method(BaseMethod):
         self._has_warned = self._has_passed_check = False
 
     def for_outside(self) -> Method:
-        """Return a variant of this method that conceals the hidden parts of results, for a caller that shows them."""
+        """Return a variant of this method that masks secrets and drops excluded fields in results, for display."""
         if not needs_concealing(self.result_type):
             return self
         method = Method(self.component, self.name, self.function, self.codec)
@@ -330,7 +330,7 @@ class Method(BaseMethod):
         return method
 
     def mark_arguments(self, type_of: Callable[..., Any]) -> None:
-        """Mark the hidden parts of arguments by the type that ``type_of(*arguments)`` returns, not by annotations."""
+        """Mark secrets and excluded fields in arguments by the type ``type_of(*arguments)``, not by annotations."""
         encode, mark_encoded = self._encode_arguments, Checks(self.codec).mark_encoded
         self._encode_arguments = lambda arguments: mark_encoded(encode(arguments), type_of(*arguments))
 

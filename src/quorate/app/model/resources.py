@@ -51,7 +51,8 @@ RESOURCE: Final = _Unprovided()
 def resource() -> Any:
     """Mark a parameter of a task that the worker provides: ``def resize(path: str, *, bucket: Bucket = q.resource())``.
 
-    Its name selects the resource, or else its annotated class. Callers of ``start`` leave it out.
+    The worker looks up the resource by the parameter's name, or else by its annotated class. Callers of ``start`` leave
+    the parameter out.
     """
     return RESOURCE
 

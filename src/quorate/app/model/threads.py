@@ -24,24 +24,33 @@ __all__ = ["LateThread", "StepThreads", "ThreadPlace", "ThreadPool", "current_pl
 
 IDLE_SECONDS: Final = 10.0
 """A thread without work ends after this long, and with it the connections that libraries keep for each thread."""
-UNMEASURED_MAX: Final = 2
+STARTS_PER_MEASUREMENT_MAX: Final = 2
 """How many functions may start before the event loop measures again how long it waits for the GIL."""
 LIGHT_WEIGHT: Final = 1 / 8
-"""A function counts only this much toward that limit if its last call used less CPU time than one switch interval."""
+"""How much a function counts toward ``STARTS_PER_MEASUREMENT_MAX``, instead of 1, if it needs little CPU time.
+
+That is the case if its last call used less than one switch interval (``sys.getswitchinterval()``).
+"""
 GIL_WAIT_INTERVALS_MAX: Final = 1.6
-"""How long the loop may wait for the GIL on average, in switch intervals. Each computing thread adds about one."""
+"""How long the event loop may wait for the GIL on average, in multiples of ``sys.getswitchinterval()``.
+
+Each CPU-bound thread adds about one interval to the wait.
+"""
 UNUSED_PLACE_SECONDS: Final = 1.0
-"""An attempt loses a place that it has not used after this long, because it may be waiting for code that needs one."""
-RESERVED_SECONDS: Final = 0.1
-"""A measurement waits for the function of a granted place to begin, but at most this long."""
+"""How long an attempt of a step may reserve a place in the thread pool without using it.
+
+The place is then released, because the attempt may be waiting for other code that needs a thread.
+"""
+BEGIN_WAIT_SECONDS: Final = 0.1
+"""How long measuring the wait for the GIL is put off for a function that may start but has not begun to run."""
 
 
 @final
 class ThreadPlace:
     """The right to run one function in a thread.
 
-    Its state is "queued", then "held", then "free". While the function waits for Quorate, the state is "lent", and
-    another function may use the place.
+    Its state is "queued", then "held", then "free". While the function blocks on Quorate, as in ``q.wait()``, the state
+    is "lent", and another function may run in its stead.
     """
 
     def __init__(self, component: str, name: str, granted: asyncio.Future[None]) -> None:
@@ -51,12 +60,16 @@ class ThreadPlace:
         self.state: Literal["queued", "held", "lent", "free"] = "queued"
         self.granted_at = math.inf
         self.is_used = False
+        """Whether a function has been handed to the pool to run with this place."""
         self.has_begun = False
         """Whether the function has begun to run. Set by its thread."""
 
 
 class LateThread(NamedTuple):
-    """A function that still runs although it was canceled. ``subject`` is its component with its key."""
+    """A function that still runs in its thread although it was canceled.
+
+    ``subject`` names what it belongs to in messages, such as a component and its key, or a workflow and a run's id.
+    """
 
     component: str
     subject: str
@@ -72,7 +85,7 @@ class LateThread(NamedTuple):
 
 
 current_place: Final[ContextVar[ThreadPlace | None]] = ContextVar("quorate.place", default=None)
-"""The place of the running function, or the one that an attempt has reserved for its step."""
+"""The place in the thread pool that the running function holds, or that an attempt has reserved for its step."""
 
 
 _Work: TypeAlias = tuple[ThreadPlace, Callable[[], None], Callable[[], object]]
@@ -85,21 +98,27 @@ class ThreadPool:
     def __init__(self, name: str, count: int, component_max: int) -> None:
         self.count: Final = count
         self.component_max: Final = component_max
-        """How many functions of one component may be running, including those that have lent out their places."""
+        """How many functions of one component may be running, including functions that are blocked in ``q.wait()``."""
         self.canceled: Final[dict[ThreadPlace, LateThread]] = {}
         self._names = (f"{name}_{number}" for number in itertools.count())
         self._loop = asyncio.get_running_loop()
         self._queues: dict[str, deque[ThreadPlace]] = {}
-        """The waiting places of each component, in the order of the components' turns.
+        """For each component, its pending requests for a place in the pool. The first component is served next.
 
         The limits on waiting invocations and on attempts bound the length of each queue.
         """
-        self._held = Counter[str]()
-        self._unmeasured: dict[ThreadPlace, float] = {}
-        """The places that were granted since the last measurement of the GIL wait, with their weights."""
+        self._held_counts = Counter[str]()
+        self._unmeasured_starts: dict[ThreadPlace, float] = {}
+        """The places in the pool that were granted since the wait for the GIL was last measured.
+
+        Each has the weight with which it counts toward ``_unmeasured_limit``.
+        """
         self._weights: dict[tuple[str, str], float] = {}
-        """The weight of each function, by component and name: 1 or ``LIGHT_WEIGHT``. Written by the threads."""
-        self._unmeasured_limit = UNMEASURED_MAX
+        """By component and function name, how much a start counts toward ``_unmeasured_limit``: 1 or ``LIGHT_WEIGHT``.
+
+        Written by the threads.
+        """
+        self._unmeasured_limit = STARTS_PER_MEASUREMENT_MAX
         self._gil_wait_seconds = 0.0
         """The moving average of the loop's wait for the GIL."""
         self._measure_at = 0.0
@@ -121,17 +140,20 @@ class ThreadPool:
 
     @property
     def is_busy(self) -> bool:
-        """Whether any function holds a place. Safe to read from any thread."""
-        return bool(self._held)
+        """Whether any function holds a place in the pool. Safe to read from any thread."""
+        return bool(self._held_counts)
 
     def overdue(self) -> list[LateThread]:
         """Return the functions that have outlived their time limits, oldest first."""
         return [thread for thread in self.canceled.values() if thread.deadline <= time.monotonic()]
 
-    # Places
+    # Places in the pool
 
     async def acquire(self, component: str, name: str) -> ThreadPlace:
-        """Wait for the turn of a component, and return a place for one of its functions. The caller must release it."""
+        """Wait until the function ``name`` of a component may run in a thread, and return its place in the pool.
+
+        The caller must release the place.
+        """
         place = ThreadPlace(component, name, self._loop.create_future())
         self._queues.setdefault(component, deque()).append(place)
         self._grant()
@@ -152,38 +174,44 @@ class ThreadPool:
         place.state = "free"
 
     def take_back(self, place: ThreadPlace) -> None:
-        """Take back a lent place at once, even above the limit: its thread may hold a lock that other threads need."""
+        """Undo :meth:`lend` at once, even if more than ``count`` functions then run.
+
+        The function must not wait for a free place, because it may hold a lock that other threads need.
+        """
         if place.state == "lent":
             place.state = "held"
-            self._held[place.component] += 1
+            self._held_counts[place.component] += 1
 
     def lend(self, place: ThreadPlace) -> None:
-        """Let another function use a held place, until :meth:`take_back`."""
+        """Let another function use this place in the pool while its holder is blocked, until :meth:`take_back`."""
         if place.state == "held":
             place.state = "lent"
-            self._held[place.component] -= 1
-            self._unmeasured.pop(place, None)
-            if not self._held[place.component]:
-                del self._held[place.component]
+            self._held_counts[place.component] -= 1
+            self._unmeasured_starts.pop(place, None)
+            if not self._held_counts[place.component]:
+                del self._held_counts[place.component]
             self._grant()
 
     def _grant(self) -> None:
-        while self._queues and self._held.total() < self.count:
-            # A component without a place is served despite the GIL, so that busy components cannot starve it.
+        while self._queues and self._held_counts.total() < self.count:
+            # A component that holds no place in the pool gets one even if the GIL is contended, so that busy components
+            # cannot starve it.
             component = next(iter(self._queues))
-            if component in self._held and not self._can_start_thread():
-                if (idle := next((name for name in self._queues if name not in self._held), None)) is None:
+            if component in self._held_counts and not self._can_start_thread():
+                if (
+                    unserved_component := next((name for name in self._queues if name not in self._held_counts), None)
+                ) is None:
                     self._grant_later()
                     return
-                component = idle
+                component = unserved_component
             places = self._queues.pop(component)
             place = places.popleft()
             if places:
                 self._queues[component] = places
             if not place.granted.cancelled():
                 place.state, place.granted_at = "held", time.monotonic()
-                self._held[component] += 1
-                self._unmeasured[place] = self._weights.get((component, place.name), 1.0)
+                self._held_counts[component] += 1
+                self._unmeasured_starts[place] = self._weights.get((component, place.name), 1.0)
                 place.granted.set_result(None)
 
     def _grant_later(self) -> None:
@@ -196,28 +224,33 @@ class ThreadPool:
 
     def _can_start_thread(self) -> bool:
         """Return whether another thread may start without making the event loop wait too long for the GIL."""
-        if sum(self._unmeasured.values()) >= self._unmeasured_limit and (now := time.monotonic()) >= self._measure_at:
+        if (
+            sum(self._unmeasured_starts.values()) >= self._unmeasured_limit
+            and (now := time.monotonic()) >= self._measure_at
+        ):
             measured = [
-                place for place in self._unmeasured if place.has_begun or now > place.granted_at + RESERVED_SECONDS
+                place
+                for place in self._unmeasured_starts
+                if place.has_begun or now > place.granted_at + BEGIN_WAIT_SECONDS
             ]
-            if measured or not self._unmeasured:
+            if measured or not self._unmeasured_starts:
                 for place in measured:
-                    del self._unmeasured[place]
+                    del self._unmeasured_starts[place]
                 self._measure_gil_wait()
-        return sum(self._unmeasured.values()) < self._unmeasured_limit
+        return sum(self._unmeasured_starts.values()) < self._unmeasured_limit
 
     def _measure_gil_wait(self) -> None:
         """Release the GIL, measure how long it takes to get it back, and limit further starts accordingly."""
         began, used, interval = time.monotonic(), time.process_time(), sys.getswitchinterval()
         time.sleep(1e-5)
-        # On a busy machine the loop also waits for a processor. This process then uses no CPU time, so capping the wait
-        # by the CPU time used leaves that part out.
+        # On a busy machine, the measured time also includes waiting for a processor. This process uses no CPU time
+        # during that wait, so cap the result by a multiple of the CPU time that it has used.
         seconds = min(time.monotonic() - began, 8 * (time.process_time() - used))
         self._gil_wait_seconds += (min(seconds, 8 * interval) - self._gil_wait_seconds) / 4
         if self._gil_wait_seconds > GIL_WAIT_INTERVALS_MAX * interval:
             self._unmeasured_limit, self._measure_at = 0, time.monotonic() + min(4 * seconds, 1.0)
         else:
-            self._unmeasured_limit = UNMEASURED_MAX if seconds < interval else 1
+            self._unmeasured_limit = STARTS_PER_MEASUREMENT_MAX if seconds < interval else 1
 
     # Threads
 
@@ -257,7 +290,8 @@ class ThreadPool:
             if place.name:
                 is_light = time.thread_time() - used < sys.getswitchinterval()
                 self._weights[place.component, place.name] = LIGHT_WEIGHT if is_light else 1.0
-            # Before on_end, or the loop would start another thread for the next function.
+            # Take more work or become idle before on_end runs. Otherwise the event loop would find no idle thread, and
+            # would start a new one for the next function.
             work = self._take_work(wakeups)
             with contextlib.suppress(RuntimeError):  # the loop is closed
                 self._loop.call_soon_threadsafe(on_end)
@@ -272,7 +306,7 @@ class ThreadPool:
                 self._idle[wakeups] = None
                 return None
             work = self._work.popleft()
-            # No new thread can start, so the remaining work waits for an existing one.
+            # RuntimeError means that no new thread can start. The remaining work then waits for an existing thread.
             with contextlib.suppress(RuntimeError):
                 self._wake_thread()
             return work
@@ -291,7 +325,7 @@ class ThreadPool:
 
 @final
 class StepThreads:
-    """The thread places of one workflow's steps.
+    """Reserves places in the thread pool for the steps of one workflow.
 
     An attempt reserves its place before it starts, so that the wait does not count toward its timeout.
     """
@@ -303,7 +337,7 @@ class StepThreads:
         self._timers: dict[ThreadPlace, asyncio.TimerHandle] = {}
 
     async def acquire(self, step: str) -> None:
-        """Wait for a place for a step, and store it in the current task's ``current_place``."""
+        """Wait for a place in the pool for a step, and store it in ``current_place`` of the current asyncio task."""
         await self._attempts.acquire()
         try:
             place = await self._threads.acquire(self._workflow, step)
@@ -320,9 +354,10 @@ class StepThreads:
             self._threads.release(place)
 
     def release(self) -> None:
-        """Release the place of the current task's attempt."""
+        """Release the place in the pool that :meth:`acquire` reserved in the current asyncio task."""
         self._attempts.release()
-        # False if the garbage collector closes the attempt in another context.
+        # The place is not found if the garbage collector closes the attempt's coroutine, which it does in another
+        # context.
         if (place := current_place.get()) in self._timers:
             self._timers.pop(place).cancel()
             self._threads.release(place)

@@ -42,8 +42,10 @@ __all__ = [
 
 NO_DEFAULT: Final[Any] = object()
 _WRAPPERS: Final = ("Required", "NotRequired", "ReadOnly", "Final")
+"""Qualifiers that wrap a type without changing it, as in ``Required[int]``."""
 _READ_FROM_TEXT: Final = (date, time, timedelta, Decimal)
 _TEXT_MODULES: Final = ("uuid", "pathlib", "ipaddress", "pydantic.networks", "fractions")
+"""The modules whose classes are encoded as strings."""
 
 
 class Field(NamedTuple):
@@ -81,7 +83,7 @@ def is_record(cls: Any) -> bool:
 
 
 def sends_other_keys(cls: Any) -> bool:
-    """Return whether a record may send keys other than its field names."""
+    """Return whether the encoded form of a record class may have keys other than its field names."""
     decorators = getattr(cls, "__pydantic_decorators__", None)
     config = getattr(cls, "model_config", None) or getattr(cls, "__pydantic_config__", {})
     return config.get("extra") == "allow" or bool(decorators and decorators.model_serializers)
@@ -96,7 +98,8 @@ def members(annotation: Any) -> list[Any]:
         return members(get_args(annotation)[0])
     if isinstance(annotation, NewType):
         return members(annotation.__supertype__)
-    if type(origin).__name__ == "TypeAliasType":  # typing_extensions has its own class
+    # By name, because typing_extensions has its own TypeAliasType.
+    if type(origin).__name__ == "TypeAliasType":
         return members(_substitute(origin.__value__, origin.__type_params__, get_args(annotation)))
     return [types.NoneType if annotation is None else annotation]
 
@@ -131,7 +134,8 @@ def _fields(cls: Any) -> tuple[Field, ...]:
     if models.is_model(cls):
         return tuple(_pydantic_field(name, info.annotation, info) for name, info in cls.model_fields.items())
     hints: dict[str, Any] = {}
-    with contextlib.suppress(NameError, TypeError):  # decoding reports an annotation that cannot be resolved
+    # An annotation that cannot be resolved is ignored here. It is reported when a value is decoded.
+    with contextlib.suppress(NameError, TypeError):
         hints = {name: hint for name, hint in get_type_hints(cls).items() if class_of(hint) is not ClassVar}
     return tuple(field._replace(annotation=hints.get(field.name, Any)) for field in _untyped_fields(cls, hints))
 
@@ -171,33 +175,33 @@ def _untyped_fields(cls: Any, hints: dict[str, Any]) -> Iterator[Field]:
 
 def parts(annotation: Any, *, into_records: bool = True) -> Iterator[tuple[list[Any], bool]]:
     """Walk an annotation. For each nested type, yield its union members, and whether pydantic may decode it."""
-    places, seen = deque([(annotation, False)]), list[tuple[Any, bool]]()  # not every annotation is hashable
-    while places:
-        place, is_pydantic = places.popleft()
-        kinds = members(place)
-        is_pydantic = is_pydantic or _names_pydantic(kinds, [])
+    pending, seen = deque([(annotation, False)]), list[tuple[Any, bool]]()  # not every annotation is hashable
+    while pending:
+        current, is_pydantic = pending.popleft()
+        kinds = members(current)
+        is_pydantic = is_pydantic or _mentions_pydantic(kinds, [])
         yield kinds, is_pydantic
         for kind in kinds:
             if class_of(kind) is Literal or not (get_args(kind) or is_record(kind)) or (kind, is_pydantic) in seen:
                 continue
             seen.append((kind, is_pydantic))
             if not is_record(class_of(kind)):
-                places += [(argument, is_pydantic) for argument in get_args(kind) if argument is not ...]
+                pending += [(argument, is_pydantic) for argument in get_args(kind) if argument is not ...]
             elif into_records or getattr(kind, "__pydantic_root_model__", False):
-                places += [(field.annotation, is_pydantic) for field in fields_of(kind)]
+                pending += [(field.annotation, is_pydantic) for field in fields_of(kind)]
 
 
-def _names_pydantic(kinds: list[Any], seen: list[Any]) -> bool:
+def _mentions_pydantic(kinds: list[Any], seen: list[Any]) -> bool:
     """Return whether any of these types mentions a type of pydantic.
 
-    If so, and if msgspec cannot decode the annotation, the codec leaves all of it to pydantic.
+    Pydantic may then decode the whole annotation: the codec hands it to pydantic if msgspec cannot decode it.
     """
     for kind in kinds:
         if models.is_pydantic(class_of(kind)):
             return True
         if class_of(kind) is not Literal and kind not in seen:
             seen.append(kind)
-            if any(_names_pydantic(members(argument), seen) for argument in get_args(kind)):
+            if any(_mentions_pydantic(members(argument), seen) for argument in get_args(kind)):
                 return True
     return False
 

@@ -35,21 +35,21 @@ DECODING_ERRORS: Final = (msgspec.DecodeError, TypeError, NameError)
 _BUILT_IN: Final = (dict, list, tuple, set, frozenset)
 
 
-def _with_structs(annotation: Any, outer: tuple[Any, ...] = ()) -> Any:
-    """Return a type that accepts the same data, with structs for plain dataclasses: they decode much faster."""
+def _with_structs(annotation: Any, enclosing_classes: tuple[Any, ...] = ()) -> Any:
+    """Return the annotation with each plain dataclass replaced by an equivalent struct, which decodes much faster."""
     origin, arguments = get_origin(annotation), get_args(annotation)
     if origin in (Union, types.UnionType):
-        return Union[tuple(_with_structs(member, outer) for member in arguments)]  # noqa: UP007
+        return Union[tuple(_with_structs(member, enclosing_classes) for member in arguments)]  # noqa: UP007
     if origin in (list, tuple) and arguments:
-        return origin[tuple(_with_structs(item, outer) for item in arguments)]
+        return origin[tuple(_with_structs(item, enclosing_classes) for item in arguments)]
     if origin is dict and arguments:
-        return origin[arguments[0], _with_structs(arguments[1], outer)]
+        return origin[arguments[0], _with_structs(arguments[1], enclosing_classes)]
     is_plain = origin is None and dataclasses.is_dataclass(annotation) and not hasattr(annotation, "__post_init__")
-    if not is_plain or annotation in outer or hasattr(annotation, "__orig_bases__"):
+    if not is_plain or annotation in enclosing_classes or hasattr(annotation, "__orig_bases__"):
         return annotation
     hints = get_type_hints(annotation, include_extras=True)
     fields: list[Any] = [
-        (field.name, _with_structs(hints[field.name], (*outer, annotation)))
+        (field.name, _with_structs(hints[field.name], (*enclosing_classes, annotation)))
         + (() if field.default is field.default_factory is dataclasses.MISSING else (None,))
         for field in dataclasses.fields(annotation)
     ]
@@ -57,7 +57,7 @@ def _with_structs(annotation: Any, outer: tuple[Any, ...] = ()) -> Any:
 
 
 @final
-class _Reader:
+class _RoundTripChecker:
     """Decodes encoded values again as one type, to check that they survive the round trip."""
 
     def __init__(self, codec: Codec, annotation: Any, decoder: msgspec.msgpack.Decoder[Any] | None = None) -> None:
@@ -66,31 +66,36 @@ class _Reader:
         self._decode = (decoder or codec.decoder(annotation)).decode
         self._may_change = may_change(annotation)
         self._is_exact = not self._may_change and not has_untyped_parts(annotation)
-        self.mark: Final = marker_for(annotation)
-        self._trusts_equality = not has_defaultdict(annotation)
+        """Whether every value that decodes as this type is unchanged, so that no comparison is needed."""
+        self.add_marks: Final = marker_for(annotation)
+        self._is_equality_enough = not has_defaultdict(annotation)
         self.classes: Final = [class_of(kind) for kind in members(annotation)]
         if self._is_exact and decoder is None:
             with contextlib.suppress(TypeError, ValueError, NameError):  # such as a field name that structs reserve
                 structs = _with_structs(annotation)
-                # Otherwise pydantic decodes the type, and it does not support structs.
+                # If adapt() replaces the type, pydantic would decode it, and pydantic does not support structs.
                 if codec.adapt(structs) is structs:
                     self._decode = codec.decoder(structs).decode
 
     def check(self, value: Any, data: bytes) -> tuple[bytes, bool]:
-        """Return the final bytes of a value, and whether it is fully checked.
+        """Check that ``data`` decodes back to ``value``.
+
+        Returns the bytes to send or store, in which secrets and excluded fields are marked, and a flag. The flag is
+        False if the decoded copy differs in a permitted way, so that the value may need checks by its own classes.
 
         Raises DecodeError if the type cannot read the bytes, and ValueError if it would change the value.
         """
         decoded = self._decode(data)
-        if self.mark is not None:
-            data = self.mark(data, value)
+        if self.add_marks is not None:
+            data = self.add_marks(data, value)
         if self._is_exact:  # skip the comparison, which takes longer for dataclasses than decoding them
             return data, True
         is_same = is_equal(value, decoded)
-        if not self._may_change or (is_same and self._trusts_equality):
+        if not self._may_change or (is_same and self._is_equality_enough):
             return data, is_same
         if not is_same and has_moved_keys(value):
-            data = self._codec.encode(copy.deepcopy(value))  # a copy has its keys in the order after move_to_end()
+            # Encode a copy: msgspec ignores OrderedDict.move_to_end(), but a copy is built in the new order.
+            data = self._codec.encode(copy.deepcopy(value))
             data = mark(data, self._annotation, value)
             decoded = self._decode(data)
         for change in find_changes(value, decoded, self._annotation):
@@ -100,41 +105,41 @@ class _Reader:
 
 @final
 class Checks:
-    """The checks of one codec."""
+    """Encodes values with one codec, and checks that they can be decoded unchanged."""
 
     def __init__(self, codec: Codec) -> None:
         self._codec = codec
         self._encode = codec.encode
-        self._cached_reader = functools.lru_cache(maxsize=1024)(functools.partial(_Reader, codec))
+        self._cached_checker = functools.lru_cache(maxsize=1024)(functools.partial(_RoundTripChecker, codec))
 
-    def _reader(self, annotation: Any) -> _Reader:
+    def _checker(self, annotation: Any) -> _RoundTripChecker:
         try:
-            return self._cached_reader(annotation)
+            return self._cached_checker(annotation)
         except TypeError:  # Annotated with unhashable metadata
-            return _Reader(self._codec, annotation)
+            return _RoundTripChecker(self._codec, annotation)
 
     def encoder(self, annotation: Any, decoder: msgspec.msgpack.Decoder[Any]) -> Callable[[Any], bytes]:
         """Return the encoder for arguments or results of a type. Most types need no check, and get a plain encoder."""
         if not may_change(annotation):
             marker = marker_for(annotation)
             return self._encode if marker is None else lambda value: marker(self._encode(value), value)
-        reader = _Reader(self._codec, annotation, decoder)
+        checker = _RoundTripChecker(self._codec, annotation, decoder)
 
         def encode(value: Any) -> bytes:
             data = self._encode(value)
             if type(value) is msgspec.Raw:  # a result that is already encoded and checked
                 return data
             try:
-                return reader.check(value, data)[0]
+                return checker.check(value, data)[0]
             except msgspec.DecodeError:  # leave this to the receiver, whose version of the type may be able to read it
                 return data
 
         return encode
 
     def mark_encoded(self, data: bytes, annotation: Any) -> bytes:
-        """Mark the hidden parts of a value whose sender has encoded it without its type."""
+        """Mark the secrets and excluded fields in ``data``, which was encoded without knowing its ``annotation``."""
         with contextlib.suppress(*DECODING_ERRORS):  # the type is checked elsewhere
-            if (marker := self._reader(annotation).mark) is not None:
+            if (marker := self._checker(annotation).add_marks) is not None:
                 return marker(data, UNKNOWN)
         return data
 
@@ -142,12 +147,13 @@ class Checks:
         """Encode a value as the only argument of a function whose annotation is not known here."""
         data = self._encode(value)
         if is_record(type(value)):
-            with contextlib.suppress(*DECODING_ERRORS):  # the function may declare a type that can read it
-                data = self._reader(type(value)).check(value, data)[0]
+            # A decoding error is ignored, because the function may declare another type that can read the value.
+            with contextlib.suppress(*DECODING_ERRORS):
+                data = self._checker(type(value)).check(value, data)[0]
         return self._encode((msgspec.Raw(data),))
 
     def encode_state(self, value: Any, expected: Any = Any) -> tuple[bytes, str]:
-        """Return the bytes of a value to be stored, and the reason if the ``expected`` type cannot read them.
+        """Encode a value for storage. Returns its bytes, and an error text if the ``expected`` type cannot read them.
 
         Raises one of ENCODING_ERRORS if a class in the value cannot read its own instance, or would change it.
         """
@@ -156,22 +162,23 @@ class Checks:
             return data, ""
         if expected is not Any:
             try:
-                reader = self._reader(expected)
-                data, is_checked = reader.check(value, data)
-                if is_checked and (cls in reader.classes or not is_record(cls)):
+                checker = self._checker(expected)
+                data, is_checked = checker.check(value, data)
+                if is_checked and (cls in checker.classes or not is_record(cls)):
                     return data, ""
             except DECODING_ERRORS as error:
                 type_error = str(error)
         return self._check_own_types(value, data), type_error
 
     def _check_own_types(self, value: Any, data: bytes) -> bytes:
+        """Check each record or custom object in a value against its own class, and return the bytes to store."""
         if is_record(type(value)):
             return self._check_as(type(value), type(value), value, data)
         groups: dict[type, list[Any]] = {}
         for part in contents(value, into_records=False):
             if type(part) not in _BUILT_IN:
                 groups.setdefault(type(part), []).append(part)
-        has_moved = OrderedDict in groups and has_moved_keys(value)
+        has_reordered_keys = OrderedDict in groups and has_moved_keys(value)
         has_hidden = False
         for cls, group in groups.items():
             if models.is_bare_secret(cls):
@@ -179,13 +186,13 @@ class Checks:
             elif is_record(cls) or self._codec.is_custom(cls):
                 encoded = self._encode(group)
                 if self._check_as(cls, list[cls], group, encoded) != encoded:  # type: ignore[valid-type]
-                    has_moved, has_hidden = has_moved_keys(value), True
-        data = self._encode(copy.deepcopy(value)) if has_moved else data
+                    has_reordered_keys, has_hidden = has_moved_keys(value), True
+        data = self._encode(copy.deepcopy(value)) if has_reordered_keys else data
         return mark(data, Any, value) if has_hidden else data
 
     def _check_as(self, cls: type, annotation: Any, value: Any, data: bytes) -> bytes:
         try:
-            data, is_checked = self._reader(annotation).check(value, data)
+            data, is_checked = self._checker(annotation).check(value, data)
         except DECODING_ERRORS as error:
             raise ValueError(
                 f"{error}; {name_of(cls)} could not read this value back: correct the value or the annotation"

@@ -26,10 +26,10 @@ from quorate.mapping import models
 
 __all__ = ["Codec", "custom_classes", "with_base_classes"]
 
-_DICTS: Final = (Counter, OrderedDict, defaultdict)
+_DICT_SUBCLASSES: Final = (Counter, OrderedDict, defaultdict)
 _ENCODED_WITH_SUBCLASSES: Final = (list, tuple, dict, set, frozenset, uuid.UUID)
 """msgspec encodes subclasses of these without calling our hook, although it does call the hook to decode them."""
-_TO_BASE: Final[dict[str, Callable[[Any, Any], Any]]] = {
+_TO_BASE_CLASS: Final[dict[str, Callable[[Any, Any], Any]]] = {
     "datetime.datetime": lambda base, value: base.combine(base.date(value), base.timetz(value)),
     "datetime.date": lambda base, value: base.fromordinal(base.toordinal(value)),
     "datetime.time": lambda base, value: base(
@@ -38,11 +38,11 @@ _TO_BASE: Final[dict[str, Callable[[Any, Any], Any]]] = {
     "datetime.timedelta": lambda base, value: base.__pos__(value),
     "decimal.Decimal": lambda base, value: base(value),
 }
-"""Converts a subclass of one of these classes to that class, because msgspec does not encode such subclasses.
+"""For each class, a function that converts an instance of a subclass, which msgspec cannot encode, to that class.
 
 The keys are names, because freezegun replaces the classes in their modules.
 """
-SAMPLES: Final = 8
+CONVERTER_SAMPLES: Final = 8
 """How many values of a class with a converter are encoded twice, to find out whether their bytes vary."""
 
 
@@ -66,15 +66,15 @@ class Codec:
 
     def __init__(self) -> None:
         self._converters: dict[type, _Converter] = {}
-        self._samples: Counter[type] = Counter()
+        self._sample_counts: Counter[type] = Counter()
         self.varying: Final[set[type]] = set()
         """The classes whose converter has returned different data for the same value, as an encrypting one does."""
         self.named_classes: Final[dict[str, type]] = {}
-        """Classes by name.
+        """Classes by name, for decoding stored arguments that are encoded differently each time, as with encryption.
 
-        Values of ``varying`` classes are decoded into these, because their bytes cannot be compared.
+        The bytes of such arguments cannot be compared, so ``shapes.py`` decodes them and compares the values.
         """
-        self.encode: Final = msgspec.msgpack.Encoder(enc_hook=self._to_marked).encode
+        self.encode: Final = msgspec.msgpack.Encoder(enc_hook=self._to_plain_with_marks).encode
         self.encode_validated: Final = msgspec.msgpack.Encoder(enc_hook=self._to_valid_plain).encode
         """Like ``encode``, but also validates models.
 
@@ -100,7 +100,7 @@ class Codec:
     def check(self, annotation: Any) -> None:
         """Raise TypeError if values of a type cannot be sent."""
         for cls in custom_classes(self.adapt(annotation)):
-            if self._converter(cls) is not None or cls in _DICTS or models.is_bare_secret(cls):
+            if self._converter(cls) is not None or cls in _DICT_SUBCLASSES or models.is_bare_secret(cls):
                 continue
             if not (isinstance(cls, _StandIn) or models.is_pydantic(cls)):
                 raise TypeError(
@@ -126,26 +126,26 @@ class Codec:
         return self._converter(cls) is not None or models.is_pydantic(cls)
 
     def _check_if_varying(self, value: Any, converter: _Converter) -> None:
-        self._samples[type(value)] += 1
+        self._sample_counts[type(value)] += 1
         if self.digest(converter.encode(value)) != self.digest(converter.encode(value)):
             self.varying.add(type(value))
-            self._samples[type(value)] = SAMPLES
+            self._sample_counts[type(value)] = CONVERTER_SAMPLES
 
     def name_class(self, cls: type) -> str:
-        """Add a class to ``named_classes``, and return its name.
+        """Add a class to ``named_classes``, and return the name under which it was added.
 
-        If a base class has the converter, add that instead.
+        If the class inherits its converter from a base class, that base class is added instead.
         """
         cls = next((base for base in cls.__mro__ if base in self._converters), cls)
         self.named_classes[cls.__qualname__] = cls
         return cls.__qualname__
 
-    def _to_marked(self, value: Any) -> Any:
+    def _to_plain_with_marks(self, value: Any) -> Any:
         plain = self._to_plain(value)
         return mark_dump(value, plain, self.encode) if hasattr(value, "__get_pydantic_core_schema__") else plain
 
     def _to_plain(self, value: Any, omit: models.Omit | None = None) -> Any:
-        """Return the plain data of a value.
+        """Convert a value that msgspec cannot encode to data that it can, such as dicts, lists and strings.
 
         ``omit`` is passed only for a digest, and selects the fields to leave out.
         """
@@ -154,7 +154,7 @@ class Codec:
             return _as_base_class(value)
         with _as_value_error():
             if converter is not None:
-                if self._samples[type(value)] < SAMPLES:
+                if self._sample_counts[type(value)] < CONVERTER_SAMPLES:
                     self._check_if_varying(value, converter)
                 return converter.encode(value)
             if omit is not None:
@@ -165,8 +165,9 @@ class Codec:
     def _faithful_dump(self, value: Any) -> Any:
         """Dump a model with excluded fields in a form that is read back unchanged.
 
-        There are two forms: with the model's serializers, and *bare*, without them. One field may need its serializer,
-        while another is masked by its own. Quorate 0.3 wrote the bare form, so that form is preferred.
+        A model can be dumped with its custom serializers (``full``) or without them (``bare``). Neither always works:
+        one field may be encodable only by its serializer, while the serializer of another field masks its value.
+        Quorate 0.3 wrote the bare form, so that form is preferred if it is read back unchanged.
         """
         full = None
         with contextlib.suppress(Exception):  # serializers and validators may raise anything
@@ -210,11 +211,11 @@ class Codec:
                 return models.validate(cls.annotation, data)
             if (converter := self._converter(cls)) is not None:
                 return data if isinstance(data, cls) else converter.decode(data)
-            if cls in _DICTS:
+            if cls in _DICT_SUBCLASSES:
                 return self._build_dict(cls, get_args(annotation), data)
             if models.is_pydantic(cls):
                 return models.validate(annotation, data)
-            return data if (base := _replaced_class(cls)) is None else msgspec.convert(data, base)
+            return data if (base := _real_class_behind(cls)) is None else msgspec.convert(data, base)
 
     def _build_dict(self, cls: Any, arguments: tuple[Any, ...], data: Any) -> Any:
         key, item = (*arguments, Any, Any)[:2]
@@ -243,10 +244,11 @@ class Codec:
     # Comparing
 
     def digest(self, value: Any, omit: models.Omit = models.is_excluded, lacks: models.Omit | None = None) -> bytes:
-        """Return a short digest that is the same in every process, although the order of a set is not.
+        """Return a short digest of a value. It is the same in every process, even if the value contains sets.
 
-        Digests are stored, so a value's digest must never change. ``omit`` leaves out fields inside models. With
-        ``lacks``, the digest is the one that the value had before its classes gained those fields.
+        Digests are stored, so a value's digest must never change. ``omit`` and ``lacks`` are predicates that take an
+        object and a field name. ``omit`` selects fields of pydantic models to leave out. ``lacks`` selects fields that
+        an earlier version of a class did not have, to compute the digest that the value had in that version.
         """
         return hashlib.blake2b(self.encode(self._canonical(value, omit, lacks)), digest_size=8).digest()
 
@@ -273,15 +275,17 @@ class Codec:
     def dropped_fields(self, stored: msgspec.Raw | bytes, type: Any, new: msgspec.Raw | bytes) -> list[str]:
         """Return the fields of a stored value that are lost if it is read as ``type`` and replaced by ``new``."""
         try:
-            kept = self.encode(self.decode(stored, type))
+            reencoded = self.encode(self.decode(stored, type))
         except (msgspec.DecodeError, *ENCODING_ERRORS):
             return []
-        if kept == bytes(stored):
+        if reencoded == bytes(stored):
             return []
         # A dict with complex keys cannot be decoded without its type.
         with contextlib.suppress(msgspec.DecodeError, TypeError):
             old = self.decode(stored)
-            return sorted(set(_missing_fields(old, self.decode(kept))) & set(_missing_fields(old, self.decode(new))))
+            return sorted(
+                set(_missing_fields(old, self.decode(reencoded))) & set(_missing_fields(old, self.decode(new)))
+            )
         return []
 
 
@@ -293,7 +297,7 @@ def custom_classes(annotation: Any) -> Iterator[type]:
         node = nodes.pop()
         if isinstance(node, msgspec.inspect.CustomType):
             cls = get_origin(node.cls) or node.cls
-            if isinstance(cls, type) and not _accepts_plain_data(cls) and _replaced_class(cls) is None:
+            if isinstance(cls, type) and not _accepts_plain_data(cls) and _real_class_behind(cls) is None:
                 yield cls
         elif isinstance(node, (tuple, msgspec.inspect.Type, msgspec.inspect.Field)):
             parts = node if isinstance(node, tuple) else msgspec.structs.astuple(node)
@@ -302,7 +306,7 @@ def custom_classes(annotation: Any) -> Iterator[type]:
 
 
 def _base_class(cls: Any) -> Any:
-    return next((base for base in getattr(cls, "__mro__", ()) if _full_name(base) in _TO_BASE), None)
+    return next((base for base in getattr(cls, "__mro__", ()) if _full_name(base) in _TO_BASE_CLASS), None)
 
 
 def _full_name(cls: type) -> str:
@@ -310,24 +314,27 @@ def _full_name(cls: type) -> str:
 
 
 def _as_base_class(value: Any) -> Any:
-    """Return a subclass of ``datetime`` or the like as that class. Raises TypeError for any other value."""
+    """Convert an instance of a subclass of ``datetime`` or the like to that base class, or else raise TypeError."""
     name, base = type(value).__name__, _base_class(type(value))
     if base is None:
         raise TypeError(f"objects of type {name} have no encoding; see app.codec()")
-    # The subclass has more data, such as nanoseconds.
-    if (plain := _TO_BASE[_full_name(base)](base, value)) != value and value == value:
+    # If the two differ, the subclass holds data that the base class would lose, such as nanoseconds.
+    if (plain := _TO_BASE_CLASS[_full_name(base)](base, value)) != value and value == value:
         raise TypeError(f"this {name} would change as a {base.__name__}: convert it, or declare app.codec({name}, ...)")
     return plain
 
 
 def with_base_classes(key: Any) -> Any:
-    """Return a key, which may be a tuple, with ``datetime`` and the like in place of their subclasses."""
+    """Convert each instance of a subclass of ``datetime`` or the like in a component's key to its base class.
+
+    The key may be a tuple.
+    """
     if type(key) is tuple:
         return tuple(map(with_base_classes, key))
     return key if _base_class(type(key)) is None else _as_base_class(key)
 
 
-def _replaced_class(cls: Any) -> Any:
+def _real_class_behind(cls: Any) -> Any:
     """If a class stands in for ``datetime`` or the like, as freezegun's do, return the real class, and else None."""
     base = _base_class(cls)
     return base if base is not None and issubclass(base, cls) else None
@@ -351,9 +358,13 @@ def _accepts_plain_data(cls: type) -> bool:
 
 
 def _named_classes(annotation: Any, aliases: tuple[object, ...] = ()) -> Iterator[Any]:
-    """Yield the classes in an annotation, expanding ``type X = ...``. ``aliases`` are already being expanded."""
+    """Yield the classes in an annotation, expanding aliases made with ``type X = ...``.
+
+    ``aliases`` has the aliases that are being expanded, so that a recursive alias does not loop.
+    """
     yield (origin := get_origin(annotation) or annotation)
-    if type(origin).__name__ == "TypeAliasType" and origin not in aliases:  # typing_extensions has its own class
+    # By name, because typing_extensions has its own TypeAliasType.
+    if type(origin).__name__ == "TypeAliasType" and origin not in aliases:
         yield from _named_classes(origin.__value__, (*aliases, origin))
     for argument in get_args(annotation):
         yield from _named_classes(argument, aliases)

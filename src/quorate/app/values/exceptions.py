@@ -50,12 +50,18 @@ if sys.version_info >= (3, 14):
 __all__ = ["Exceptions", "is_prevention", "members_of"]
 
 DECLARED_BYTES_MAX: Final = VALUE_BYTES_MAX // 4
-"""The size limit of an encoded exception. One reply must hold it, its message, and the same for a nested call."""
+"""The size limit of an encoded ``@app.error`` exception.
+
+One reply may have to hold four things of this size: an exception and its message, and both again for a nested call.
+"""
 LOGGED_CHARACTERS_MAX: Final = 20_000
 """The limit for an exception's text in the log. Writing megabytes would block the worker."""
 TRACEBACKS_PER_SECOND: Final = 10
-"""The limit per exception class; further errors get one line. A traceback takes as long to format as ten calls."""
-_VALUE_CLASSES: Final = (date, datetime, time_of_day, timedelta, Decimal, UUID, tuple, set, frozenset, bytearray)
+"""How many tracebacks are logged per second for each exception class. Further errors are logged as one line.
+
+Formatting a traceback takes as long as serving ten calls.
+"""
+_HINTABLE_CLASSES: Final = (date, datetime, time_of_day, timedelta, Decimal, UUID, tuple, set, frozenset, bytearray)
 _NO_TEXT: Final = "(its __str__ raised too)"
 
 _decode_declared: Final = msgspec.msgpack.Decoder(tuple[list[str], list[msgspec.Raw], dict[str, msgspec.Raw]]).decode
@@ -69,7 +75,7 @@ def members_of(error: BaseException) -> tuple[BaseException, ...]:
 
 
 def is_prevention(error: BaseException) -> bool:
-    """Return whether an error means that user code was prevented from working, as by an outage, and did not fail.
+    """Return whether an error comes from an outage or a refusal by Quorate, as opposed to a failure of user code.
 
     The answer depends on where the error was raised, because a program may raise Quorate's errors too, or have classes
     of the same names.
@@ -85,7 +91,7 @@ def is_prevention(error: BaseException) -> bool:
         return True
     modules = [frame.f_globals.get("__name__", "") for frame, _ in traceback.walk_tb(error.__traceback__)]
     origin = next((name for name in reversed(modules) if not name.startswith(("asyncio.", "concurrent."))), "")
-    # A nested call that is too slow or too large would fail again, so it is a failure.
+    # A nested call that is too slow or too large would fail again on a retry, so it counts as a failure of user code.
     if origin.startswith("quorate.app."):
         return isinstance(error, Overloaded) or not isinstance(error, (RequestTimeout, LimitExceeded))
     return origin.startswith("quorate.") and not origin.startswith("quorate.testing.")
@@ -99,7 +105,7 @@ class Exceptions:
         self._codec = codec
         self._outage_logged_at = -math.inf
         self._current_second = 0
-        self._tracebacks: Counter[str] = Counter()
+        self._traceback_counts: Counter[str] = Counter()
         self._classes: dict[str, type[Exception]] = {}
         self._warned_attributes: set[tuple[type, str]] = set()
         self.types_of: Final[Callable[..., dict[str, Any]]] = functools.cache(_attribute_types)
@@ -131,22 +137,26 @@ class Exceptions:
         return {name: getattr(error, name) for name in (*slots, *vars(error)) if hasattr(error, name)}
 
     def capture(self, error: BaseException, where: str, *, has_caller: bool = False) -> CallFailed:
-        """Return the failure for an exception of user code, and log it unless it is declared and has a caller.
+        """Wrap an exception of user code in a ``CallFailed``, and log it.
 
-        A KeyboardInterrupt that may come from Ctrl-C, and not from that code, is raised again.
+        An ``@app.error`` exception is not logged if a caller receives it (``has_caller``).
+
+        A KeyboardInterrupt is raised again if Ctrl-C may have caused it.
         """
         if isinstance(error, KeyboardInterrupt) and _can_be_ctrl_c():
             raise error
         name, text = type(error).__name__, self.text_of(error)
         failure = CallFailed(f"{where} raised {name}: {text}", type=name, text=text)
-        if isinstance(error, CallFailed):  # from a nested call; an outer caller may know its class
+        # The error comes from a nested call. Pass on its encoded exception, whose class an outer caller may know.
+        if isinstance(error, CallFailed):
             failure.__cause__, failure._declared = error.original, error._declared
             failure._is_outage, failure._is_prevented = error._is_outage, is_prevention(error)
         else:
             failure._declared = self.encode(error)
             failure._is_outage, failure._is_prevented = is_transient(error), is_prevention(error)
         shown = _shortened(str(failure))
-        if failure._is_outage:  # log at most once a second, because all keys fail in the same way
+        # Log at most once a second, because during an outage every call fails in the same way.
+        if failure._is_outage:
             if time.monotonic() >= self._outage_logged_at + 1.0:
                 self._outage_logged_at = time.monotonic()
                 _log.warning("%s", shown)
@@ -159,23 +169,25 @@ class Exceptions:
     def _may_log_traceback(self, name: str) -> bool:
         if (second := int(time.monotonic())) != self._current_second:
             self._current_second = second
-            self._tracebacks.clear()
-        self._tracebacks[name] += 1
-        return self._tracebacks[name] <= TRACEBACKS_PER_SECOND
+            self._traceback_counts.clear()
+        self._traceback_counts[name] += 1
+        return self._traceback_counts[name] <= TRACEBACKS_PER_SECOND
 
     def text_of(self, error: BaseException) -> str:
         """Return the text of an exception, even if its ``__str__`` raises.
 
-        Python's default text contains the ``repr()`` of each argument. Secrets and other hidden parts are removed from
+        Python's default text contains the ``repr()`` of each argument, so secrets and excluded fields are removed from
         the arguments first.
         """
         if (failure := self._original_failure(error)) is not None and failure.original.text:
-            return failure.original.text  # use the worker's text, because a secret may have arrived here as plain data
+            # Use the text made by the worker that raised the error. In this process, a secret in the arguments may have
+            # been decoded as a plain string, which would not be masked.
+            return failure.original.text
         if type(error).__str__ is BaseException.__str__ and not SCALARS.issuperset(map(type, error.args)):
-            error = Exception(*(self._shown_argument(error, argument) for argument in error.args))
+            error = Exception(*(self._concealed_argument(error, argument) for argument in error.args))
         return _text_of(error)
 
-    def _shown_argument(self, error: BaseException, argument: Any) -> Any:
+    def _concealed_argument(self, error: BaseException, argument: Any) -> Any:
         with contextlib.suppress(*ENCODING_ERRORS, *DECODING_ERRORS):
             types = self.types_of(type(error)) if self.is_declared(error) else {}
             names = [name for name, value in self.attributes_of(error).items() if value is argument]
@@ -186,7 +198,10 @@ class Exceptions:
         return argument
 
     def _original_failure(self, error: BaseException) -> CallFailed | None:
-        """Return the failure from which an exception was restored, unless the exception has been changed since."""
+        """Return the ``CallFailed`` from which :meth:`restore` built ``error``, or None if there is none.
+
+        Also returns None if ``error`` has been modified since it was built.
+        """
         cause = error.__cause__
         if isinstance(cause, CallFailed) and (copy := self.restore(cause)) is not None:
             with contextlib.suppress(*ENCODING_ERRORS):
@@ -213,8 +228,8 @@ class Exceptions:
                 shown = self._codec.decode(conceal(data, annotation), annotation)
             except DECODING_ERRORS:  # the attribute has another type than the constructor's parameter of that name
                 shown, annotation = self._codec.decode(conceal(data)), Any
-            # An untyped dict may have been a record with excluded fields.
-            if not (annotation is Any and _has_fields(shown)):
+            # Skip an untyped value that contains a dict: the dict may have been a record with excluded fields.
+            if not (annotation is Any and _contains_dict(shown)):
                 yield name, shown, annotation
 
     def is_declared(self, error: BaseException) -> bool:
@@ -227,7 +242,9 @@ class Exceptions:
         if not names:
             return b""
         if (failure := self._original_failure(error)) is not None:
-            return failure._declared  # reuse the received bytes, which still mark the hidden parts of untyped values
+            # Reuse the received bytes. They mark the secrets in untyped values, and encoding again would lose the
+            # marks.
+            return failure._declared
         args = tuple(map(_escaped, error.args))
         attributes = {name: _escaped(value) for name, value in self.attributes_of(error).items()}
         try:
@@ -242,17 +259,20 @@ class Exceptions:
         return data
 
     def _find_hints(self, cls: type[Exception], args: tuple[Any, ...], attributes: dict[str, Any]) -> Iterator[str]:
-        """Yield a hint, ``attribute=source``, for each attribute or argument whose type its own name does not tell.
+        """Yield hints that tell the caller which type to use when it decodes an attribute or an argument.
 
-        The source says where the caller finds the type: it is another annotated name of the class, or ``module:class``.
-        Hints are sent in the list of class names, where callers that run Quorate 0.2 ignore them.
+        A hint is needed if the annotation with the attribute's own name does not restore the value. It has the form
+        ``name=source``, where an argument's name is its position.
+
+        ``source`` is another annotated name of the exception class, or ``module:class``, or empty for plain data. Hints
+        are sent in the list of class names, where callers that run Quorate 0.2 ignore them.
         """
         types = self.types_of(cls)
         for name, value in (*attributes.items(), *((str(number), value) for number, value in enumerate(args))):
             if type(value) in SCALARS and name in attributes and types.get(name, Any) in (Any, type(value)):
                 continue
-            data, own = self._codec.encode(value), f"{type(value).__module__}:{type(value).__qualname__}"
-            for source in dict.fromkeys((name, "", *types, own)):
+            data, own_class = self._codec.encode(value), f"{type(value).__module__}:{type(value).__qualname__}"
+            for source in dict.fromkeys((name, "", *types, own_class)):
                 with contextlib.suppress(*DECODING_ERRORS):
                     copy = self._codec.decode(data, _type_of(source, types))
                     if type(copy) is type(value) and is_equal(value, copy) and _has_same_classes(value, copy):
@@ -275,7 +295,7 @@ class Exceptions:
             return None
         try:
             error = self._build(cls, args, attributes, dict(name.split("=", 1) for name in names if "=" in name))
-            # __str__ fails on an attribute that arrived as plain data.
+            # The class's __str__ may fail here because an attribute arrived as plain data. Then use the original text.
             if _text_of(error) == _NO_TEXT != failure.original.text:
                 _replace_text(error, failure.original.text)
         except Exception as problem:  # this error must not hide the failure of the call
@@ -313,7 +333,7 @@ class Exceptions:
         return error
 
 
-def _has_fields(value: Any) -> bool:
+def _contains_dict(value: Any) -> bool:
     return any(isinstance(part, dict) for part in contents(value, into_records=False))
 
 
@@ -329,21 +349,29 @@ def _warn_of_attributes(name: str, problem: str) -> None:
 
 
 def _is_slot(member: Any, error: BaseException) -> bool:
-    """Return whether a member of a class is one of its ``__slots__``, or a built-in one in use, such as ``errno``."""
+    """Return whether a class member is a slot to send: one from ``__slots__``, or a built-in one that is not None.
+
+    ``OSError.errno`` is an example of a built-in slot.
+    """
     if not inspect.ismemberdescriptor(member) or member.__name__.startswith("__"):
         return False
     return member.__objclass__.__module__ != "builtins" or getattr(error, member.__name__, None) is not None
 
 
 def _type_of(source: str, types: dict[str, Any]) -> Any:
-    """Return the type that a hint names. Nothing is imported, and only enums, secrets and built-in values are found."""
+    """Return the type that ``source`` names: an annotated name in ``types``, or ``module:class``.
+
+    The second form imports nothing, and finds only enums, secrets and ``_HINTABLE_CLASSES``. Anything else is ``Any``.
+    """
     module, colon, path = source.partition(":")
     if not colon:
         return types.get(source, Any)
     cls: Any = functools.reduce(
         lambda outer, name: getattr(outer, name, None), path.split("."), sys.modules.get(module)
     )
-    is_known = isinstance(cls, enum.EnumMeta) or models.is_secret(cls) or any(cls is known for known in _VALUE_CLASSES)
+    is_known = (
+        isinstance(cls, enum.EnumMeta) or models.is_secret(cls) or any(cls is known for known in _HINTABLE_CLASSES)
+    )
     return cls if is_known else Any
 
 
@@ -385,12 +413,12 @@ def _resolved_annotations(annotated: Any) -> Iterator[tuple[str, Any]]:
 
 
 def _attribute_types(cls: type[Exception]) -> dict[str, Any]:
-    """Return the types of a class's attributes. One without a usable annotation arrives as plain data."""
+    """Return the types of an exception's attributes, leaving out annotations that cannot be resolved."""
     return {name: hint for name, hint in _annotations(cls) if not isinstance(hint, Exception)}
 
 
 def _advice_for(cls: type[Exception], attribute: str) -> str:
-    """Return how an attribute that arrives as plain data can keep its type."""
+    """Return advice for a warning: how to make an attribute arrive with its type, and not as plain data."""
     hints = dict(_annotations(cls))
     hint = hints.get(attribute, hints.get(attribute.lstrip("_"), Any))
     if isinstance(hint, Exception):

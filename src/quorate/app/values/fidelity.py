@@ -44,7 +44,7 @@ def may_change(annotation: Any) -> bool:
 
 
 def has_defaultdict(annotation: Any) -> bool:
-    """Return whether a type contains a ``defaultdict``, whose factory ``==`` ignores."""
+    """Return whether a type contains a ``defaultdict``. Comparing with ``==`` would miss a change of its factory."""
     return any(class_of(kind) is defaultdict for kinds, _ in parts(annotation) for kind in kinds)
 
 
@@ -55,7 +55,7 @@ def has_untyped_parts(annotation: Any) -> bool:
 
 
 def is_equal(value: Any, copy: Any) -> bool:
-    """Compare two values. The ``==`` of some classes, such as arrays, does not return a truth value."""
+    """Return ``value == copy``, or False if that raises or has no truth value, as with NumPy arrays."""
     try:
         return bool(value == copy)
     except Exception:
@@ -125,7 +125,7 @@ def _changes(value: Any, copy: Any, kinds: list[Any]) -> Iterator[str]:
 
 
 def _has_lost_class(value: Any, copy: Any, kinds: list[Any]) -> bool:
-    """Return whether a value is a member of a union, and its copy is another member."""
+    """Return whether a value of one member type of a union was decoded as another member type."""
     if len(kinds) < 2 or copy is None or type(value) is type(copy) or is_equal(value, copy):
         return False
     if any(value is literal for kind in kinds if class_of(kind) is Literal for literal in get_args(kind)):
@@ -150,7 +150,10 @@ def _changed_fields(value: Any, copy: Any, kinds: list[Any]) -> Iterator[str]:
 
 
 def _is_computed(record: Any, field: Field) -> bool:
-    """Guess whether ``__post_init__`` sets a field: its code names the field, or the value is not the default."""
+    """Guess whether ``__post_init__`` sets a field.
+
+    It probably does if its code mentions the field's name, or if the field's value is not the default.
+    """
     code = getattr(getattr(record, "__post_init__", None), "__code__", None)
     if code is None:
         return False
@@ -166,12 +169,11 @@ def _changed_items(value: dict[Any, Any], copy: dict[Any, Any], kinds: list[Any]
         )
     if any(len(members(key)) > 1 for kind in kinds for key in get_args(kind)[:1]):
         yield from _changed_members(value, copy, item_kinds(kinds, 0))
-    # The fields of a TypedDict.
-    named = {field.name: members(field.annotation) for kind in kinds for field in fields_of(kind)}
+    typed_dict_fields = {field.name: members(field.annotation) for kind in kinds for field in fields_of(kind)}
     items = item_kinds(kinds, 1)
     for key, item in value.items():
         if key in copy:
-            yield from _changes(item, copy[key], named.get(key, items))
+            yield from _changes(item, copy[key], typed_dict_fields.get(key, items))
 
 
 def _changed_members(value: Iterable[Any], copy: Any, kinds: list[Any]) -> Iterator[str]:
@@ -189,7 +191,10 @@ def _has_same_default(value: defaultdict[Any, Any], copy: defaultdict[Any, Any])
 
 
 def item_kinds(kinds: list[Any], position: int) -> list[Any]:
-    """Return the types that containers declare for the item at a position. The values of a dict have position 1."""
+    """Return the types that the container types in ``kinds`` declare for their item at ``position``.
+
+    For a dict, position 0 stands for the keys, and position 1 for the values.
+    """
     items = []
     for kind in kinds:
         arguments = [argument for argument in get_args(kind) if argument is not ...]

@@ -29,7 +29,7 @@ class _FieldsSet(set[str]):
 
 
 def is_generated(record: Any, name: str) -> bool:
-    """Return whether a model has generated a field, in this process or in the one that sent it."""
+    """Return whether a model's field got its value from its ``default_factory``, here or in the sending process."""
     fields_set = getattr(record, "__pydantic_fields_set__", None)
     return (isinstance(fields_set, _FieldsSet) and name in fields_set.generated) or models.is_generated(record, name)
 
@@ -42,7 +42,7 @@ def may_be_generated(record: Any, name: str) -> bool:
 
 
 def generated_paths(value: Any) -> list[str]:
-    """Return the paths of the generated fields in a value, such as ``0.items.2.id``."""
+    """Return the paths, such as ``0.items.2.id``, of the fields of models that a ``default_factory`` has filled."""
     return [path for path, record, name in _fields_with_factories(value, "") if is_generated(record, name)]
 
 

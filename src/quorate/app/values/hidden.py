@@ -26,7 +26,7 @@ __all__ = [
 
 MASK: Final = "**********"
 UNKNOWN: Final[Any] = object()
-"""Stands for a value of which only the bytes and the declared type are known."""
+"""Passed instead of the Python object when only its encoded bytes and its declared type are known."""
 
 _UNTYPED: Final = (Any, object, dict, list, tuple, set, frozenset)
 _CONTAINERS: Final = (dict, list, tuple, deque, set, frozenset)
@@ -38,12 +38,15 @@ _is_secret: Final[Callable[[Any], bool]] = functools.lru_cache(maxsize=4096)(mod
 
 
 def is_open(annotation: Any) -> bool:
-    """Return whether a type is *open*: some part of it accepts any value. A model put there arrives as plain data."""
+    """Return whether some part of a type accepts any value. A model in such a part is decoded as plain data."""
     return any(_takes_anything(kind) for kinds, _ in parts(annotation) for kind in kinds)
 
 
 def needs_concealing(annotation: Any) -> bool:
-    """Return whether decoding a value as a type may turn a hidden part into plain data, as in the extras of a model."""
+    """Return whether decoding as this type may expose a secret or an excluded field as plain data.
+
+    That can happen in a part that accepts any value, and in the extra fields of a model with ``extra="allow"``.
+    """
     return is_open(annotation) or any(map(_keeps_extras, _classes_in(annotation)))
 
 
@@ -58,16 +61,23 @@ def _takes_anything(kind: Any) -> bool:
 
 
 class _Field(NamedTuple):
-    """A field of a record. ``conditions`` has its ``exclude_if`` functions, or None for one that is always excluded."""
+    """A field of a record.
+
+    ``conditions`` has an entry for each class that excludes the field: its ``exclude_if`` function, or None if the
+    class always excludes it.
+    """
 
     name: str
-    place: _Place
+    node: _TypeNode
     conditions: list[Callable[[Any], Any] | None]
 
 
 @final
-class _Place:
-    """What the annotations say about one position in a value. The places inside it are created on first use."""
+class _TypeNode:
+    """The types that are declared for one position in a value, as a node of a tree.
+
+    The child nodes, for fields and items, are created on first use.
+    """
 
     def __init__(self, kinds: list[Any], declared: Any = None) -> None:
         roots = [kind for kind in kinds if getattr(kind, "__pydantic_root_model__", False)]
@@ -82,31 +92,32 @@ class _Place:
         self.is_secret: Final = any(map(models.is_secret, self.classes))
         mappings = [kind for kind in kinds if kind not in self._records and _is_mapping(class_of(kind))]
         self.is_open: Final = not kinds or any(map(_takes_anything, kinds + item_kinds(mappings, 1)))
+        """Whether any value is accepted here, or as a value of a dict here."""
         self.takes_text: Final = not kinds or any(cls in (Any, object) or type(cls) is TypeVar for cls in self.classes)
         self._takes_any_key = self.is_open or bool(mappings) or any(map(sends_other_keys, self._declared))
         self.keeps_extras: Final = any(map(_keeps_extras, self.classes))
-        self._width = max([1, *(len(get_args(kind)) for kind in kinds)])
-        self._items: dict[int, _Place] = {}
-        self._narrowed: dict[type, _Place] = {}
+        self._item_type_count = max([1, *(len(get_args(kind)) for kind in kinds)])
+        self._items: dict[int, _TypeNode] = {}
+        self._narrowed: dict[type, _TypeNode] = {}
 
-    def item(self, position: int) -> _Place:
-        """Return the place of an item. The keys of a dict have the position 0, and its values 1."""
-        position = min(position, self._width - 1)
+    def item(self, position: int) -> _TypeNode:
+        """Return the node of a container's item. For a dict, position 0 stands for the keys, and 1 for the values."""
+        position = min(position, self._item_type_count - 1)
         if position not in self._items:
-            self._items[position] = _Place(item_kinds(self._kinds, position))
+            self._items[position] = _TypeNode(item_kinds(self._kinds, position))
         return self._items[position]
 
     @functools.cached_property
     def is_plain_array(self) -> bool:
-        """Whether an array at this place is not a record, and has no item that is declared as a secret."""
-        return not self._records and not any(self.item(position).is_secret for position in range(self._width))
+        """Whether an array at this node is not a record, and has no item that is declared as a secret."""
+        return not self._records and not any(self.item(position).is_secret for position in range(self._item_type_count))
 
-    def narrowed(self, cls: type) -> _Place:
-        """Return this place as it applies to a record whose actual class is ``cls``."""
+    def narrowed(self, cls: type) -> _TypeNode:
+        """Return this node as it applies to a record whose actual class is ``cls``."""
         if cls not in self._narrowed:
             bases = [kind for base in cls.__mro__ for kind in self._records if class_of(kind) is base]
             declared = next(iter(bases or self._records[: len(self._kinds) == 1]), cls)
-            self._narrowed[cls] = _Place([declared] if class_of(declared) is cls else [declared, cls], declared)
+            self._narrowed[cls] = _TypeNode([declared] if class_of(declared) is cls else [declared, cls], declared)
         return self._narrowed[cls]
 
     @functools.cached_property
@@ -119,7 +130,7 @@ class _Place:
         return {
             key: _Field(
                 pairs[0][0].name,
-                _Place([kind for field, _ in pairs for kind in members(field.annotation)]),
+                _TypeNode([kind for field, _ in pairs for kind in members(field.annotation)]),
                 [excluded[field.name] for field, excluded in pairs if field.name in excluded],
             )
             for key, pairs in by_key.items()
@@ -143,40 +154,44 @@ def _is_mapping(cls: Any) -> bool:
 
 
 @functools.lru_cache(maxsize=1024)
-def _cached_place(annotation: Any) -> _Place:
-    return _Place(members(annotation))
+def _cached_node(annotation: Any) -> _TypeNode:
+    return _TypeNode(members(annotation))
 
 
-def _place_of(annotation: Any) -> _Place:
+def _node_of(annotation: Any) -> _TypeNode:
     try:
-        return _cached_place(annotation)
+        return _cached_node(annotation)
     except TypeError:  # Annotated with unhashable metadata
-        return _Place(members(annotation))
+        return _TypeNode(members(annotation))
 
 
 # Marking
 
 
 def mark(data: bytes, annotation: Any, value: Any = UNKNOWN) -> bytes:
-    """Return an encoded value with marks on its hidden parts. Models in it must be encoded by :func:`mark_dump`."""
-    return _mark(data, _place_of(annotation), value, False) or data
+    """Return ``data`` with its secrets, its excluded fields and the fields that ``annotation`` lacks marked as hidden.
+
+    Pydantic models inside ``data`` must already have been marked by :func:`mark_dump`.
+    """
+    return _mark(data, _node_of(annotation), value, False) or data
 
 
 def mark_dump(model: Any, dumped: Any, encode: Callable[[Any], bytes]) -> Any:
-    """Return the dump of a pydantic value unchanged, or as marked bytes if the value has hidden parts."""
-    hides, may_hide = _hiding_of_class(model.__class__)
-    if not (hides or (may_hide and _has_hidden(model))):
+    """Return ``dumped``, the dump of ``model``. If it has secrets or excluded fields, encode it and mark them first."""
+    declares_hidden, may_have_hidden = _declares_or_may_have_hidden(model.__class__)
+    if not (declares_hidden or (may_have_hidden and _has_hidden(model))):
         return dumped
     data = encode(dumped)
-    return msgspec.Raw(_mark(data, _place_of(model.__class__), model, True) or data)
+    return msgspec.Raw(_mark(data, _node_of(model.__class__), model, True) or data)
 
 
 def marker_for(annotation: Any) -> Callable[[bytes, Any], bytes] | None:
-    """Return a function ``(data, value)`` that adds the marks for this type, or None if the type needs none."""
+    """Return a function ``(data, value)`` that calls :func:`mark` for this type, or None if it has nothing to hide."""
     classes = _classes_in(annotation)
     if any(map(_declares_hidden_parts, classes)):
         return lambda data, value: mark(data, annotation, value)
-    # Searching the bytes for the fields of subclasses is much faster than visiting each record.
+    # Only the fields that a subclass adds may need hiding. Searching the bytes for their names is much faster than
+    # visiting each record.
     names = {key.encode() if isinstance(key, str) else b"" for cls in classes for key in _keys_of_subclasses(cls)}
     if not names:
         return None
@@ -202,22 +217,22 @@ def _keys_of_subclasses(cls: Any) -> Iterator[str | int]:
 
 
 @functools.lru_cache(maxsize=1024)
-def _hiding_of_class(cls: Any) -> tuple[bool, bool]:
-    """Return whether a class declares hidden parts, and whether its instances may have undeclared ones."""
+def _declares_or_may_have_hidden(cls: Any) -> tuple[bool, bool]:
+    """Return whether a class declares secrets or excluded fields, and whether an instance may have others to hide."""
     classes = _classes_in(cls)
     has_subclasses = any(is_record(inner) and inner.__subclasses__() for inner in classes[1:])
     return any(map(_declares_hidden_parts, classes)), has_subclasses or needs_concealing(cls)
 
 
 @functools.lru_cache(maxsize=4096)
-def _hiding_and_attributes(cls: Any) -> tuple[bool, tuple[str, ...]]:
-    """Return whether a class declares hidden parts, and the attributes in which to look for undeclared ones."""
+def _declares_hidden_and_attributes(cls: Any) -> tuple[bool, tuple[str, ...]]:
+    """Return whether a class declares secrets or excluded fields, and the attributes whose values may hold more."""
     extras = ("__pydantic_extra__",) if _keeps_extras(cls) else ()
     return any(map(_declares_hidden_parts, _classes_in(cls))), (*(field.name for field in fields_of(cls)), *extras)
 
 
 def _has_hidden(value: Any) -> bool:
-    """Return whether a value contains an instance of a class that declares hidden parts."""
+    """Return whether a value contains an instance of a class that declares secrets or excluded fields."""
     pending, seen = [value], set()
     for part in pending:
         cls: Any = type(part)
@@ -229,72 +244,76 @@ def _has_hidden(value: Any) -> bool:
                     pending += items
         elif id(part) not in seen:  # a value may contain a cycle that its serializer leaves out
             seen.add(id(part))
-            hides, names = _hiding_and_attributes(cls)
-            if hides:
+            declares_hidden, names = _declares_hidden_and_attributes(cls)
+            if declares_hidden:
                 return True
             pending += [getattr(part, name, None) for name in names]
     return False
 
 
-def _mark(data: bytes, place: _Place, value: Any, is_in_dump: bool) -> bytes | None:
-    """Return ``data`` with marks. Returns None for a secret that cannot be marked; the caller marks its container."""
+def _mark(data: bytes, node: _TypeNode, value: Any, is_in_dump: bool) -> bytes | None:
+    """Return ``data`` with its secrets and excluded fields marked.
+
+    Returns None for a secret that cannot be marked, such as a float. The caller then marks its key or its container.
+    ``is_in_dump`` is true if pydantic's dump of a model produced ``data``.
+    """
     cls = type(value)
-    if (cls in SCALARS and not place.is_secret) or marks.is_secret(data):
+    if (cls in SCALARS and not node.is_secret) or marks.is_secret(data):
         return data
-    if (place.is_secret and data != _NONE) or _is_secret(cls):
+    if (node.is_secret and data != _NONE) or _is_secret(cls):
         return marks.as_secret(data)
     if value is not UNKNOWN and cls not in _CONTAINERS and _is_record(cls):
-        if models.is_model(cls) and cls in place.classes and not is_in_dump:
+        if models.is_model(cls) and cls in node.classes and not is_in_dump:
             return data
-        place = place.narrowed(cls)
+        node = node.narrowed(cls)
         if getattr(cls, "__pydantic_root_model__", False):
-            return _mark(data, place, value.root, is_in_dump)
-    if cls in (list, tuple, set) and place.is_plain_array and SCALARS.issuperset(map(type, value)):
+            return _mark(data, node, value.root, is_in_dump)
+    if cls in (list, tuple, set) and node.is_plain_array and SCALARS.issuperset(map(type, value)):
         return data
     if marks.is_map(data):
-        marked = _mark_pairs(marks.pairs_of(data), place, value, is_in_dump)
+        marked = _mark_pairs(marks.pairs_of(data), node, value, is_in_dump)
     elif marks.is_array(data):
-        marked = _mark_items(marks.items_of(data), place, value, is_in_dump)
+        marked = _mark_items(marks.items_of(data), node, value, is_in_dump)
     else:  # a serializer may have turned a record with secrets into text
         marked = None if _has_hidden(value) else data
     return marked or marks.as_secret(data)
 
 
-def _mark_items(items: list[bytes], place: _Place, value: Any, is_in_dump: bool) -> bytes | None:
+def _mark_items(items: list[bytes], node: _TypeNode, value: Any, is_in_dump: bool) -> bytes | None:
     is_in_order = isinstance(value, (list, tuple, deque)) or (isinstance(value, (set, frozenset)) and not is_in_dump)
     values = list(value) if is_in_order and len(value) == len(items) else [UNKNOWN] * len(items)
     marked = []
     for position, (item, part) in enumerate(zip(items, values, strict=True)):
-        inner = place.item(position)
-        if (field := place.fields.get(position)) is not None:
-            inner, part = field.place, getattr(value, field.name, part)
-        marked.append(marks.as_secret(item) if place.lacks(position) else _mark(item, inner, part, is_in_dump))
-    if None in marked or (marked == items and UNKNOWN in values[:1] and not place.fields and _has_hidden(value)):
+        inner = node.item(position)
+        if (field := node.fields.get(position)) is not None:
+            inner, part = field.node, getattr(value, field.name, part)
+        marked.append(marks.as_secret(item) if node.lacks(position) else _mark(item, inner, part, is_in_dump))
+    if None in marked or (marked == items and UNKNOWN in values[:1] and not node.fields and _has_hidden(value)):
         return None
     return marks.with_items(filter(None, marked))
 
 
-def _mark_pairs(pairs: list[tuple[bytes, bytes]], place: _Place, value: Any, is_in_dump: bool) -> bytes | None:
+def _mark_pairs(pairs: list[tuple[bytes, bytes]], node: _TypeNode, value: Any, is_in_dump: bool) -> bytes | None:
     is_dict = isinstance(value, dict)
-    if place.item(0).is_secret or (is_dict and _has_hidden(list(value))):
+    if node.item(0).is_secret or (is_dict and _has_hidden(list(value))):
         return None
     in_order = list(value.values()) if is_dict and len(value) == len(pairs) else [UNKNOWN] * len(pairs)
     named = value if is_dict else getattr(value, "__pydantic_extra__", None) or {}
     marked = []
     for (key, item), part in zip(pairs, in_order, strict=True):
         name = marks.name_of(key)
-        field, part = place.fields.get(name), part if name is None else named.get(name, part)
+        field, part = node.fields.get(name), part if name is None else named.get(name, part)
         if field is not None and not is_dict:
             part = getattr(value, field.name, UNKNOWN)
         new_key: bytes | None = key
-        if place.lacks(name) or (
+        if node.lacks(name) or (
             field is not None and any(_is_excluded_by(condition, part) for condition in field.conditions)
         ):
             new_key, new_item = marks.as_excluded(key), item
         elif field is None and part is UNKNOWN and is_in_dump and _has_hidden(value):
             # A serializer has added this key, which may hold a hidden value.
             return None
-        elif (inner := _mark(item, place.item(1) if field is None else field.place, part, is_in_dump)) is not None:
+        elif (inner := _mark(item, node.item(1) if field is None else field.node, part, is_in_dump)) is not None:
             new_item = inner
         else:
             new_key, new_item = key if marks.is_excluded(key) else marks.as_name_of_secret(key), item
@@ -316,19 +335,19 @@ def _is_excluded_by(condition: Callable[[Any], Any] | None, value: Any) -> bool:
 def conceal(data: bytes | msgspec.Raw, annotation: Any = Any, *, shows_names: bool = False) -> bytes:
     """Return an encoded value with a mask for each secret, and without its excluded fields.
 
-    With an ``annotation``, only the places that take any value are changed, so the result can still be decoded as that
-    type. With ``shows_names``, an excluded field stays and gets the mask.
+    With an ``annotation``, only the parts that accept any value (such as ``Any``) are changed, so the result can still
+    be decoded as that type. With ``shows_names``, an excluded field keeps its name, and its value is masked.
     """
     try:
-        return _conceal(bytes(data), _place_of(annotation), shows_names, False)
+        return _conceal(bytes(data), _node_of(annotation), shows_names, False)
     except (msgspec.DecodeError, UnicodeError, RecursionError):  # damaged, or too deep to find its hidden parts
         return _MASK
 
 
 def conceal_encoded(data: bytes) -> bytes:
-    """Mask the hidden parts in one of Quorate's own records, which holds the app's encoded values as bytes.
+    """Mask secrets and excluded fields in one of Quorate's own records, which holds the app's encoded values as bytes.
 
-    This is not for an app's own state, whose bytes may look like an encoded value by chance.
+    Do not use this for an app's own state: a ``bytes`` field there may look like an encoded value by chance.
     """
     if not marks.may_have_marks(data):
         return data
@@ -344,39 +363,40 @@ def conceal_encoded(data: bytes) -> bytes:
     return msgspec.msgpack.encode(conceal_encoded(conceal(inner, shows_names=True)))
 
 
-def _conceal(data: bytes, place: _Place | None, shows_names: bool, is_in_secret: bool) -> bytes:
-    if place is None:
+def _conceal(data: bytes, node: _TypeNode | None, shows_names: bool, is_in_secret: bool) -> bytes:
+    if node is None:
         return data
     is_secret = is_in_secret or marks.is_secret(data)
-    if place.is_open and is_secret:
-        if place.takes_text or not (marks.is_map(data) or marks.is_array(data)):
+    if node.is_open and is_secret:
+        if node.takes_text or not (marks.is_map(data) or marks.is_array(data)):
             return _MASK
         return marks.with_pairs([(_MASK, _MASK)]) if marks.is_map(data) else marks.with_items([_MASK])
-    if (place.is_secret and not place.is_open) or not (is_secret or marks.may_have_marks(data)):
+    if (node.is_secret and not node.is_open) or not (is_secret or marks.may_have_marks(data)):
         return data
     if marks.is_array(data):
         items = enumerate(marks.items_of(data))
         return marks.with_items(
-            _conceal(item, _inner_place(place, position, position), shows_names, is_secret) for position, item in items
+            _conceal(item, _inner_node(node, position, position), shows_names, is_secret) for position, item in items
         )
     if not marks.is_map(data):
         return data
     pairs = []
     for key, item in marks.pairs_of(data):
-        inner = _inner_place(place, name := marks.name_of(key), 1)
-        if not (marks.is_excluded(key) and (place.is_open or (place.keeps_extras and name not in place.fields))):
+        inner = _inner_node(node, name := marks.name_of(key), 1)
+        if not (marks.is_excluded(key) and (node.is_open or (node.keeps_extras and name not in node.fields))):
             pairs.append((key, _conceal(item, inner, shows_names, is_secret or marks.is_name_of_secret(key))))
         elif shows_names:
             pairs.append((key, _MASK))
     return marks.with_pairs(pairs)
 
 
-def _inner_place(place: _Place, key: Any, position: int) -> _Place | None:
-    """Return the place of a field or an item, or None if no annotation describes it.
+def _inner_node(node: _TypeNode, key: Any, position: int) -> _TypeNode | None:
+    """Return the node of a field or an item, or None if no annotation describes it.
 
-    Such a part was added by a serializer. It must stay unchanged, because a validator may need it.
+    A part without an annotation was added by a pydantic serializer. It must stay unchanged, because a validator may
+    need it.
     """
-    if place.is_open or (place.keeps_extras and key not in place.fields):
-        return _place_of(Any)
-    inner = place.fields[key].place if key in place.fields else place.item(position)
+    if node.is_open or (node.keeps_extras and key not in node.fields):
+        return _node_of(Any)
+    inner = node.fields[key].node if key in node.fields else node.item(position)
     return inner if inner.classes else None

@@ -47,8 +47,8 @@ __all__ = [
 Position: TypeAlias = tuple[str | int, ...]
 """The fields and indexes that lead into a value."""
 
-PROBES_MAX: Final = 100
-"""How many times the reader may decode one value again to learn how its type treats a part; see ``_Reader``."""
+TEST_DECODES_MAX: Final = 100
+"""How many times ``_Reader`` may decode one value again, each time with a test string at one position."""
 
 _TAGS: Final = frozenset({"$bytes", "$time", "$float", "$map", "$msgpack"})
 _SECONDS_MAX: Final = 253_402_300_799
@@ -64,7 +64,7 @@ class InvalidField(InvalidArgument):
 
 
 class Callee(Protocol):
-    """What the reader needs of a method."""
+    """The attributes of a method that :func:`read_arguments` needs. ``shown`` is its name in error messages."""
 
     @property
     def shown(self) -> str: ...
@@ -116,7 +116,7 @@ def to_json(data: bytes | msgspec.Raw) -> Any:
 
 
 def show(data: bytes | msgspec.Raw, *, has_encoded: bool = False) -> Any:
-    """Return a stored value for an operator: in the types of JSON, and with a mask for each hidden part.
+    """Return a stored value for an operator: in the types of JSON, and with secrets and excluded fields masked.
 
     Pass ``has_encoded`` for one of Quorate's own records, which hold the app's encoded values as bytes.
     """
@@ -201,7 +201,7 @@ def parse_json(text: bytes, *, is_shell: bool = False) -> Any:
     except UnicodeDecodeError as error:
         raise InvalidArgument(f"invalid JSON: {error}; save it as UTF-8") from None
     except (ValueError, RecursionError) as error:
-        # An object or an array may contain secrets, and the error has the position.
+        # Do not quote an object or an array, which may contain secrets. The parser's error gives the position.
         shown = "" if text.lstrip().startswith((b"{", b"[")) else f" {text[:60].decode(errors='replace')!r}"
         example = "'\"anna\"'" if is_shell else '"anna"'
         raise InvalidArgument(f"invalid JSON{shown}: {error}; text needs double quotes, as in {example}") from None
@@ -290,7 +290,7 @@ def _fast_path_check(annotation: Any) -> Callable[[Any], bool]:
     kinds = [kind for kind in members(annotation) if kind is not type(None)]
     kind = kinds[0] if len(kinds) == 1 else Any
     cls, arguments = class_of(kind), get_args(kind)
-    takes_text = not _is_only(_with_roots(kinds), (bytes, bytearray))
+    takes_text = not _is_only(_with_root_types(kinds), (bytes, bytearray))
     is_root = getattr(kind, "__pydantic_root_model__", False)
     checks: dict[Any, Callable[[Any], bool]] = {}  # filled on first use, because a type may contain itself
 
@@ -321,7 +321,7 @@ def _fast_path_check(annotation: Any) -> Callable[[Any], bool]:
 
 @functools.lru_cache(maxsize=1024)
 def _declared_fields(cls: type) -> dict[str | int, Any]:
-    """Return the annotations of the fields that decoding sets. ``_Reader`` need not check that those are kept."""
+    """Return the annotations of the fields that decoding sets, by key. The type never ignores these keys."""
     return {field.key: field.annotation for field in fields_of(cls) if field.is_settable}
 
 
@@ -336,41 +336,47 @@ class _Reader:
     """Converts one JSON value to a type, and refuses it if the type would silently change it.
 
     Only the codec knows what a type does with a value, especially with pydantic and converters. So the reader decodes
-    the value, encodes the result again, and compares that *echo* with the input. If a number comes back as a string, as
-    for a ``Decimal``, the reader passes its original digits instead. If a field is missing from the echo, a *probe*
-    shows whether the type ignores it: the reader decodes the value again, with a test string in that field.
+    the value, encodes the result again, and compares that with the input. If a number comes back as a string, as for a
+    ``Decimal``, the reader passes its original digits instead. If a field does not come back, the reader decodes the
+    value again with a test string in that field, to find out whether the type ignores the field.
     """
 
     def __init__(self, annotation: Any, codec: Codec, name: str, is_shell: bool) -> None:
         self._annotation, self._codec, self._name, self._is_shell = annotation, codec, name, is_shell
         self._numbers: dict[Position, Number] = {}
         self._declaration_ids: dict[Position, object] = {}
-        """For each number and field to check, an id of its declaration. Positions with the same id share one probe."""
-        self._probe_results: dict[object, bool | None] = {}
+        """For each number and field to check, an id of the annotation that declares it.
+
+        Positions with the same id, such as the items of one list, need only one call of ``_does_text_survive``.
+        """
+        self._test_results: dict[object, bool | None] = {}
         self._inner_kinds: dict[tuple[int, str | int], list[Any]] = {}
         self._pydantic_kind_ids: set[int] = set()
         """The ids of the lists in ``_inner_kinds`` that pydantic decodes.
 
-        It reads ``bytes`` as plain text, not Base64.
+        Pydantic reads a string for ``bytes`` as plain text, not as Base64.
         """
 
     def read(self, written: Any) -> Any:
-        value = self._prepare(written, _with_roots(members(self._annotation)), ())
+        value = self._prepare(written, _with_root_types(members(self._annotation)), ())
         try:
             result = self._decode(value)
         except InvalidField as error:
             raise _invalid(error.field, f"{error}{self._quoting_hint(written, str(error))}") from None
         if not self._declaration_ids:
             return result
-        echo = self._echo(result)
-        self._check_fields(value, echo)
-        digits = _digits_of_decimals(self._numbers, echo)
+        reencoded = self._reencode(result)
+        self._check_fields(value, reencoded)
+        digits = _digits_of_decimals(self._numbers, reencoded)
         value = _replaced(value, digits) if digits else value
         for position, number in self._numbers.items():
             if position in digits or number.is_exact:
                 continue
-            # Only a declared float may be rounded. A probe tells it from Any, because a float does not accept a string.
-            is_float = isinstance(echo.get(position), float) and not self._keeps_text(value, position, number.text)
+            # A number may be rounded only if it is declared as a float, not as Any. To tell which, decode it as a
+            # string: Any keeps the string, and float does not.
+            is_float = isinstance(reencoded.get(position), float) and not self._does_text_survive(
+                value, position, number.text
+            )
             if not (is_float and number.is_in_range):
                 raise self._error(_format_position(position), number.loss)
         return self._decode(value) if digits else result
@@ -420,7 +426,7 @@ class _Reader:
                 fields = [field for kind in kinds for field in fields_of(kind) if field.key == step]
                 inner = [kind for field in fields for kind in members(field.annotation)]
                 inner += [] if step in _TAGS else item_kinds(kinds, 1 if isinstance(step, str) else step)
-            inner = self._inner_kinds[id(kinds), step] = _with_roots(inner)
+            inner = self._inner_kinds[id(kinds), step] = _with_root_types(inner)
             if id(kinds) in self._pydantic_kind_ids or any(models.is_pydantic(class_of(kind)) for kind in kinds):
                 self._pydantic_kind_ids.add(id(inner))
         return inner
@@ -440,33 +446,37 @@ class _Reader:
             refusal.field = f"{refusal.field}{_path_inside(error)}".removeprefix(".")
             raise refusal from None
 
-    def _echo(self, result: Any) -> dict[Position, Any]:
+    def _reencode(self, result: Any) -> dict[Position, Any]:
         try:
             return dict(_parts(to_json(self._codec.encode(result))))
         except (TypeError, ValueError, OverflowError) as error:
             raise self._error("", f"the value cannot be encoded: {error}") from None
 
-    def _keeps_text(self, value: Any, position: Position, text: str) -> bool | None:
-        """Probe a position: return whether ``text`` there would reach the result, or None if it would be refused."""
-        probe_key = (self._declaration_ids[position], text.startswith("probe"))
-        if probe_key not in self._probe_results:
-            if len(self._probe_results) == PROBES_MAX:
+    def _does_text_survive(self, value: Any, position: Position, text: str) -> bool | None:
+        """Decode ``value`` with ``text`` at ``position``, and return whether ``text`` is in the result.
+
+        Returns None if the type refuses that value.
+        """
+        test_key = (self._declaration_ids[position], text.startswith("probe"))
+        if test_key not in self._test_results:
+            if len(self._test_results) == TEST_DECODES_MAX:
                 raise self._error(_format_position(position), "too many fields cannot be checked: send a smaller value")
-            self._probe_results[probe_key] = None
+            self._test_results[test_key] = None
             with contextlib.suppress(InvalidField):
-                self._probe_results[probe_key] = (
-                    text in self._echo(self._decode(_replaced(value, {position: text}))).values()
+                self._test_results[test_key] = (
+                    text in self._reencode(self._decode(_replaced(value, {position: text}))).values()
                 )
-        return self._probe_results[probe_key]
+        return self._test_results[test_key]
 
-    def _check_fields(self, value: Any, echo: Mapping[Position, Any]) -> None:
-        """Refuse a field that its type ignores.
+    def _check_fields(self, value: Any, reencoded: Mapping[Position, Any]) -> None:
+        """Raise InvalidField if ``value`` has a field that its type ignores.
 
-        This takes a probe, as a type may also omit a field with its default.
+        A field that is missing from ``reencoded`` is not always ignored: a type may also omit a field that has its
+        default value. So decode the value again with a test string in that field, and see whether the string survives.
         """
         for position in self._declaration_ids:
-            is_missing = position not in echo and isinstance(echo.get(position[:-1]), dict)
-            if is_missing and self._keeps_text(value, position, f"probe {random_id(8)}") is False:
+            is_missing = position not in reencoded and isinstance(reencoded.get(position[:-1]), dict)
+            if is_missing and self._does_text_survive(value, position, f"probe {random_id(8)}") is False:
                 field = f"{self._name}{_format_position(position)}".removeprefix(".")
                 advice = "check its spelling, and write the name of a field instead of its alias"
                 raise _invalid(field, f"unknown field {field}: {advice}")
@@ -487,8 +497,8 @@ class _Reader:
         return _invalid(field, f"{field}: {problem}" if field else problem)
 
 
-def _with_roots(kinds: list[Any]) -> list[Any]:
-    """Return some types without None, and with the root type of each ``RootModel`` added."""
+def _with_root_types(kinds: list[Any]) -> list[Any]:
+    """Return ``kinds`` without ``NoneType``, and with the root type of each pydantic ``RootModel`` added."""
     roots = [kind for kind in kinds if getattr(kind, "__pydantic_root_model__", False)]
     inner = [kind for root in roots for kind in members(fields_of(root)[0].annotation)]
     return [kind for kind in (*kinds, *inner) if kind is not type(None)]
@@ -530,23 +540,27 @@ def _is_encodable(part: Any) -> bool:
 def _path_inside(error: msgspec.DecodeError) -> str:
     """Return the rest of the path to an invalid field. msgspec's path stops at a model, or before a missing field."""
     if hasattr(cause := error.__cause__ and error.__cause__.__context__, "errors"):
-        is_short = cause.error_count() <= models.PROBLEMS_MAX  # type: ignore[union-attr]
-        return _format_position(cause.errors()[0]["loc"]) if is_short else ""  # type: ignore[union-attr]
+        has_few_errors = cause.error_count() <= models.PROBLEMS_MAX  # type: ignore[union-attr]
+        return _format_position(cause.errors()[0]["loc"]) if has_few_errors else ""  # type: ignore[union-attr]
     named = re.match(r"Object (?:missing required|contains unknown) field `(.*?)`", str(error))
     return f".{named[1]}" if named else ""
 
 
-def _digits_of_decimals(numbers: Mapping[Position, Number], echo: Mapping[Position, Any]) -> dict[Position, str]:
-    """Return the original digits of the numbers whose echo is a string. Indexes are ignored, as a set has no order."""
+def _digits_of_decimals(numbers: Mapping[Position, Number], reencoded: Mapping[Position, Any]) -> dict[Position, str]:
+    """Return the original digits of the numbers that became strings when decoded and encoded again, as Decimals do.
+
+    List indexes are ignored when matching positions, because a set may come back in another order.
+    """
     texts = set()
-    for position, part in echo.items() if numbers else ():
+    for position, part in reencoded.items() if numbers else ():
         if isinstance(part, str):
             with contextlib.suppress(ValueError):
                 texts.add((_without_indexes(position), float(part)))
     return {
         position: number.text
         for position, number in numbers.items()
-        if (_without_indexes(position), float(number)) in texts and not isinstance(echo.get(position), (int, float))
+        if (_without_indexes(position), float(number)) in texts
+        and not isinstance(reencoded.get(position), (int, float))
     }
 
 
@@ -577,7 +591,7 @@ def _format_position(position: Position) -> str:
 
 
 def key_fields(key: bytes, name: str = "key") -> dict[str, str]:
-    """Return a key as a member of a JSON object.
+    """Return a key as a dict for JSON output: ``{name: text}``, or in Base64 if the key is not UTF-8.
 
     >>> key_fields(b"anna"), key_fields(b"\\xff")
     ({'key': 'anna'}, {'key_base64': '/w=='})

@@ -1,4 +1,4 @@
-"""Marks the hidden parts of an encoded value, so that they can be left out without knowing its type. Pure.
+"""Marks secrets and excluded fields in MessagePack data, so that they can be hidden without knowing its type. Pure.
 
 MessagePack has several forms for most values, and msgspec always writes the shortest. A *mark* is a longer form, so
 every decoder, and every release of Quorate, reads a marked value like any other:
@@ -49,7 +49,10 @@ _split: Final = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
 
 
 def _parse(data: bytes) -> tuple[bytes, int, bytes]:
-    """Return the first byte of a value's longest form, its length and its contents. The byte is empty for a number."""
+    """Return the first byte of a value's longest MessagePack form, the value's length, and its contents.
+
+    The byte is empty for a value that has no length, such as a number.
+    """
     form, size = _HEADERS.get(data[0], (b"", 0))
     length = int.from_bytes(data[1 : 1 + size], "big") if size else data[0] & (0x1F if form == _TEXT_32 else 0x0F)
     return form, length, data[1 + size :]
@@ -99,12 +102,15 @@ def with_pairs(pairs: list[tuple[bytes, bytes]]) -> bytes:
 
 
 def may_have_marks(data: bytes) -> bool:
-    """Return False if a value is certain to have no marks."""
+    """Return False if an encoded value certainly has no part that is marked as secret or excluded."""
     return _ANY_MARK.search(data) is not None
 
 
 def as_secret(data: bytes) -> bytes | None:
-    """Return a value with the mark of a secret, or None if it has no longer form."""
+    """Re-encode a value in its longest MessagePack form, which marks it as secret.
+
+    Returns None if the value has no such form that can be told from its normal one, as for a float.
+    """
     if data[0] in _INTEGERS:
         number: int = msgspec.msgpack.decode(data)
         return _INT_64 + number.to_bytes(8, "big", signed=True) if -(1 << 31) <= number < 1 << 63 else None
@@ -113,42 +119,51 @@ def as_secret(data: bytes) -> bytes | None:
 
 
 def is_secret(data: bytes) -> bool:
-    """Return whether a value has the mark of a secret."""
+    """Return whether an encoded value is marked as secret; see :func:`as_secret`."""
     return _SECRET.match(data) is not None
 
 
 def as_excluded(name: bytes) -> bytes | None:
-    """Return a key with the mark of an excluded field, or None if it is not the name of a field."""
+    """Re-encode the map key ``name`` so that it marks its field as excluded.
+
+    Returns None if the key is not a string, or is too long to be marked.
+    """
     return as_secret(name) if _parse(name)[0] == _TEXT_32 else None
 
 
 def is_excluded(name: bytes) -> bool:
-    """Return whether a key has the mark of an excluded field."""
+    """Return whether the encoded map key ``name`` marks its field as excluded."""
     return name.startswith(_TEXT_32 + b"\0\0")
 
 
 def as_name_of_secret(name: bytes) -> bytes | None:
-    """Return a key with the mark that makes its value a secret, or None if it is not the name of a field."""
+    """Re-encode the map key ``name`` so that it marks its value as secret.
+
+    Returns None if the key is not a string, or is too long to be marked.
+    """
     form, length, contents = _parse(name)
     return _TEXT_16 + length.to_bytes(2, "big") + contents if form == _TEXT_32 and length < 1 << 8 else None
 
 
 def is_name_of_secret(name: bytes) -> bool:
-    """Return whether a key has the mark that makes its value a secret."""
+    """Return whether the encoded map key ``name`` marks its value as secret."""
     return name.startswith(_TEXT_16 + b"\0")
 
 
-def copy_marks(data: bytes, source: bytes) -> bytes:
-    """Return ``data`` with the marks that ``source``, an earlier encoding of the value, has in the same places."""
-    if is_secret(data) or not may_have_marks(source):
+def copy_marks(data: bytes, old_data: bytes) -> bytes:
+    """Return ``data`` with each part marked as secret or excluded that is so marked in ``old_data``.
+
+    ``old_data`` is an earlier encoding of the same value.
+    """
+    if is_secret(data) or not may_have_marks(old_data):
         return data
-    if is_secret(source):
+    if is_secret(old_data):
         return as_secret(data) or data
-    if is_array(data) and is_array(source) and len(items := items_of(data)) == len(earlier := items_of(source)):
-        return with_items(map(copy_marks, items, earlier))
-    if not (is_map(data) and is_map(source)):
+    if is_array(data) and is_array(old_data) and len(items := items_of(data)) == len(old_items := items_of(old_data)):
+        return with_items(map(copy_marks, items, old_items))
+    if not (is_map(data) and is_map(old_data)):
         return data
-    by_name, pairs = {name_of(key) or key: (key, item) for key, item in pairs_of(source)}, []
+    by_name, pairs = {name_of(key) or key: (key, item) for key, item in pairs_of(old_data)}, []
     for key, item in pairs_of(data):
         old_key, old_item = by_name.get(name_of(key) or key, (key, item))
         pairs.append((max(key, old_key, key=len), copy_marks(item, old_item)))

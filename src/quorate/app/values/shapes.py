@@ -36,15 +36,22 @@ from quorate.mapping import models
 __all__ = ["OldDigestTest", "Shapes", "has_default", "has_varying", "is_stored_by_name"]
 
 COLUMNS_MAX: Final = 200
-"""A shape with more columns keeps only one overall digest. It then tolerates an added field, but not a removed one."""
-GENERATED_MAX: Final = 16
-"""How many generated fields a shape lists."""
+"""The most columns (fields of the arguments) for which a shape stores separate digests.
+
+With more, it stores only one overall digest. It then still matches after a field is added, but not after one is
+removed.
+"""
+GENERATED_FIELDS_MAX: Final = 16
+"""The most fields that a shape lists as filled by a model's ``default_factory``."""
 VARYING_BYTES_MAX: Final = 4096
-"""The most bytes of varying values that a shape keeps. Values beyond this limit are not compared."""
+"""The most bytes that a shape stores of values that are encoded differently each time, such as encrypted ones.
+
+Values beyond this limit are not compared.
+"""
 GUESSES_MAX: Final = 256
 """How many earlier versions of the types are tried against a digest that was stored without a shape."""
 GUESSES_MIN: Final = 16
-GUESSED_BYTES: Final = 1 << 20
+GUESS_BUDGET_BYTES: Final = 1 << 20
 """The budget of bytes for all guesses. Large arguments get fewer guesses, because each guess hashes all of them."""
 _KEY_BYTES: Final = 4
 _DIGEST_BYTES: Final = 6
@@ -54,7 +61,11 @@ _SETS: Final = (set, frozenset)
 _SEQUENCES: Final = (list, tuple, deque)
 
 OldDigestTest: TypeAlias = Callable[[models.Omit, models.Omit], bool]
-"""Returns whether a stored digest matches. Takes two predicates: is a field generated, and did the old type lack it?"""
+"""A function that returns whether the arguments match a stored digest.
+
+It takes two predicates of a record and a field name: whether a ``default_factory`` filled the field, and whether the
+earlier version of the class lacked the field.
+"""
 _Location: TypeAlias = tuple[int | bytes, ...]
 """The positions in lists and the keys in dicts that lead to a value."""
 
@@ -63,7 +74,7 @@ _is_record: Final[Callable[[Any], bool]] = functools.lru_cache(maxsize=4096)(is_
 
 
 class _Varying(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """A varying value.
+    """A value that is encoded differently each time, as with encryption. It is stored whole, not as a digest.
 
     If ``field`` is set, ``data`` is the whole model, because only its serializer encodes that field.
     """
@@ -91,7 +102,10 @@ class _Shape(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class _FullShape(_Shape, frozen=True, gc=False):
-    """Only a shape with varying values is stored in this form. Earlier releases ignore the last field."""
+    """A shape that also stores the values that are encoded differently each time, such as encrypted ones.
+
+    Only a shape with such values is stored in this form. Earlier releases ignore the last field.
+    """
 
     varying: tuple[_Varying, ...] | None = None
 
@@ -135,7 +149,10 @@ def _digests_by_column(columns: bytes) -> dict[bytes, bytes]:
 
 
 def _different_columns(old: _Shape, new: _Shape) -> set[bytes] | None:
-    """Return None if the shapes match, and else the keys of the differing columns, which is empty if unknown."""
+    """Return the keys of the columns in which two shapes differ, or None if the shapes match.
+
+    The set is empty if the shapes differ, but one of them has only an overall digest.
+    """
     if not ((old.given or old.defaults) and (new.given or new.defaults)):
         return None if old.digest == new.digest else set()
     stored = _digests_by_column(old.given + old.defaults)
@@ -147,7 +164,10 @@ def _different_columns(old: _Shape, new: _Shape) -> set[bytes] | None:
 
 
 def has_varying(shape: bytes) -> bool:
-    """Return whether a shape, which may be empty, has varying values. Its arguments then have no stable digest."""
+    """Return whether a shape has values that are encoded differently each time, such as encrypted ones.
+
+    The arguments then have no stable digest. Returns False for empty bytes.
+    """
     return bool(shape) and _decode(shape).varying is not None
 
 
@@ -195,12 +215,15 @@ class _FieldLayout(NamedTuple):
     field: Field
     suffix: str
     default: Any
-    place: _Place
+    node: _TypeNode
 
 
 @final
-class _Place:
-    """What the annotations say about one position in the arguments. The places inside it are created on first use."""
+class _TypeNode:
+    """The types that are declared for one position in the arguments, as a node of a tree.
+
+    The child nodes, for fields and items, are created on first use.
+    """
 
     def __init__(self, kinds: list[Any]) -> None:
         self._kinds = kinds
@@ -208,21 +231,21 @@ class _Place:
         typed_dicts = [kind for kind in self._records if issubclass(class_of(kind), dict)]
         classes = [cls for kind in kinds if kind not in self._records and isinstance(cls := class_of(kind), type)]
         is_mapping = any(issubclass(cls, Mapping) for cls in classes)
-        self.records_of_dicts: Final = [] if is_mapping else typed_dicts or self._records
-        """The records that a dict at this place may stand for."""
-        self._width = max([1, *(len(get_args(kind)) for kind in kinds)])
+        self.record_types_for_dict: Final = [] if is_mapping else typed_dicts or self._records
+        """The record types that a dict passed at this position may be decoded as."""
+        self._item_type_count = max([1, *(len(get_args(kind)) for kind in kinds)])
         self.is_tuple: Final = any(
             class_of(kind) is tuple and ... not in get_args(kind) and get_args(kind) for kind in kinds
         )
         """Whether this is a tuple of fixed length, in which each position has its own type."""
-        self._items: dict[int, _Place] = {}
+        self._items: dict[int, _TypeNode] = {}
         self._layouts: dict[Any, tuple[str, list[_FieldLayout]]] = {}
 
-    def item(self, position: int) -> _Place:
-        """Return the place of an item. The keys of a dict have the position 0, and its values 1."""
-        position = min(position, self._width - 1)
+    def item(self, position: int) -> _TypeNode:
+        """Return the node of a container's item. For a dict, position 0 stands for the keys, and 1 for the values."""
+        position = min(position, self._item_type_count - 1)
         if position not in self._items:
-            self._items[position] = _Place(item_kinds(self._kinds, position))
+            self._items[position] = _TypeNode(item_kinds(self._kinds, position))
         return self._items[position]
 
     def layout(self, cls: Any) -> tuple[str, list[_FieldLayout]]:
@@ -248,14 +271,14 @@ class _Place:
             wrong = sum(value.get(field.key, values[0]) not in values for field, values in _literal_fields(fields))
             return wrong, len(value.keys() ^ {field.key for field in fields})
 
-        kinds = self.records_of_dicts
+        kinds = self.record_types_for_dict
         return class_of(kinds[0] if len(kinds) == 1 else min(kinds, key=count_mismatches))
 
 
 def _layout_of_field(field: Field, variant: str) -> _FieldLayout:
     # Use a name, because positions shift when a field is removed.
     name = field.key if isinstance(field.key, str) else field.name
-    return _FieldLayout(field, f"{variant}.{name}", constant_default(field), _Place(members(field.annotation)))
+    return _FieldLayout(field, f"{variant}.{name}", constant_default(field), _TypeNode(members(field.annotation)))
 
 
 def _literal_fields(fields: Sequence[Field]) -> Iterator[tuple[Field, tuple[Any, ...]]]:
@@ -297,28 +320,29 @@ class _Columns:
         if not is_default:
             self._non_default_columns.add(name)
 
-    def add(self, value: Any, place: _Place, column: _Column, location: _Location, is_default: bool) -> None:
+    def add(self, value: Any, node: _TypeNode, column: _Column, location: _Location, is_default: bool) -> None:
         """Add a value and its parts. ``is_default`` says that the value is a default, or is a part of one."""
         cls = type(value)
         if cls in SCALARS or value is _ABSENT:
             self._add_encoded(_plain_number(value) if cls is float else value, column, location, is_default)
         elif _is_record(cls):
-            self._add_record(value, cls, place, column, location, is_default)
-        elif isinstance(value, dict) and place.records_of_dicts:
-            self._add_record(value, place.record_of(value), place, column, location, is_default)
+            self._add_record(value, cls, node, column, location, is_default)
+        elif isinstance(value, dict) and node.record_types_for_dict:
+            self._add_record(value, node.record_of(value), node, column, location, is_default)
         elif isinstance(value, dict) and not SCALARS.issuperset(map(type, itertools.chain(value, value.values()))):
-            self._add_dict(value, place, column, location, is_default)
+            self._add_dict(value, node, column, location, is_default)
         elif isinstance(value, _SEQUENCES) and SCALARS.issuperset(map(type, value)):
             self._add_encoded(("items", list(map(_plain_number, value))), column, location, is_default)
         elif isinstance(value, _SEQUENCES):
             self._add_encoded(("list", len(value)), column, location, is_default)
             for position, item in enumerate(value):
-                item_column = _Column(f"{column.name}[{position if place.is_tuple else ''}]", column.label)
-                self.add(item, place.item(position), item_column, (*location, position), is_default)
+                item_column = _Column(f"{column.name}[{position if node.is_tuple else ''}]", column.label)
+                self.add(item, node.item(position), item_column, (*location, position), is_default)
         elif isinstance(value, _SETS) and not SCALARS.issuperset(map(type, value)):
-            self._add_set([(item,) for item in value], place, column, location, is_default)
+            self._add_set([(item,) for item in value], node, column, location, is_default)
         else:
-            digest = self._digest(value)  # this also lets the codec detect whether the class is varying
+            # Computing the digest also lets the codec detect a converter whose output differs each time.
+            digest = self._digest(value)
             if cls in self._codec.varying:
                 self._add_varying(value, "", column, location, is_default)
             else:
@@ -332,23 +356,23 @@ class _Columns:
     def _digest(self, value: Any) -> bytes:
         try:
             return self._codec.digest(value)
-        except ENCODING_ERRORS:  # such as a path in a model
+        except ENCODING_ERRORS:  # a type that only pydantic can encode, such as a Path inside a model
             return self._codec.digest(models.dump(value))
 
     def _add_dict(
-        self, value: dict[Any, Any], place: _Place, column: _Column, location: _Location, is_default: bool
+        self, value: dict[Any, Any], node: _TypeNode, column: _Column, location: _Location, is_default: bool
     ) -> None:
         keys = contents(list(value), into_records=False)
         if any(_is_record(type(part)) or type(part) in self._codec.varying for part in keys):
-            self._add_set(list(value.items()), place, column, location, is_default)
+            self._add_set(list(value.items()), node, column, location, is_default)
             return
         self._add_encoded(("dict", len(value)), column, location, is_default)
         item_column = _Column(f"{column.name}[]", column.label)
         for key, item in value.items():
-            self.add(item, place.item(1), item_column, (*location, self._digest(key)), is_default)
+            self.add(item, node.item(1), item_column, (*location, self._digest(key)), is_default)
 
     def _add_set(
-        self, items: list[tuple[Any, ...]], place: _Place, column: _Column, location: _Location, is_default: bool
+        self, items: list[tuple[Any, ...]], node: _TypeNode, column: _Column, location: _Location, is_default: bool
     ) -> None:
         """Add the items of a set. They share the set's location, because any order would depend on their fields."""
         self._add_encoded(("set", len(items)), column, location, is_default)
@@ -357,7 +381,7 @@ class _Columns:
             for position, part in enumerate(item):
                 self.add(
                     part,
-                    place.item(position),
+                    node.item(position),
                     _Column(f"{column.name}{{{position}}}", column.label),
                     location,
                     is_default,
@@ -365,10 +389,10 @@ class _Columns:
             self._set_item_ranges.setdefault(column.name, []).append(slice(first, len(self._encoded_values)))
 
     def _add_record(
-        self, record: Any, cls: Any, place: _Place, column: _Column, location: _Location, is_default: bool
+        self, record: Any, cls: Any, node: _TypeNode, column: _Column, location: _Location, is_default: bool
     ) -> None:
         self.has_records = True
-        variant, fields = place.layout(cls)
+        variant, fields = node.layout(cls)
         self._add_encoded(("record", variant), column, location, is_default)
         for field, suffix, default, inner in fields:
             value = self._value_of(record, field, default)
@@ -394,7 +418,7 @@ class _Columns:
         if (extras := getattr(record, "__pydantic_extra__", None)) is not None:
             self.add(
                 extras,
-                _Place([]),
+                _TypeNode([]),
                 _Column(f"{column.name}{variant}+", column.label),
                 location,
                 is_default or not extras,
@@ -439,16 +463,16 @@ class _Columns:
                 _column_key(name) + _hash(b"".join(sorted(values)))
             )
         joined = b"".join(sorted(non_defaults))
-        digest, generated = _hash(joined, 8), tuple(sorted(self._generated)[:GENERATED_MAX])
+        digest, generated = _hash(joined, 8), tuple(sorted(self._generated)[:GENERATED_FIELDS_MAX])
         listed = (b"", b"") if is_bounded and len(columns) > COLUMNS_MAX else (joined, b"".join(sorted(defaults)))
         if not self._varying:
             return _Shape(digest, *listed, generated)
-        kept, size = list[_Varying](), 0
+        stored_values, size = list[_Varying](), 0
         for group in _group_by_location(self._varying).values():
             if (needed := len(_encode(group))) + size <= VARYING_BYTES_MAX or not is_bounded:
-                kept += group
+                stored_values += group
                 size += needed
-        return _FullShape(digest, *listed, generated, tuple(kept))
+        return _FullShape(digest, *listed, generated, tuple(stored_values))
 
 
 @final
@@ -458,7 +482,7 @@ class Shapes:
     def __init__(self, codec: Codec, parameters: Sequence[Field]) -> None:
         self._codec = codec
         self._parameters = [
-            (_Place(members(parameter.annotation)), _Column(str(parameter.key), parameter.name), parameter.default)
+            (_TypeNode(members(parameter.annotation)), _Column(str(parameter.key), parameter.name), parameter.default)
             for parameter in parameters
         ]
 
@@ -466,17 +490,18 @@ class Shapes:
         self, values: Sequence[Any], is_generated: models.Omit = is_generated, keeps_generated: bool = False
     ) -> _Columns:
         columns = _Columns(self._codec, is_generated, keeps_generated)
-        for value, (place, column, default) in zip(values, self._parameters, strict=True):
+        for value, (node, column, default) in zip(values, self._parameters, strict=True):
             is_default = _is_default(value, default)
-            # Leave out the value of a scalar default, so that the default may change. The digest of a step does the
-            # same.
-            columns.add(_ABSENT if is_default and type(value) in SCALARS else value, place, column, (), is_default)
+            # Leave out a scalar that equals its default, so that the shape stays the same if the default is changed in
+            # the code. The digest of a step's arguments does the same.
+            columns.add(_ABSENT if is_default and type(value) in SCALARS else value, node, column, (), is_default)
         return columns
 
     def of(self, values: Sequence[Any], *, keeps_generated: bool = False) -> bytes:
         """Return the shape of arguments that can be encoded, or empty bytes if their digest is enough.
 
-        With ``keeps_generated``, a value that a model has generated must be equal if both versions have that field.
+        Normally the shape leaves out values that a model's ``default_factory`` has generated. With ``keeps_generated``
+        it includes them, so they must be equal if both versions of the class have that field.
         """
         if not SCALARS.issuperset(map(type, values)):
             with contextlib.suppress(*ENCODING_ERRORS):  # too deep for a shape, so fall back to comparing digests
@@ -488,20 +513,21 @@ class Shapes:
     def match(old: bytes, new: bytes) -> bool:
         """Return whether both shapes are present and match.
 
-        Returns False if that would take decoding varying values.
+        Returns False if ``old`` has values that are encoded differently each time, such as encrypted ones. Those must
+        be decoded to be compared, which :meth:`match_varying` does.
         """
         if not (old and new) or (stored := _decode(old)).varying:
             return False
         return _different_columns(stored, _decode(new)) is None
 
     def match_varying(self, old: bytes, new: bytes) -> bool:
-        """Return whether both shapes have varying values, and match."""
+        """Return whether two shapes match and both have values that are encoded differently each time."""
         with contextlib.suppress(*ENCODING_ERRORS, msgspec.DecodeError):
             return has_varying(old) and has_varying(new) and self._differences(_decode(old), _decode(new)) is None
         return False
 
     def _differences(self, old: _Shape, new: _Shape) -> set[bytes] | None:
-        """Like :func:`_different_columns`, but also decode and compare the varying values."""
+        """Like :func:`_different_columns`, but also decode and compare the values that have no stable encoding."""
         if (different := _different_columns(old, new)) is not None or not _varying_of(old):
             return different
         classes = self._codec.named_classes
@@ -511,25 +537,29 @@ class Shapes:
             return getattr(decoded, value.field) if value.field else decoded
 
         stored, keys = _group_by_location(_varying_of(old) or ()), set[bytes]()
-        for place, group in _group_by_location(_varying_of(new) or ()).items():
-            both = stored.get(place, []) + group
-            # Skip classes that the codec has not registered. A model may so far have been seen only as undecoded bytes.
-            if place in stored and all(value.cls in classes for value in both):
-                earlier = list(map(decode, stored[place]))
-                if not all(any(_is_same(value, old_value) for old_value in earlier) for value in map(decode, group)):
-                    keys.add(place[0])
+        for group_key, group in _group_by_location(_varying_of(new) or ()).items():
+            both = stored.get(group_key, []) + group
+            # Skip values whose class is not in named_classes. That happens if this process has so far handled a model
+            # only as bytes.
+            if group_key in stored and all(value.cls in classes for value in both):
+                old_values_here = list(map(decode, stored[group_key]))
+                if not all(
+                    any(_is_same(value, old_value) for old_value in old_values_here) for value in map(decode, group)
+                ):
+                    keys.add(group_key[0])
         return keys or None
 
     def difference(
         self, values: Sequence[Any], shape: bytes, old_values: Sequence[Any] | None, old_shape: bytes,
         has_old_digest: OldDigestTest,
     ) -> str | None:  # fmt: skip
-        """Compare arguments with earlier ones. Returns None if they match, and else a text about the differing field.
+        """Compare arguments with earlier ones. Returns None if they match, and else a text such as "order.id differs".
 
-        The text is empty if that field is unknown.
+        The text is empty if the arguments differ, but it is not known in which field.
 
         ``values`` and ``old_values`` have been decoded with the current types. ``shape`` is the shape that the sender
-        of ``values`` made, or empty. It is preferred, because only the sender knows which fields it has generated.
+        of ``values`` made, or empty. If present, it is used instead of a shape computed here, because only the sender
+        knows which fields a ``default_factory`` has filled.
         """
         try:
             columns = self._columns(values)
@@ -559,15 +589,18 @@ class Shapes:
         Earlier versions are guessed by leaving out trailing fields that have their default values.
         """
         if has_varying(shape):
-            return True  # varying values have no stable digest, so rely on the shape alone
+            return True  # values such as encrypted ones have no stable digest, so rely on the shape alone
         generated = _generated_in(_decode(shape)) if shape else is_generated
-        guesses = min(max(GUESSED_BYTES // len(self._codec.encode(values)), GUESSES_MIN), GUESSES_MAX)
+        guesses = min(max(GUESS_BUDGET_BYTES // len(self._codec.encode(values)), GUESSES_MIN), GUESSES_MAX)
         versions = _earlier_versions(_trailing_default_fields(values, generated))
         return any(has_digest(generated, lacks) for lacks in itertools.islice(versions, guesses))
 
 
 def _generated_in(shape: _Shape) -> models.Omit:
-    """Return a predicate for the fields that a shape's sender has generated. After decoding, they look explicit."""
+    """Return a predicate for the fields that a ``default_factory`` filled in the process that made ``shape``.
+
+    After decoding, these fields look as if the caller had set them.
+    """
 
     def was_generated(record: Any, name: str) -> bool:
         is_named = _field_key(record, name) in shape.generated and may_be_generated(record, name)
@@ -578,31 +611,31 @@ def _generated_in(shape: _Shape) -> models.Omit:
 
 def _trailing_default_fields(values: Sequence[Any], is_generated: models.Omit) -> dict[type, list[str]]:
     """Return for each class the trailing fields that have their defaults in all instances, last field first."""
-    last: dict[type, list[tuple[str, Any]]] = {}
+    trailing_fields: dict[type, list[tuple[str, Any]]] = {}
     for record in contents(list(values), into_records=True):
         if _is_record(cls := type(record)):
-            if cls not in last:
-                last[cls] = [(field.name, constant_default(field)) for field in reversed(fields_of(cls))]
-            for count, (name, default) in enumerate(last[cls]):
+            if cls not in trailing_fields:
+                trailing_fields[cls] = [(field.name, constant_default(field)) for field in reversed(fields_of(cls))]
+            for count, (name, default) in enumerate(trailing_fields[cls]):
                 if not (_is_default(getattr(record, name, default), default) or is_generated(record, name)):
-                    del last[cls][count:]
+                    del trailing_fields[cls][count:]
                     break
-    return {cls: [name for name, _ in fields] for cls, fields in last.items() if fields}
+    return {cls: [name for name, _ in fields] for cls, fields in trailing_fields.items() if fields}
 
 
-def _earlier_versions(last: dict[type, list[str]]) -> Iterator[models.Omit]:
+def _earlier_versions(trailing_fields: dict[type, list[str]]) -> Iterator[models.Omit]:
     """Yield a predicate for each possible earlier version of some classes, which says whether it lacked a field.
 
     Versions that lack fewer fields come first.
     """
-    classes = sorted(last, key=lambda cls: cls.__qualname__)
+    classes = sorted(trailing_fields, key=lambda cls: cls.__qualname__)
     pending = deque([((0,) * len(classes), 0)])
     while pending:
         counts, first = pending.popleft()
-        lacking = {cls: last[cls][:count] for cls, count in zip(classes, counts, strict=True)}
+        lacking = {cls: trailing_fields[cls][:count] for cls, count in zip(classes, counts, strict=True)}
         yield functools.partial(_lacks, lacking)
         for index in range(first, len(classes)):  # start at `first`, so that no version is yielded twice
-            if counts[index] < len(last[classes[index]]):
+            if counts[index] < len(trailing_fields[classes[index]]):
                 pending.append(((*counts[:index], counts[index] + 1, *counts[index + 1 :]), index))
 
 

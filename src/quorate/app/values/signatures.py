@@ -27,9 +27,12 @@ from quorate.mapping import models
 __all__ = ["constant_default", "dropped_arguments", "signature_of"]
 
 DEFAULT_BYTES_MAX: Final = 256
-"""A longer default is ignored, because it would be sent with every call."""
+"""A default with a longer encoding is left out of the signature, which is sent with every call."""
 _SET_EXTENSION: Final = 1
-"""The extension type of a default that is a set. Its items are sorted, because each process has its own order."""
+"""The MessagePack extension type for a default that is a set.
+
+The set's items are sorted, because each process iterates over a set in its own order.
+"""
 _PLAIN_MODULES: Final = ("builtins", "collections", "datetime", "decimal", "fractions", "pathlib")
 
 
@@ -56,7 +59,7 @@ _decode: Final = msgspec.msgpack.Decoder(tuple[bytes, list[_Record]]).decode
 def signature_of(parameters: Sequence[Field], codec: Codec, *, has_notes: bool = False) -> bytes:
     """Return the signature of a method. Its first record is the list of parameters.
 
-    With ``has_notes``, Quorate appends its own data after the arguments, which a receiver may drop.
+    ``has_notes`` says that Quorate appends data of its own after the arguments. A receiver may drop that data.
     """
     if not parameters:
         return b""
@@ -86,7 +89,7 @@ def _checksum(key: str | int) -> bytes:
 
 
 def _records_in(annotation: Any) -> list[Any]:
-    kinds = [kind for place, _ in parts(annotation, into_records=False) for kind in place]
+    kinds = [kind for union_members, _ in parts(annotation, into_records=False) for kind in union_members]
     return [kind for kind in kinds if is_record(class_of(kind)) and not _is_root_model(kind)]
 
 
@@ -95,7 +98,7 @@ def _is_root_model(cls: Any) -> bool:
 
 
 def constant_default(field: Field) -> Any:
-    """Return the default of a field, or NO_DEFAULT if it has none, or a factory whose results may differ."""
+    """Return the default of a field. Returns NO_DEFAULT if it has none, or if its factory's results may differ."""
     with contextlib.suppress(Exception):  # the factory may raise
         return field.factory() if field.factory and _is_constant(field.factory) else field.default
     return NO_DEFAULT
@@ -107,7 +110,7 @@ def _encode_default(field: Field, codec: Codec) -> bytes:
         if (default := constant_default(field)) is not NO_DEFAULT:
             try:
                 data = codec.encode(default)
-            except ENCODING_ERRORS:  # such as a path in a model
+            except ENCODING_ERRORS:  # a type that only pydantic can encode, such as a Path inside a model
                 data = codec.encode(models.dump(default))
             if isinstance(default, (set, frozenset)):
                 data = _encode_set(msgspec.msgpack.decode(data))
@@ -144,7 +147,10 @@ def _is_constructor(cls: Any) -> bool:
 
 
 def dropped_arguments(names: Sequence[str], arguments: Sequence[Any], data: bytes, signature: bytes = b"") -> list[str]:
-    """Return the parts of ``data`` that are missing from the decoded ``arguments``, except the sender's defaults."""
+    """Return the paths of the values in ``data`` that were lost in decoding it into ``arguments``.
+
+    A value that equals the sender's default, according to ``signature``, does not count as lost.
+    """
     records = _decode(signature)[1] if signature else []
     sender = _Sender(records, records[:1])
     dropped: list[str] = []
@@ -161,20 +167,20 @@ def dropped_arguments(names: Sequence[str], arguments: Sequence[Any], data: byte
 
 
 class _Sender(NamedTuple):
-    """The records of the sender's signature, and in ``here`` those that it may have sent at the current position."""
+    """The classes in the sender's signature. ``candidates`` are the classes that the current value may have had."""
 
     records: list[_Record]
-    here: list[_Record]
+    candidates: list[_Record]
 
     def inside(self, key: str | int) -> _Sender:
-        numbers = {number for entries, _ in self.here if key in entries for number in entries[key].records}
+        numbers = {number for entries, _ in self.candidates if key in entries for number in entries[key].records}
         return _Sender(self.records, [self.records[number] for number in numbers])
 
     def may_drop(self, key: str | int, sent: Any) -> bool:
         """Return whether a value may be dropped: it is the sender's default, or the sender's type lacks the field."""
-        if self.here and not any(record.may_send(key) for record in self.here):
+        if self.candidates and not any(record.may_send(key) for record in self.candidates):
             return True
-        defaults = [entries[key].default for entries, _ in self.here if key in entries]
+        defaults = [entries[key].default for entries, _ in self.candidates if key in entries]
         return bool(defaults) and all(_is_same(sent, default) for default in defaults)
 
 
@@ -183,7 +189,8 @@ def _is_same(sent: Any, default: bytes) -> bool:
         return True  # compare the bytes first, because NaN is not equal to itself
     try:
         return bool(sent == msgspec.msgpack.decode(default))
-    except (msgspec.DecodeError, TypeError):  # the field has no default
+    except (msgspec.DecodeError, TypeError):
+        # `default` is empty, because the field has no default
         return False
 
 
@@ -195,13 +202,14 @@ def _dropped_parts(value: Any, sent: Any, sender: _Sender, path: str) -> Iterato
     elif is_record(type(value)) and isinstance(sent, (dict, list)):
         yield from _dropped_fields(value, sent, sender, path)
     elif isinstance(value, dict) and isinstance(sent, dict):
-        # Decoding has converted the keys, as to UUIDs.
+        # If no key is in both dicts, decoding has converted the keys, as from strings to UUIDs. Then pair the items by
+        # order.
         is_converted = not any(key in sent for key in value) and len(value) == len(sent)
         items = dict(zip(sent, value.values(), strict=True)) if is_converted else value
         for key, item in sent.items():
             if key in items:  # an item of a dict, or a field of a TypedDict
                 inner = sender.inside(key)
-                yield from _dropped_parts(items[key], item, inner if inner.here else sender, path)
+                yield from _dropped_parts(items[key], item, inner if inner.candidates else sender, path)
             elif len(value) < len(sent) and not sender.may_drop(key, item):
                 yield f"{path}.{key}"
     elif isinstance(value, (list, tuple, deque, set, frozenset)) and isinstance(sent, list) and value:
@@ -223,15 +231,15 @@ def _one_of_each_type(items: Any) -> list[Any]:
 
 def _dropped_fields(value: Any, sent: dict[Any, Any] | list[Any], sender: _Sender, path: str) -> Iterator[str]:
     fields = {field.key: field.name for field in fields_of(type(value))}
-    kept = set(getattr(value, "__pydantic_extra__", None) or ())
+    retained_keys = set(getattr(value, "__pydantic_extra__", None) or ())
     if isinstance(value, msgspec.Struct) and (config := value.__struct_config__).tag is not None:
-        kept.add(0 if config.array_like else config.tag_field)
+        retained_keys.add(0 if config.array_like else config.tag_field)
     for key, item in sent.items() if isinstance(sent, dict) else enumerate(sent):
         if key in fields:
             yield from _dropped_parts(
                 getattr(value, fields[key], None), item, sender.inside(key), f"{path}.{fields[key]}"
             )
-        elif key not in kept and not sender.may_drop(key, item) and not _is_consumed(value, sent, key):
+        elif key not in retained_keys and not sender.may_drop(key, item) and not _is_consumed(value, sent, key):
             yield f"{path}.{key}"
 
 

@@ -25,7 +25,10 @@ Scalar: TypeAlias = str | bytes | bool | int | float | Decimal | UUID | enum.Enu
 Term: TypeAlias = Scalar | tuple[Scalar, ...] | None
 
 END: Final = b"."
-"""Ends a term. It is lower than each family's byte, so a tuple sorts before longer tuples that begin with it."""
+"""Ends an encoded term.
+
+It is lower than the first byte of any part, so a tuple sorts before longer tuples that begin with it.
+"""
 
 FAMILIES: Final = {
     b"b": "bytes",
@@ -36,12 +39,16 @@ FAMILIES: Final = {
     b"t": "a time",
     b"u": "a UUID",
 }
-"""Python can order two values if and only if they belong to the same family."""
+"""The first byte of an encoded part, and the family of types that it stands for.
+
+Python can order two values if and only if they belong to the same family.
+"""
 
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=timezone.utc)
 _MICROSECOND: Final = timedelta(microseconds=1)
 _SIGN: Final = 1 << 63
 _EXACT_MAX: Final = 1 << 53
+"""Every integer up to this magnitude is exact as a float."""
 _INVERT: Final = bytes(range(255, -1, -1))
 _PART: Final = re.compile(rb"[bs].*?\0\x01|n.{8}(?:=|[<>].{8}.*?[.\xd1])|[dmt].{8}|u.{16}", re.DOTALL)
 _pack_count: Final = struct.Struct(">cQ").pack
@@ -86,7 +93,10 @@ def split_parts(data: bytes) -> list[bytes]:
 
 
 def parse_part(text: str, family: bytes) -> bytes:
-    """Return the bytes of a scalar that the operator typed. Raises ValueError."""
+    """Parse text that an operator typed as a scalar of ``family`` (see ``FAMILIES``), and encode it.
+
+    Raises ValueError.
+    """
     try:
         return encode_part(_PARSERS[family](text))
     except (ValueError, ArithmeticError):

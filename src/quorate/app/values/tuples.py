@@ -1,4 +1,7 @@
-"""Reads a stored ``NamedTuple`` whose class has lost its last fields. msgspec does that only for other records."""
+"""Reads a stored ``NamedTuple`` after trailing fields have been removed from its class.
+
+msgspec ignores removed fields of other records, but raises an error for a ``NamedTuple``.
+"""
 
 from __future__ import annotations
 
