@@ -1,4 +1,4 @@
-"""The changes that one commit makes to a run, and the rows that are read to decide it.
+"""The changes that one commit makes to a run, and the rows that the state machine needs to decide on them.
 
 This module does no I/O; ``stored.py`` does the reading and writing.
 """
@@ -14,10 +14,11 @@ __all__ = ["DEADLINE", "NO_ROWS", "PARENTS", "SIGNALS", "START", "Message", "Rea
 
 START: Final = b"quorate.start"
 DEADLINE: Final = b"quorate.deadline"
-"""The names of the reminders for ``after=`` and ``deadline=``. All other reminders are derived from the record."""
+"""``START`` and ``DEADLINE`` name the reminders for ``after=`` and ``deadline=``. A commit lists these two
+explicitly, while a run's other reminders are derived from its record."""
 SIGNALS: Final = "signals"
 PARENTS: Final = "parents"
-"""The names of two maps: the unread signals, and the parent runs that wait for this run's outcome."""
+"""The names of two stored maps: ``SIGNALS`` has the unread signals, and ``PARENTS`` the runs that await this run."""
 
 
 class Message(NamedTuple):
@@ -31,7 +32,7 @@ class Message(NamedTuple):
 
 
 class RunCommit:
-    """Changes that become durable together. They are applied in the order of these fields."""
+    """Changes to a run that become durable together. They are applied in the order of the constructor's parameters."""
 
     __slots__ = (
         "cleared", "clears_journal", "entries", "erases", "messages", "record", "reminders", "replaced", "rows",
@@ -45,33 +46,37 @@ class RunCommit:
         reminders: tuple[tuple[bytes, float | None], ...] = (), messages: tuple[Message, ...] = (),
     ) -> None:  # fmt: skip
         self.erases = erases
+        """Whether to erase the whole run. The other fields are then ignored."""
         self.clears_journal = clears_journal
         """Whether to drop all journal entries and all items of outputs."""
         self.cleared = cleared
-        """The names of other maps whose rows are all dropped."""
+        """The names of maps, other than the journal, whose rows are all dropped."""
         self.record = record
-        """The new record, or None if it is unchanged. A commit that changes it must be written in the key's turn."""
+        """The new record, or None if it is unchanged. To change the record, the writer must have the key to itself."""
         self.replaced = replaced
         """Journal entries to overwrite, by name, even if they already have an outcome. None deletes the entry."""
         self.entries = [] if entries is None else entries
-        """Journal entries to write that have no stored outcome yet, as (name, entry, has_scalars). ``has_scalars`` says
-        that the digest can be computed from the arguments."""
+        """Journal entries to write for steps that have no stored outcome yet, as (name, entry, has_scalars).
+        ``has_scalars`` says that the entry's digest can be recomputed from its arguments, and need not be stored."""
         self.rows = rows
-        """Rows of other maps, as (map, name, value). The value None deletes the row."""
+        """Rows of maps other than the journal, as (map, name, value). The value None deletes the row."""
         self.reminders = reminders
+        """The reminders to set, as (name, due time). The time None deletes the reminder."""
         self.messages = messages
 
 
 class WantedRows(NamedTuple):
-    """The stored rows that must be read before the machine can make a decision."""
+    """The stored rows that must be read before the run's state machine can make a decision."""
 
     signals: tuple[str, ...] = ()
     """For each of these signal names, read the oldest unread signal."""
     child: str = ""
-    """Read the outcome that a child sent to the call with this key. It was too large to keep in memory."""
+    """The key of a call that subscribed to a child. Read that child's outcome, which was too large to keep in
+    memory."""
     parents: int = 0
     """Read up to this many of the waiting parents."""
     outcome: bool = False
+    """Whether to read the run's own outcome."""
     children_bytes: int = 0
     """Read the newest outcomes that children have sent, up to this many bytes."""
 

@@ -1,7 +1,7 @@
 """Keeps the outcomes of a run's children across ``restart()``, in case the children are erased later.
 
-The outcomes are stored by child in two maps that alternate. When the current map has received ``OUTCOMES_PER_MAP``
-outcomes, the other map is cleared and becomes the current one.
+Each outcome is stored under the child's workflow and id. To bound their number, two maps take turns. When the current
+map has received ``OUTCOMES_PER_MAP`` outcomes, the other map is cleared and becomes the current one.
 """
 
 from __future__ import annotations
@@ -22,6 +22,7 @@ OUTCOMES_PER_MAP: Final = 500
 
 
 def _map_name(number: int) -> str:
+    """Return the name of the map that holds the outcome with this sequence number, counted from 0."""
     return f"earlier{number // OUTCOMES_PER_MAP % 2}"
 
 
@@ -32,7 +33,10 @@ def _child_of(subscription: str) -> str:
 
 
 async def find_outcomes(state: StateView, count_max: int, size_max: int) -> dict[str, JournalEntry]:
-    """Return the outcomes of children in a journal, oldest first. The oldest are dropped to stay within the bounds."""
+    """Return the outcomes that children have sent to a run, by the key of the subscribing call, oldest first.
+
+    The oldest are left out if there are more than ``count_max`` outcomes, or more than ``size_max`` bytes.
+    """
     outcomes: list[tuple[str, JournalEntry]] = []
     async for name, outcome in state.map(JOURNAL, JournalEntry).items(CHILD):
         outcomes.append((name[len(CHILD) :], outcome))
@@ -43,7 +47,11 @@ async def find_outcomes(state: StateView, count_max: int, size_max: int) -> dict
 
 
 def keep_earlier_outcomes(commit: RunCommit, count: int, outcomes: dict[str, JournalEntry]) -> int:
-    """Add outcomes, keyed by subscription, to a commit. Takes and returns the count in ``RunRecord.earlier``."""
+    """Add outcomes of children to a commit, so that they survive ``restart()``.
+
+    The keys of ``outcomes`` name the calls that subscribed to the children. ``count`` is how many outcomes the run has
+    stored this way so far (``RunRecord.earlier``). Returns the new count.
+    """
     for number, (subscription, outcome) in enumerate(outcomes.items(), count):
         if number >= 2 * OUTCOMES_PER_MAP and not number % OUTCOMES_PER_MAP:
             commit.cleared += (_map_name(number),)
@@ -57,10 +65,10 @@ def earlier_map_names(count: int) -> tuple[str, ...]:
 
 
 async def add_earlier_outcome(state: StateView, record: RunRecord, step: Step) -> bytes:
-    """Return the arguments to send for a call.
+    """Return the arguments to send for a call, with the child's outcome from before ``restart()`` added if needed.
 
-    If the call is the ``follow`` that a ``result()`` without a ``start()`` sends, the child's outcome from before the
-    restart is added to the arguments.
+    That applies only to the ``follow`` call that a parent sends when it awaits the ``result()`` of a child without
+    starting it. If the child has been erased, the parent gets this outcome back.
     """
     key, arguments = step.key, step.arguments
     if not (record.earlier and ".follow@" in key and step.reference.definition.is_workflow):

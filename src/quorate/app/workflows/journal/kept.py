@@ -1,7 +1,9 @@
-"""Outcomes that a repair has removed from their positions, but whose steps must not run again. No I/O.
+"""Outcomes that ``resume()`` has taken out of the journal's order, but whose steps must not run again. No I/O.
 
-The start of a child is *kept* under its key. Any other outcome is *saved* under the step's name and arguments. Its key
-would not do: a key numbers the steps of one name, and the repair may have forgotten some earlier ones.
+When the resumed code reaches such a step, it reuses the stored outcome. There are two ways to store one. The start of a
+child is *kept*: it is stored under the key of its call. Any other outcome is *saved*: it is found by the step's name
+and arguments. The step's key cannot be used for that, because keys number the steps of one name, and the numbers shift
+if ``resume()`` has forgotten an earlier step of that name.
 """
 
 from __future__ import annotations
@@ -27,8 +29,12 @@ __all__ = [
 ]
 
 KEPT: Final = "kept/"
-"""The prefix of the entry for a forgotten call that subscribed to a child's outcome. If the entry has no value, the
-call is made again. Outcomes for subscriptions with fewer renewals than its ``generation`` are then dropped."""
+"""The prefix of the entry that ``resume()`` leaves when it forgets a call that started or followed a child.
+
+If the entry has a value, that value is reused as the call's result. If it has none, the call is made again, and the
+entry's ``generation`` holds the run's ``renewals`` at that time. An outcome that a child sends for a subscription with
+a lower ``renewals`` is out of date, and is dropped.
+"""
 SAVED: Final = "saved/"
 """The prefix of the entries that :func:`save_outcome` returns."""
 
@@ -39,7 +45,12 @@ def has_same_arguments(step: Step, other: Step | JournalEntry) -> bool:
 
 
 def find_saved(step: Step, saved: Mapping[Any, list[Any]], source_of: Callable[[Any], Step | JournalEntry]) -> Any:
-    """Return the key in ``saved``, a target and a digest, under which to look for the outcomes of a step."""
+    """Return the key of ``saved`` under which to look for a reusable outcome of ``step``.
+
+    The key is (target, digest of the arguments). Arguments that encode differently each time, such as encrypted ones,
+    have no stable digest, so they are compared one by one. For that, ``source_of`` turns an item of ``saved`` into the
+    step or entry that describes its arguments.
+    """
     if has_varying(step.shape):
         for name in reversed(list(saved)):  # ``saved`` has the oldest last, so this tries the oldest first
             if saved[name] and name[0] == step.target and has_same_arguments(step, source_of(saved[name][-1])):
@@ -48,9 +59,9 @@ def find_saved(step: Step, saved: Mapping[Any, list[Any]], source_of: Callable[[
 
 
 def save_outcome(outcome: JournalEntry, step: Step, generation: int) -> tuple[str, JournalEntry]:
-    """Return the name and the entry under which an outcome is saved.
+    """Return the name and the journal entry that preserve an outcome across ``resume()``, for its step to reuse.
 
-    The entry has the kind "child" and no position, because a replay ignores such entries.
+    The entry has the kind "child" and no position, whatever the step was, because a replay ignores such entries.
     """
     saved = JournalEntry(
         "child", step.target, outcome.started, digest=step.digest, value=outcome.value, error=outcome.error,
@@ -60,13 +71,17 @@ def save_outcome(outcome: JournalEntry, step: Step, generation: int) -> tuple[st
 
 
 def find_unused_outcomes(entries: Mapping[str, JournalEntry]) -> list[str]:
-    """Return the names of the saved outcomes that no step has reused yet, oldest first."""
+    """Return the names of the entries from :func:`save_outcome` that no step has reused yet, oldest first."""
     saved = {name for name in entries if name.startswith(SAVED)}
     return sorted(saved - {entry.saved_as for entry in entries.values()}) if saved else []
 
 
 def find_kept(entries: Mapping[str, JournalEntry]) -> dict[Any, list[JournalEntry]]:
-    """Return the outcomes for :func:`reuse`: kept ones by key, and saved ones by target and digest, oldest last."""
+    """Return the outcomes that ``resume()`` has preserved in a journal, in the form that :func:`reuse` takes.
+
+    A call that started or followed a child is listed under its key. Other outcomes are listed under (target, digest of
+    the arguments), with the oldest last.
+    """
     kept: dict[Any, list[JournalEntry]] = {
         name[len(KEPT) :]: [entry] for name, entry in entries.items() if name.startswith(KEPT) and entry.value
     }
@@ -77,7 +92,10 @@ def find_kept(entries: Mapping[str, JournalEntry]) -> dict[Any, list[JournalEntr
 
 
 def reuse(kept: dict[Any, list[JournalEntry]], step: Step, entry: JournalEntry) -> None:
-    """Move a kept outcome into the ``entry`` of a step that is about to be attempted, if there is one for it."""
+    """If ``resume()`` has preserved an outcome for ``step``, move it into ``entry``, so that the step is not run.
+
+    Call this before the step's first attempt. ``kept`` is the result of :func:`find_kept`.
+    """
     if entry.attempts or entry.prevented or entry.error or entry.value:
         return
     is_for_child = step.kind == "call" and step.key in kept and step.reference.definition.is_workflow

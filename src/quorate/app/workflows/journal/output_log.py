@@ -1,13 +1,14 @@
-"""The stored items of a run's outputs, in the map ``outputs`` of its key. This is version 1 of that format.
+"""The stored items of a run's outputs, in the map ``outputs`` of its key. The format has version 1.
 
 ::
 
-    .                          the summary: the numbers in use, and the last item stored from run()
-    <output>/<last number>     a batch of items from one step, or from run() after one outcome
+    .                          the summary: each output's last item number, and the id of run()'s last stored item
+    <output>/<last number>     a batch of items that one step emitted, or that run() emitted between two outcomes
 
-Each commit of batches rewrites the summary. An item of ``run`` is identified by the position of the last outcome and
-by its number since that outcome, so a replay adds nothing. An item of a step is identified by its attempt and by its
-index in that attempt, so it can be sent again after a move.
+Each commit of batches rewrites the summary. Items have ids, so that none is stored twice. An item that ``run()`` itself
+emits is identified by the position of the last outcome before it, and by its number since that outcome. A replay emits
+the same ids, and so adds nothing. An item that a step emits is identified by its attempt and by its index in that
+attempt, so the step can safely send it again after the run has moved to another worker.
 """
 
 from __future__ import annotations
@@ -41,8 +42,9 @@ VERSION: Final = 1
 ITEMS_MAX: Final = 100_000
 ITEM_BYTES_MAX: Final = 64 << 10
 BATCH_BYTES: Final = 64 << 10
-"""A batch ends with the item that exceeds this size."""
+"""A batch is full once its items add up to more than this many bytes."""
 BATCH_OUTPUTS: Final = 8
+"""The most outputs whose items are stored in one commit."""
 RETRIED_NUMBERS_MAX: Final = 10_000
 """The maximum count of item numbers in one ``Retried``."""
 PAGE_BATCHES: Final = 64
@@ -54,21 +56,23 @@ _MAP: Final = "outputs"
 _SUMMARY: Final = "."
 
 Item: TypeAlias = bytes | tuple[int, ...]
-"""An encoded item, or the numbers of a ``Retried``."""
+"""An encoded item, or a ``Retried`` in its stored form: the numbers of the items that readers must discard."""
 Emitted: TypeAlias = tuple[str, bytes]
 """The name of an output, and an encoded item."""
 RunItem: TypeAlias = tuple[tuple[int, int], str, bytes, str]
-"""An item that ``run`` has emitted, as (id, output, encoded item, source line). The id is the position of the last
+"""An item that ``run()`` has emitted, as (id, output, encoded item, source line). The id is the position of the last
 outcome before the item, and the item's number since that outcome."""
 
 _encode: Final = msgspec.msgpack.Encoder().encode
 
 
 class _Batch(msgspec.Struct, array_like=True, gc=False):
+    """One row: consecutive items of one output. ``first`` is the number of the first item."""
+
     first: int
     items: list[Item]
     step: str
-    """The key of the step that emitted the items. Empty for the items of ``run``, and for a ``Retried``."""
+    """The key of the step that emitted the items. Empty if ``run()`` itself emitted them, and for a ``Retried``."""
     position: int
 
     @property
@@ -76,8 +80,11 @@ class _Batch(msgspec.Struct, array_like=True, gc=False):
         return range(self.first, self.first + len(self.items))
 
 
-class _Mark(msgspec.Struct, array_like=True):
-    """What an open step's last attempt has stored: the count of its items, and the first number in each output."""
+class _AttemptProgress(msgspec.Struct, array_like=True):
+    """What the last attempt of an unfinished step has stored so far.
+
+    ``count`` is the number of its items, and ``firsts`` has the number of its first item in each output.
+    """
 
     attempt: str
     count: int
@@ -89,12 +96,13 @@ class _Summary(msgspec.Struct, omit_defaults=True):
     ends: dict[str, int] = {}
     """The last item number of each output."""
     dropped: dict[str, int] = {}
-    """The last item number of each output before the latest restart, which dropped those items."""
+    """The last item number of each output at the latest ``restart()``, which dropped all items up to that number."""
     count: int = 0
     """How many items count toward ``ITEMS_MAX``."""
     last_emit: tuple[int, int] = (0, 0)
-    """The id of the last stored item of ``run``; see ``RunItem``."""
-    marks: dict[str, _Mark] = {}
+    """The id of the last stored item that ``run()`` itself has emitted; see ``RunItem``."""
+    marks: dict[str, _AttemptProgress] = {}
+    """The progress of each unfinished step that has emitted items, by the step's key."""
 
 
 class OutputPage(msgspec.Struct, array_like=True):
@@ -121,11 +129,14 @@ def take_batch(items: Iterable[Emitted]) -> list[Emitted]:
 
 @final
 class OutputLog:
-    """The outputs of one run. Each write is a separate commit. If one fails, the key gets a new instance."""
+    """The outputs of one run.
+
+    Each write is a separate commit. If a commit fails, the run is loaded again, with a new instance of this class.
+    """
 
     def __init__(self, state: StateView) -> None:
         self.attempts: Final[dict[str, str]] = {}
-        """The id of the attempt that is running under this owner, by the key of its step."""
+        """The id of each attempt that is running in this worker, by the key of its step."""
         self._state = state
         self._rows = state.map(_MAP, _Batch)
         self._summary = _Summary(VERSION)
@@ -143,13 +154,13 @@ class OutputLog:
 
     # Writing
 
-    def prune_marks(self, steps: Container[str]) -> None:
-        """Forget the marks of all steps except the open ones in ``steps``."""
+    def forget_finished_steps(self, open_steps: Container[str]) -> None:
+        """Stop tracking which items a step has stored, for each step whose key is not in ``open_steps``."""
         if self._summary.marks:
-            self._summary.marks = {key: mark for key, mark in self._summary.marks.items() if key in steps}
+            self._summary.marks = {key: progress for key, progress in self._summary.marks.items() if key in open_steps}
 
     async def store_emitted(self, emitted: list[RunItem]) -> str:
-        """Store the items of ``run`` that are not stored yet.
+        """Store the output items that ``run()`` itself has emitted, except those that are already stored.
 
         Returns the source line of the first item that exceeds ``ITEMS_MAX``, or an empty string.
         """
@@ -167,26 +178,27 @@ class OutputLog:
         return ""
 
     async def append(self, step: str, attempt: str, index: int, items: Sequence[Emitted]) -> bool:
-        """Store an attempt's items, the first of which has ``index``. Does nothing if a later attempt has begun.
+        """Store items that an attempt of ``step`` has emitted. ``index`` counts the attempt's items before these.
 
-        Returns False if the items would exceed ``ITEMS_MAX``.
+        Skips the items that are already stored, and does nothing if a later attempt has begun. Returns False if the run
+        would exceed ``ITEMS_MAX`` items.
         """
         await self._prepare()
-        mark = self._summary.marks.get(step) or _Mark(attempt, 0, {})
-        if mark.attempt != attempt or self.attempts.get(step, attempt) != attempt or index > mark.count:
+        progress = self._summary.marks.get(step) or _AttemptProgress(attempt, 0, {})
+        if progress.attempt != attempt or self.attempts.get(step, attempt) != attempt or index > progress.count:
             return True
-        items = items[mark.count - index :]
+        items = items[progress.count - index :]
         if self._summary.count + len(items) > ITEMS_MAX:
             return False
         batches = self._assign_numbers(items, step, 0)
-        mark.count += len(items)
-        mark.firsts = {name: batch.first for name, batch in batches.items()} | mark.firsts
-        self._summary.marks[step] = mark
+        progress.count += len(items)
+        progress.firsts = {name: batch.first for name, batch in batches.items()} | progress.firsts
+        self._summary.marks[step] = progress
         await self._store(batches)
         return True
 
     def has_items_of(self, step: str) -> bool:
-        """Return whether an earlier attempt at an open step has emitted items."""
+        """Return whether an earlier attempt of an unfinished step has emitted items."""
         return step in self._summary.marks
 
     async def retract_step(self, step: str) -> None:
@@ -199,10 +211,11 @@ class OutputLog:
         await self._prepare()
         await self._store({})
 
-    async def repair(self, position: int, kept: Container[str]) -> None:
-        """Retract the items of steps that are not in ``kept``, and those that ``run`` emitted from ``position`` on.
+    async def retract_forgotten(self, position: int, kept: Container[str]) -> None:
+        """Tell the readers to discard the items from the part of the run that ``resume()`` has forgotten.
 
-        It is safe to repeat this after a crash.
+        These are the items of each step whose key is not in ``kept``, and the items that ``run()`` itself emitted after
+        the outcome at ``position``. It is safe to repeat this after a crash.
         """
         summary, count = self._summary, 0
         for name in list(summary.ends):
@@ -223,7 +236,8 @@ class OutputLog:
     def restart(self) -> tuple[str, str, bytes] | None:
         """Drop all items, but continue their numbering.
 
-        If there were any, returns the map to clear, and the name and value of the summary row to write into it.
+        Returns (map, row name, row value): the caller must clear that map, and then write this summary row into it.
+        Returns None if the run has never stored an item.
         """
         if not (ends := self._summary.ends):
             return None

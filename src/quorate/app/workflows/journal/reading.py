@@ -21,7 +21,7 @@ ScanPage: TypeAlias = Callable[[bytes, bytes, int], Awaitable[tuple[list[Entry],
 FIRST_PAGE_ROWS: Final = 8
 PAGE_ROWS: Final = 512
 PAGE_BYTES: Final = 2 << 20
-KEPT_BYTES_MAX: Final = 16 << 20
+BUDGET_BYTES: Final = 16 << 20
 """The total bytes of large results that a worker may hold for all the journals that it is reading."""
 LARGE_BYTES: Final = 2048
 """A value above this size counts as large."""
@@ -30,7 +30,7 @@ _decode: Final = msgspec.msgpack.Decoder(JournalEntry).decode
 
 
 def has_rows(head: Head, record: RunRecord) -> bool:
-    """Return whether a run may have entries outside of its head."""
+    """Return whether a run may have journal entries in rows of their own, and not only in its key's main row."""
     return record.version == 1 or JOURNAL in (head.generations or ())
 
 
@@ -39,7 +39,7 @@ class ReadingBudget:
     """How many more bytes of large results a worker's journal readers may hold in memory."""
 
     def __init__(self) -> None:
-        self.left = KEPT_BYTES_MAX
+        self.left = BUDGET_BYTES
 
 
 @final
@@ -60,16 +60,16 @@ class JournalReader:
         self._bytes_held = 0
 
     def entries_in_head(self) -> dict[str, JournalEntry]:
-        """Return the entries that are stored in the key's head, and not in rows."""
+        """Return the entries that are stored in the key's head (its main row), and not in rows of their own."""
         return short_journal.unpack(self._head.journal, self._record)
 
     async def pages(self, after: str | None = None) -> AsyncIterator[dict[str, JournalEntry]]:
-        """Yield the entries that have rows, in the order of their names. Pages grow while the rows are small."""
+        """Yield the entries that have rows of their own, sorted by name. If rows are small, later pages have more."""
         if not has_rows(self._head, self._record):
             return
         prefix, skip = self._prefix, len(self._prefix)
         start, limit, largest = prefix if after is None else prefix + after.encode() + b"\0", FIRST_PAGE_ROWS, 1
-        # a store can batch the first scans of many runs
+        # The first page uses scan() and not scan_page(), because a store can combine the scan() calls of many runs.
         rows = await self._scan("item", start, prefix + b"\xff", limit)
         has_more = len(rows) == limit
         while True:
@@ -105,7 +105,7 @@ class JournalReader:
                 self.left_out.add(name)
 
     async def value(self, name: str) -> bytes:
-        """Return the value of an entry that has a row. It is empty if the row is gone."""
+        """Read the value of an entry that has a row of its own. The value is empty if the row is gone."""
         row = self._prefix + name.encode()
         rows = await self._scan("item", row, row + b"\0", 1)
         return _decode(rows[0].value or b"").value if rows else b""

@@ -21,6 +21,7 @@ __all__ = [
 ]  # fmt: skip
 
 STEPS_MAX: Final = 10_000
+"""The most steps that a run may take without a ``restart()``."""
 TEXT_MAX: Final = 2000
 
 CHILD: Final = "child/"
@@ -28,9 +29,11 @@ CHILD: Final = "child/"
 ATTEMPTED: Final = ("step", "call", "read")
 """The kinds of steps that have attempts."""
 _SUBSCRIPTION: Final = re.compile(r"""(.+?) ('.*'|".*")\.(?:start|follow)""")
+"""Matches the name of a call that subscribes to a child, such as ``Bill 'order-17'.start``."""
 
-_QUEUED: Final = ("admission to the limit", "its start at")
-"""How the descriptions of what a queued run waits for begin. No name of a step or wait begins with either text."""
+_QUEUED_PREFIXES: Final = ("admission to the limit", "its start at")
+"""The two prefixes that :func:`describe_queue` uses. No name of a step or wait begins with either, so they identify
+a queued run in ``WorkflowStatus.waits``."""
 
 
 def shorten(text: str) -> str:
@@ -50,17 +53,21 @@ def name_step(incarnation: str, key: str, generation: int) -> str:
 
 
 def identity_of(incarnation: str) -> str:
-    """Return the part of an incarnation id that stays the same when the run restarts."""
+    """Return the part of a run's ``incarnation`` that ``restart()`` does not change. It differs if the id is reused."""
     return incarnation[-8:]
 
 
 def name_subscription(key: str, record: RunRecord) -> str:
-    """Return the subscription name under which a child sends its outcome to the parent's call ``key``."""
+    """Return the name under which a child sends its outcome to the parent's call ``key``.
+
+    The name includes ``record.renewals``, the number of times that ``resume()`` has discarded starts of children. So
+    the parent can recognize an outcome that is meant for a discarded start.
+    """
     return f"{key}~{record.renewals}" if record.renewals else key
 
 
 def split_subscription(name: str) -> tuple[str, int]:
-    """Split a subscription name into the call's key and the parent's ``renewals`` when it subscribed."""
+    """Undo :func:`name_subscription`: return the call's key, and the parent's ``renewals`` when it subscribed."""
     target, _, numbers = name.rpartition("#")
     number, _, renewals = numbers.partition("~")
     return f"{target}#{number}", int(renewals or 0)
@@ -75,9 +82,10 @@ def is_subscription(entry: JournalEntry) -> bool:
 
 
 def is_child_failure(key: str, entry: JournalEntry) -> bool:
-    """Return whether an entry holds a child's failure: as the child sent it, or as the outcome of a wait for it.
+    """Return whether an entry holds a child's failure.
 
-    A wait that timed out does not count.
+    The entry is either the outcome that the child sent, or the outcome of the parent's wait for that child. A wait that
+    timed out does not count.
     """
     is_wait = entry.kind == "child" and entry.position > 0 and entry.until is None
     return entry.error is not None and (is_wait or key.startswith(CHILD))
@@ -91,7 +99,7 @@ def find_child(call: JournalEntry) -> tuple[str, bytes]:
 
 
 def store_error(error: BaseException, exceptions: Exceptions) -> Error | None:
-    """Return the stored form of an exception that may end a run. Any other exception is a bug, and gives None."""
+    """Return the stored form of an exception that may end a run, or None for any other exception, which is a bug."""
     if isinstance(error, StepFailed):
         return Error("StepFailed", shorten(str(error)), error.type, shorten(error.text), position=error._position)
     if isinstance(error, (WaitTimeout, Canceled)):
@@ -103,7 +111,7 @@ def store_error(error: BaseException, exceptions: Exceptions) -> Error | None:
     errors = [one for member in members if (one := store_error(member, exceptions)) is not None]
     if not errors or len(errors) < len(members):
         return None
-    earliest = min((one.position for one in errors if one.position), default=0)  # where a repair would begin
+    earliest = min((one.position for one in errors if one.position), default=0)  # where resume() would begin
     return msgspec.structs.replace(errors[0], position=earliest) if errors[0].position else errors[0]
 
 
@@ -128,8 +136,8 @@ class StartOptions(msgspec.Struct, frozen=True, omit_defaults=True):
     after: float = 0.0
     deadline: float | None = None
     since: float | None = None
-    """For a start from an outbox: when its row was written, in seconds since 1970. ``after`` and ``deadline`` count
-    from this time."""
+    """For a start that was relayed from an outbox: when the outbox row was written, in seconds since 1970. ``after``
+    and ``deadline`` count from this time."""
 
     def counted_from(self, now: float) -> StartOptions:
         """Return these options with durations that count from now."""
@@ -144,7 +152,7 @@ class StartOptions(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Parent(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
-    """A run that waits for the outcome of another run, its child. ``step`` is the name of the subscription."""
+    """A run that waits for the outcome of another run, its child. ``step`` comes from :func:`name_subscription`."""
 
     workflow: str
     key: bytes
@@ -153,7 +161,7 @@ class Parent(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
     options: StartOptions | None = None
     """The start options of the child, if this call starts it."""
     earlier: JournalEntry | None = None
-    """The child's outcome, if the parent kept it at a restart. It is sent back if the child no longer exists."""
+    """The child's outcome from before the parent's ``restart()``. The parent gets it back if the child is erased."""
 
     @classmethod
     def of(cls, workflow: str, id: str, record: RunRecord, key: str) -> Parent:
@@ -162,9 +170,10 @@ class Parent(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
 
 
 class Rejoin(NamedTuple):
-    """A repaired parent's request for a child's current outcome.
+    """A request for a child's current outcome, which a parent sends after its ``resume()``.
 
-    ``outcome`` is the one that the child sent earlier to the call with the key ``source``.
+    ``source`` is the key of the parent's call that subscribed to the child, and ``outcome`` is the outcome that the
+    child sent to that call earlier.
     """
 
     workflow: str
@@ -176,7 +185,7 @@ class Rejoin(NamedTuple):
 
     @classmethod
     def of(cls, source: str, call: JournalEntry, outcome: JournalEntry, *, resumes: bool) -> Rejoin:
-        """Return the request for the child of a call."""
+        """Return the request for the child that ``call`` subscribed to. ``source`` is the key of that call."""
         return cls(*find_child(call), source, outcome, resumes)
 
 
@@ -190,7 +199,7 @@ class Journal(msgspec.Struct, frozen=True):
 
     @classmethod
     def from_json(cls, text: bytes | str) -> Journal:
-        """Return an exported run. Raises InvalidArgument."""
+        """Decode an exported run. Raises InvalidArgument if ``text`` is not the JSON of a run."""
         try:
             return msgspec.json.decode(text, type=cls)
         except msgspec.DecodeError as error:
@@ -218,11 +227,13 @@ class WorkflowStatus(msgspec.Struct, frozen=True):
     priority: int = 0
 
     def __post_init__(self) -> None:
-        if self.status == "running" and self.waits[:1] and self.waits[0].startswith(_QUEUED):
+        if self.status == "running" and self.waits[:1] and self.waits[0].startswith(_QUEUED_PREFIXES):
             msgspec.structs.force_setattr(self, "status", "queued")
 
     def for_any_caller(self) -> WorkflowStatus:
-        """Return a copy that says "running" for "queued", which Quorate 0.3 cannot read. Decoding undoes that.
+        """Return a copy with the status "running" in place of "queued", because Quorate 0.3 cannot decode "queued".
+
+        In a newer caller, ``__post_init__`` restores "queued" from ``waits``.
 
         :meta private:
         """
@@ -249,4 +260,8 @@ class WorkflowStatus(msgspec.Struct, frozen=True):
 
 def describe_queue(limit: str, begins: float | None) -> str:
     """Return what a queued run waits for."""
-    return f"{_QUEUED[0]} {limit}" if limit else f"{_QUEUED[1]} {to_datetime(begins or 0.0):%Y-%m-%d %H:%M:%S} UTC"
+    return (
+        f"{_QUEUED_PREFIXES[0]} {limit}"
+        if limit
+        else f"{_QUEUED_PREFIXES[1]} {to_datetime(begins or 0.0):%Y-%m-%d %H:%M:%S} UTC"
+    )

@@ -1,7 +1,9 @@
 """Erases the runs whose retention has passed: for each slot, oldest first, in batches, and without activating them.
 
-A run that has only a head, or a few rows, is deleted by one commit. A larger run is erased like a component's key, and
-sweeps delete its rows later. Runs with a journal of version 1 are erased by their own reminder instead.
+A run that has only its main row (the head), or a few more rows, is deleted by one commit. A larger run is erased like a
+component's key: the commit hides its rows, and background sweeps delete them later.
+
+Runs with a journal of version 1 are erased by their own reminder instead.
 """
 
 from __future__ import annotations
@@ -37,16 +39,20 @@ ERASURE_POLICY: Final = QueuePolicy(8, 1)
 BATCH_RUNS: Final = 128
 ERASURE_DELAY_FRACTION: Final = 0.2
 ERASURE_DELAY_SECONDS_MAX: Final = 30.0
-"""To batch a slot's runs, an erasure may be delayed by this fraction of the retention, but at most by this many
-seconds. The limit is well below one minute, after which health would report the erasure as overdue."""
+"""To erase a slot's runs in batches, an erasure may be delayed by ``ERASURE_DELAY_FRACTION`` of the retention, but
+at most by this many seconds. Keep it well below one minute, after which health reports an erasure as overdue."""
 BUSY_SECONDS: Final = 5.0
 """How long an erasure waits for a run that is busy."""
 SWEEP_SECONDS: Final = 60.0
-"""If a result's row is due within this time, a sweep may be changing it, so the erasure leaves the rows to sweeps."""
+"""If the stored result of an idempotent call expires within this time, a background sweep may be changing its row.
+The erasure then deletes none of the run's rows itself, and leaves them all to sweeps."""
 CALLERS_MAX: Final = 10_000
+"""How many callers :meth:`Retention.note_caller` remembers. At this number, it forgets them all."""
 
 
 class _RecordFields(msgspec.Struct, gc=False):
+    """The fields of a ``RunRecord`` that an erasure needs."""
+
     ended: float | None = None
     parents: int = 0
     has_results: bool = False
@@ -70,19 +76,18 @@ class Retention(WorkKind):
     def note_caller(self, caller: str, lowest: int) -> None:
         """Record that all calls of ``caller`` below the number ``lowest`` are answered; see :class:`CallId`.
 
-        Those calls will not be repeated, so their runs can be erased without leaving a mark against duplicates.
+        The caller will not repeat those calls. So erasing their runs need not leave tombstones to detect duplicates.
         """
-        if (
-            lowest > self._answered_below.get(caller, 0) and "/" not in caller
-        ):  # a "/" marks a nested call, whose caller name is rarely used again
+        # A name with "/" belongs to a nested call. Such a name is rarely used again, and not worth remembering.
+        if lowest > self._answered_below.get(caller, 0) and "/" not in caller:
             if len(self._answered_below) >= CALLERS_MAX:
                 self._answered_below.clear()
             self._answered_below[caller] = lowest
 
     def is_late_duplicate(self, call_id: CallId) -> bool:
-        """Return whether the caller is already done with this call.
+        """Return whether this is a delayed copy of a call that its caller has already finished with.
 
-        If so, its run may have been erased without a mark.
+        The run that the call started may have been erased without a tombstone, so the copy must not start it again.
         """
         return call_id.number < self._answered_below.get(call_id.caller, 0)
 
@@ -96,13 +101,13 @@ class Retention(WorkKind):
 
     async def attempt(self, item: WorkItem) -> Verdict:
         """Erase all runs of a slot that are due. A failure to erase one run does not stop the others."""
-        owned, now, later = item.owned, self._clock.now(), math.inf
+        owned, now, next_due = item.owned, self._clock.now(), math.inf
         retention = owned.definition.cls.__quorate_program__.retention  # type: ignore[attr-defined]
         store, batch, errors = owned.state.storage.store, list[Due](), list[QuorateError]()
         await owned.state.take()
         async for row in getattr(store, "due_erasures", store.due)(owned.slot_id, now):
             if row.due > now:
-                later = min(later, row.due)
+                next_due = min(next_due, row.due)
             elif row.kind == "reminder" and is_erasure(row.name):
                 batch.append(row)
             if len(batch) == BATCH_RUNS:
@@ -110,7 +115,7 @@ class Retention(WorkKind):
         if errors := errors + await self._erase_all(owned, batch, retention):
             raise errors[0]
         pause = 0.0 if self._clock.is_manual else min(retention * ERASURE_DELAY_FRACTION, ERASURE_DELAY_SECONDS_MAX)
-        return Done(due=None if later == math.inf else max(later, now + pause))
+        return Done(due=None if next_due == math.inf else max(next_due, now + pause))
 
     async def _erase_all(self, owned: OwnedSlot, rows: list[Due], retention: float) -> list[QuorateError]:
         if owned.closing:
@@ -119,20 +124,21 @@ class Retention(WorkKind):
         try:
             loads = [state.load() for state in states if not state.prefetch()]
             await asyncio.gather(*loads, return_exceptions=True)
-            errors, others = list[BaseException | None](), []
+            errors, slow_jobs = list[BaseException | None](), []
             note_outcome = errors.append
             for state, row in zip(states, rows, strict=True):
                 try:
                     if not state.is_loaded:
                         await state.load()
                     if row.key in owned.activations or _may_have_rows(state.latest):
-                        others.append(functools.partial(self._erase_with_rows, owned, state, row.name, retention))
+                        slow_jobs.append(functools.partial(self._erase_with_rows, owned, state, row.name, retention))
                     else:
                         self._erase(state, row.name, retention, []).callbacks.append(note_outcome)
                 except QuorateError as error:  # noqa: PERF203
                     errors.append(error)
-            errors += await asyncio.gather(*(erase() for erase in others), return_exceptions=True)
-            # most erasures share a transaction, so waiting for the last one first saves futures
+            errors += await asyncio.gather(*(erase() for erase in slow_jobs), return_exceptions=True)
+            # Most erasures share one transaction. Wait for the last one first: the others are then usually complete,
+            # and need no future to wait on.
             for state in reversed(states):
                 if state.queue:
                     with contextlib.suppress(QuorateError):
@@ -146,7 +152,7 @@ class Retention(WorkKind):
         return [failure for failure in errors if isinstance(failure, QuorateError)]
 
     async def _erase_with_rows(self, owned: OwnedSlot, state: KeyState, name: bytes, retention: float) -> None:
-        """Erase a run that has rows or an activation. Calls to the run wait meanwhile."""
+        """Erase a run that has rows besides its head, or that is in memory. Calls to the run wait meanwhile."""
 
         async def erase() -> None:
             await state.unbundle()
@@ -172,33 +178,39 @@ class Retention(WorkKind):
         return record.ended is not None and not record.parents and record.ended + retention <= self._clock.now()
 
     def _erase(self, state: KeyState, name: bytes, retention: float, rows: list[Entry] | None) -> Batch:
-        """Queue the erasure of a loaded key.
+        """Queue the erasure of a loaded key. ``name`` is the name of the reminder that made the erasure due.
 
-        ``rows`` are all its items and results. If it is None, sweeps delete the rows later.
+        ``rows`` are all map items and call results of the key, which this commit deletes. If ``rows`` is None,
+        background sweeps delete them later.
         """
         head, now = state.latest, self._clock.now()
         record, changes = _record_of(head), Changes(Entry("reminder", name, None))
         changes.may_use_reserve = True
-        if record.ended is None or record.parents:  # resumed since; it gets a new reminder when it ends again
+        # The run has been resumed since, or has parents to notify. Delete only the reminder: the run gets a new one
+        # when it is finished.
+        if record.ended is None or record.parents:
             return state.submit(changes)
-        if (erase_at := record.ended + retention) > now:  # the retention has been raised
+        if (erase_at := record.ended + retention) > now:  # the workflow's retention is now longer
             changes.add(Entry("reminder", erasure_name(erase_at), b"", erase_at))
             return state.submit(changes)
-        marks = tuple([result.without_contents() for result in head.results if self._may_be_repeated(result, now)])
+        # A tombstone is a call's result without its contents. It keeps a duplicate of that call from running again.
+        tombstones = tuple([result.without_contents() for result in head.results if self._may_be_repeated(result, now)])
         generations = head.generations
         has_leftovers = head.incarnation or head.spilled_until or (generations and any(generations.values()))
-        # A run's messages are never set aside, so its message counters can be dropped by the same rule as in
-        # ``compact``.
+        # compact() drops a key's message counters only if no message is unsent, receipts can be released, and no
+        # message is stored as failed. A run never stores a message as failed, so only the first two are checked here.
         needs_counters = head.unsent or (head.sent and not state.slot.storage.formats.releases_receipts)
         if rows is None or has_leftovers or needs_counters:
-            erasure = Changes(results=marks)
+            erasure = Changes(results=tombstones)
             erasure.erase(head)
-            # the run has no other reminder, and a search for one would read the whole slot
+            # Skip the deletion of the key's other reminders. The run has none, and searching would read the whole slot.
             del erasure.entries["bundle", BUNDLE]
             erasure.fields.update(is_erasing=False, has_bundle=False)
             state.submit(erasure, merge=True)
         else:
-            changes.fields.update(schema=0, value=(), journal=(), generations=None, results=marks, sent=0, series=0)
+            changes.fields.update(
+                schema=0, value=(), journal=(), generations=None, results=tombstones, sent=0, series=0
+            )
             for row in rows:
                 if erased := Entry("item", row.name, None) if row.kind == "item" else erase_result(row, 1):
                     changes.add(erased)

@@ -1,13 +1,13 @@
-"""Decodes the journal entries that are stored in the head of a key, so that a short run needs no rows. No I/O.
+"""Decodes the journal entries that are stored in a key's main row, so that a short run needs no other rows. No I/O.
 
 Each entry is a MessagePack array that begins with its name. The usual ones have a short form::
 
-    ["input" or "end", time, value]      the time is nil if it is ``started`` or ``ended`` of the record
+    ["input" or "end", time, value]      the time is nil if it equals the record's ``started`` or ``ended``
     [key, position, ended, microseconds, line, arguments, value, digest]      a step whose first attempt has succeeded
     [key, entry]                         any other outcome
 
-``line`` is only a line number if the file is that of the previous step. ``digest`` is omitted if it can be computed
-from the arguments. ``core/runs/journal.pxi`` writes these forms.
+``line`` is "file:number", or just the number if the previous step is in the same file. ``digest`` is omitted if it can
+be computed from the arguments. ``core/runs/journal.pxi`` writes these forms.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ _decode_pair: Final = msgspec.msgpack.Decoder(tuple[str, JournalEntry]).decode
 
 
 def unpack(items: Sequence[msgspec.Raw], record: RunRecord) -> dict[str, JournalEntry]:
-    """Return stored entries by name."""
+    """Decode the entries in ``Head.journal``, and return them by name."""
     entries, file = {}, ""
     for item in items:
         name, *fields = _decode(item)

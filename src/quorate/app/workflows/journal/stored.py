@@ -1,4 +1,4 @@
-"""A run as stored in the state of its key: reads the rows that the machine asks for, and writes its commits."""
+"""Stores a run in the state of its key: reads the rows that the state machine asks for, and writes its commits."""
 
 from __future__ import annotations
 
@@ -78,7 +78,7 @@ class StoredRun(BaseStoredRun):
         return outcome
 
     async def read(self, wanted: WantedRows) -> ReadRows:
-        """Return the rows for a decision. Must run in a turn of the key."""
+        """Read the rows that the state machine needs for a decision. The caller must have the key to itself."""
         signals, unread = {}, self.state.map(SIGNALS, JournalEntry)
         for name in wanted.signals:
             signal = await unread.get(f"{name}/{self.record.signals[name][0]}")
@@ -96,7 +96,8 @@ class StoredRun(BaseStoredRun):
     # Writing
 
     async def write(self, commit: RunCommit) -> None:
-        """Add a commit to the open transaction of the running call. Without one, wait until the commit is durable."""
+        """Add a commit to the running call's transaction. If there is no transaction, write it and wait until
+        durable."""
         try:
             if commit.erases:
                 await self.state.erase()
@@ -122,16 +123,20 @@ class StoredRun(BaseStoredRun):
         return self.is_prepared() and not commit.clears_journal
 
     async def prepare(self, commit: RunCommit) -> None:
-        """Wait until a commit can be written. Reloads the key if a commit of a sweep or of the outbox has failed."""
+        """Wait until a commit can be written.
+
+        Background sweeps and the outbox also write to the key. If one of their commits has failed, this reloads the
+        key.
+        """
         key = self.state.key
         if commit.messages:
             await self.state.prepare("self.send()", is_message=True)
-        # clearing a map makes the head grow
+        # Clearing the journal adds a counter to the key's main row. If that row is already large, check that it fits.
         if commit.clears_journal and key.size > key.slot.storage.store.value_max // 2:
             await self.state.prepare(value_bytes=sum(map(len, key.latest.value)) + len(JOURNAL))
         while not self.is_prepared():
             await self.state.prepare()
-            if key.latest.has_bundle:  # left by an earlier erasure
+            if key.latest.has_bundle:  # an earlier erasure left changes of reminders that are not applied yet
                 await key.unbundle()
 
     def _encode(self, commit: RunCommit) -> Changes:

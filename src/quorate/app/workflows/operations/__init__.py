@@ -1,1 +1,1 @@
-"""The operations that callers, limits and operators perform on runs."""
+"""Serves the requests that callers, limits and operators send to runs, and executes the state machine's decisions."""

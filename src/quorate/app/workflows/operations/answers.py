@@ -1,10 +1,10 @@
-"""Answers that must come from one particular run, even if its id is reused later.
+"""Ties answers to one particular run, so that they stay right even if a later run reuses its id.
 
-These are the answers to ``execute()``, to ``result()``, and to a repeated signal.
+This concerns the answers to ``execute()``, to ``result()``, and to a signal that is sent twice.
 
-The call of ``execute()`` only starts the run. Its answer is then held, without a task, until the run has an outcome. An
-answer without an outcome tells the caller to ask for the result, as after ``start()``. So nothing is lost if the run
-waits, moves or takes long.
+The remote method ``execute()`` only starts the run. The worker then holds back the answer until the run has an outcome,
+which needs no asyncio task. If the run waits, moves or takes long, the worker answers without an outcome. The caller
+then asks for the result in a second request, as it does after ``start()``.
 """
 
 from __future__ import annotations
@@ -34,35 +34,44 @@ __all__ = ["HOLD_SECONDS", "HeldAnswer", "Waiters", "add_run_identity", "deactiv
 HOLD_SECONDS: Final = 1.0
 """The longest time that an answer is held. It is also never held beyond half of the call's timeout."""
 SENDING_SECONDS: Final = 0.1
-"""How long an ended run with unsent messages stays active, so that its outbox finds them in memory."""
+"""How long an ended run with unsent messages stays in memory, so that its outbox need not load it again."""
 
 
-class _Record(msgspec.Struct, gc=False):
+class _RecordFields(msgspec.Struct, gc=False):
+    """The fields of a ``RunRecord`` that :func:`scope_of_signal` needs."""
+
     incarnation: str = ""
     has_replaced: bool = False
 
 
 _encode: Final = msgspec.msgpack.Encoder().encode
-_decode: Final = msgspec.msgpack.Decoder(_Record).decode
+_decode: Final = msgspec.msgpack.Decoder(_RecordFields).decode
 
 
 def add_run_identity(answer: JournalEntry, stored: StoredRun) -> JournalEntry:
-    """Return an answer of ``result()`` with the run's identity in ``line``, and its input's digest in ``digest``."""
-    if not stored.state.key.slot.storage.formats.has_newest_forms:  # a restart on an older worker changes the identity
+    """Add to an answer of ``result()`` the facts that tell this run from other runs with the same id.
+
+    The field ``line`` carries the result of ``identity_of()``, and ``digest`` carries the digest of the run's input.
+    """
+    # A worker older than Quorate 0.5 changes a run's identity at ``restart()``, so add none while such workers may run.
+    if not stored.state.key.slot.storage.formats.has_newest_forms:
         return answer
     return msgspec.structs.replace(answer, line=identity_of(stored.record.incarnation), digest=stored.record.digest)
 
 
 def scope_of_signal(head: Head, name: str) -> str:
-    """Return the scope of a signal's ``idempotency_key``. A run that replaces another one does not share its keys."""
+    """Return the scope within which the ``idempotency_key`` of the signal ``name`` must be unique.
+
+    A run that has replaced an earlier run with the same id gets its own scope, so the earlier run's keys do not apply.
+    """
     record = _decode(head.value[0]) if head.value else None
     return f"{name}/{identity_of(record.incarnation)}" if record is not None and record.has_replaced else name
 
 
 def deactivate_ended(activation: Activation) -> None:
-    """Deactivate a run whose outcome has reached its caller, because it is rarely read again.
+    """Deactivate a run whose outcome has reached its caller, because such a run is rarely read again.
 
-    If the run has unsent messages, wait a moment first, or its outbox would have to load it again.
+    If the run has unsent messages, wait a moment first. Otherwise its outbox would have to load the run again.
     """
     if activation.state.key.latest.unsent:
         activation.environment.deadlines.add(time.monotonic() + SENDING_SECONDS, Activation.end_if_idle, activation)
@@ -71,10 +80,10 @@ def deactivate_ended(activation: Activation) -> None:
 
 
 class HeldAnswer:
-    """Intercepts the answer of the running call, and holds it until :meth:`send`. An error is sent at once.
+    """Intercepts the answer to the running ``execute()`` call, and holds it until :meth:`send`.
 
-    If the run has already ended, its ``outcome`` is also sent at once, because the run could be erased before the
-    caller asks again. Any middleware still sees that outcome first.
+    An error is sent at once. If the run has already ended, pass its ``outcome``. That is also sent at once, because the
+    run could be erased before the caller asks again. Any middleware still sees the outcome before it is sent.
     """
 
     __slots__ = (
@@ -113,7 +122,10 @@ class HeldAnswer:
             self._send(answer)
 
     def send(self, outcome: JournalEntry | None) -> None:
-        """Answer with a durable outcome, or with None. A call that has not ended yet will answer without an outcome."""
+        """Answer with a durable outcome, after passing it through any middleware. None answers without an outcome.
+
+        If the ``execute()`` method has not returned yet, nothing is sent now, and its answer will have no outcome.
+        """
         self.is_sent = True
         if outcome is None or not self._has_middleware:
             self.release(outcome)
@@ -124,7 +136,7 @@ class HeldAnswer:
             self._activation.receive(self._result_invocation)
 
     def release(self, outcome: JournalEntry | CallFailed | None) -> None:
-        """Send the answer now, unless it has already been sent."""
+        """Send the held answer now, without involving middleware. Does nothing if no answer is held."""
         reply, self._reply, self._result_invocation = self._reply, None, None
         if reply is None:
             return
@@ -143,10 +155,10 @@ class HeldAnswer:
 
 @final
 class _ResultInvocation(Invocation):
-    """Passes the outcome of an ``execute()`` through the middleware as a call of ``result``, which it may refuse.
+    """Presents the outcome of an ``execute()`` to the middleware as a call of ``result``.
 
-    The outcome is sent when the middleware proceeds. If the middleware neither proceeds nor refuses, the answer has no
-    outcome, and the caller asks for the result.
+    The outcome is sent when the middleware lets that call proceed. If the middleware refuses the call, the caller gets
+    the error. If it does neither, the answer has no outcome, and the caller asks for the result.
     """
 
     __slots__ = ("_activation", "_held", "_outcome")

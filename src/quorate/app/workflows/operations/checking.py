@@ -1,7 +1,7 @@
 """Replays stored runs against the current code, to predict which runs would become stuck.
 
-Nothing here activates a key, runs a step or writes. ``quorate.testing.replay``, ``quorate app runs check`` and the
-workers' own check in ``deployment.py`` all get their answers from :meth:`Checker.find_fault`.
+Nothing here activates a key, runs a step or writes to the store. ``quorate.testing.replay``, ``quorate app runs check``
+and the workers' own check in ``deployment.py`` all rely on :meth:`Checker.find_fault`.
 """
 
 from __future__ import annotations
@@ -31,7 +31,8 @@ __all__ = ["BATCH_RUNS", "Checker", "RunReader", "Verdict", "offline_runtime", "
 
 BATCH_RUNS: Final = 32
 """How many journals a check holds in memory at a time."""
-READS_PER_RUN_MAX: Final = 3
+CONFIRMATION_READS_MAX: Final = 3
+"""The most times that a check reads one run, including the first read, to confirm that a fault is real."""
 
 _decode_record: Final = msgspec.msgpack.Decoder(RunRecord).decode
 
@@ -44,7 +45,7 @@ class RunReader(Protocol):
 
 
 class Verdict(NamedTuple):
-    """The result of checking one open run. ``fault`` is None if the code matches the journal."""
+    """The result of checking a run that has not ended. ``fault`` is None if the code matches the journal."""
 
     address: Address
     record: RunRecord
@@ -63,11 +64,11 @@ def offline_runtime(extensions: Extensions) -> Runtime:
 
 
 async def read_head(reader: RunReader, address: Address) -> tuple[Head, RunRecord | None]:
-    """Return the head of a key, and the run's record in it. The record is None if the key holds no run."""
+    """Return a key's head (its main row), and the run's record in it. The record is None if the key holds no run."""
     head = decode_head((await reader.load(address))[1])
     try:
         return head, _decode_record(head.value[0]) if head.value else None
-    except msgspec.DecodeError:  # the key belongs to a component
+    except msgspec.DecodeError:  # the key holds the state of an ordinary component, not a run
         return head, None
 
 
@@ -82,7 +83,7 @@ async def _read_open_run(reader: RunReader, address: Address) -> Journal | None:
 
 @final
 class Checker:
-    """Checks runs against the code of one workflow. ``runtime`` is a result of ``runtime_for_runs``."""
+    """Checks runs against the code of one workflow. ``runtime`` must come from ``runtime_for_runs()``."""
 
     def __init__(self, program: Program, runtime: Runtime, resources: Mapping[str, object]) -> None:
         self.program: Final = program
@@ -92,32 +93,33 @@ class Checker:
         self._resources = resources
 
     async def find_fault(self, journal: Journal) -> Fault | None:
-        """Return why the code would leave a run stuck, or None."""
+        """Replay a journal, and return why the workflow's code would leave the run stuck, or None."""
         if journal.record.version > VERSION or INPUT not in journal.entries:
             reason = "the journal is incomplete, or a later version of Quorate has written it"
             return Fault(reason, self.program.first_line)
         run = Replay(self.program, journal.id, journal.record, self._runtime, self._resources)
         self.replaying = journal.id
         try:
-            # Treat every position as already seen, so that q.logger also stays silent after the last outcome.
+            # q.logger is muted up to the position ``seen``. The maximum also mutes the code after the last outcome.
             for number, _ in enumerate(run.replay(journal.entries[INPUT], journal.entries, seen=sys.maxsize)):
                 if number:
                     await asyncio.sleep(0)
             is_canceled = journal.record.cancel == "requested" and run.can_cancel_bug()
         finally:
-            unloading = run.unload()
+            unload_fault = run.unload()
             self.replaying = None
-        return None if is_canceled else run.fault or unloading
+        return None if is_canceled else run.fault or unload_fault
 
     async def check(self, reader: RunReader, addresses: Sequence[Address]) -> list[Verdict]:
-        """Return a verdict for each of these keys that has an open run.
+        """Return a verdict for each of these keys that holds a run that has not ended.
 
-        Reading a run takes several requests, and the run may change between them. So a fault counts only if the next
-        read returns the same journal, or if each of ``READS_PER_RUN_MAX`` reads shows a fault.
+        Reading a run takes several requests, and the run may change between them, which can look like a fault. So a run
+        with a fault is read again. The fault counts if that read returns the same journal. It also counts if the
+        journal keeps changing, but shows a fault in all ``CONFIRMATION_READS_MAX`` reads.
         """
         verdicts: dict[bytes, Verdict] = {}
         suspects: dict[bytes, Journal] = {}
-        for _ in range(READS_PER_RUN_MAX):
+        for _ in range(CONFIRMATION_READS_MAX):
             journals = await asyncio.gather(*(_read_open_run(reader, address) for address in addresses))
             unconfirmed = []
             for address, journal in zip(addresses, journals, strict=True):

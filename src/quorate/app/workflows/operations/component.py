@@ -1,4 +1,7 @@
-"""The hidden component of a workflow. Its keys are run ids, and its methods pass requests to each run's machine."""
+"""The internal component that hosts a workflow's runs.
+
+Its keys are run ids, and its methods pass requests to each run's state machine.
+"""
 
 from __future__ import annotations
 
@@ -49,7 +52,9 @@ from quorate.errors import (
 __all__ = ["JournalPage", "Runs"]
 
 PAGE_BYTES: Final = 1 << 20
-_OPTIONS: Final = "a start with group=, priority=, after= or deadline="
+"""The size at which a :class:`JournalPage` ends."""
+_START_OPTIONS_FEATURE: Final = "a start with group=, priority=, after= or deadline="
+"""How the Unsupported error names the feature if the app is not finalized for it."""
 
 
 class _SignalName(msgspec.Struct):
@@ -66,7 +71,7 @@ class JournalPage(msgspec.Struct):
 
 
 class _forward_refusals:  # a class, because contextmanager() would add several calls to each run
-    """Passes the errors that refuse a request to the caller unchanged, instead of as CallFailed."""
+    """Within this block, an error that refuses the request reaches the caller as it is, and not as CallFailed."""
 
     def __enter__(self) -> None:
         pass
@@ -90,7 +95,7 @@ class Runs(Component[str]):
     async def _load(self) -> Driver:
         """Return the run's driver, and read the record on first use.
 
-        This is not an ``on_activate`` hook, because that would make each new run wait for a task.
+        This is not an ``on_activate`` hook, because each new run would then wait for the hook's asyncio task.
         """
         if self._driver is None:
             program, engine = self.__quorate_program__, self.engine
@@ -100,7 +105,8 @@ class Runs(Component[str]):
                     await stored.load()
             except QuorateError as error:
                 raise Refused(error) from None
-            if self._driver is None:  # a stream runs concurrently with calls, and may have created it meanwhile
+            # Streams run concurrently with calls, so another request may have created the driver during the await.
+            if self._driver is None:
                 self._driver = Driver(engine, program, self._activation, stored)
         return self._driver
 
@@ -122,19 +128,20 @@ class Runs(Component[str]):
         self.__quorate_program__.extensions.resume(None if record is None else record.headers)
 
     async def on_reminder(self, name: str) -> None:
-        """Tell the machine that a reminder is due."""
+        """Tell the run's state machine that a reminder is due."""
         await self._resume_trace()
         driver = self._driver
         if driver.stored.record is None:
             return
-        driver.stored.state.reminding = None  # the machine decides when a reminder is deleted
+        # Keep the runtime from deleting this reminder after its delivery: the state machine decides when to delete it.
+        driver.stored.state.reminding = None
         if name.encode() in (START, DEADLINE):
             await self._request(events.DelayEnded() if name.encode() == START else events.DeadlinePassed())
         else:
             rows = await driver.read_rows() if driver.run.phase in TERMINAL else NO_ROWS
             await self._request(events.Remind(rows, is_store_failing=self.engine.failing_since is not None))
 
-    # For programs
+    # Requests from the application's code
 
     async def _start(self, input: Any, options: StartOptions | None = None, parent: Parent | None = None) -> bool:
         """Start the run, and return whether it is new."""
@@ -154,9 +161,9 @@ class Runs(Component[str]):
                 return False
             data = program.encode(input, program.input_type, "the input")
             if program.must_conceal_input:
-                data = _copy_hidden_marks(data)
-            if options is not None or program.limit is not None:  # a worker of Quorate 0.3 would ignore both
-                feature = f"the limit of {program.name}" if program.limit else _OPTIONS
+                data = _copy_secret_flags(data)
+            if options is not None or program.limit is not None:  # Quorate 0.3 would ignore options and limit
+                feature = f"the limit of {program.name}" if program.limit else _START_OPTIONS_FEATURE
                 await stored.state.key.slot.storage.formats.require_finalized(feature)
             if not self.engine.is_finalized:
                 await stored.state.prepare("a workflow", format=3)
@@ -168,12 +175,16 @@ class Runs(Component[str]):
         return True
 
     async def _input_difference(self, input: Any) -> str | None:
+        """Return how ``input`` differs from the input with which the run was first started, or None if they match."""
         record, first = await self._record(), await self._driver.stored.entry(INPUT)
         is_first = first is not None and first.started == record.started  # a restart replaces the input entry
         return self.__quorate_program__.input_difference(input, record, first.value if first and is_first else None)
 
     async def _answer_at_end(self) -> None:
-        """Hold the answer of the running ``execute`` while the run is in memory, or may soon be admitted."""
+        """Make the running ``execute`` call answer with the run's outcome, if that outcome is likely to come soon.
+
+        The answer is held while the run has work in memory or is queued. If the run has ended, it is sent at once.
+        """
         invocation, driver = current.get(), self._driver
         if type(invocation) is not Incoming:
             return
@@ -209,15 +220,15 @@ class Runs(Component[str]):
         )
 
     def _describe_overdue_thread(self) -> str:
-        """Describe a thread of this run that has outlived its time limit. Returns an empty string if there is none."""
+        """Describe a thread of this run that is still running past its time limit, or return an empty string."""
         subject = f"{self.__quorate_program__.name} {self.key!r}"
         return next((one.describe() for one in self.engine.runtime.threads.overdue() if one.subject == subject), "")
 
     @stream
     async def result(self, seconds: float) -> AsyncIterator[JournalEntry]:
-        """Yield the run's final entry.
+        """Wait for the run to end, and yield the journal entry with its outcome.
 
-        If ``seconds`` pass first, yield an open entry whose name describes its state.
+        If ``seconds`` pass first, yield an entry without an outcome. Its ``name`` says what the run is doing.
         """
         record, driver = await self._record(), self._driver
         waiters = driver.waiters = driver.waiters or Waiters()
@@ -233,7 +244,8 @@ class Runs(Component[str]):
                 raise Refused(Unreachable(str(error))) from None
             yield add_run_identity(outcome, driver.stored)
             if has_waited and not waiters.results and self._activation.streams == 1:
-                # deactivate now: the run is rarely read again, and young objects are cheap to collect
+                # Deactivate the key now. An ended run is rarely read again, and Python's garbage collector frees young
+                # objects more cheaply than old ones.
                 self._activation.fail()
         else:
             description = "it is stuck" if record.status == "stuck" else "it is still running"
@@ -254,19 +266,19 @@ class Runs(Component[str]):
             await log.wait(output, after, seconds, self.engine.environment.deadlines)
         try:
             page = await log.read(output, after, record.started, self._driver.stored.record.ended is not None)
-        except QuorateError as error:  # a restart has just dropped the items, or the store is unavailable
+        except QuorateError as error:  # restart() has just dropped the items, or the store is unavailable
             raise Refused(Unreachable(str(error))) from None
         yield page
 
-    # For other runs
+    # Requests from other runs, and from this run's former worker
 
     @call
     async def add_items(
         self, incarnation: str, step: str, attempt: str, index: int, items: list[tuple[str, bytes]]
     ) -> bool:
-        """Store the items of an attempt that runs in a former owner.
+        """Store the output items of a step whose attempt is still running in the worker that owned the run before.
 
-        Returns False if they exceed the limit on items.
+        Returns False if the run would then have more items than it may emit.
         """
         record, log = await self._record(), self._driver.stored.outputs
         if record.ended is not None:
@@ -278,8 +290,9 @@ class Runs(Component[str]):
     async def follow(self, parent: Parent, arguments: bytes) -> bool | None:
         """Subscribe a parent to the run's outcome. With ``arguments``, start the run first.
 
-        A start returns True if it created the run, and None if the run existed. It returns False if the run has too
-        many parents to subscribe this one, which must then ask again later.
+        Returns True if this call created the run, or had no ``arguments``. Returns None if the run to start already
+        existed. Returns False if it existed and already has too many parents: the parent is then not subscribed, and
+        must ask again later.
         """
         stored, is_new = (await self._load()).stored, True
         if arguments:
@@ -300,9 +313,10 @@ class Runs(Component[str]):
 
     @call(idempotent=True, retry=Retry(attempts=None))
     async def rejoin(self, parent: Parent, outcome: JournalEntry, resumes: bool) -> None:
-        """Subscribe a repaired parent again. With ``resumes``, first resume this run if it has failed.
+        """Subscribe a parent again after the parent's ``resume()``. ``outcome`` is the failure that it received before.
 
-        If the run that sent ``outcome`` is gone, or can no longer be resumed, the parent receives the failure again.
+        If ``resumes`` is true and this run has failed, resume it first. If the run that sent ``outcome`` is gone, or
+        can no longer be resumed, the parent receives the same failure again.
         """
         driver = await self._load()
         if not family.is_same_run(driver.stored, outcome):
@@ -316,14 +330,18 @@ class Runs(Component[str]):
 
     @read
     async def check_child(self, parent: Parent, outcome: JournalEntry, was_new: bool) -> str:
-        """Return why the parent that failed because of this ``outcome`` cannot be resumed, or an empty string."""
+        """Return why this child keeps its parent from being resumed, or an empty string.
+
+        The parent failed because of the child's ``outcome``. ``was_new`` says whether its start created the child.
+        """
         driver = await self._load()
         with _forward_refusals():
             return await family.check_child(driver, self.engine, parent, outcome, was_new)
 
     @read
     async def begins_again(self, parent: Parent) -> bool:
-        """Return whether a start by a parent would begin a new run."""
+        """Return whether a start by ``parent`` would create a new run: this id is unused, or its run would be
+        replaced."""
         record = (await self._load()).stored.record
         return record is None or would_replace_run(record, parent)
 
@@ -333,10 +351,11 @@ class Runs(Component[str]):
         await self._resume_trace()
         stored, (key, renewals) = self._driver.stored, split_subscription(step)
         may_be_forgotten = stored.record is not None and renewals < stored.record.renewals
-        mark = await stored.entry(KEPT + key) if may_be_forgotten else None
-        await self._request(events.ChildEnded(incarnation, step, outcome, 0 if mark is None else mark.generation))
+        # If resume() has forgotten the child's start, this entry says which subscriptions are out of date.
+        start = await stored.entry(KEPT + key) if may_be_forgotten else None
+        await self._request(events.ChildEnded(incarnation, step, outcome, 0 if start is None else start.generation))
 
-    # For limits
+    # Requests from limits, and from the search for deadlocks
 
     @call(idempotent=True, retry=Retry(attempts=None))
     @tolerates_duplicates
@@ -351,7 +370,10 @@ class Runs(Component[str]):
 
     @read
     async def has_token(self, token: str) -> bool:
-        """Return whether the run awaits or holds a limit's permit under this token. False never turns into True."""
+        """Return whether the run awaits or holds a limit's permit under this token.
+
+        Once the answer for a token is False, it stays False.
+        """
         stored = (await self._load()).stored
         has_token = stored.record is not None and stored.record.token == token
         await stored.state.wait_until_durable()
@@ -362,13 +384,13 @@ class Runs(Component[str]):
         """Yield the run's record. The search for deadlocks calls this."""
         yield await self._record()
 
-    # For databases
+    # Requests from the cleanup of databases
 
     @read
     async def needs_mark(self, key: str, step_id: str) -> bool:
-        """Return whether a transactional step may be attempted again, and so still needs its mark in the database.
+        """Return whether a transactional step still needs its row in ``quorate_steps``, which proves that it committed.
 
-        False never turns into True.
+        The row is needed as long as the step may be attempted again. Once the answer is False, it stays False.
         """
         stored = (await self._load()).stored
         record = stored.record
@@ -378,11 +400,11 @@ class Runs(Component[str]):
             return False
         return name_step(record.incarnation, key, entry.generation) == step_id
 
-    # For operators
+    # Requests from operators
 
     @read
     async def entries(self, after: str | None) -> JournalPage:
-        """Return a page of the journal."""
+        """Return the page of the journal that follows the entry named ``after``, or the first page for None."""
         page = JournalPage(await self._record(), {}, dict(self._driver.open_entries()), False)
         reader = await self._driver.stored.reader()
         entries, size = {name: entry for name, entry in reader.entries_in_head().items() if name > (after or "")}, 0
@@ -410,12 +432,13 @@ class Runs(Component[str]):
 
     @call(idempotent=True)
     async def resume(self) -> None:
-        """Try a stuck run again, or give a failed one fresh attempts."""
+        """Try a stuck run again, or give the failed steps of a failed run new attempts."""
         await self._resume(None)
 
     @call(idempotent=True)
     async def repair(self, from_step: int) -> None:
-        """Make a stuck or failed run forget its outcomes from a position on. Added in Quorate 0.4."""
+        """Serve ``resume(from_step=)``: forget the outcomes from that position on, and continue. Added in Quorate
+        0.4."""
         await self._resume(from_step)
 
     @call(idempotent=True)
@@ -428,13 +451,16 @@ class Runs(Component[str]):
 
     @read
     async def preview(self, from_step: int | None) -> family.RepairPreview:
-        """Return what a repair would do. Added in Quorate 0.5."""
+        """Return what ``resume()`` would do, without changing anything. Added in Quorate 0.5."""
         await self._record()
         with _forward_refusals():
             return await family.preview_repair(self._driver, self.engine, from_step)
 
     async def _resume(self, from_step: int | None, deadline: float | None = None) -> None:
-        """Resume the run. If that changes the journal, first check that it is possible, and find the position."""
+        """Resume the run.
+
+        If that would forget outcomes, first check that it is allowed, and find the first position to forget.
+        """
         driver, position = await self._load(), 0
         phase = driver.run.phase
         may_forget = from_step is not None and (phase in STUCK or (phase == "asleep" and await self._is_mismatched()))
@@ -458,10 +484,10 @@ class Runs(Component[str]):
         await self._request(events.Terminate())
 
 
-def _copy_hidden_marks(input: bytes) -> bytes:
-    """Copy the marks of hidden values from the running call's first argument to the encoded ``input``.
+def _copy_secret_flags(input: bytes) -> bytes:
+    """Flag the same parts of the encoded ``input`` as secret that the caller flagged in the call's first argument.
 
-    A hidden value in a part of type ``Any`` was decoded as plain data, and so has lost its mark.
+    A secret in a part of type ``Any`` was decoded as plain data, so encoding the input again has lost its flag.
     """
     context = current.get()
     if not isinstance(context, Invocation):
@@ -471,6 +497,6 @@ def _copy_hidden_marks(input: bytes) -> bytes:
 
 
 def _is_message() -> bool:
-    """Return whether the running call has come from an outbox, and not from a caller or another run."""
+    """Return whether the running call is a message from an outbox, and not a call by a caller or by another run."""
     context = current.get()
     return isinstance(context, Invocation) and context.kind == "message" and context.extra.message != STEP

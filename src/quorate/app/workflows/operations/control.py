@@ -27,11 +27,14 @@ from quorate.errors import InvalidArgument, Unsupported
 __all__ = ["AttemptReport", "RunControl", "RunReport", "StepReport", "export_journal", "read_journal", "workflows_of"]
 
 _LAST_TIME: Final = 253_402_214_400.0
-"""The last day that a datetime can hold. A wait that ends later is shown without an end."""
+"""The last day that a datetime can hold, in seconds since 1970. Reports have None in place of any later time."""
 
 
 class AttemptReport(msgspec.Struct, frozen=True):
-    """An attempt that failed or was prevented. In the second case, ``error`` begins with "prevented"."""
+    """An attempt of a step that failed, or that something outside of the step's code prevented.
+
+    ``error`` begins with "prevented" or "blocked" in the second case.
+    """
 
     started: datetime
     ended: datetime
@@ -39,7 +42,11 @@ class AttemptReport(msgspec.Struct, frozen=True):
 
 
 class StepReport(msgspec.Struct, frozen=True):
-    """A step. ``position`` is 0 while it is open; ``until`` is then the end of the wait or of the retry pause."""
+    """One step or wait of a run. ``position`` is its place in the order of outcomes, counted from 1.
+
+    While the step has no outcome, ``position`` is 0, and ``until`` is the end of the wait or of the pause before a
+    retry.
+    """
 
     position: int
     kind: Kind
@@ -61,7 +68,10 @@ class StepReport(msgspec.Struct, frozen=True):
 
 
 class RepairReport(msgspec.Struct, frozen=True):
-    """A ``resume()`` of a run that had this ``status``. In the timeline, it comes before the step at ``position``."""
+    """One ``resume()`` of a run. ``status`` is the status that the run had before.
+
+    In the run's timeline, the ``resume()`` comes before the step at ``position``.
+    """
 
     at: datetime
     status: Status
@@ -70,7 +80,7 @@ class RepairReport(msgspec.Struct, frozen=True):
 
 
 class RunReport(msgspec.Struct, frozen=True):
-    """A run with its steps: first those with an outcome, in order, and then the open ones. Values are plain data."""
+    """A run with its steps: first the finished steps, in order, and then the unfinished ones. Values are plain data."""
 
     status: WorkflowStatus
     input: Any
@@ -111,7 +121,10 @@ async def export_journal(reference: Any) -> bytes:
 
 @final
 class RunControl:
-    """Controls the runs of one app. Methods raise InvalidArgument for an unknown workflow or run, or an ended run."""
+    """Reads and changes the runs of one app.
+
+    Methods raise InvalidArgument if the workflow or the run is unknown, or if the run has ended and cannot be changed.
+    """
 
     def __init__(self, app: str, caller: Caller, table: Table, timeout: float = 5.0) -> None:
         self._app: Final = app
@@ -155,7 +168,10 @@ class RunControl:
         )
 
     async def outputs(self, workflow: str, id: str, count: int) -> dict[str, list[tuple[int, Any]]]:
-        """Return the last items of each output of a run with their numbers, as plain data or as ``Retried``."""
+        """Return the last ``count`` items of each output of a run, as (number, item).
+
+        An item is plain data, or a ``Retried`` that tells readers to discard earlier items.
+        """
         try:
             pages: dict[str, OutputPage] = await self._reference(workflow, id).last_items(count)
         except Unsupported:  # workers of Quorate 0.3 lack this method
@@ -189,7 +205,7 @@ class RunControl:
     async def resume(
         self, workflow: str, id: str, *, from_step: int | None = None, deadline: float | None = None
     ) -> None:
-        """Continue a stuck or failed run; see :meth:`WorkflowHandle.resume`. It may soon be stuck or fail again."""
+        """Continue a stuck or failed run; see :meth:`WorkflowHandle.resume`. The run may get stuck or fail again."""
         run = self._reference(workflow, id)
         if deadline is not None:
             seconds = to_seconds(deadline, "deadline", may_be_infinite=True)
@@ -238,14 +254,15 @@ def _report_of(entry: JournalEntry, state: Any) -> StepReport:
 
 
 def _without_parent(arguments: bytes) -> bytes:
+    """Return the arguments of a child's start without the ``Parent`` record that Quorate sends along with them."""
     try:
         return msgspec.msgpack.decode(arguments, type=tuple[Parent, bytes])[1]
-    except msgspec.DecodeError:  # the call went to a component's method of the same name
+    except msgspec.DecodeError:  # the call went to an ordinary component's method named start or follow
         return arguments
 
 
 def _to_plain_data(data: bytes) -> Any:
-    """Return stored bytes as data that JSON can encode, with a mask for each hidden part."""
+    """Decode a stored value to data that JSON can encode. Hidden parts, such as secrets, are masked."""
     data = conceal(data, shows_names=True)
     try:
         return msgspec.to_builtins(msgspec.msgpack.decode(data), str_keys=True, enc_hook=repr) if data else None
@@ -255,6 +272,8 @@ def _to_plain_data(data: bytes) -> Any:
 
 @functools.lru_cache(maxsize=256)
 def _definition(app: str, workflow: str, declaration: Declaration) -> Definition:
+    """Return a stand-in definition of a workflow, which is enough to call its runs without having its code."""
+
     def no_runtime() -> NoReturn:
         raise AssertionError("references to runs are made by their caller")
 

@@ -1,7 +1,8 @@
 """Finds queued runs that can never be admitted, because the holders of their permits wait for queued runs.
 
-The search queries the limits and the runs only when a status or the health is read, so waiting costs nothing. The
-answers are not a consistent snapshot, but a real deadlock does not change while it is examined.
+The search runs only when someone reads a run's status or the app's health, so it adds no cost to a run that just waits.
+It asks limits and runs one after another, so their answers are not a consistent snapshot. It still finds a real
+deadlock, because the runs in a deadlock do not change.
 """
 
 from __future__ import annotations
@@ -25,6 +26,7 @@ from quorate.errors import QuorateError
 __all__ = ["find_deadlock", "find_deadlocks", "record_method"]
 
 SEARCH_SECONDS: Final = 2.0
+"""A search that takes longer than this stops, and reports no deadlock."""
 REQUEST_SECONDS: Final = 2.0
 REQUESTS_MAX: Final = 1000
 """A search that needs more requests than this stops, and reports no deadlock."""
@@ -32,9 +34,10 @@ REQUESTS_MAX: Final = 1000
 
 @functools.cache
 def record_method(workflow: str) -> Method:
-    """Return the method ``record``, declared as a read so that it can be called for a single answer.
+    """Return a caller-side declaration of ``Runs.record`` as a ``@read`` method, so that a call returns one value.
 
-    The run serves it as a stream. A real read would queue behind the ``status`` call that has started the search.
+    The run itself serves ``record`` as a stream, because streams do not wait for other calls. If it served a read, that
+    read would queue behind the ``status`` call that started the search and is waiting for it.
     """
 
     async def record() -> RunRecord:
@@ -45,7 +48,7 @@ def record_method(workflow: str) -> Method:
 
 @final
 class DeadlockFinder:
-    """One search for a deadlock. A run or queue that it visits again counts as blocked, because that closes a cycle."""
+    """One search for a deadlock. A run or queue that the search reaches twice closes a cycle, and counts as blocked."""
 
     def __init__(self, caller: Caller, definitions: Mapping[str, Definition]) -> None:
         self._caller = caller
@@ -87,7 +90,9 @@ class DeadlockFinder:
             return True
         record: RunRecord = await self._ask(workflow, id.encode(), "record")
         if record.is_queued:
-            if is_holder or not record.limit:  # it is about to be admitted, or only waits for ``after=``
+            # A queued run that holds a permit is about to begin. A queued run without a limit only waits for
+            # ``after=``.
+            if is_holder or not record.limit:
                 return False
             if (queue := (PREFIX + record.limit, record.group)) in self._seen:
                 return True
@@ -98,20 +103,26 @@ class DeadlockFinder:
             return False
         self._seen.add((workflow, id))
         for wait in record.waits:
-            child, _, shown_id = wait.name.removesuffix(".result").partition(" ")
-            if wait.kind != "child" or not await self._is_blocked(child, ast.literal_eval(shown_id)):
+            child, _, quoted_id = wait.name.removesuffix(".result").partition(" ")
+            if wait.kind != "child" or not await self._is_blocked(child, ast.literal_eval(quoted_id)):
                 return False
         return True
 
 
 async def find_deadlocks(engine: Engine) -> dict[str, str]:
-    """Return the description of each workflow limit's deadlock, or an empty string, by the limit's component name."""
+    """Search each limit on workflow runs for a deadlock.
+
+    The result maps the name of the limit's component to a description, which is empty if there is no deadlock.
+    """
     limits = {program.limit.name for program in engine.resources if program.limit is not None}
     return {PREFIX + name: await find_deadlock(engine, name) for name in sorted(limits)}
 
 
 async def find_deadlock(engine: Engine, limit: str, group: str | None = None) -> str:
-    """Describe a deadlock, or return an empty string. The search may call the very run that is asking."""
+    """Describe a deadlock of a limit, or return an empty string.
+
+    The search runs in a separate asyncio task with a new context, because it may call the run that started it.
+    """
     search = DeadlockFinder(engine.caller, engine.definitions).find(limit, group)
     task = engine.environment.tasks.new_context().run(asyncio.ensure_future, search)
     try:

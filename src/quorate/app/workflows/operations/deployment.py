@@ -1,15 +1,17 @@
 """A worker's check of its own code against the runs that other versions have left waiting in its slots.
 
-Such a run is not loaded until it wakes, which may take months. This check replays it earlier, so that health reports a
-bad deployment while it can still be rolled back. Runs that do not wait need no check: a new owner loads them at once.
+Such a run is not loaded until it wakes up, which may take months. This check replays it earlier, so that the health
+report shows a bad deployment while it can still be rolled back. Runs that do not wait need no check: a new owner loads
+them at once.
 
-The code may also kill or block the worker during such a replay. So the worker keeps a mark in the cluster meanwhile::
+The workflow's code may kill or block the worker during such a replay. To detect that, the worker stores a *replay
+marker* in the cluster before the replay, and deletes it afterward::
 
     checks/<workflow>/<session>
 
-A mark whose session has ended shows that a worker died during a replay. From then on, the workers of that version
-replay one run at a time, and put its id into the mark. Once ``DEATHS_MAX`` such marks name a run, they stop checking
-that workflow, and health reports this.
+A marker whose session has ended shows that a worker died during a replay. From then on, the workers of that version
+replay one run at a time, and put the run's id into the marker. Once ``DEATHS_MAX`` markers of dead workers contain the
+id of a run that still needs a check, the workers stop checking that workflow, and the health report says so.
 """
 
 from __future__ import annotations
@@ -43,19 +45,24 @@ from quorate.errors import QuorateError, SessionLost
 __all__ = ["DeploymentCheck"]
 
 MARKS: Final = "checks/"
+"""The prefix of the rows that workers store while they replay runs. A row that is left behind reveals a crash."""
 DEATHS_MAX: Final = 2
+"""The check of a workflow stops once this many workers have died while they replayed its runs one at a time."""
 PAUSE_SECONDS: Final = 2.0
-"""The pause after the worker takes a slot, because more slots may follow. Also the shortest pause between rounds."""
+"""How long a check waits after the worker takes a slot, because more slots may follow. It is also the shortest pause
+between two rounds of checks."""
 PAGE_KEYS: Final = 64
 REST_FACTOR: Final = 9.0
-"""The check pauses this many times as long as it has worked."""
+"""To limit its load on the worker, the check pauses this many times as long as it has worked."""
 FINDINGS_MAX: Final = 1000
 """How many mismatched runs of one workflow a worker remembers. If there are more, it reports a lower bound."""
 
 _log = logging.getLogger("quorate.app")
 
 
-class _ReplayMark(msgspec.Struct, frozen=True):
+class _ReplayMarker(msgspec.Struct, frozen=True):
+    """The row that a worker stores during a replay. ``run`` is the run's id, if only one run is being replayed."""
+
     version: str
     run: str | None = None
 
@@ -90,7 +97,7 @@ class DeploymentCheck:
         self._tasks += [repeat(one.review, after=math.inf, wake=one.has_new_findings) for one in self._checks.values()]
 
     async def stop(self) -> None:
-        """End the check, and give it a moment to remove its mark."""
+        """End the check, and give it a moment to delete the row that says that a replay is under way."""
         for task in self._tasks:
             task.cancel()
         await asyncio.wait(self._tasks, timeout=1.0)
@@ -105,7 +112,7 @@ class DeploymentCheck:
         for name, check in self._checks.items():
             try:
                 await check.check_pending(worker)
-            except QuorateError as error:  # health reports the outage, and the slots stay pending  # noqa: PERF203
+            except QuorateError as error:  # the slots stay pending; health shows the outage  # noqa: PERF203
                 _log.debug("cannot check the waiting runs of %s, and will try again: %s", name, error)
         return math.inf if self.is_idle else 0.0
 
@@ -140,19 +147,19 @@ class _WorkflowCheck:
         """Return the findings grouped by source line, or None if there is nothing to report."""
         counts, reasons = Counter(line for line, _ in self._findings.values()), dict(self._findings.values())
         groups = tuple(StuckGroup(line, reasons[line], count) for line, count in counts.most_common())
-        obstacle = self._skip_reason if self.pending else ""
-        return Forecast(self._version, groups, bool(self.pending), obstacle) if groups or obstacle else None
+        skip_reason = self._skip_reason if self.pending else ""
+        return Forecast(self._version, groups, bool(self.pending), skip_reason) if groups or skip_reason else None
 
     async def check_pending(self, worker: str) -> None:
-        """Check the pending slots, unless over half of ``FINDINGS_MAX`` findings are already held."""
+        """Check the pending slots. Does nothing while there are more than ``FINDINGS_MAX // 2`` findings."""
         if not self.pending or len(self._findings) > FINDINGS_MAX // 2:
             return
-        marks = await self._find_marks_of_dead_workers()
-        named = [mark.run for mark in marks if mark.run is not None]
+        markers = await self._find_markers_of_dead_workers()
+        named = [marker.run for marker in markers if marker.run is not None]
         suspects = await self._filter_needing_check([self._address(id.encode()) for id in named])
         if len(suspects) < DEATHS_MAX:
             self._skip_reason = ""
-            await self._check_slots(worker, dict(self.pending), is_one_at_a_time=bool(marks))
+            await self._check_slots(worker, dict(self.pending), is_one_at_a_time=bool(markers))
         elif not self._skip_reason:
             ids = " and ".join(sorted({repr(address.key.decode()) for address in suspects[:DEATHS_MAX]}))
             self._skip_reason = f"workers have died or lost their slots while they replayed {ids}"
@@ -176,12 +183,12 @@ class _WorkflowCheck:
         return [address for address, (_, record) in zip(addresses, heads, strict=True) if self._needs_check(record)]
 
     async def review(self) -> float:
-        """Drop the findings for runs that have since been loaded or have ended.
+        """Drop the findings for runs that no longer need a check, because they have been loaded or have ended.
 
-        Returns the seconds to the next review.
+        Returns the seconds until the next review.
         """
         addresses, began = list(self._findings), time.monotonic()
-        with contextlib.suppress(QuorateError):  # health reports the outage
+        with contextlib.suppress(QuorateError):  # the health report already shows an outage of the store
             for page in (addresses[start : start + PAGE_KEYS] for start in range(0, len(addresses), PAGE_KEYS)):
                 for address in set(page).difference(await self._filter_needing_check(page)):
                     self._findings.pop(address, None)
@@ -193,14 +200,15 @@ class _WorkflowCheck:
             return owned is not None and not owned.closing and self.pending.get(owned.slot_id) is owned
 
         for owned in slots.values():
-            await owned.state.take()  # fence off the former owner, which could otherwise still make a run wait
+            # Fence off the former owner. Otherwise it could store a run as waiting after the scan has passed that run.
+            await owned.state.take()
         scan = scan_keys(lambda start, limit: self._store.keys(self._name, start, limit), b"", PAGE_KEYS)
         size = 1 if is_one_at_a_time else BATCH_RUNS
         async for keys in scan:
             addresses = filter(is_ours, map(self._address, keys))
             due = await self._filter_needing_check([address for address in addresses if address not in self._findings])
             for batch in (due[start : start + size] for start in range(0, len(due), size)):
-                async with self._holding_mark(worker, batch[0].key.decode() if is_one_at_a_time else None):
+                async with self._holding_marker(worker, batch[0].key.decode() if is_one_at_a_time else None):
                     verdicts = await self._checker.check(self._store, batch)
                 for address, record, fault, _ in verdicts:
                     if fault is not None and self._needs_check(record) and is_ours(address):
@@ -219,30 +227,33 @@ class _WorkflowCheck:
         if len(self._findings) == 1:
             self.has_new_findings.set()
 
-    # Marks
+    # Markers that reveal a crash during a replay
 
     @contextlib.asynccontextmanager
-    async def _holding_mark(self, worker: str, run: str | None) -> AsyncIterator[None]:
-        """Hold a mark while the block runs. The mark remains if the worker dies or loses its session meanwhile."""
+    async def _holding_marker(self, worker: str, run: str | None) -> AsyncIterator[None]:
+        """Store a :class:`_ReplayMarker` while the block runs. It remains if the worker dies or loses its session."""
         if (own := self._table.workers.get(worker)) is None or not self._host.is_alive():
             raise SessionLost("the worker has lost its session and is rejoining")
         row = f"{MARKS}{self._name}/{own.session}"
         try:
-            await self._client.put(row, msgspec.json.encode(_ReplayMark(self._version, run)))
+            await self._client.put(row, msgspec.json.encode(_ReplayMarker(self._version, run)))
             yield
         finally:
             if self._host.is_alive() and self._table.workers.get(worker, own).session == own.session:
                 await self._client.delete(row)
 
-    async def _find_marks_of_dead_workers(self) -> list[_ReplayMark]:
-        """Return the marks left by dead workers of this version. Deletes the marks of versions that no longer run."""
-        marks = []
+    async def _find_markers_of_dead_workers(self) -> list[_ReplayMarker]:
+        """Return the replay markers that dead workers of this version left behind.
+
+        Also deletes the markers of versions that no worker runs any more.
+        """
+        markers = []
         for row in await self._client.range(prefix=f"{MARKS}{self._name}/"):
-            mark, workers = msgspec.json.decode(row.value, type=_ReplayMark), self._table.workers.values()
+            marker, workers = msgspec.json.decode(row.value, type=_ReplayMarker), self._table.workers.values()
             if any(row.key.endswith(f"/{worker.session}".encode()) for worker in workers):
                 continue
-            if mark.version == self._version:
-                marks.append(mark)
-            elif all(worker.version != mark.version for worker in workers):
+            if marker.version == self._version:
+                markers.append(marker)
+            elif all(worker.version != marker.version for worker in workers):
                 await self._client.delete(row.key)
-        return marks
+        return markers

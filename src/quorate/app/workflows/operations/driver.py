@@ -1,8 +1,11 @@
-"""The shell around a run's machine. It feeds events to the machine and performs its decisions, but decides nothing.
+"""Feeds events to a run's state machine, and performs the I/O that the machine decides on.
 
-The driver has no task of its own. A request is decided inside the call that delivers it. All other events are decided
-in :meth:`Driver.advance`, outside of any task, so that an attempt can start eagerly, without a task. The driver starts
-a task only to read, to wait for a busy key, or to prepare a write.
+The driver has no asyncio task of its own. The machine handles a request inside the call that delivers it. It handles
+all other events in :meth:`Driver.advance`, outside of any asyncio task, so that a step's attempt can start eagerly,
+without a task. The driver starts a task only to read, to wait for a busy key, or to prepare a write.
+
+To *decide* an event is to pass it to the machine. A *turn* is a period in which the run has its key to itself, so that
+no call to the key runs.
 """
 
 from __future__ import annotations
@@ -43,10 +46,12 @@ from quorate.errors import Indeterminate, Moved, QuorateError
 __all__ = ["Driver", "Probe"]
 
 TRANSACTION_SECONDS: Final = 120.0
-"""The time limit of a turn, which may have to read a whole journal."""
+"""How long the driver may have the run's key to itself. In that time it may have to read a whole journal."""
 FINISH_SECONDS: Final = 2.0
-"""How long a deactivation waits for attempts that it cannot hand over. The next owner repeats the unfinished ones."""
+"""How long a deactivation waits for the attempts whose results it cannot pass on to the run's next owner. The next
+owner repeats the attempts that have not finished by then."""
 ALARM_SECONDS_MAX: Final = 86_400.0
+"""The longest delay of an in-memory timer. For a later time, the timer fires early and is set again."""
 
 _TICK: Final = events.Tick()
 _log = logging.getLogger("quorate.app")
@@ -59,14 +64,17 @@ class Probe(Protocol):
         """Called before each decision of a run is performed."""
 
     def delay_turn(self, activation: Activation) -> asyncio.Future[Any] | None:
-        """Return a future that delays the run's next turn, or None. A run needs a turn to end a wait, and to end."""
+        """Return a future that delays the run's next turn, or None.
+
+        A turn is exclusive access to the run's key. The run needs one to finish a wait, and to store its own end.
+        """
 
     async def around(self, activation: Activation, step: Step, proceed: Callable[[], Awaitable[Any]]) -> Any:
-        """Run the code of a step, or make a call, by awaiting ``proceed()``. RetryAfter repeats the attempt."""
+        """Wrap one attempt of a step or call, which ``proceed()`` performs. Raise RetryAfter to have it repeated."""
 
 
 class Driver:
-    """Drives the machine of one run, for as long as the run's key is active."""
+    """Drives the state machine of one run, for as long as the run's key is active."""
 
     __slots__ = (
         "_activation",
@@ -101,9 +109,10 @@ class Driver:
         self._events: list[RunEvent] = []
         self._is_scheduled = self._is_closing = self._has_turn = self._wants_turn = False
         self._commit: RunCommit | None = None
-        """A request's commit that the machine awaits. It is kept here until the request's call has ended."""
+        """A commit that was added to a request's transaction, and whose ``Committed`` event the machine awaits. It
+        stays here until :meth:`advance` starts to watch it."""
         self._became_inactive: asyncio.Future[None] | None = None
-        # The run's current holdings, and the objects that implement them.
+        # The resources that the machine last said the run holds, and the objects that implement them.
         self._held = holdings_of(self.run)
         self._hold: Hold | None = None
         self._attempts: RunningAttempts | None = None
@@ -112,7 +121,10 @@ class Driver:
     # Requests
 
     async def request(self, event: events.Request) -> None:
-        """Decide a request inside its call, and add the commit to that call's transaction. Raises if it is refused."""
+        """Pass a request to the state machine, and add the resulting commit to the running call's transaction.
+
+        Raises if the machine refuses the request.
+        """
         decision = self._decide(event)
         self._perform(decision)
         if (commit := decision.commit) is not None:
@@ -130,7 +142,7 @@ class Driver:
                     raise
 
     async def read_rows(self) -> ReadRows:
-        """Return the rows that the machine wants for its next decision. Must run in a turn of the key."""
+        """Read the rows that the state machine needs for its next decision. The caller must have the key to itself."""
         return NO_ROWS if (wanted := wanted_rows(self.run)) is None else await self.stored.read(wanted)
 
     # Events
@@ -145,13 +157,14 @@ class Driver:
         self._schedule()
 
     def advance(self) -> None:
-        """Decide all pending events. Call this only outside of any task."""
+        """Pass all pending events to the state machine. Call this only outside of any asyncio task."""
         if self._extensions.injectors:
             self._extensions.resume(self.run.record.headers)
         if self._commit is not None:
             self._watch_request_commit()
         while (event := self._next_event()) is not None:
-            if self._has_turn and type(event) is Committed:  # end the turn only now, so no request overtakes this event
+            # The key has stayed blocked until this event is handled, so that no request reaches the machine before it.
+            if self._has_turn and type(event) is Committed:
                 self._engine.failing_since = None
                 self._end_turn()
             try:
@@ -186,9 +199,10 @@ class Driver:
         return self._take_turn() if self._wants_turn else None
 
     def _closing_event(self, attempts: RunningAttempts) -> RunEvent | None:
-        """Return the first event of a deactivation.
+        """Return the event that tells the state machine that the key is being deactivated.
 
-        If a failed commit may have caused the deactivation, return None until that commit's error has arrived.
+        If the key refuses writes and a commit is still unanswered, that commit may have caused the deactivation. Return
+        None in that case, until the commit's error has arrived.
         """
         if self.stored.state.refusal is None:
             self._is_closing = True
@@ -202,7 +216,7 @@ class Driver:
         try:
             return step(self.run, event, self._engine.now())
         except BaseException:
-            if self.run.commit is not None:  # the machine may differ from the store now
+            if self.run.commit is not None:  # the machine has applied changes that will never be stored
                 self.stored.state.mark_stale()
             raise
 
@@ -221,7 +235,7 @@ class Driver:
             self._update_holdings(holds)
 
     def _start(self, work: Coroutine[Any, Any, object]) -> None:
-        """Run a coroutine in a task. If it fails, send ``Abort`` to the machine."""
+        """Run a coroutine in an asyncio task. If it fails, send ``Abort`` to the state machine."""
 
         async def run() -> None:
             self.run.program.extensions.resume(self.run.record.headers)
@@ -229,7 +243,9 @@ class Driver:
                 await work
             except BaseException as error:
                 is_closing = self._activation.ending is not None and self.stored.state.refusal is None
-                if not (is_closing and isinstance(error, Moved)):  # losing a turn to a deactivation changes nothing
+                # Moved during an orderly deactivation only means that the work did not get access to the key. Ignore
+                # it.
+                if not (is_closing and isinstance(error, Moved)):
                     self._log_failure(error)
                     self._send(events.Abort(error))
 
@@ -239,10 +255,10 @@ class Driver:
         if not isinstance(error, (QuorateError, asyncio.CancelledError)):
             _log.error("%s cannot go on, and will be loaded again", self.run.shown, exc_info=error)
 
-    # Holdings
+    # The resources that the run holds in this worker
 
     def _update_holdings(self, holds: Holdings) -> None:
-        """Apply the run's new holdings, and release whatever it no longer holds."""
+        """Acquire the resources that ``holds`` lists, and release those that the run no longer holds."""
         held, self._held = self._held, holds
         engine, activation = self._engine, self._activation
         if holds.is_busy and not held.is_busy:
@@ -283,7 +299,7 @@ class Driver:
         self._engine.busy[self] = None
         self._send(_TICK)
 
-    # Commits and turns
+    # Commits, and turns (exclusive access to the run's key)
 
     def _submit(self, commit: RunCommit) -> None:
         try:
@@ -302,7 +318,8 @@ class Driver:
         self._on_commit(commit, None)
 
     def _after_write(self, commit: RunCommit) -> None:
-        if commit.record is not None and commit.record.ended is not None:  # woken streams wait until the end is durable
+        # It is safe to wake the streams before this commit is durable, because they wait for that before they answer.
+        if commit.record is not None and commit.record.ended is not None:
             if self.waiters is not None:
                 self.waiters.wake()
                 if self._attempts is None:  # the run has ended while it was queued
@@ -314,6 +331,8 @@ class Driver:
         self._send(Committed(commit) if error is None else events.Abort(error))
 
     def _watch_request_commit(self) -> None:
+        """Send ``Committed`` to the state machine once the commit that a request has made is durable."""
+
         async def wait(commit: RunCommit) -> None:
             await state.wait_until_durable()
             self._on_commit(commit, None)
@@ -339,7 +358,11 @@ class Driver:
         self._ask_for_turn(action)
 
     def _take_turn(self) -> RunEvent | None:
-        """Return a ``Turn`` event at once if the key is idle and no rows are needed. Otherwise queue for the turn."""
+        """Get exclusive access to the key, and tell the state machine with a ``Turn`` event.
+
+        If the key is idle and no rows have to be read, return that event at once. Otherwise queue behind the key's
+        calls, and return None.
+        """
         activation, self._wants_turn = self._activation, False
         is_first = not (activation.waiting or activation.messages) or activation.ending is not None
         if is_first and wanted_rows(self.run) is None and activation.begin_own_turn():
@@ -348,7 +371,8 @@ class Driver:
         if activation.ending is None:
             self._start(self._queue_for_turn())
         else:
-            # try again when finish() is called, after the key's last call has ended
+            # The key is being deactivated. Keep wanting the turn until finish() is called, which happens after the
+            # key's last call has ended.
             self._wants_turn = self._became_inactive is None
         return None
 
@@ -392,7 +416,10 @@ class Driver:
     # The journal
 
     async def replay(self, seen: int = -1) -> tuple[Replay, dict[str, JournalEntry]]:
-        """Replay the journal, and return the code and the entries. Must run in a turn of the key."""
+        """Replay the journal, and return the live ``Replay`` and the entries. The caller must have the key to itself.
+
+        ``q.logger`` is muted up to the position ``seen``.
+        """
         async with self._engine.loading:
             with contextlib.closing(await self.stored.reader(self._engine.budget)) as reader:
                 entries = await reader.read()
@@ -407,7 +434,7 @@ class Driver:
                             fetched.value = await reader.value(key)
                         elif number:
                             await asyncio.sleep(0)
-                        # keep the time current: the code must not complete past the deadline
+                        # A long replay takes time. Update the clock, so that run() cannot complete after its deadline.
                         self.run.now = self._engine.now()
                 except BaseException:
                     code.unload()
@@ -430,7 +457,7 @@ class Driver:
         log = self.stored.outputs
         assert log is not None, "the workflow has outputs"
         if isinstance(action, actions.RetractItems):
-            await log.repair(action.position, action.kept)
+            await log.retract_forgotten(action.position, action.kept)
             self._send(events.ItemsStored(action))
         else:
             self._send(events.ItemsStored(action, await log.store_emitted(action.items)))
@@ -465,7 +492,7 @@ class Driver:
 
     def _start_attempt(self, action: actions.StartAttempt) -> None:
         if self.stored.outputs is not None:
-            self.stored.outputs.prune_marks(action.code.steps)
+            self.stored.outputs.forget_finished_steps(action.code.steps)
         assert self._attempts is not None, "the run is active"
         self._attempts.start(action.step, action.code.instance, action.entry, action.is_inherited)
 
@@ -483,14 +510,15 @@ class Driver:
         if self._may_hand_over() and (entries := self._running.detach()):
             self._events.insert(0, events.Detached(entries))
 
-    def _remove_mark(self, action: actions.RemoveMark) -> None:
+    def _remove_step_row(self, action: actions.RemoveMark) -> None:
+        """Delete a transactional step's row in ``quorate_steps``, because its result is now in the journal."""
         if (marks := self._engine.marks.get(action.database)) is not None:
             marks.remove(action.step_id)
 
     # Logs and counts
 
-    def _warn(self, mistake: Fault) -> None:
-        self.stored.state.definition.warn_once(f"{mistake.line or self.run.shown}: {mistake.reason}")
+    def _warn(self, fault: Fault) -> None:
+        self.stored.state.definition.warn_once(f"{fault.line or self.run.shown}: {fault.reason}")
 
     def _log_stuck(self, action: actions.LogStuck) -> None:
         reason, line, error = action.fault
@@ -510,30 +538,31 @@ class Driver:
         problems = self._engine.environment.problems
         problems.count("dropped", self.stored.state.definition, self.run.shown, "signal", action.reason)
 
-    # For the activation
+    # Called by the key's activation
 
     def close(self) -> None:
         """Tell the driver that the key is being deactivated."""
         self._schedule()
 
     async def finish(self, deadline: float) -> None:
-        """Give the attempts that were not handed over a moment to finish.
+        """Give running attempts a moment to finish, unless the run's next owner will collect their results.
 
-        Then interrupt them, and wait briefly so that they can remove their stored marks.
+        Then interrupt them, and wait briefly. An attempt that is suspected of crashing workers needs that time to store
+        that it has not crashed this one.
         """
-        gone = self._became_inactive = asyncio.Future()
+        became_inactive = self._became_inactive = asyncio.Future()
         seconds = min(FINISH_SECONDS, max(deadline - time.monotonic() - 0.5, 0.0))
         for event, timeout in ((_TICK, seconds), (events.CloseOverdue(), 0.25)):
             if self._held.is_active:
                 self._send(event)
-                await asyncio.wait([gone], timeout=timeout)
+                await asyncio.wait([became_inactive], timeout=timeout)
         if self._held.is_active:
             self._perform(self._decide(events.Abort(None)))
 
-    # For the component, the engine and tests
+    # Called by the component, the engine and tests
 
     async def inject(self, event: events.Request) -> None:
-        """Decide a request that did not arrive in a call. This takes a turn of the key."""
+        """Like :meth:`request`, for a request that did not arrive in a call. Waits until it has the key to itself."""
         await self._in_turn(partial(self.request, event))
 
     @property
@@ -583,7 +612,7 @@ _PERFORMERS: Final[dict[type[actions.Action], Callable[[Driver, Any], object]]] 
     actions.DropAttempts: lambda driver, _: driver._running.drop(),
     actions.Detach: Driver._detach,
     actions.ForgetAttempt: Driver._forget_attempt,
-    actions.RemoveMark: Driver._remove_mark,
+    actions.RemoveMark: Driver._remove_step_row,
     actions.ReleaseLogs: Driver._release_logs,
     actions.LogStuck: Driver._log_stuck,
     actions.Warn: lambda driver, action: driver._warn(action.mistake),

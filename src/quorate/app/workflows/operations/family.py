@@ -1,10 +1,12 @@
-"""Checks and previews a repair of a run and its children, before the machine gets the request. Nothing here writes.
+"""Checks and previews a ``resume()`` of a run and its children. Nothing here writes to the store.
+
+This happens before the run's state machine gets the request. The names here call a ``resume()`` a *repair*.
 
 A parent *subscribes* to a child's outcome with a ``start`` call. If it calls ``result()`` without starting the child,
 it subscribes with a ``follow`` call. The child sends its outcome under the name of that call.
 
-A repair of the parent either makes the call again, or *rejoins* the child. To rejoin, the parent asks for the child's
-current outcome, and gets its own copy back if the child is gone.
+A resumed parent either makes that call again, or *rejoins* the child: it asks for the child's current outcome. The
+request includes the outcome that the parent received before, which is sent back if the child is gone.
 """
 
 from __future__ import annotations
@@ -43,21 +45,21 @@ REQUEST_SECONDS: Final = 5.0
 
 
 class RepairPreview(msgspec.Struct, frozen=True):
-    """What a repair would do now."""
+    """What ``resume()`` would do if it were called now."""
 
     repeated: list[int] = msgspec.field(default_factory=list)
-    """The positions of the steps and calls that would be forgotten, and so take effect again."""
+    """The positions of the steps and calls whose outcomes would be forgotten, so that they would take effect again."""
     resumed: list[str] = msgspec.field(default_factory=list)
-    """The children whose failure would be forgotten. Those that are still failed are resumed."""
+    """The children whose failure the parent would forget. Each would be resumed too if its status is still "failed"."""
     begun_again: list[str] = msgspec.field(default_factory=list)
     """The children that would begin again as new runs."""
 
 
-# The child
+# Checks that run in the child
 
 
 def is_same_run(stored: StoredRun, outcome: JournalEntry) -> bool:
-    """Return whether this run is the one that sent ``outcome``. A later run with the same id started after it."""
+    """Return whether this run sent ``outcome``. A later run with the same id would have started after that outcome."""
     return stored.record is not None and stored.record.started <= outcome.started
 
 
@@ -67,7 +69,7 @@ def _is_own_child(record: RunRecord, parent: Parent, *, was_new: bool) -> bool:
 
 
 async def check_child(driver: Driver, engine: Engine, parent: Parent, outcome: JournalEntry, was_new: bool) -> str:
-    """Return why this child prevents its parent's repair, or an empty string."""
+    """Return why this child keeps its parent from being resumed, or an empty string."""
     stored, shown = driver.stored, driver.run.shown
     if not is_same_run(stored, outcome):
         return f"{shown} has been erased"
@@ -83,13 +85,14 @@ async def check_child(driver: Driver, engine: Engine, parent: Parent, outcome: J
     return ""
 
 
-# The parent
+# Checks that run in the parent
 
 
 async def check_repair(driver: Driver, engine: Engine, from_step: int | None, *, has_deadline: bool) -> int:
-    """Check that the run, and each child that it depends on, can be repaired, and return the repair's position.
+    """Check that the run can be resumed, and return the position from which ``resume()`` would forget outcomes.
 
-    Changes nothing. Raises InvalidArgument, Unsupported, Overloaded, or the error of a failed request to a child.
+    If the run failed because of children, they are checked too. Changes nothing. Raises InvalidArgument, Unsupported,
+    Overloaded, or the error of a failed request to a child.
     """
     stored, run, shown = driver.stored, driver.run, driver.run.shown
     entries = await (await stored.reader()).read()
@@ -107,16 +110,16 @@ async def check_repair(driver: Driver, engine: Engine, from_step: int | None, *,
             "or choose where it continues with from_step= (--from-step)"
         )
 
-    async def check(source: str) -> str:
-        call, outcome = entries[source], entries.get(CHILD + source)
+    async def ask_child(call_key: str) -> str:
+        call, outcome = entries[call_key], entries.get(CHILD + call_key)
         if outcome is None or outcome.error is None:
             return ""
-        parent = Parent.of(run.program.name, run.id, stored.record, source)
-        was_new = ".start@" in source and msgspec.msgpack.decode(call.value) is True
+        parent = Parent.of(run.program.name, run.id, stored.record, call_key)
+        was_new = ".start@" in call_key and msgspec.msgpack.decode(call.value) is True
         refusal: str = await _ask(engine, call, "check_child", parent, outcome.summary(), was_new)
         return refusal
 
-    if refusal := next(filter(None, await _ask_all(check, sorted(children))), ""):
+    if refusal := next(filter(None, await _ask_all(ask_child, sorted(children))), ""):
         raise InvalidArgument(
             f"{shown} has failed because of its child, and nothing was changed: {refusal}. Resume this run with "
             "from_step= (--from-step), after you have repaired that child if it can be"
@@ -125,7 +128,7 @@ async def check_repair(driver: Driver, engine: Engine, from_step: int | None, *,
 
 
 async def preview_repair(driver: Driver, engine: Engine, from_step: int | None) -> RepairPreview:
-    """Return what a repair would do. It is empty for a repair that forgets nothing, or that the run would refuse."""
+    """Return what ``resume()`` would do. The preview is empty if it would forget nothing, or would be refused."""
     stored, run = driver.stored, driver.run
     if from_step is None and stored.record.status != "failed":
         return RepairPreview()
@@ -149,14 +152,20 @@ async def preview_repair(driver: Driver, engine: Engine, from_step: int | None) 
         parent = Parent.of(run.program.name, run.id, renewed, key)
         return bool(entries[key].value) and await _ask(engine, entries[key], "begins_again", parent)
 
-    def show(key: str) -> str:
+    def child_name(key: str) -> str:
         return entries[key].name.rpartition(".")[0]
 
     forgotten = (entries[key] for key in retries.forgotten)
     return RepairPreview(
         sorted(entry.position for entry in forgotten if entry.position and entry.kind in ("step", "call")),
-        sorted({show(key) for key in retries.children}),
-        sorted({show(key) for key, is_new in zip(starts, await _ask_all(begins_again, starts), strict=True) if is_new}),
+        sorted({child_name(key) for key in retries.children}),
+        sorted(
+            {
+                child_name(key)
+                for key, is_new in zip(starts, await _ask_all(begins_again, starts), strict=True)
+                if is_new
+            }
+        ),
     )
 
 
@@ -170,7 +179,8 @@ def _find_forgotten(
 
 
 async def _ask(engine: Engine, call: JournalEntry, method: str, *arguments: Any) -> Any:
-    """Call a method of the child to which a call has subscribed."""
+    """Call ``method`` of a child. ``call`` is the journal entry of the parent's ``start`` or ``follow`` of that
+    child."""
     workflow, key = find_child(call)
     if (definition := engine.definitions.get(workflow)) is None:
         raise InvalidArgument(

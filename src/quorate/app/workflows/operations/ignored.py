@@ -1,4 +1,4 @@
-"""Finds stored values of a run that the current code would ignore, for ``quorate app runs check``. Writes nothing.
+"""Finds stored values of a run that the current code would ignore, for ``quorate app runs check``. Only reads.
 
 A replay does not notice a renamed signal, or a renamed field that has a default. The run would silently continue
 without that value.
@@ -34,10 +34,10 @@ Decode: TypeAlias = Callable[[bytes], Any]
 async def find_ignored(
     reader: RunReader, address: Address, journal: Journal, program: Program, definitions: Mapping[str, Definition]
 ) -> list[str]:
-    """Return a sentence about each signal and each field that the code would ignore in a run."""
+    """Return a sentence about each signal and each field that is stored in a run, but that the code would ignore."""
     findings: dict[str, None] = {}
     for role, decode, data in _stored_values(journal, program, definitions):
-        with contextlib.suppress(QuorateError):  # the replay reports a value that does not fit
+        with contextlib.suppress(QuorateError):  # a value that does not fit its type is reported by the replay
             findings |= dict.fromkeys(_ignored_fields(role, decode, data))
     for name in journal.record.signals:
         if name not in program.signals:
@@ -56,7 +56,7 @@ def _decoder(program: Program, type: Any) -> Decode:
 def _stored_values(
     journal: Journal, program: Program, definitions: Mapping[str, Definition]
 ) -> Iterator[tuple[str, Decode, bytes]]:
-    """Yield (description, decoder, data) for each value that a replay passes to the code."""
+    """Yield (description, decoder, data) for each stored value that a replay passes to the workflow's code."""
     steps = {method.name: method for method in program.methods.values()}
     for key, entry in journal.entries.items():
         if not entry.value or entry.error is not None:

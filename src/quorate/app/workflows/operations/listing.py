@@ -1,4 +1,4 @@
-"""Lists the runs of a workflow for a program, from the indexes of its component."""
+"""Implements ``app.runs()``, which lists the runs of a workflow from the indexes of its internal component."""
 
 from __future__ import annotations
 
@@ -62,6 +62,7 @@ def find_runs(
     name = check_group(group)
     has_index = name and "by_group" in definition.indexes
     index, parts = (definition.cls.by_group, [name, status]) if has_index else (definition.cls.by_status, [status])
-    rows_max = None if name and not has_index else limit  # the runs of other groups do not count
+    # Without an index by group, the search also returns runs of other groups, which must not count toward ``limit``.
+    rows_max = None if name and not has_index else limit
     matches = index.find(*filter(None, parts), reverse=reverse, limit=rows_max, cursor=cursor)
     return RunListing(definition.name, matches, name, limit)

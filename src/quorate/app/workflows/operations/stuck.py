@@ -1,4 +1,4 @@
-"""Counts the stuck runs of an app for its health. This works on any worker, even without the workflow's code."""
+"""Counts an app's stuck runs for the health report. This works on any worker, even without the workflow's code."""
 
 from __future__ import annotations
 
@@ -15,12 +15,17 @@ from quorate.errors import QuorateError
 __all__ = ["count_stuck_runs"]
 
 
-class _Started(msgspec.Struct):
+class _RecordFields(msgspec.Struct):
+    """The only field of a ``RunRecord`` that the count needs."""
+
     started: float
 
 
 async def count_stuck_runs(table: Table, runtime: Runtime) -> dict[str, WorkCount | str]:
-    """Return the count of stuck runs for each workflow, or why it is unknown. A run's age counts from its start."""
+    """Return, for each workflow, how many runs are stuck and how long ago the oldest of them was started.
+
+    If the search for a workflow's runs fails, its value is the text of the error.
+    """
     return {workflow: await _count(workflow, runtime) for workflow in workflows_of(table)}
 
 
@@ -31,5 +36,5 @@ async def _count(workflow: str, runtime: Runtime) -> WorkCount | str:
         hits = (await runtime.search(Find(query, 1), Page)).hits if count else []
     except QuorateError as error:
         return str(error)
-    ages = [runtime.clock.now() - msgspec.msgpack.decode(hit.value, type=_Started).started for hit in hits]
+    ages = [runtime.clock.now() - msgspec.msgpack.decode(hit.value, type=_RecordFields).started for hit in hits]
     return WorkCount(count, max([0.0, *ages]))
