@@ -730,7 +730,7 @@ OTHERS = (
         "repair-repeats-log",
         "resume() of a failed run writes lines of q.logger from its trial replays.",
         "83f9c3f3",
-        (Edit(TRIAL, "self._stored, seen=sys.maxsize)", "self._stored)"),),
+        (Edit(TRIAL, "self._stored_entries, seen=sys.maxsize)", "self._stored_entries)"),),
     ),
     Mutation(
         "reload-repeats-log",

@@ -1,4 +1,4 @@
-"""Workflows: ``async`` methods whose progress is stored. Each workflow is a component, and each run one of its keys.
+"""Workflows: ``async`` methods whose progress is stored. A workflow is a component, and a run's id is a key of it.
 
 The files here are the API. Each of the packages below imports only those that are listed after it::
 
@@ -6,9 +6,9 @@ The files here are the API. Each of the packages below imports only those that a
     handle.py      Signal, and what at() returns;  outputs.py: q.Output and its reader
     mapping.py     q.map;  logs.py: q.logger and q.is_replaying
 
-    operations/    serves the requests of callers, limits and operators, and performs the machine's decisions
-    attempts/      runs steps and calls, and holds their permits
+    operations/    serves the requests of callers, limits and operators, and carries out what machine/ decides
+    attempts/      runs steps and calls, and holds the permits that they take from limits
     machine/       decides what each event does to a run, without any I/O
-    replay/        runs the user's code against outcomes
+    replay/        executes run(), and feeds it the outcomes of its steps
     journal/       how a run is stored, read and erased
 """

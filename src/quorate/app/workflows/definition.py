@@ -28,7 +28,7 @@ from quorate.limits import SLOTS_MAX
 __all__ = ["define_workflow"]
 
 IDLE_SECONDS: Final = 10.0
-"""How long the record of a run that is not loaded stays in memory."""
+"""How long an idle run's record stays in the worker's memory once its ``run()`` is no longer in memory."""
 _INTERNAL_METHODS: Final = (
     "on_reminder", "child_ended", "entries", "resume", "repair", "terminate", "add_items", "last_items", "admit",
     "record", "has_token", "resume_with", "preview", "rejoin", "check_child", "begins_again", "has_input",
@@ -36,21 +36,25 @@ _INTERNAL_METHODS: Final = (
 )  # fmt: skip
 """Middleware and observers are not called for these methods."""
 _UNRESERVED_NAMES: Final = {"leave_limit", "resume", "events", "execute", "_execute", "__getattr__"}
-"""Methods of handles and workflows that were added after Quorate 0.3. Existing steps may have these names."""
+"""Method names of ``Workflow`` and ``WorkflowHandle`` that users may still give to their steps, signals and outputs.
+
+These methods were added after Quorate 0.3, so existing workflows may already use the names.
+"""
 
 
 def define_workflow(
     app: Declarer, cls: type[Workflow[Any, Any]], name: str | None, retention: Duration, slots: int,
     where: tuple[str, ...], limit: Limit | None,
 ) -> Definition:  # fmt: skip
-    """Return the component of a workflow. Raises ConfigError."""
+    """Check a workflow class, and return the definition of the component that serves its runs. Raises ConfigError."""
     types = _check_class(cls)
     if not isinstance(slots, int) or not 1 <= slots <= SLOTS_MAX:
         raise ConfigError(f"invalid slots={slots!r}: expected an integer from 1 to {SLOTS_MAX}")
     signals = {member.name: member.type for _, member in inspect.getmembers(cls) if isinstance(member, Signal)}
     seconds = to_seconds(retention, "retention", may_be_infinite=True)
     outputs = {member.name: member.type for _, member in inspect.getmembers(cls) if isinstance(member, Output)}
-    # Make a subclass of str plain, as Definition does; Definition rejects all other types.
+    # Convert an instance of a str subclass to a plain str, as Definition does. A name of any other type is left for
+    # Definition to reject.
     name = str.__str__(name) if isinstance(name, str) else name
     program = Program(name or cls.__name__, cls, app.extensions, types, signals, seconds, outputs, limit)
     _check_limits(program)
@@ -81,7 +85,8 @@ def define_workflow(
     for method, result in zip(methods, (None, None, JournalEntry | None, JournalEntry | None), strict=True):
         method.__annotations__ |= {"input": program.input_type, "return": result}
         members[method.__name__] = call(idempotent=True)(starts_run(method))
-    # Workflows without limits rarely use groups, so they do not pay for this index.
+    # Index the runs by their group= only if the workflow uses limits. Other workflows rarely use groups, and should not
+    # pay for the index.
     if limit is not None or program.step_limits:
         members["by_group"] = Index(RunRecord, _group_term)
     component = type(cls.__name__, (Runs,), members)
@@ -116,11 +121,12 @@ def _check_limits(program: Program) -> None:
 
 
 def _group_term(record: RunRecord) -> tuple[str, str, float] | None:
+    """Return a run's value in the index ``by_group``, or None if the run has no group."""
     return (record.group, "queued" if record.is_queued else record.status, record.started) if record.group else None
 
 
 def _check_class(cls: type[Workflow[Any, Any]]) -> tuple[Any, ...]:
-    """Return the types of the input and of the result."""
+    """Check a workflow class, and return the types of its input and its result. Raises ConfigError."""
     if not (isinstance(cls, type) and issubclass(cls, Workflow)):
         raise ConfigError(f"{cls!r} is not a workflow: derive the class from q.Workflow[Input, Result]")
     if cls.run is Workflow.run or not inspect.iscoroutinefunction(inspect.unwrap(cls.run)):

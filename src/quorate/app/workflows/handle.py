@@ -53,15 +53,20 @@ Out = TypeVar("Out")
 POLL_SECONDS: Final = 30.0
 """How long one request waits for the end of a run."""
 REPLY_MARGIN_SECONDS: Final = 1.0
+"""How much longer the caller waits for a reply than it has asked the worker to wait for the end of the run."""
 PAUSE_SECONDS: Final = 0.05
+"""The pause before a failed request for a run's result is repeated.
+
+It is also how long the first request after a ``start()`` lets the worker wait, because that one needs a quick answer.
+"""
 MISSING_RUN_PAUSE_SECONDS: Final = (0.005, 0.5)
 """The first and the longest pause between requests for a run that has not been started yet."""
 
 
 def current_replay(action: str) -> Replay:
-    """Return the replay whose ``run`` is executing.
+    """Return the replay whose ``run()`` is executing. ``action`` names the calling function in error messages.
 
-    Elsewhere raise ConfigError, and in a step also make the run stuck.
+    Outside of ``run()``, raise ConfigError. Inside a step, also make the run stuck.
     """
     context = current.get()
     if isinstance(context, RunContext):
@@ -76,7 +81,7 @@ def current_replay(action: str) -> Replay:
 
 
 def seconds_to_wait(duration: Duration, name: str) -> float:
-    """Return the seconds of a wait. A negative duration, as in ``due - q.now()``, ends it at once."""
+    """Convert the duration of a wait to seconds. A negative duration, as ``due - q.now()`` may be, becomes 0."""
     seconds = duration.total_seconds() if isinstance(duration, timedelta) else duration
     return 0.0 if isinstance(seconds, (int, float)) and seconds < 0 else to_seconds(seconds, name, may_be_infinite=True)
 
@@ -108,7 +113,7 @@ class Signal(Generic[T]):
         """Return the oldest unread signal, or wait for one: ``payment = await self.paid.wait(timeout=3600)``.
 
         ``timeout`` is in seconds or a timedelta; None waits without a limit. Raises WaitTimeout if no signal arrives in
-        time, and ConfigError outside of ``run``.
+        time, and ConfigError outside of ``run()``.
         """
         seconds = None if timeout is None else seconds_to_wait(timeout, "timeout")
         return current_replay(f"{self.name}.wait()").signal(self.name, self.type, seconds)
@@ -116,9 +121,9 @@ class Signal(Generic[T]):
 
 @functools.cache
 def _outcome_method(workflow: str) -> Method:
-    """Describe the stream ``result`` as a read, so that it is retried like one.
+    """Return a :class:`Method` that calls a run's streaming method ``result`` as if it were a ``@read``.
 
-    The stream's only value is the reply.
+    The request is then retried like a read. The stream yields only one value, which serves as the reply.
     """
 
     async def outcome(seconds: float) -> JournalEntry:
@@ -152,7 +157,7 @@ def _message_with_options(run: object, sender: StateView, input: Any, **options:
     return msgspec.structs.replace(message, method="start_with")
 
 
-async def _one_after_another(first: Coroutine[Any, Any, None], second: Coroutine[Any, Any, T]) -> T:
+async def _await_in_order(first: Coroutine[Any, Any, None], second: Coroutine[Any, Any, T]) -> T:
     with contextlib.closing(second):
         await first
         return await second
@@ -174,7 +179,7 @@ else:
 
 
 class WorkflowHandle(_Reference, Generic[In, Out]):
-    """One run of a workflow, which need not exist yet. Inside another run, each method is a step."""
+    """One run of a workflow, which need not exist yet. Inside another run, each method call is a step."""
 
     __slots__ = ()
 
@@ -207,15 +212,15 @@ class WorkflowHandle(_Reference, Generic[In, Out]):
         self, input: In, *, group: str | None = None, priority: int | None = None, after: Duration | None = None,
         deadline: Duration | None = None,
     ) -> Coroutine[Any, Any, None]:  # fmt: skip
-        """Start the run, and return when it is stored. Repeating this does nothing, and keeps the first options.
+        """Start the run, and return once it is stored. Starting it again does nothing, even with other options.
 
-        :param input: The input of ``run``.
-        :param group: A name such as that of a tenant. In limits, groups take turns. By default the parent's group.
-        :param priority: In limits, higher priorities go first. By default the parent's priority, or else 0.
-        :param after: How long the run stays queued before it begins, or joins the queue of its limit.
+        :param input: The input of ``run()``.
+        :param group: A name such as a tenant's. Groups take turns in a limit's queue. Defaults to the parent's group.
+        :param priority: Higher priorities go first in a limit's queue. Defaults to the parent's priority, or else 0.
+        :param after: A delay before the run begins. If the workflow has a limit, the run joins its queue after this.
         :param deadline: The run is canceled this long after its start.
         :raises InvalidArgument: For an invalid option, or if the run was started with another input.
-        :raises Unsupported: If an option or the workflow's limit needs ``quorate app finalize``.
+        :raises Unsupported: If ``quorate app finalize`` has yet to enable an option or the workflow's limit.
         """
         if group is None and priority is None and after is None and deadline is None:
             return self._call("start", input)  # type: ignore[no-any-return]
@@ -234,18 +239,18 @@ class WorkflowHandle(_Reference, Generic[In, Out]):
 
         This is :meth:`start` followed by :meth:`result`. Like them, it is safe to repeat.
 
-        :param input: The input of ``run``.
+        :param input: The input of ``run()``.
         :param timeout: How long to wait for the end. The run goes on after that. None waits without a limit.
         :param group: See :meth:`start`, also for ``priority``, ``after`` and ``deadline``.
         :raises InvalidArgument: If the run was started with another input.
-        :raises NoSuchRun: If the run was erased before its outcome was read, even if its id has a new run.
+        :raises NoSuchRun: If the run was erased before its outcome was read, even if a new run now has its id.
         :raises RequestTimeout: If the run has not ended after ``timeout``.
         """
         seconds = math.inf if timeout is None else seconds_to_wait(timeout, "timeout")
         if (is_in_run := isinstance(current.get(), RunContext)) or seconds <= HOLD_SECONDS:
             start = self.start(input, group=group, priority=priority, after=after, deadline=deadline)
             result = self.result(timeout=timeout) if is_in_run else self._wait_for_result(seconds, (input,))
-            return _one_after_another(start, result)
+            return _await_in_order(start, result)
         if group is None and priority is None and after is None and deadline is None:
             return self._execute(input, seconds, None)
         options = start_options(group=group, priority=priority, after=after, deadline=deadline)
@@ -275,8 +280,8 @@ class WorkflowHandle(_Reference, Generic[In, Out]):
         * ``value``: a value of the signal's type.
         * ``idempotency_key``: signals with the same key are delivered once within 24 hours.
 
-        Raises InvalidArgument if the signal or the value does not fit, NoSuchRun, RunEnded, and Overloaded if the run
-        has 1,000 unread signals with this name.
+        Raises InvalidArgument if the workflow lacks the signal or the value has the wrong type. Raises NoSuchRun if the
+        run does not exist, RunEnded if it has ended, and Overloaded if the run has 1,000 unread signals with this name.
         """
         program = self._program
         if not isinstance(signal, Signal) or signal.name not in program.signals:
@@ -290,21 +295,23 @@ class WorkflowHandle(_Reference, Generic[In, Out]):
         return self._call("signal", signal, value, idempotency_key=idempotency_key)  # type: ignore[no-any-return]
 
     def cancel(self) -> Coroutine[Any, Any, None]:
-        """Raise Canceled inside the run, once. Does nothing if it has ended, and raises NoSuchRun."""
+        """Raise Canceled inside the run, once. Does nothing if it has ended. Raises NoSuchRun for an unknown id."""
         return self._call("cancel")  # type: ignore[no-any-return]
 
     def resume(self, *, from_step: int | None = None, deadline: Duration | None = None) -> Coroutine[Any, Any, None]:
         """Continue a stuck run, or a failed one that has run no compensation. Its failed steps get fresh attempts.
 
-        The steps of its clean-up run again. If the run has failed because of a child, the child is resumed too. A
-        failed run whose deadline has passed needs a new ``deadline``, which counts from now.
+        Steps that ran in an ``except`` or ``finally`` block for the failure run again if the code reaches them again.
+        If the run has failed because of a child, the child is resumed too. A failed run whose deadline has passed needs
+        a new ``deadline``, which counts from now.
 
         With ``from_step``, the run forgets its outcomes from that position on, as ``quorate app runs show`` numbers
-        them. Those steps and calls **take effect again**, under new ids. After a compensation has run, only 1 is
-        allowed. This also works for a run that is still waiting, but would get stuck when it wakes.
+        them. Those steps and calls **take effect again**, under new ids. After a compensation has run, only
+        ``from_step=1`` is allowed. ``from_step`` also works for a run that is still waiting, but that would get stuck
+        when it wakes.
 
         Raises NoSuchRun, RunEnded if the run has completed or was canceled, InvalidArgument if it cannot continue in
-        this way, and Unsupported if that needs ``quorate app finalize``.
+        this way, and Unsupported if ``quorate app finalize`` has yet to enable this kind of resume.
         """
         if from_step is not None and (type(from_step) is not int or from_step < 1):
             raise InvalidArgument(f"invalid from_step={from_step!r}: expected the position of a step, from 1")
@@ -314,7 +321,7 @@ class WorkflowHandle(_Reference, Generic[In, Out]):
         return self._call("resume") if from_step is None else self._call("repair", from_step)  # type: ignore[no-any-return]
 
     def status(self) -> Coroutine[Any, Any, WorkflowStatus]:
-        """Return the state of the run. Raises NoSuchRun."""
+        """Return the status of the run. Raises NoSuchRun."""
         return self._call("status")  # type: ignore[no-any-return]
 
     def events(self, output: Output[T], *, after: int | None = None) -> Listing[tuple[int, T | Retried]]:
@@ -322,8 +329,9 @@ class WorkflowHandle(_Reference, Generic[In, Out]):
 
         ``after`` is the number of the last item already read. By default, reading begins with the oldest stored item.
 
-        Raises InvalidArgument. The iteration raises NoSuchRun, InvalidArgument for a number beyond the end, Compacted
-        if ``restart()`` has dropped the next item, and Unreachable if no worker has served the run for a minute.
+        Raises InvalidArgument for an invalid ``output`` or ``after``. The iteration raises NoSuchRun, InvalidArgument
+        if ``after`` is beyond the last item, Compacted if ``restart()`` has dropped the next item, and Unreachable if
+        no worker has served the run for a minute.
         """
         program, method = self._program, page_method(self.definition.name)
         if not isinstance(output, Output) or output.name not in program.outputs:
@@ -336,22 +344,23 @@ class WorkflowHandle(_Reference, Generic[In, Out]):
         if isinstance(context := current.get(), RunContext):
             context.replay.stop("run() reads an output, which a replay would do again: move that into a @q.step")
 
-        def ask(after: int | None, seconds: float) -> Any:
+        def fetch_page(after: int | None, seconds: float) -> Any:
             reference = self._with(seconds + self.timeout, None)
             return self.caller.call(reference, method, (output.name, after, seconds), {})
 
         def decode(data: bytes) -> Any:
             return self._decode(data, program.outputs[output.name], f"an item of the output {output.name}")
 
-        return Listing(read_events(repr(self), ask, after, decode))
+        return Listing(read_events(repr(self), fetch_page, after, decode))
 
     def result(
         self, *, timeout: Duration | None = None, missing: Literal["raise", "wait"] | None = None
     ) -> Coroutine[Any, Any, Out]:
         """Wait for the end of the run, and return its result or raise its error.
 
-        The wait goes on through moves, outages and the death of a worker. After ``timeout`` it raises RequestTimeout,
-        or a subclass of NotHappened if no worker serves the run then. Raises NoSuchRun for an unknown id.
+        The wait continues if the run moves to another worker, if a worker dies, and during outages. After ``timeout``
+        it raises RequestTimeout. If no worker serves the run at that time, it raises a subclass of NotHappened instead.
+        Raises NoSuchRun for an unknown id.
 
         If ``missing`` is "wait", it waits for an unknown run to be started instead. That is the default for a handle
         that :meth:`Database.send` has returned. Inside another run, "wait" raises InvalidArgument.
@@ -374,8 +383,13 @@ class WorkflowHandle(_Reference, Generic[In, Out]):
         return self._program.decode(data, type, role)
 
     async def _check_same_run(self, answer: JournalEntry, identity: str | None, input: Any) -> None:
-        """Raise NoSuchRun if an answer is from another run than the previous answer, or the run has another input."""
-        # The answer's `line` carries the identity of the run, but only if the app is finalized.
+        """Raise NoSuchRun if ``answer`` comes from a newer run that has reused the id.
+
+        ``identity`` identifies the run that sent the previous answer. For the first answer, compare the run's input
+        with ``input`` instead.
+        """
+        # The worker puts the run's identity into the answer's `line`. It leaves `line` empty until `quorate app
+        # finalize` has enabled that, and then nothing can be checked.
         if not answer.line or answer.line == identity:
             return
         if identity or (
@@ -388,8 +402,8 @@ class WorkflowHandle(_Reference, Generic[In, Out]):
     ) -> Any:
         """Poll until the run has ended, and return its result.
 
-        ``started_with`` holds the input of a ``start`` that has just returned. If it is given, only the outcome of the
-        run that this start has created or found is accepted.
+        If the caller has just called ``start()``, ``started_with`` is a tuple with the input of that call. Then only
+        the outcome of that run is accepted, and not that of a later run with the same id.
         """
         method, context = _outcome_method(self.definition.name), current.get()
         deadline = time.monotonic() + seconds
@@ -398,7 +412,8 @@ class WorkflowHandle(_Reference, Generic[In, Out]):
         identity: str | None = None
         misses = 0
         while True:
-            # Until the run's identity is known, ask for a quick answer, before another run can take its id.
+            # The first answer says which run has this id. Ask for it without a long wait, so that it arrives before the
+            # run can be erased and another run can take the id.
             needs_identity = started_with is not None and identity is None
             wait = min(max(deadline - time.monotonic(), 0.0), PAUSE_SECONDS if needs_identity else POLL_SECONDS)
             middleware_seconds = float(min(self.timeout, deadline - time.monotonic()))
@@ -420,7 +435,8 @@ class WorkflowHandle(_Reference, Generic[In, Out]):
                     raise
                 if time.monotonic() >= deadline:
                     if isinstance(error, ConnectionLost):
-                        # The request may have been sent again since, and have timed out at the next owner.
+                        # Report a timeout, and not the lost connection. After the connection was lost, the request may
+                        # have been resent to the run's next owner, and have timed out there.
                         raise RequestTimeout(f"{self!r} has no result within the timeout: {error}") from error
                     raise
                 await asyncio.sleep(PAUSE_SECONDS)

@@ -17,9 +17,10 @@ __all__ = ["is_replaying", "logger"]
 
 
 def is_replaying() -> bool:
-    """Return whether ``run`` repeats code that it has run before, or is being unloaded. It is False anywhere else.
+    """Return whether ``run()`` is repeating code that it has run before. Outside of ``run()``, return False.
 
-    Use it to count a metric once. Never let a step depend on it.
+    It is also True while the worker cancels ``run()`` only to remove a waiting run from memory. Use it to count a
+    metric once. Never let a step depend on it.
     """
     context = current.get()
     if not isinstance(context, RunContext):
@@ -29,9 +30,9 @@ def is_replaying() -> bool:
 
 
 def logger(name: str | None = None) -> logging.Logger:
-    """Return the logger called ``name``, which from now on drops the records of ``run`` during a replay.
+    """Return the logger called ``name``, which from now on drops what ``run()`` logs during a replay.
 
-    In ``run`` and in steps, a message begins with the workflow and the run's id. Each record also has them as the
+    In ``run()`` and in steps, a message begins with the workflow and the run's id. Each record also has them as the
     attributes ``workflow`` and ``run_id``, which are empty outside of runs.
     """
     log = logging.getLogger(name)
@@ -48,7 +49,10 @@ def _postpone(record: logging.LogRecord) -> Callable[[], object]:
 
 
 def _filter_record(record: logging.LogRecord) -> bool:
-    """Drop a record during a replay, hold it back until its cause is durable, or add the run's id to it."""
+    """Drop a log record during a replay. Otherwise add the workflow's name and the run's id to it.
+
+    If ``run()`` is acting on an outcome that is not committed yet, postpone the record until that commit.
+    """
     if is_replaying():
         return False
     context, workflow, id = current.get(), "", ""

@@ -1,4 +1,4 @@
-"""``q.map``: a step for each of many items, with a bound on how many are open."""
+"""``q.map``: runs a step for each of many items, with a limit on how many are in progress at a time."""
 
 from __future__ import annotations
 
@@ -34,15 +34,16 @@ async def map(
     """Await ``function(item)`` for each of the ``items``, and return the results in the order of the items.
 
     * ``function``: a step, an idempotent call, or an ``async`` function that awaits steps.
-    * ``window``: how many items are open at a time.
+    * ``window``: how many items are in progress at a time.
     * ``return_exceptions``: whether an error takes the place of its item's result. Otherwise the first error cancels
-      the other items, and is raised when they have ended. The cancel of the run is never returned.
+      the other items, and is raised when they have ended. A cancel of the run is always raised, never returned.
 
-    However it ends, it cancels each open item once, and waits for all of them, as a ``TaskGroup`` does. Without
-    ``return_exceptions``, an error that an item raises during its clean-up replaces the cancel, as in any ``finally``
-    block.
+    If ``map`` fails or is canceled, it cancels each unfinished item once, and waits for all of them, as a ``TaskGroup``
+    does. An item may raise an error while it cleans up after a cancel of ``map``. Without ``return_exceptions``, that
+    error is raised instead of the cancel, as from any ``finally`` block.
 
-    Raises InvalidArgument for a ``window`` that is not a whole number of at least 1. Without items, it may be 0.
+    Raises InvalidArgument for a ``window`` that is not a whole number of at least 1. If ``items`` is empty, ``window``
+    may be 0.
     """
     results: list[Any] = list(items)
     # Allow 0 without items, so that window=len(items) always works.
@@ -58,7 +59,7 @@ async def map(
 
 @final
 class _Map:
-    """Replaces each item of a list with its result. Each of its ``window`` tasks processes one item after another."""
+    """Replaces each item of a list with its result. Up to ``window`` asyncio tasks each take one item after another."""
 
     def __init__(self, function: Callable[[Any], Awaitable[Any]], results: list[Any], return_exceptions: bool) -> None:
         self._function = function
@@ -69,7 +70,7 @@ class _Map:
         """The tasks that have not ended."""
         self._errors: list[BaseException] = []
         self._is_ending = False
-        self._changed: asyncio.Future[None] = asyncio.Future()
+        self._failed_or_finished: asyncio.Future[None] = asyncio.Future()
         """Resolved when a task fails, and when the last task ends."""
 
     async def run(self, window: int) -> None:
@@ -78,7 +79,7 @@ class _Map:
             task.add_done_callback(self._remove_task)
             self._tasks[task] = None
         try:
-            await self._changed
+            await self._failed_or_finished
             if self._errors:
                 raise self._errors[0]
         except GeneratorExit:
@@ -106,7 +107,7 @@ class _Map:
                 self._results[index] = error
 
     def _must_stop(self, task: object) -> bool:
-        return self._is_ending or _has_cancel_of_run(task)
+        return self._is_ending or _is_canceled_by_run(task)
 
     def _remove_task(self, task: asyncio.Future[None]) -> None:
         del self._tasks[task]
@@ -114,23 +115,24 @@ class _Map:
             task.result()
         except BaseException as error:
             self._errors.append(error)
-        if (self._errors or not self._tasks) and not self._changed.done():
-            self._changed.set_result(None)
+        if (self._errors or not self._tasks) and not self._failed_or_finished.done():
+            self._failed_or_finished.set_result(None)
 
     async def _end_items(self, cause: BaseException) -> BaseException:
-        """Cancel the open items, wait for them, and return the error to raise."""
+        """Cancel the unfinished items, wait for them, and return the error to raise. ``cause`` has ended the map."""
         self._is_ending, is_canceled = True, not self._errors or cause is not self._errors[0]
         self._errors.clear()
         for task in self._tasks:
-            if not _has_cancel_of_run(task):
+            if not _is_canceled_by_run(task):
                 task.cancel()
         with _shield_from_anyio():
             while self._tasks:
-                self._changed = asyncio.Future()
+                self._failed_or_finished = asyncio.Future()
                 try:
-                    await self._changed
+                    await self._failed_or_finished
                 except asyncio.CancelledError as cancel:
-                    # A cancel takes precedence over earlier errors, or it would be lost.
+                    # The map was canceled while it waited. Raise the cancel instead of any earlier error, or the cancel
+                    # would be lost.
                     cause = cause if is_canceled and isinstance(cause, Canceled) else cancel
                     is_canceled = True
                     self._errors.clear()
@@ -138,12 +140,16 @@ class _Map:
         return next(failures, cause) if is_canceled else cause
 
 
-def _has_cancel_of_run(task: object) -> bool:
+def _is_canceled_by_run(task: object) -> bool:
+    """Return whether an asyncio task was canceled because the whole run is being canceled, is ending or restarts."""
     return isinstance(task, RunTask) and task.is_ending
 
 
 def _shield_from_anyio() -> contextlib.AbstractContextManager[object]:
-    """Shield a wait from AnyIO, whose canceled scopes cancel their task again in each pass of the event loop."""
+    """Return a context manager that shields a wait from AnyIO's cancel scopes.
+
+    Otherwise a canceled scope would cancel the waiting task again in each pass of the event loop.
+    """
     anyio = sys.modules.get("anyio")
     return contextlib.nullcontext() if anyio is None else anyio.CancelScope(shield=True)
 
@@ -151,9 +157,9 @@ def _shield_from_anyio() -> contextlib.AbstractContextManager[object]:
 async def _map_with_gather(
     function: Callable[[Any], Awaitable[Any]], results: list[Any], window: int, return_exceptions: bool
 ) -> None:
-    """The ``map`` of Quorate 0.4, on which older journals depend.
+    """The ``map`` of Quorate 0.4, which is needed to replay the journals of that release.
 
-    After a cancel, it ends as soon as one item has ended.
+    When it is canceled, it ends as soon as the first item has ended, without waiting for the clean-up of the others.
     """
     pending = enumerate(results)
     gathering: Any = None  # with eager tasks, work() runs before this is assigned

@@ -1,4 +1,4 @@
-"""Outputs as programs see them: ``q.Output``, ``q.Retried``, and the reader. ``output_log.py`` stores the items."""
+"""``q.Output``, ``q.Retried``, and the loop behind ``events()``. ``journal/output_log.py`` stores the items."""
 
 from __future__ import annotations
 
@@ -34,6 +34,7 @@ T = TypeVar("T")
 POLL_SECONDS: Final = 30.0
 """How long one request waits for the next item."""
 PAUSE_SECONDS: Final = 0.05
+"""The pause before a failed request for items is repeated."""
 OUTAGE_SECONDS_MAX: Final = 60.0
 """How long a reader waits for a run that no worker serves."""
 
@@ -42,7 +43,7 @@ OUTAGE_SECONDS_MAX: Final = 60.0
 class Retried(msgspec.Struct, frozen=True):
     """An item of an output that tells readers to discard the earlier items with these ``numbers``.
 
-    The step that emitted them is being attempted again, or a repair has forgotten it.
+    The step that emitted them is being attempted again, or ``resume()`` has discarded that step's outcome.
     """
 
     numbers: tuple[int, ...]
@@ -51,7 +52,10 @@ class Retried(msgspec.Struct, frozen=True):
 @final
 @dataclass(init=False, eq=False)
 class Output(Generic[T]):
-    """A numbered, stored stream of a run, with items of a ``type``: ``progress = q.Output(Event)`` in its class."""
+    """A stored stream of numbered items that a run emits: ``progress = q.Output(Event)`` in the class of a workflow.
+
+    ``type`` is the type of the items.
+    """
 
     name: str
 
@@ -67,9 +71,10 @@ class Output(Generic[T]):
         self.name = self.name or name
 
     def emit(self, item: T) -> Coroutine[Any, Any, None]:
-        """Add an ``item``, from ``run`` or from a step. It is stored in the background, before the next outcome.
+        """Add an ``item`` to the output, from ``run()`` or from a step.
 
-        An item of another type or of more than 64 KiB makes the run stuck. Raises ConfigError outside of a run.
+        The item is stored in the background, before the run's next outcome is stored. An item of the wrong type or of
+        more than 64 KiB makes the run stuck. Raises ConfigError outside of a run.
         """
         context = current.get()
         if isinstance(context, RunContext):
@@ -111,9 +116,9 @@ class Output(Generic[T]):
 
 @functools.cache
 def page_method(workflow: str) -> Method:
-    """Describe the stream ``events`` as a read, so that it is retried like one.
+    """Return a :class:`Method` that calls a run's streaming method ``events`` as if it were a ``@read``.
 
-    The stream's only value is the reply.
+    The request is then retried like a read. The stream yields only one page of items, which serves as the reply.
     """
 
     async def page(output: str, after: int | None, seconds: float) -> OutputPage:
@@ -123,20 +128,21 @@ def page_method(workflow: str) -> Method:
 
 
 async def read_events(
-    shown: str, ask: Callable[[int | None, float], Awaitable[OutputPage]], after: int | None,
+    run_name: str, fetch_page: Callable[[int | None, float], Awaitable[OutputPage]], after: int | None,
     decode: Callable[[bytes], T],
 ) -> AsyncIterator[tuple[int, T | Retried]]:  # fmt: skip
-    """Yield the items after the number ``after``.
+    """Yield the items of an output whose numbers are greater than ``after``, each with its number.
 
-    ``ask(after, seconds)`` returns the next page, and may wait for one.
+    ``fetch_page(after, seconds)`` returns the next page of items, and may wait that many seconds for one. ``run_name``
+    names the run in error messages.
     """
     started, failing_since = None, None
     while True:
         context = current.get()
         deadline = None if context is None else context.deadline
         try:
-            # During an outage, do not long-poll, so that its end is noticed at once.
-            page = await ask(after, 0.0 if failing_since else POLL_SECONDS)
+            # After a failed request, ask for an immediate answer, so that the end of the outage is noticed at once.
+            page = await fetch_page(after, 0.0 if failing_since else POLL_SECONDS)
         except QuorateError as error:
             now = time.monotonic()
             failing_since = failing_since or now
@@ -146,10 +152,10 @@ async def read_events(
             await asyncio.sleep(PAUSE_SECONDS)
             continue
         if started not in (None, page.started):
-            raise NoSuchRun(f"{shown} was erased, and a new run has its id: read the new run from its beginning")
+            raise NoSuchRun(f"{run_name} was erased, and a new run has its id: read the new run from its beginning")
         if after is not None and after < page.after:
             raise Compacted(
-                f"{shown} has restarted, which has dropped its items up to number {page.after}: read on with "
+                f"{run_name} has restarted, which has dropped its items up to number {page.after}: read on with "
                 f"after={page.after}",
                 first_available=page.after + 1,
             )

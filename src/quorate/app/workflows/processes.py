@@ -1,8 +1,8 @@
-"""``@app.task(process=True)``: both sides of an attempt that runs in a child process. Pebble manages the pool.
+"""``@app.task(process=True)``: runs attempts in child processes, from a pool that the library Pebble manages.
 
-A child imports the module of the task. Only bytes of the app's codec and plain values pass between the two sides, so
-none of the user's objects has to be picklable. Log records are sent over a separate socket, so that they survive a
-crash of the child.
+A child imports the module of the task. Only plain values and bytes that the app's codec has encoded pass between the
+worker and the child, so none of the user's objects has to be picklable. Log records are sent over a separate socket, so
+that they survive a crash of the child.
 """
 
 from __future__ import annotations
@@ -43,8 +43,10 @@ __all__ = ["Processes", "run_in_process"]
 MESSAGE_CHARACTERS_MAX: Final = 16_000
 """A child truncates a log message to this many characters."""
 RECORD_BYTES_MAX: Final = 100_000
+"""The maximum size of an encoded log record that a child sends to the worker."""
 
 _acquired_pool: Final[ContextVar[Processes]] = ContextVar("quorate.processes")
+"""The pool in which the current attempt has reserved a child process."""
 
 
 class ProcessDied(Exception):
@@ -52,6 +54,8 @@ class ProcessDied(Exception):
 
 
 class _Request(NamedTuple):
+    """What a child process needs in order to import a task and make one attempt at it."""
+
     module: str
     attribute: str
     input: bytes
@@ -69,9 +73,13 @@ class _DjangoState(NamedTuple):
 
 
 class _Outcome(NamedTuple):
+    """How an attempt in a child process has ended. The kind "mistake" is a bug in the task that makes the run stuck."""
+
     kind: Literal["result", "mistake", "retry_after", "give_up", "error"]
     value: Any
-    """Depending on ``kind``, in the same order: the encoded result, a reason, seconds, a reason, or a declared error.
+    """The encoded result for "result", the reason for "mistake" and "give_up", and the seconds for "retry_after".
+
+    For "error", it is the encoded exception if that is declared with ``@app.error``, and otherwise empty.
     """
     type: str = ""
     text: str = ""
@@ -83,9 +91,9 @@ class _Outcome(NamedTuple):
 
 @final
 class Processes:
-    """The child processes of one worker, started on the first attempt.
+    """The pool of child processes of one worker. The children start with the first attempt that needs one.
 
-    Raises ConfigError if they cannot run the tasks.
+    The constructor raises ConfigError if Pebble is not installed, or if a child could not import one of the ``tasks``.
     """
 
     def __init__(self, tasks: Sequence[Any], count: int | None) -> None:
@@ -122,14 +130,15 @@ class Processes:
         self._log_sender.close()
 
     async def acquire(self, step: str) -> None:
-        """Wait until a child is free and has imported the program.
+        """Wait until a child is free and has imported the modules of the tasks.
 
         This wait does not count toward the task's timeout.
         """
         await self._free_children.acquire()
         _acquired_pool.set(self)
         try:
-            # Retry once, because the pool may be broken; the attempt itself reports a lasting failure.
+            # A trivial call returns once a child is ready. Retry it once, because a broken pool is replaced by the next
+            # call. If both calls fail, the attempt's own call will report the failure.
             for _ in range(2):
                 with contextlib.suppress(ProcessDied, OSError):
                     await self.call(os.getpid)
@@ -147,7 +156,8 @@ class Processes:
         if self._pool is None:
             levels = {logger.name: logger.level for logger in _loggers()}
             setup = (os.getpid(), self._modules, self._log_sender, levels, _describe_django())
-            # Python forbids children of a daemon process, as they would outlive it. Ours exit with their parent.
+            # multiprocessing forbids a daemon process to have children, because they would outlive it. These children
+            # exit with their parent, so it is safe to lift that check.
             multiprocessing.current_process().daemon = False
             context = multiprocessing.get_context("spawn")  # a fork would inherit the locks of the native threads
             self._pool = self._pebble.ProcessPool(
@@ -257,7 +267,8 @@ def _prepare_child(
     for module in modules:
         with contextlib.suppress(Exception):  # the attempt imports it again, and reports the error
             importlib.import_module(module)
-    # Pebble's Python handler would not run until a call of compiled code returns.
+    # Let SIGTERM kill the child at once. Pebble's handler is written in Python, so it would not run until a long call
+    # into compiled code had returned.
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
     for name, level in levels.items():
         logging.getLogger(name).setLevel(level)
@@ -272,7 +283,7 @@ def _set_up_django(django: _DjangoState) -> None:
         databases[alias]["NAME"] = django.database_names[alias]
     importlib.import_module("django").setup()
     if django.is_test:
-        importlib.import_module("django.test.utils").setup_test_environment()  # mail stays in memory
+        importlib.import_module("django.test.utils").setup_test_environment()  # keeps Django from sending real mail
 
 
 def _exit_with_worker() -> None:
@@ -318,7 +329,9 @@ def _run_attempt(request: _Request) -> _Outcome:
         return _Outcome("error", declared, error_name, exceptions.text_of(error), traceback.format_exc())
     finally:
         sys.stdout.flush()  # a child is always killed, so nothing is flushed at its exit
-        if _has_django():  # do what the Django middleware would do, which only a worker adds to the app
+        # Close old connections as Quorate's Django middleware does. Only a worker adds that middleware to the app, so
+        # it does not run in a child.
+        if _has_django():
             importlib.import_module("django.db").close_old_connections()
     try:
         task.method.decode_result(value := task.method.encode_result(result))

@@ -1,4 +1,4 @@
-"""``@app.task``: a function as a workflow of one step. Its input is a record of the function's arguments."""
+"""``@app.task``: a function as a workflow of one step. Its input is a struct of the function's arguments."""
 
 from __future__ import annotations
 
@@ -101,23 +101,25 @@ class Task(Generic[P, R]):
                 "needs inside the function"
             )
         self._in_process: Final = in_process
-        unsent = [parameters[0].name, *self._resources] if has_connection else self._resources
+        injected_names = [parameters[0].name, *self._resources] if has_connection else self._resources
         self._positional_names: Final = [
-            one.name for one in parameters if one.kind is one.POSITIONAL_ONLY and one.name not in unsent
+            one.name for one in parameters if one.kind is one.POSITIONAL_ONLY and one.name not in injected_names
         ]
-        self.method: Final = Method(name, "start", call(without_parameters(function, unsent)), codec)
+        self.method: Final = Method(name, "start", call(without_parameters(function, injected_names)), codec)
         """Describes the parameters that callers pass: all except the connection and the resources."""
         fields = [_field(parameter, codec) for parameter in self.method.parameters]
         self._input_type: Final = msgspec.defstruct(name, fields, array_like=True, kw_only=True)
         self.workflow: Final = self._create_workflow(name, codec, step, has_connection)
-        """The workflow whose runs are those of this task."""
+        """The one-step workflow that implements this task."""
 
     def _create_workflow(
         self, name: str, codec: Codec, step: Callable[[Any], Any], has_connection: bool
     ) -> type[Workflow[Any, R]]:
         task, function, input_type = self, self.function, self._input_type
 
-        # The step takes no arguments, so an old journal matches any later signature that can decode the input.
+        # The step reads the input from `self` instead of taking arguments, so a replay has no arguments to compare. An
+        # old journal therefore still matches after the function's signature has changed, as long as the stored input
+        # can be decoded.
         async def run(self: Any, input: Any) -> Any:
             self.input = codec.encode(input)  # each attempt gets a copy of its own
             return await self.perform()
@@ -167,7 +169,7 @@ class Task(Generic[P, R]):
     ) -> TaskHandle[P, R]:  # fmt: skip
         """Return the handle of one run, which need not exist yet: ``await resize.at("c.png", after=60).start(path)``.
 
-        * ``id``: the id of the run, which is text of 1 to 256 bytes. By default it is a new one.
+        * ``id``: the id of the run, which is text of 1 to 256 bytes. By default a new id is generated.
         * ``group``, ``priority``, ``after``, ``deadline``: as in :meth:`WorkflowHandle.start`.
         * ``timeout``: as in :meth:`Component.at`, for each request of the handle.
 
@@ -179,10 +181,10 @@ class Task(Generic[P, R]):
         return TaskHandle(self, id, timeout, options)
 
     def start(self, /, *arguments: P.args, **named: P.kwargs) -> Coroutine[Any, Any, WorkflowHandle[Any, R]]:
-        """Start a run under a new id, and return its handle when it is stored.
+        """Start a run under a new id, and return its handle once the run is stored.
 
         ``arguments`` and ``named`` are those of the function, without its resources. Raises InvalidArgument if they do
-        not fit, LimitExceeded if they are too large, and Unreachable if no worker runs.
+        not fit its signature, LimitExceeded if they are too large, and Unreachable if no worker runs.
         """
         return self.at().start(*arguments, **named)
 
@@ -209,15 +211,21 @@ def workflow_of(target: Any) -> Any:
 
 
 def _field(parameter: Field, codec: Codec) -> tuple[Any, ...]:
+    """Return the ``msgspec.defstruct()`` field for a parameter of a task's function."""
     name, annotation, default = parameter.name, codec.adapt(parameter.annotation), parameter.default
     if default is NO_DEFAULT:
         return name, annotation
-    is_mutable = isinstance(default, (list, dict, set, bytearray, msgspec.Struct))  # msgspec refuses most of these
+    is_mutable = isinstance(
+        default, (list, dict, set, bytearray, msgspec.Struct)
+    )  # msgspec refuses most mutable default values, so pass those through a factory.
     return name, annotation, msgspec.field(default_factory=lambda: default) if is_mutable and default else default
 
 
-def _delegates_to_run(method: T) -> T:
-    """Let ``send`` and ``on_failure`` accept a method of a TaskHandle, in place of that of its WorkflowHandle."""
+def _forward_to_workflow_handle(method: T) -> T:
+    """Let ``send()`` and ``on_failure()`` accept the decorated method of TaskHandle.
+
+    They then use the method of the same name on the run's WorkflowHandle.
+    """
     name = method.__name__  # type: ignore[attr-defined]
 
     def as_call(handle: Any, /, *arguments: Any, **named: Any) -> tuple[Any, tuple[Any, ...], dict[str, Any]]:
@@ -262,7 +270,7 @@ class TaskHandle(Generic[P, R]):
         return self.run.id
 
     def start(self, /, *arguments: P.args, **named: P.kwargs) -> Coroutine[Any, Any, WorkflowHandle[Any, R]]:
-        """Start the run with ``arguments`` and ``named``, and return its handle. Repeating this does nothing.
+        """Start the run with ``arguments`` and ``named``, and return its handle. A second start does nothing.
 
         Raises as :meth:`Task.start` does, and InvalidArgument if the run was started with other arguments.
         """
@@ -270,7 +278,7 @@ class TaskHandle(Generic[P, R]):
         return _start_and_return(run.start(input, **self._options), run)
 
     def execute(self, /, *arguments: P.args, **named: P.kwargs) -> Coroutine[Any, Any, R]:
-        """Do what :meth:`start` and then :meth:`result` do, with ``arguments`` and ``named``. Raises their errors."""
+        """Call :meth:`start` with ``arguments`` and ``named``, and then :meth:`result`. Raises the errors of both."""
         run = self._get_or_create_run(input := self._task.input(*arguments, **named))
         return _add_worker_advice(run.execute(input, **self._options))
 
@@ -281,15 +289,15 @@ class TaskHandle(Generic[P, R]):
         return self.run.result(timeout=timeout, missing=missing)
 
     def status(self) -> Coroutine[Any, Any, WorkflowStatus]:
-        """Return the state of the run. Raises NoSuchRun."""
+        """Return the status of the run. Raises NoSuchRun."""
         return self.run.status()
 
-    @_delegates_to_run
+    @_forward_to_workflow_handle
     def cancel(self) -> Coroutine[Any, Any, None]:
-        """Cancel the run. Does nothing if it has ended, and raises NoSuchRun."""
+        """Cancel the run. Does nothing if it has ended. Raises NoSuchRun if it does not exist."""
         return self.run.cancel()
 
-    @_delegates_to_run
+    @_forward_to_workflow_handle
     def resume(self, *, from_step: int | None = None, deadline: Duration | None = None) -> Coroutine[Any, Any, None]:
         """See :meth:`WorkflowHandle.resume`, also for ``from_step``, ``deadline`` and what it raises."""
         return self.run.resume(from_step=from_step, deadline=deadline)
@@ -311,13 +319,18 @@ class TaskHandle(Generic[P, R]):
 
 
 def _new_id(context: Context | None, task: Task[Any, Any], input: Any) -> str:
-    """Return a new run id. In a run, a step or an idempotent call, it is the same each time the code is repeated."""
+    """Return a new run id.
+
+    Inside ``run()``, a step or an idempotent call, a replay or a retry of the calling code gets the same id again, so
+    that it does not start a second run.
+    """
     name = task.method.component
     if isinstance(context, RunContext):
         replay = context.replay
         return fingerprint(replay._record.incarnation, replay._number(Step("call", f"{name}.at", "", None)).key)
     if isinstance(context, StepContext):
-        # Leave out default values, because the next attempt may run newer code that has added a parameter or a field.
+        # Leave default values out of the digest. The step's next attempt may run newer code that has added a parameter
+        # or a field with a default, and must still get the same id.
         digest = b"" if input is None else task._codec.digest(input, models.is_generated, has_default)
         context.starts = context.starts or {}
         number = next(context.starts.setdefault((name, digest), itertools.count()))
@@ -334,6 +347,7 @@ async def _start_and_return(start: Coroutine[Any, Any, None], run: T) -> T:
 
 
 async def _add_worker_advice(request: Coroutine[Any, Any, T]) -> T:
+    """Await ``request``. If it raises Unreachable, add advice on starting a task while no worker runs."""
     try:
         return await request
     except Unreachable as error:
@@ -378,7 +392,7 @@ class TaskDecorator(Protocol):
 
 
 class TransactionalTaskDecorator(Protocol):
-    """The type of ``@app.task(transaction=...)``. Callers leave the connection out."""
+    """The type of ``@app.task(transaction=...)``. Callers do not pass the connection parameter."""
 
     @overload
     def __call__(self, function: Callable[Concatenate[Any, P], Coroutine[Any, Any, R]], /) -> Task[P, R]: ...

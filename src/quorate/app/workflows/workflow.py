@@ -49,8 +49,9 @@ In = TypeVar("In")
 Out = TypeVar("Out")
 
 STEP_SECONDS: Final = 600.0
+"""The default timeout of one attempt at a step."""
 ID_BYTES_MAX: Final = 256
-"""The limit exists because a run's id is part of the names under which the results of its calls are stored."""
+"""The maximum length of a run's id, which becomes part of the storage keys for the results of the run's calls."""
 
 
 class Workflow(Generic[In, Out]):
@@ -83,12 +84,12 @@ class Workflow(Generic[In, Out]):
     async def run(self, input: In, /) -> Out:
         """The code of the workflow. Override it. ``input`` is the value with which the run was started.
 
-        This method is replayed, so everything that has an effect or may differ belongs in a step.
+        This method is replayed, so everything that has an effect or may differ between replays belongs in a step.
         """
         raise NotImplementedError
 
     def sleep(self, duration: Duration) -> Coroutine[Any, Any, None]:
-        """Wait until ``duration`` after ``q.now()``, in seconds or as a timedelta.
+        """Sleep for ``duration``, in seconds or as a timedelta. The time counts from ``q.now()``.
 
         A run that only waits is removed from its worker's memory. Its journal stays in the store.
 
@@ -102,13 +103,13 @@ class Workflow(Generic[In, Out]):
         * ``method``: a step, an idempotent call, or the ``start`` of a workflow or a task.
         * ``arguments``, ``named``: the arguments of that method.
 
-        The last one added runs first. Add it before the action that it undoes. It also runs if that action failed or
-        never started.
+        The compensation that was added last runs first. Add each one before the action that it undoes. A compensation
+        also runs if its action failed or never started.
 
         Raises ConfigError outside of :meth:`run`.
         """
         replay, call = current_replay("self.on_failure()"), (method, arguments, named)
-        if convert := getattr(method, "__quorate_call__", None):  # the start of a task
+        if convert := getattr(method, "__quorate_call__", None):  # a method of an @app.task, such as start
             call = convert(method.__self__, *arguments, **named)  # type: ignore[attr-defined]
         replay.on_failure(*call)
 
@@ -124,8 +125,8 @@ class Workflow(Generic[In, Out]):
         """Release the run's permit of the workflow's ``limit=`` early, for example while it only waits for a person.
 
         The release is durable before the next step starts. It does not count as a step, and does nothing if the run has
-        no permit. The run queues again only after :meth:`restart`, or after a repair that forgets this call. Raises
-        ConfigError outside of :meth:`run`.
+        no permit. The run queues again only after :meth:`restart`, or after a ``resume()`` that takes the run back to a
+        point before this call. Raises ConfigError outside of :meth:`run`.
         """
         replay = current_replay("self.leave_limit()")
         if replay.left_limit_at is None and replay.fault is None and not replay.is_unloaded:
@@ -134,8 +135,8 @@ class Workflow(Generic[In, Out]):
     def restart(self, input: In) -> NoReturn:
         """Begin again with a new ``input`` and an empty journal.
 
-        Unread signals and a pending cancel are kept, and compensations are dropped. Raises ConfigError outside of
-        :meth:`run`.
+        Unread signals and a pending cancel carry over. Compensations are dropped without being run. Raises ConfigError
+        outside of :meth:`run`.
         """
         current_replay("self.restart()").restart(input)
 
@@ -173,7 +174,7 @@ class Workflow(Generic[In, Out]):
 
 
 class TransactionalDecorator(Protocol):
-    """The type of ``@step(transaction=...)``. Callers leave the connection out."""
+    """The type of ``@step(transaction=...)``. Callers do not pass the connection parameter."""
 
     @overload
     def __call__(
@@ -221,17 +222,18 @@ def step(
     transaction: Transactions | None = None,
     isolation: Isolation | None = None,
 ) -> Any:
-    """Mark a method of a workflow whose outcome is stored. It runs at least once; a plain ``def`` runs in a thread.
+    """Make a method a step, whose outcome is stored. It runs at least once. A plain ``def`` runs in a thread.
 
     * ``function``: the method.
     * ``retry``: what happens if it raises an error that is not declared; see :class:`Retry`.
     * ``timeout``: the time limit of one attempt.
     * ``concurrency``: how many attempts at this step one worker runs at a time.
-    * ``limit``: a limit of the app, of which each attempt holds a permit. The wait does not count toward ``timeout``.
-    * ``on_exhausted``: after the last attempt, "fail" raises StepFailed in ``run``. "stuck" lets the run wait for a
+    * ``limit``: a limit from ``app.limit()``. Each attempt holds one of its permits. The wait for the permit does not
+      count toward ``timeout``.
+    * ``on_exhausted``: after the last attempt, "fail" raises StepFailed in ``run()``. "stuck" lets the run wait for a
       fix, and gives the step fresh attempts when the run is resumed.
     * ``transaction``: a :class:`Database`. The first parameter gets a connection in a transaction, which commits once.
-    * ``isolation``: "read committed", "repeatable read" or "serializable". By default the level of the pool.
+    * ``isolation``: "read committed", "repeatable read" or "serializable". Defaults to the connection pool's level.
 
     Raises InvalidArgument for an invalid timeout, and ConfigError for another invalid option or a method that yields.
     """
@@ -282,8 +284,8 @@ def step_id() -> str:
 def attempt() -> int:
     """Return the number of the running attempt at a step, from 1.
 
-    An attempt that is not counted, such as one that raises RetryAfter, does not increase it. Raises ConfigError outside
-    of a step.
+    Some attempts do not count, such as one that raises RetryAfter. The next attempt then has the same number. Raises
+    ConfigError outside of a step.
     """
     return _current_step("q.attempt()").attempt
 

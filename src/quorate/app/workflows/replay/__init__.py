@@ -1,1 +1,1 @@
-"""Runs the code of a workflow against outcomes, without any I/O."""
+"""Runs the code of a workflow and feeds it the outcomes of its steps, without any I/O."""

@@ -20,7 +20,10 @@ from quorate.app.workflows.replay.steps import Fault
 __all__ = ["CanceledBug", "describe_bug", "find_waiting_line", "report_unawaited"]
 
 _AWAITS: Final = ("YIELD_FROM", "JUMP_BACKWARD_NO_INTERRUPT", "YIELD_VALUE", "RESUME")
-"""The instructions at which an exception that was thrown into a coroutine appears, in Python 3.10 to 3.13."""
+"""The bytecode instructions at which a traceback shows an exception that was thrown into a coroutine at an await.
+
+These cover Python 3.10 to 3.13.
+"""
 
 _log = logging.getLogger("quorate.app")
 
@@ -28,8 +31,9 @@ _log = logging.getLogger("quorate.app")
 class CanceledBug(msgspec.Struct, frozen=True):
     """How far a run had come when it hit a bug: its number of compensations, and the keys of its open steps.
 
-    It is stored with the cancel that ends such a run. Once the bug is fixed, a replay gets further before it meets the
-    cancel, but it must end in the same way as before.
+    It is stored in the journal entry of the cancel that ends such a run. Once the bug is fixed, a replay gets further
+    before it reaches that entry. The replay uses these values to discard the extra progress, so that the run ends in
+    the same way as before the fix.
     """
 
     compensations: int
@@ -37,7 +41,10 @@ class CanceledBug(msgspec.Struct, frozen=True):
 
 
 def describe_bug(program: Program, error: BaseException, subject: str) -> Fault:
-    """Return the fault for an exception that makes a run stuck. For a group, describe its first such member."""
+    """Return the fault for an exception that makes a run stuck. ``subject`` names the code that raised it.
+
+    For an exception group, describe the first member that would make the run stuck on its own.
+    """
     exceptions = program.extensions.exceptions
     while members := members_of(error):
         error = next(member for member in members if store_error(member, exceptions) is None)
@@ -54,7 +61,11 @@ def describe_bug(program: Program, error: BaseException, subject: str) -> Fault:
 
 
 def _is_from_asyncio(error: BaseException) -> bool:
-    """Return whether asyncio raised an error: a task threw it at an await, or a lock or queue is of another loop."""
+    """Return whether asyncio itself raised an error, and not the user's code.
+
+    There are two such cases: an asyncio task has thrown the error into its coroutine at an await, or a lock or queue
+    has found that it belongs to another event loop.
+    """
     if (last := error.__traceback__) is None:
         return False
     while last.tb_next is not None:
@@ -65,9 +76,10 @@ def _is_from_asyncio(error: BaseException) -> bool:
 
 
 def report_unawaited(program: Program, id: str, loop: RunLoop, *, is_silent: bool) -> None:
-    """Log the bugs in failed tasks that nothing has awaited yet. Call this when all tasks wait.
+    """Log the bugs in failed asyncio tasks that nothing has awaited yet. Call this when all tasks wait.
 
-    The run continues. It may await such a task later, and only then is the error caught, or raised from ``run``.
+    The run does not become stuck. It may await such a task later, and only then is the task's exception caught, or
+    raised from ``run()``. With ``is_silent``, nothing is logged.
     """
     failed = [task for task in loop.failed if task._log_traceback]
     loop.failed.clear()
@@ -84,7 +96,7 @@ def report_unawaited(program: Program, id: str, loop: RunLoop, *, is_silent: boo
 
 
 def find_waiting_line(program: Program, tasks: Iterable[asyncio.Task[Any]]) -> str:
-    """Return the line of user code at which one of the tasks waits. The first task that has such a line wins."""
+    """Return the line of user code at which an asyncio task waits, for the first of ``tasks`` that has such a line."""
     for task in tasks:
         frames, awaited = [], task.get_coro()
         while (frame := getattr(awaited, "cr_frame", None)) is not None:

@@ -1,8 +1,8 @@
 """How the cancel of a run reaches its code.
 
 asyncio's locks, queues and task groups stay consistent only if an interrupted await raises ``CancelledError``. But
-programs catch ``q.Canceled``, which is an ``Exception``. So every task is canceled as usual, and then resumes with an
-error that derives from both classes.
+programs catch ``q.Canceled``, which is an ``Exception``. So every asyncio task is canceled as usual, and then resumes
+with an error that derives from both classes.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ from quorate.app.workflows.replay.loop import RunLoop, RunTask, is_cancellation
 __all__ = ["Canceled", "Cancellation", "cancel_awaits", "is_cancel_pending", "repeat_cancel"]
 
 _WAITING_MODULES: Final = ("asyncio.locks", "asyncio.queues", "asyncio.tasks")
+"""The modules in which an asyncio task is suspended while it waits for a lock, a queue or other tasks."""
 
 
 @final
@@ -29,23 +30,25 @@ class Canceled(errors.Canceled, asyncio.CancelledError):
 
 @final
 class Cancellation:
-    """Cancels the tasks of a loop, and tracks the steps of their clean-up.
+    """Cancels the asyncio tasks of a run, and tracks the steps that they begin while they clean up.
 
-    Only runs without ``waits_for_clean_up`` need the tracking. For all other runs, ``clean_up.py`` ends the tasks.
+    The tracking matters only if ``waits_for_clean_up`` is false in the run's record, as in runs from Quorate 0.4. In
+    all other runs, ``clean_up.py`` waits for the tasks.
     """
 
     def __init__(self, loop: RunLoop, text: str, tasks: Collection[asyncio.Task[Any]]) -> None:
         self._loop: Final = loop
         self._text: Final = text
-        self._not_resumed: Final = set(tasks)
+        self._tasks_not_resumed: Final = set(tasks)
         """The canceled tasks that have not resumed yet."""
         self._clean_up_steps: Final[list[asyncio.Future[Any]]] = []
-        """The futures of the steps that the clean-up has begun."""
+        """The futures of the steps that the canceled tasks have begun in their exception handlers."""
         self._clean_up_ended: asyncio.Future[None] | None = None
         loop.watchers.append(self._replace_cancel)
         if (3, 11) <= sys.version_info < (3, 13):
             _prepare_task_groups(loop)
-        # A TaskGroup resumes before its child tasks do, so they see the group's cancel and this one as a single cancel.
+        # A task that runs a TaskGroup resumes before the group's child tasks do, and cancels them again. They have not
+        # resumed by then, so they see both cancels as one.
         for task in list(tasks):
             task.cancel()
             if isinstance(task, RunTask):
@@ -54,12 +57,12 @@ class Cancellation:
     def _replace_cancel(self, task: asyncio.Task[Any], arguments: tuple[Any, ...]) -> tuple[Any, ...]:
         """Make a canceled task resume with :class:`Canceled` instead of a plain CancelledError.
 
-        This is a loop watcher.
+        The loop calls this ``Watcher`` whenever it schedules a task to resume.
         """
-        if task not in self._not_resumed or not arguments or arguments[0] is not task._fut_waiter:  # type: ignore[attr-defined]
+        if task not in self._tasks_not_resumed or not arguments or arguments[0] is not task._fut_waiter:  # type: ignore[attr-defined]
             return arguments
-        self._not_resumed.remove(task)
-        if not self._not_resumed:
+        self._tasks_not_resumed.remove(task)
+        if not self._tasks_not_resumed:
             self._loop.watchers.remove(self._replace_cancel)
         awaited = arguments[0]
         if not (task._must_cancel or awaited.cancelled() or is_cancellation(awaited.exception())):  # type: ignore[attr-defined]
@@ -69,23 +72,26 @@ class Cancellation:
         return (failed,)
 
     def convert(self, error: BaseException) -> BaseException:
-        """Return the error that ends the run.
+        """Return the error with which a canceled run ends, given the ``error`` that ``run()`` has raised.
 
         A plain CancelledError, as from awaiting a canceled task, becomes Canceled.
         """
         return Canceled(self._text) if is_cancellation(error) else error
 
     def add_clean_up(self, future: asyncio.Future[Any]) -> None:
-        """Note a step that the end of the run must not interrupt."""
+        """Register the future of a clean-up step, which the end of the run must wait for instead of interrupting it."""
         self._clean_up_steps.append(future)
 
     async def wait_for_clean_up(self) -> None:
-        """Wait until the other tasks have finished their clean-up steps. ``gather`` and ``wait`` return earlier."""
+        """Wait until the other asyncio tasks have finished their clean-up steps.
+
+        ``run()`` may end before they have, because a canceled ``gather()`` or ``wait()`` does not wait for all tasks.
+        """
         self._clean_up_ended = self._loop.create_future()
         await self._clean_up_ended
 
     def advance(self) -> None:
-        """End :meth:`wait_for_clean_up` if those steps are done, and run the code. Call this when all tasks wait."""
+        """If all clean-up steps are done, let :meth:`wait_for_clean_up` return. Call this when all tasks wait."""
         while self._clean_up_steps and self._clean_up_steps[-1].done():
             self._clean_up_steps.pop()
         if not (self._clean_up_ended is None or self._clean_up_ended.done() or self._clean_up_steps):
@@ -109,13 +115,15 @@ def is_cancel_pending(task: asyncio.Task[Any] | None) -> bool:
 
 @final
 class _GroupErrors(list[BaseException]):
+    """A replacement for a ``TaskGroup``'s list of errors, which leaves out :class:`Canceled`."""
+
     def append(self, error: BaseException) -> None:
         if not isinstance(error, Canceled):
             super().append(error)
 
 
 def _prepare_task_groups(loop: RunLoop) -> None:
-    """Make each open ``TaskGroup`` raise the cancel unwrapped.
+    """Make each open ``TaskGroup`` raise :class:`Canceled` itself, and not an exception group that contains it.
 
     Before Python 3.13, a group wraps a subclass of ``CancelledError`` in an exception group, which a plain ``except``
     would not catch. A group is found by the callbacks of its tasks, or by its ``__aexit__`` on a coroutine's stack.
@@ -135,7 +143,10 @@ def _coroutines_of(task: asyncio.Task[Any]) -> Iterator[Any]:
 
 
 def cancel_awaits(loop: RunLoop, steps: Iterable[asyncio.Future[Any]], text: str) -> None:
-    """Deliver a cancel as Quorate 0.3 did: fail each open step, and each await of a queue, a lock or a task."""
+    """Deliver a cancel as Quorate 0.3 did, without canceling any asyncio task.
+
+    Instead, raise ``q.Canceled`` at each await of one of the ``steps``, and at each await of a queue, a lock or a task.
+    """
     futures = dict.fromkeys(steps)
     for task in loop.tasks:
         modules = [None, *(coroutine.cr_frame.f_globals.get("__name__") for coroutine in _coroutines_of(task))]

@@ -16,30 +16,37 @@ __all__ = ["Children", "StepMaker"]
 
 
 class StepMaker(NamedTuple):
-    """A replay's methods that find the current line, assign a step's key, await a call, and await a wait."""
+    """The methods of a :class:`Replay` that :class:`Children` needs in order to create and await steps."""
 
     line: Callable[[], str]
-    number: Callable[[Step], Step]
+    """Returns the line of user code that is running."""
+    assign_key: Callable[[Step], Step]
+    """Gives a step its key in the journal."""
     call: Callable[[Step], Awaitable[Any]]
+    """Begins a call, and awaits its result."""
     wait: Callable[[Step, float | None], Awaitable[Any]]
+    """Begins a wait with a timeout in seconds, and awaits its result."""
 
 
 @final
 class Children:
-    """The child runs whose outcomes one replay has subscribed to."""
+    """Starts child runs for one replay, subscribes to their outcomes, and waits for those outcomes."""
 
-    def __init__(self, workflow: str, id: str, record: RunRecord, steps: StepMaker, followed: dict[str, str]) -> None:
+    def __init__(
+        self, workflow: str, id: str, record: RunRecord, steps: StepMaker, subscriptions: dict[str, str]
+    ) -> None:
         self._workflow = workflow
         self._id = id
         self._record = record
         self._steps = steps
-        self._followed = followed
+        self._subscriptions = subscriptions
         """For each child, the key of the step that has subscribed to its outcome."""
 
     async def follow(self, step: Step, options: StartOptions | None = None) -> None:
         """Subscribe to a child's outcome, and start the child if the step is a ``start``.
 
-        Because the parent subscribes now, it still has the outcome after the child's retention has expired.
+        The child sends its outcome to each subscriber when it ends. So the parent can still read the outcome after the
+        child's retention has expired and the child has been erased.
         """
         step.decode = msgspec.msgpack.decode
         if self._record.group or self._record.priority:
@@ -48,10 +55,10 @@ class Children:
         parent = Parent(self._workflow, self._id.encode(), self._record.incarnation, name, options)
         step.method = step.reference.definition.methods["follow"]
         step.arguments = msgspec.msgpack.encode((parent, step.arguments))
-        # False means that the run has to subscribe again later. None counts as a success: the child already existed,
-        # or has been erased since.
+        # The call returns False if the child has too many parents to subscribe this one, which must then try again in
+        # result(). It returns None if the child already existed, or has been erased since; that counts as a success.
         if await self._steps.call(step) is not False:
-            self._followed[f"{step.method.component}@{address_of(step.reference)}"] = step.key
+            self._subscriptions[f"{step.method.component}@{address_of(step.reference)}"] = step.key
 
     def result(self, reference: Reference, seconds: float | None, decode: Callable[[bytes], Any]) -> Any:
         """Return the coroutine that waits for the outcome of another run."""
@@ -61,12 +68,13 @@ class Children:
         headers = wait.headers
 
         async def result() -> Any:
-            if child not in self._followed:
+            if child not in self._subscriptions:
                 follow = Step("call", f"{shown}.follow", wait.line, bytes)
                 follow.reference, follow.target, follow.headers = reference, f"{name}.follow@{address}", headers
-                await self.follow(self._steps.number(follow))
-            wait.source = self._followed[child]
+                await self.follow(self._steps.assign_key(follow))
+            # The child's outcome is stored under the key of the call that has subscribed to it.
+            wait.source = self._subscriptions[child]
             return await self._steps.wait(wait, seconds)
 
-        self._steps.number(wait)
+        self._steps.assign_key(wait)
         return result()

@@ -1,12 +1,14 @@
-"""How a run with ``waits_for_clean_up`` ends its other tasks, once ``run`` has returned or raised.
+"""Ends the remaining asyncio tasks of a run once ``run()`` has returned or raised.
 
-Each task is canceled once, and the run then waits for it. What happens to a task depends on where it is:
+This applies to runs whose record has ``waits_for_clean_up``. Normally each task is canceled once, and the run then
+waits for it. The details depend on what the task is doing:
 
-* A task that is cleaning up is left alone, unless it waits for a signal or a child without a timeout.
+* A task that is cleaning up after an earlier cancel is left alone, unless it waits for a signal or a child without a
+  timeout.
 * Any other task is canceled. That includes a task that has caught an earlier cancel and continued.
 * A task that continues after this cancel too may await steps, but each of its waits is canceled.
 
-Journals depend on these rules, and on the order of the cancels.
+Do not change these rules or the order of the cancels: stored journals would no longer replay.
 """
 
 from __future__ import annotations
@@ -38,7 +40,7 @@ _NEVER_ENDS: Final = "a task keeps waiting after run() has ended, however often 
 
 @final
 class CleanUp:
-    """Ends all tasks but the running one, and then resolves ``ended``.
+    """Ends all asyncio tasks except the one that creates this object, and then resolves the future ``ended``.
 
     ``warn`` logs a warning, and ``refuse`` makes the run stuck. Each is called with a reason and the task concerned.
     """
@@ -54,18 +56,21 @@ class CleanUp:
         self._warn: Final = warn
         self._refuse: Final = refuse
         self._main: Final = asyncio.current_task(loop)
-        self._canceled: Final[set[RunTask]] = set()
-        """The tasks that the end of the run has canceled."""
-        self._resumed: dict[asyncio.Task[Any], None] = dict.fromkeys(loop.tasks)
-        """The tasks that have run since they were last checked. The others, which may be thousands, need no check."""
+        self._canceled_tasks: Final[set[RunTask]] = set()
+        """The tasks that this object has canceled."""
+        self._resumed_tasks: dict[asyncio.Task[Any], None] = dict.fromkeys(loop.tasks)
+        """The tasks that have run since ``advance()`` last checked whether to cancel them.
+
+        The other tasks, of which there may be thousands, have not changed and need no check.
+        """
         self._helpers: Final[dict[object, dict[RunTask, None]]] = {}
-        """The tasks that each task has created in its clean-up."""
+        """For each task, the tasks that it has created while cleaning up."""
         loop.tracks_clean_up = True
         loop.watchers.append(self._note_resumed)
         self._cancel([task for task in self._other_live_tasks(loop.tasks) if not _is_cleaning_up(task)])
 
     def advance(self) -> None:
-        """Cancel the tasks that the run must not wait for, and run the code. Call this when all tasks wait."""
+        """Cancel the tasks that the run must not wait for, and let them react. Call this when all tasks wait."""
         for rounds in itertools.count():
             if self.ended.done():
                 return
@@ -86,12 +91,13 @@ class CleanUp:
             self._loop.drain()
 
     def _note_resumed(self, task: asyncio.Task[Any], arguments: tuple[Any, ...]) -> tuple[Any, ...]:
-        self._resumed[task] = None
+        self._resumed_tasks[task] = None
         return arguments
 
     def _take_tasks_to_check(self) -> list[RunTask]:
-        changed, self._resumed = list(self._resumed), {}
-        for task in changed:  # this also visits the helpers that the loop appends
+        """Return the live tasks that have run since the last call, and the tasks that they created to clean up."""
+        changed, self._resumed_tasks = list(self._resumed_tasks), {}
+        for task in changed:  # the list grows during the iteration, so helpers of helpers are included
             changed += self._helpers.pop(task, ())
         tasks = self._other_live_tasks(dict.fromkeys(changed))
         for task in tasks:
@@ -104,7 +110,7 @@ class CleanUp:
 
     def _must_cancel(self, task: RunTask) -> bool:
         is_cleaning_up, wait = _is_cleaning_up(task), task.wait
-        if not (is_cleaning_up or task in self._canceled):
+        if not (is_cleaning_up or task in self._canceled_tasks):
             return True
         if wait is None or wait.future is not task.awaited:
             return False
@@ -114,7 +120,7 @@ class CleanUp:
         return True
 
     def _cancel(self, tasks: list[RunTask]) -> None:
-        self._canceled.update(tasks)
+        self._canceled_tasks.update(tasks)
         for task in tasks:
             task.is_ending = True
         if tasks:
@@ -122,9 +128,10 @@ class CleanUp:
 
 
 def cancel_except(tasks: Iterable[asyncio.Task[Any]], spared: set[RunTask]) -> None:
-    """Cancel each task once, but none of ``spared``.
+    """Cancel each of ``tasks`` once, without letting the cancel spread to a task in ``spared``.
 
-    A task that awaits a spared task is canceled when that task ends.
+    asyncio normally passes a cancel on to the task that is being awaited. If that task is in ``spared``, it keeps
+    running, and the awaiting task receives its cancel when the spared task ends.
     """
     cancels = {task: getattr(task, "cancels", 0) for task in tasks}
     for one in spared:
@@ -137,33 +144,39 @@ def cancel_except(tasks: Iterable[asyncio.Task[Any]], spared: set[RunTask]) -> N
 
 
 def _is_cleaning_up(task: RunTask) -> bool:
-    """Return whether a task has a cancel pending, is still handling one, or is a helper of such a task."""
+    """Return whether a task has a cancel pending, is still handling one, or was created to help such a task."""
     if task.cancels:
         awaited = task.awaited
         if awaited is None or awaited.done() or awaited is task.awaited_at_cancel or _handles_error(task):
             return True
-    if task.is_clean_up and _is_gathered(task):  # gather() raises the first error without waiting for the others
+    # A clean-up task in a gather() may outlive its creator, because gather() raises the first error without waiting for
+    # its other tasks.
+    if task.is_clean_up and _is_gathered(task):
         return True
     creator = task.creator
     return task.is_helper and isinstance(creator, RunTask) and not creator.done() and _is_cleaning_up(creator)
 
 
 def _is_gathered(task: RunTask) -> bool:
+    """Return whether a task was passed to ``asyncio.gather()`` or ``asyncio.wait()``, judging by its callbacks."""
     return any(getattr(callback, "__module__", "") == "asyncio.tasks" for callback, _ in task._callbacks or ())
 
 
 def _has_timeout(task: asyncio.Task[Any] | None) -> bool:
-    """Return whether a task has a running timer, as from ``asyncio.timeout``, or is a helper of a task that has one."""
+    """Return whether a task has a running timer, as from ``asyncio.timeout``.
+
+    A task that helps its creator to clean up is also covered by the creator's timers.
+    """
     if not isinstance(task, RunTask):
         return False
     return bool(task.timers) or (task.is_helper and _has_timeout(task.creator))
 
 
 def _handles_error(task: RunTask) -> bool:
-    """Return whether a suspended task is in an ``except`` or ``finally`` block, or ``__aexit__``, with an exception.
+    """Return whether a suspended task is handling an exception in ``except``, ``finally`` or ``__aexit__``.
 
     Checking ``sys.exc_info()`` at the start of a step would not work. Once an inner coroutine has been resumed with an
-    error, that function no longer shows the exceptions that the outer coroutines are handling.
+    error, ``sys.exc_info()`` no longer shows the exceptions that the outer coroutines are handling.
     """
     return any(isinstance(gc.get_referents(one)[_HANDLED_ERROR_INDEX], BaseException) for one in _stack_of(task))
 

@@ -1,4 +1,4 @@
-"""The event loop of one run. It has no I/O and no clock, so its tasks depend only on the outcomes that they get.
+"""The event loop of one run. It has no I/O and no clock, so its asyncio tasks depend only on the outcomes of steps.
 
 Tasks, futures, ``gather``, ``wait``, ``TaskGroup``, locks and queues of asyncio work in it as they do anywhere.
 ``core/runs/loop.pxi`` runs its callbacks.
@@ -25,8 +25,11 @@ _IO_METHODS: Final = (
 )  # fmt: skip
 
 Watcher: TypeAlias = Callable[[asyncio.Task[Any], tuple[Any, ...]], tuple[Any, ...]]
-"""A hook that is called before a task is resumed. It gets the task and the arguments of its wake-up call, and returns
-the arguments to use: either none, or the future that the task has awaited."""
+"""A hook that the loop calls whenever it schedules an asyncio task to resume.
+
+It receives the task and the arguments of the task's wake-up callback, and returns the arguments to use instead. The
+arguments are either empty, or hold the future whose result or exception the task will receive.
+"""
 
 _log = logging.getLogger("quorate.app")
 
@@ -45,26 +48,28 @@ def creator_of(task: asyncio.Task[Any]) -> asyncio.Task[Any] | None:
 
 @final
 class RunTask(asyncio.Task[Any]):
-    """Any task of a run except the main one, which executes ``run``.
+    """Any asyncio task of a run except the main task, which executes ``run()``.
 
-    Its hash is the same in each replay, because ``TaskGroup`` and ``wait`` iterate over sets of tasks. It also records
-    what ``clean_up.py`` needs to know.
+    Its hash is the same in each replay, because ``TaskGroup`` and ``wait`` iterate over sets of tasks. Its attributes
+    let ``clean_up.py`` decide whether to cancel the task or wait for it when the run ends.
     """
 
     creator: asyncio.Task[Any] | None = None
     is_clean_up = False
-    """Whether it was created inside an exception handler, after the run had been canceled or had ended."""
+    """Whether the task was created inside an exception handler, after a cancel of the run or the end of ``run()``."""
     is_helper = False
-    """Whether it helps with a clean-up: its creator had already been canceled, or is a helper itself."""
+    """Whether the task helps another with its clean-up: its creator had already been canceled, or is itself a helper.
+    """
     is_ending = False
-    """Whether it has been canceled because the run was canceled, has ended or restarts."""
+    """Whether the task has been canceled because the whole run is being canceled, is ending or is restarting."""
     is_spared = False
     """While this is set, ``cancel()`` does nothing."""
     cancels = 0
-    """Like ``cancelling()``, which Python 3.10 lacks."""
+    """The number of ``cancel()`` calls minus that of ``uncancel()`` calls. Python 3.10 lacks ``Task.cancelling()``."""
     awaited_at_cancel: asyncio.Future[Any] | None = None
+    """The future that the task was awaiting when it was last canceled."""
     wait: Step | None = None
-    """The task's latest wait for a time, a signal or a child."""
+    """The task's latest sleep, or wait for a signal or a child run."""
     timers = 0
     """The number of running timers that the task has started."""
 
@@ -101,8 +106,8 @@ class RunLoop(BaseRunLoop, asyncio.AbstractEventLoop):  # type: ignore[misc]  # 
     """The event loop of one run. It runs callbacks only inside :meth:`drain`.
 
     The replay provides two functions: ``start_timer`` creates a durable timer, and ``refuse`` makes the run stuck if
-    its code cannot be replayed. A refused await never ends. If it raised an exception instead, the code could catch
-    that in a loop, and block the worker.
+    its code cannot be replayed. An await that has caused ``refuse`` to be called never returns. If it raised an
+    exception instead, the code could catch the exception and retry in an endless loop, which would block the worker.
     """
 
     def is_cleaning_up(self) -> bool:
@@ -115,14 +120,18 @@ class RunLoop(BaseRunLoop, asyncio.AbstractEventLoop):  # type: ignore[misc]  # 
     def _close_generator(self, generator: Any) -> None:
         """Close an async generator that the code has dropped.
 
-        If it is collected outside of a drain, it runs no more code.
+        If the generator is garbage collected outside of :meth:`drain`, it is not closed, so no more of its code runs.
         """
         if self.is_draining and not self.is_quiet:
             task = self.create_task(generator.aclose())
             if isinstance(task, RunTask):
-                task.cancels = 1  # GeneratorExit takes the place of a cancel
+                task.cancels = 1  # count GeneratorExit as a cancel, so that the end of the run waits for this task
 
     def _call_watched(self, callback: Any, arguments: tuple[Any, ...], context: Any) -> asyncio.Handle:
+        """Schedule a callback like ``call_soon()``, but first pass a task's wake-up through the ``watchers``.
+
+        If the run uses AnyIO, collect the wake-ups of canceled tasks for :meth:`_sort_interrupted`.
+        """
         task = getattr(callback, "__self__", None)
         is_interrupted = len(arguments) == 1 and isinstance(arguments[0], asyncio.Future) and arguments[0].cancelled()
         if isinstance(task, asyncio.Task):
@@ -138,6 +147,7 @@ class RunLoop(BaseRunLoop, asyncio.AbstractEventLoop):  # type: ignore[misc]  # 
         return handle
 
     def _sort_interrupted(self) -> None:
+        """Schedule the tasks that were canceled together to resume next, in the order of their creation."""
         interrupted, self._interrupted = self._interrupted or [], []
         interrupted.sort(key=lambda pair: pair[0])
         self._ready[self._done : self._done] = [handle for _, handle in interrupted]
@@ -145,15 +155,16 @@ class RunLoop(BaseRunLoop, asyncio.AbstractEventLoop):  # type: ignore[misc]  # 
     def get_task_factory(self) -> None:
         """Return None. As a side effect, tasks that are canceled together now resume in the order of their creation.
 
-        AnyIO calls this before it starts a task, which reveals that the run uses AnyIO. AnyIO cancels its scopes in the
-        order of their memory addresses, so the steps of their clean-up would get different numbers in each replay. Runs
-        without AnyIO keep the default order, on which their journals depend.
+        AnyIO calls this method before it starts a task, so a call reveals that the run uses AnyIO. AnyIO cancels its
+        scopes in the order of their memory addresses. Without sorting, the clean-up steps of those scopes would begin
+        in another order, and so get other keys, in each replay. Runs without AnyIO keep the default order, on which
+        their journals depend.
         """
         if self._interrupted is None:
             self._interrupted = []
 
     def call_later(self, delay: float, callback: Any, *arguments: Any, context: Any = None) -> asyncio.TimerHandle:  # type: ignore[override]
-        """Start a durable timer, which counts from the last outcome."""
+        """Start a durable timer. ``delay`` counts from the time of the last outcome."""
         return self.call_at(self.now + delay, callback, *arguments, context=context)
 
     def call_at(self, when: float, callback: Any, *arguments: Any, context: Any = None) -> asyncio.TimerHandle:  # type: ignore[override]

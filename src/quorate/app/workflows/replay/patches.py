@@ -1,9 +1,9 @@
-"""The answers of ``patched()``, and the marks that keep code without a patch from taking the old branch.
+"""Decides what ``patched()`` returns, and keeps old code from taking the old branch in a run that took the new one.
 
-A *mark* names the first step after its ``patched()`` call. Until the journal has that step, only the mark shows that
-the run has taken the new branch. So the mark must not name a step of an unrelated task, which old code would begin too.
-A task counts as *after* a patch in three cases: it has called ``patched()`` itself; a task after the patch has created
-or woken it; or it has created a task after the patch, and that task has ended.
+For each patch, the run's record has a ``PatchMark`` with the key of the first step after the ``patched()`` call. Until
+that step's outcome is in the journal, only the ``PatchMark`` shows that the run has taken the new branch. So it must
+not name a step of an unrelated asyncio task, because old code would begin that step too. Only the steps of tasks that
+run *after* the patch count; ``Patches._is_after_patch()`` says which tasks those are.
 """
 
 from __future__ import annotations
@@ -20,27 +20,35 @@ from quorate.app.workflows.replay.timers import TIMER
 __all__ = ["PATCHES_MAX", "Patches"]
 
 PATCHES_MAX: Final = 100
+"""The maximum number of different names that one run may pass to ``patched()``."""
 
 
 @final
 class Patches:
-    """The patches of one replay."""
+    """The state of the ``patched()`` calls in one replay."""
 
     def __init__(self, loop: RunLoop, record: RunRecord) -> None:
         self.answers: Final = dict.fromkeys(record.patches, True)
+        """What ``patched()`` returns for each name. True means the new branch."""
         self.has_changed = False
+        """Whether :meth:`take` has something new to store."""
         self.is_watching = bool(record.patch_marks)
         """Whether :meth:`begin` must be called for each step."""
         self._loop: Final = loop
         self._marks: Final = dict(record.patch_marks)
-        self._unconfirmed: Final = dict(record.patch_marks)
-        """The stored marks that this replay has not confirmed yet, by calling ``patched()`` or reaching the marked
-        wait."""
+        """For each patch whose new branch the run took: the position of the call, and the first step after it."""
+        self._unconfirmed_marks: Final = dict(record.patch_marks)
+        """The stored patch marks that this replay has not confirmed yet.
+
+        The code confirms one by calling ``patched()`` with its name, or by beginning the wait that it names.
+        """
         self._tasks_after: Final[dict[str, set[asyncio.Task[Any] | None]]] = {}
-        """For each patch whose first step has not begun, the tasks after it. None stands for callbacks outside of
-        tasks."""
-        self._final_marks: Final[set[str]] = set()
-        """The patches whose marks will not change any more."""
+        """For each patch whose first step has not begun, the asyncio tasks that run after its ``patched()`` call.
+
+        None in a set stands for a callback that runs outside of any task.
+        """
+        self._finished_patches: Final[set[str]] = set()
+        """The names of the patches whose first step is known for good, so that their ``PatchMark`` is final."""
 
     def decide(self, name: str, is_new: bool, position: int) -> None:
         """Set the answer for a patch that the run meets for the first time."""
@@ -49,24 +57,25 @@ class Patches:
             self._set_mark(name, PatchMark(position))
 
     def ask(self, name: str) -> bool:
-        """Return the answer for a patch, and start watching for the first step after it."""
-        self._unconfirmed.pop(name, None)
+        """Return the answer of ``patched(name)``, and start watching for the first step after that call."""
+        self._unconfirmed_marks.pop(name, None)
         mark = self._marks.get(name)
-        if mark is not None and name not in self._final_marks and (not mark.step or mark.step.startswith(TIMER)):
+        if mark is not None and name not in self._finished_patches and (not mark.step or mark.step.startswith(TIMER)):
             self._tasks_after.setdefault(name, set()).add(asyncio.current_task(self._loop))
             self._update_watching()
         return self.answers[name]
 
     def begin(self, step: Step) -> None:
-        """Note that the running task begins a step or a wait.
+        """Note that the running asyncio task begins a step or a wait, which may be the first one after a patch.
 
-        A mark names a timer only provisionally. The timer may turn out to be a timeout around a step, and old code may
-        have that timeout too. In that case the mark moves on to the step.
+        If a timer comes first, the ``PatchMark`` names it only provisionally. The timer may turn out to be a timeout
+        around a step, and old code may have that timeout too. So if a step begins before the timer fires, the
+        ``PatchMark`` is changed to name that step.
         """
         key, is_timer = step.key, step.key.startswith(TIMER)
         if step.kind in WAITS:
-            for name in [name for name, mark in self._unconfirmed.items() if mark.step == key]:
-                del self._unconfirmed[name]
+            for name in [name for name, mark in self._unconfirmed_marks.items() if mark.step == key]:
+                del self._unconfirmed_marks[name]
         task = asyncio.current_task(self._loop)
         for name, tasks in list(self._tasks_after.items()):
             mark = self._marks[name]
@@ -77,14 +86,18 @@ class Patches:
         self._update_watching()
 
     def close(self, key: str) -> None:
-        """Make the marks that name this step final."""
+        """Make each ``PatchMark`` that names the step or timer ``key`` final."""
         for name in [name for name in self._tasks_after if self._marks[name].step == key]:
             del self._tasks_after[name]
-            self._final_marks.add(name)
+            self._finished_patches.add(name)
 
     def find_skipped(self, entries: Mapping[str, JournalEntry]) -> str:
-        """Return why the run is stuck if the code has replayed the whole journal but skipped a patch, or else ""."""
-        for name, mark in self._unconfirmed.items():
+        """Return the reason for a stuck run if the code lacks a patch whose new branch the run took. Else return "".
+
+        Call this after the whole journal has been replayed. A patch may be missing from the code once the first step
+        after it has an outcome.
+        """
+        for name, mark in self._unconfirmed_marks.items():
             if mark.step not in entries or not entries[mark.step].position:
                 return (
                     f"the run has taken the new branch of the patch {name!r} after step {mark.position}, but this code "
@@ -94,13 +107,13 @@ class Patches:
         return ""
 
     def forget_marks(self) -> None:
-        """Stop checking and changing marks, because ``run`` will not reach another branch."""
-        self._unconfirmed.clear()
+        """Stop checking and updating the patch marks, because a cancel has ended ``run()`` at a bug."""
+        self._unconfirmed_marks.clear()
         self._tasks_after.clear()
         self._update_watching()
 
     def take(self) -> dict[str, Any]:
-        """Return the patch fields to store in the run's record, and reset ``has_changed``."""
+        """Return ``patches`` and ``patch_marks`` to store in the run's record, and reset ``has_changed``."""
         self.has_changed = False
         patches = tuple(name for name, is_new in self.answers.items() if is_new)
         return {"patches": patches, "patch_marks": dict(self._marks)}
@@ -109,13 +122,14 @@ class Patches:
         self._marks[name], self.has_changed = mark, True
 
     def _update_watching(self) -> None:
-        self.is_watching, watchers = bool(self._tasks_after or self._unconfirmed), self._loop.watchers
+        self.is_watching, watchers = bool(self._tasks_after or self._unconfirmed_marks), self._loop.watchers
         if self._tasks_after and self._track_woken_task not in watchers:
             watchers.append(self._track_woken_task)
         elif not self._tasks_after and self._track_woken_task in watchers:
             watchers.remove(self._track_woken_task)
 
     def _track_woken_task(self, task: asyncio.Task[Any], arguments: tuple[Any, ...]) -> tuple[Any, ...]:
+        """Count ``task`` as after a patch if the task that wakes it is after that patch. This is a loop ``Watcher``."""
         if (cause := asyncio.current_task(self._loop)) is not None:
             for tasks in self._tasks_after.values():
                 if self._is_after_patch(cause, tasks):
@@ -124,6 +138,11 @@ class Patches:
 
     @staticmethod
     def _is_after_patch(task: asyncio.Task[Any] | None, tasks: set[asyncio.Task[Any] | None]) -> bool:
+        """Return whether an asyncio task runs after a ``patched()`` call.
+
+        ``tasks`` has the tasks that made the call, and those that were created or woken by a task after the call. When
+        one of these tasks ends, the task that created it counts too.
+        """
         if task in tasks or None in tasks:
             return True
         for other in tasks:

@@ -1,4 +1,4 @@
-"""The class of a workflow as the engine sees it: its types, steps and signals. This module does no I/O."""
+"""The class of a workflow as a worker sees it: its types, steps and signals. This module does no I/O."""
 
 from __future__ import annotations
 
@@ -36,9 +36,13 @@ __all__ = [
 ]  # fmt: skip
 
 POLICY: Final = "__quorate_step__"
+"""The name of the attribute in which ``@step`` stores a method's :class:`StepPolicy`."""
 STORED_BYTES_MAX: Final = 2048
-"""The journal stores encoded arguments of up to this size. Such arguments may lack a stored shape, so they must be
-kept."""
+"""The journal stores a step's encoded arguments in full if they have at most this many bytes.
+
+They must stay in the journal: ``Program.describe()`` may store no ``shape`` for such arguments, and then a replay has
+nothing else to compare after their types have changed.
+"""
 _FRAMEWORK_MODULES: Final = ("quorate.app.", "asyncio.", "concurrent.", "contextlib")
 
 
@@ -64,7 +68,7 @@ class TransactionPolicy(NamedTuple):
 
 
 class StepPolicy(NamedTuple):
-    """The options of a ``@step``. ``function`` is the method itself, marked as a call."""
+    """The options of a ``@step``. ``function`` is the step's method, decorated with ``@call``."""
 
     function: Callable[..., Any]
     retry: Retry
@@ -77,7 +81,7 @@ class StepPolicy(NamedTuple):
 
 @final
 class Program:
-    """One declared workflow."""
+    """A workflow class with its types, steps, signals and options. All of its runs share this object."""
 
     def __init__(
         self, name: str, cls: type[Any], extensions: Extensions, types: tuple[Any, ...], signals: dict[str, Any],
@@ -107,35 +111,42 @@ class Program:
             if inspect.isfunction(member) and (policy := getattr(member, POLICY, None)) and policy.transaction
         ]
         self.is_transaction: Final = bool(self.task and self.transactions)
-        """Whether this is a task with ``transaction=``. Its run completes if its SQL has committed, even after a
-        cancel."""
+        """Whether this workflow is an ``@app.task`` with ``transaction=``.
+
+        Once its SQL has committed, such a run completes even if it has been canceled.
+        """
         self._members = members
         self._modules = {base.__module__ for base in cls.__mro__ if not base.__module__.startswith(_FRAMEWORK_MODULES)}
         self.methods: Final[dict[Callable[..., Any], Method]] = {}
         self.lines: Final[dict[Any, Any]] = {}
-        """A cache for replays, with what they have computed about each step and each line that calls one."""
+        """A cache that all replays share: for each bytecode location that calls a step, its ``file:line``."""
         self._start_methods: dict[str, Method] = {}
-        """The ``start`` of each workflow that this one has started."""
+        """By workflow name, the ``start`` method of each workflow that runs of this workflow have started."""
         self.takes_input: Final = len(inspect.signature(cls.run).parameters) > 1
         self.patches: Final = tuple(sorted({name for member in members.values() for name in _patches_of(member)}))
+        """The string literals that the workflow's methods pass to ``patched()``."""
 
     def method(self, policy: StepPolicy) -> Method:
         """Return the :class:`Method` of a step.
 
-        It is built on first use, when its types are defined. Raises ConfigError.
+        It is built on first use, because the types in its annotations may not be defined any earlier. Raises
+        ConfigError.
         """
         method = self.methods.get(policy.function)
         if method is None:
-            # The fallback is for steps called via super().
+            # An overridden step, called via super(), is not in _policies. It is named by its qualified name.
             name = self.name if self.task else self._policies.get(policy, policy.function.__qualname__)
             method = self.methods[policy.function] = Method(self.name, name, policy.function, self.extensions.codec)
             method.uses_thread |= policy.transaction is not None and not policy.transaction.is_async
-            # An attempt acquires a child process in the same way as a thread.
+            # With process=True, an attempt reserves a child process in the same way as others reserve a thread.
             method.uses_thread |= bool(self.task and self.task._in_process)
         return method
 
     def check_types(self) -> None:
-        """Raise ConfigError, or warn, if a step's values cannot be encoded. Warn of overrides that lack ``@step``."""
+        """Raise ConfigError, or warn, if a step's arguments or result cannot be encoded.
+
+        Also warn of each method that overrides a step but lacks ``@step``.
+        """
         for policy in self._policies:
             self.method(policy).check_types()
         for name, member in self._members.items():
@@ -157,7 +168,10 @@ class Program:
     # Values
 
     def encode(self, value: Any, type: Any, role: str) -> bytes:
-        """Encode an input, a result or a signal. Raises InvalidArgument unless it can be read back as its type."""
+        """Encode an input, a result or a signal. Raises InvalidArgument unless it can be decoded again as ``type``.
+
+        ``role`` names the value in the error message, as in "the input".
+        """
         try:
             data, misfit = self.extensions.checks.encode_state(value, type)
         except ENCODING_ERRORS as error:
@@ -183,12 +197,16 @@ class Program:
         )
 
     def describe(self, method: Method, arguments: tuple[Any, ...], named: dict[str, Any]) -> tuple[bytes, bytes]:
-        """Return the ``digest`` and the ``shape`` of a step's arguments."""
+        """Return the ``digest`` and the ``shape`` of a step's arguments, by which a replay recognizes them.
+
+        The digest is a hash of all arguments. The shape lets them be compared even after their types have changed.
+        """
         if method.name == "start":
             self._start_methods[method.component] = method
         digest = method.step_digest(arguments, named)
-        # Short arguments need no shape if only the journal compares them, because it stores them in full. The receiver
-        # of a call also compares arguments, but does not store them with its result.
+        # The journal stores short arguments in full, so a replay can usually compare them without a shape. An
+        # idempotent call still needs one: its receiver also compares the arguments of a repeated call, but does not
+        # store them. So do values that are encoded differently each time, such as encrypted ones.
         is_only_in_journal = not (method.needs_shape_if_stored or method.is_exactly_once or method.codec.varying)
         if is_only_in_journal and len(method.encode_arguments(arguments, named)) <= STORED_BYTES_MAX:
             return digest, b""
@@ -199,8 +217,8 @@ class Program:
     ) -> str | None:
         """Return how encoded arguments differ from those of a journal entry, or None if they match.
 
-        ``digest`` and ``shape`` belong to ``data``. The result is "" if they differ, but it is not known in which
-        field.
+        ``digest`` and ``shape`` belong to ``data``. The result is "" if the arguments differ in a field that cannot be
+        identified.
         """
         if digest == entry.digest:
             return None
@@ -211,7 +229,7 @@ class Program:
         return method.compare_steps(data, shape, stored, entry.digest, entry.shape)
 
     def describe_input(self, input: Any) -> tuple[bytes, bytes]:
-        """Return the ``digest`` and the ``shape`` of a run's input."""
+        """Return the ``digest`` and the ``shape`` of a run's input, as :meth:`describe` does for a step's arguments."""
         return self.extensions.codec.digest(input, models.is_generated), self._input_shapes.of((input,))
 
     def input_difference(self, input: Any, record: RunRecord, stored: bytes | None) -> str | None:
@@ -228,7 +246,8 @@ class Program:
                 first = (self.decode(stored, self.input_type, "the input"),)
 
         def has_old_digest(generated: models.Omit, lacks: models.Omit) -> bool:
-            # The worker that computed the stored digest mistook values from default factories for explicit ones.
+            # Ignore `generated`, and compute the digest as the worker that stored it did. That worker had decoded the
+            # input, so values from default factories looked as if they had been passed explicitly.
             return self.extensions.codec.digest(input, models.is_generated, lacks) == record.digest
 
         return self._input_shapes.difference((input,), shape, first, record.shape, has_old_digest)
@@ -249,7 +268,10 @@ class Program:
         return frame.f_globals.get("__name__") in self._modules
 
     def line_at(self, innermost: FrameType, outermost: FrameType | None = None) -> str:
-        """Return the line of user code in the stack above ``innermost``. The search stops before ``outermost``."""
+        """Return ``file:line`` of the user code that has called the frame ``innermost``, directly or indirectly.
+
+        The search goes outward through the stack, and stops before ``outermost``.
+        """
         if self.task:
             return self.first_line
         frame: FrameType | None = innermost
@@ -260,7 +282,11 @@ class Program:
         return self.line_in(itertools.takewhile(lambda pair: pair[0] is not outermost, traceback.walk_stack(innermost)))
 
     def line_in(self, stack: Iterable[tuple[FrameType, int]]) -> str:
-        """Return the innermost line of the workflow's own modules, or else of any code that is not Quorate's."""
+        """Return ``file:line`` of the first frame in ``stack`` that belongs to the workflow's own modules.
+
+        ``stack`` has the innermost frame first. If it has no such frame, use the first one outside of Quorate and
+        asyncio.
+        """
         line = ""
         for frame, number in stack:
             module = frame.f_globals.get("__name__", "")
@@ -272,7 +298,7 @@ class Program:
 
     @functools.cached_property
     def first_line(self) -> str:
-        """The line at which ``run`` begins, or the function of a task."""
+        """The ``file:line`` at which ``run()`` is defined. For an ``@app.task``, it is that of the task's function."""
         code = inspect.unwrap(self.task.function if self.task else self.cls.run).__code__
         return f"{_file_name(code.co_filename)}:{code.co_firstlineno}"
 
@@ -281,7 +307,7 @@ _file_name: Final = functools.lru_cache(maxsize=256)(os.path.basename)
 
 
 def _patches_of(function: Any) -> Iterator[str]:
-    """Yield the patches of a function, and of those that it wraps."""
+    """Yield the literal names that a function, or any function that it wraps, passes to ``patched()``."""
     while inspect.isfunction(function):
         yield from _patches_in_code(function.__code__)
         function = getattr(function, "__wrapped__", None)

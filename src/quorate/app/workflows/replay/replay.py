@@ -1,13 +1,13 @@
-"""Runs the code of one run against outcomes. It does no I/O: the state machine, or a test, delivers the outcomes.
+"""Executes a workflow's ``run()``. It does no I/O: the state machine, or a test, delivers the outcomes of the steps.
 
-Outcomes are delivered one at a time, and the code then runs until all its tasks wait. So the same outcomes in the same
-order lead to the same steps, whether they are new or come from the journal.
+Outcomes are delivered one at a time, and the code then runs until all its asyncio tasks wait. So the same outcomes in
+the same order lead to the same steps, whether they are new or come from the journal.
 
 ::
 
-    running ──▶ ending ──▶ ended     run() returns, restarts, or raises an error that may end it
+    running ──▶ ending ──▶ ended     run() returns, restarts, or raises an error that fails or cancels the run
       │           ▲
-      ▼           │ a cancel, if the fault is a bug that was raised after the whole journal was replayed
+      ▼           │ a cancel, but only if a bug in run() raised an exception after the whole journal was replayed
      stuck ───────┘
 """
 
@@ -72,14 +72,18 @@ __all__ = [
 ]
 
 OUTCOMES_PER_PASS: Final = 200
-"""How many outcomes are replayed in one pass of the event loop."""
+"""How many outcomes are replayed in one pass of the worker's event loop."""
 UNLOAD_ROUNDS_MAX: Final = 100
-"""The maximum number of rounds of cancels in an unload. Each ``finally`` block that awaits a step takes one round."""
+"""How many times at most a replay's asyncio tasks are canceled in order to unload it, that is, to free its memory.
+
+Each ``finally`` block that awaits a step needs one more round of cancels.
+"""
 _WAITS_AFTER_END: Final = "a task waits again after run() has ended: let it end when it is canceled"
 
 _leaked_replays: Final[list[object]] = []
-"""Replays whose tasks ignore every cancel. They are kept forever, because freeing them would run their code in the
-context of some other invocation."""
+"""Replays whose asyncio tasks ignore every cancel. They are never freed, because the garbage collector would then run
+their code in the context of whichever call or step happens to be running.
+"""
 
 
 class _ResultTimeout(WaitTimeout, RequestTimeout):
@@ -91,7 +95,7 @@ class _ResultTimeout(WaitTimeout, RequestTimeout):
 
 @final
 class RunContext(Context):
-    """The context of ``run`` and its tasks."""
+    """The context in which ``run()`` and its asyncio tasks execute."""
 
     __slots__ = ("replay",)
 
@@ -100,6 +104,8 @@ class RunContext(Context):
 
 @final
 class _RunClock(Clock):
+    """A clock that, inside ``run()``, shows the time of the last outcome."""
+
     def now(self) -> float:
         context = current.get()
         return context.replay.loop.now if isinstance(context, RunContext) else super().now()
@@ -107,7 +113,10 @@ class _RunClock(Clock):
 
 @final
 class _RunCalls:
-    """Turns calls into steps. A reference that a run passes to a step makes ordinary calls there."""
+    """Turns the calls that ``run()`` makes through a reference into steps.
+
+    If ``run()`` passes the reference to a step, the calls that the step makes through it are ordinary calls.
+    """
 
     def __init__(self, calls: Calls) -> None:
         self._calls = calls
@@ -119,7 +128,7 @@ class _RunCalls:
         return self._calls.call(reference, method, arguments, named)
 
     def stream(self, reference: Reference, method: Method, arguments: Any, named: Any) -> Any:
-        # Inside run(), the context's barrier refuses streams.
+        # Inside run(), opening the stream makes the run stuck; see Replay._refuse_call().
         return self._calls.stream(reference, method, arguments, named)
 
 
@@ -135,9 +144,10 @@ def runtime_for_runs(runtime: Runtime) -> Runtime:
 
 
 def _start_of_last_commit(outcomes: Sequence[JournalEntry]) -> int:
-    """Return the position of the first outcome in the last commit.
+    """Return the position of the first outcome that the journal's last commit has stored.
 
-    If a repair has forgotten that outcome, return the position of the next one.
+    If ``resume()`` has deleted that outcome, return the position of the next outcome. Return 0 if there are no
+    outcomes, or if that commit has stored the input too.
     """
     at = len(outcomes) - 1
     while at > 0 and outcomes[at].shares_commit and outcomes[at - 1].position == outcomes[at].position - 1:
@@ -148,10 +158,11 @@ def _start_of_last_commit(outcomes: Sequence[JournalEntry]) -> int:
 
 @final
 class Replay(BaseReplay):
-    """One execution of ``run``, from its beginning. It is either stuck (``fault``), has ended (``ending``), or waits.
+    """One execution of ``run()`` from the top. It is stuck (``fault`` is set), has ended (``ending`` is set), or waits.
 
-    ``steps`` and ``waits`` hold the steps and waits that have no outcome yet. ``changed`` has the keys of new and of
-    abandoned steps. ``position`` is the number of outcomes delivered so far.
+    ``steps`` and ``waits`` hold the steps and waits that are open, that is, have no outcome yet. ``changed`` has the
+    keys of new steps, and of abandoned steps, which the code has stopped awaiting. ``position`` is the number of
+    outcomes delivered so far.
 
     The base class, in ``core/runs/replay.pxi``, begins steps and delivers results in the common case. This class
     handles all other cases.
@@ -160,13 +171,18 @@ class Replay(BaseReplay):
     program: Program
     loop: RunLoop
     fault: Fault | None
+    """Why the run is stuck, or None."""
     warning: Fault | None
+    """A problem in the workflow's code that is logged, but does not make the run stuck."""
     _patches: Patches | None
     _timers: Timers | None
     _cancellation: Cancellation | CleanUp | None
-    """Drives the cancel or the final clean-up. Its ``advance()`` is called whenever all tasks wait."""
+    """Ends the asyncio tasks after a cancel of the run (``Cancellation``), or after the end of ``run()`` (``CleanUp``).
+
+    Its ``advance()`` is called whenever all tasks wait.
+    """
     _settled: asyncio.Future[None] | None
-    """Resolved when the last open step has its outcome, at the end of the run."""
+    """The future that the end of the run awaits while steps are still open. The last step's outcome resolves it."""
 
     steps_max = STEPS_MAX
     _loop_class = RunLoop
@@ -174,33 +190,40 @@ class Replay(BaseReplay):
 
     # Defaults are on the class, because most runs never change these attributes.
     last_emit = 0, 0
-    """The position at which the code last emitted an item, and how many items it has emitted at that position."""
+    """The position at which ``run()`` last emitted an output item, and the number of items emitted at that position."""
     left_limit_at: int | None = None
     """The position at which the code first called ``leave_limit()``."""
     _last_stored_position = _last_commit_position = -1
-    """The positions of the last stored outcome, and of the first outcome in its commit. -1 if the run was not loaded.
+    """The position of the last stored outcome, and that of the first outcome that was stored in the same commit.
+
+    Both are -1 if this replay did not start from a stored journal.
     """
     _open_steps: frozenset[str] = frozenset()
     """The keys of the steps and calls that have a stored entry, but no outcome."""
     _replayed_up_to = -1
     """Up to this position, the code has certainly run before."""
     _bug: Fault | None = None
-    """The fault for an exception that ``run`` has raised. It is reset if the journal shows that other code got further.
+    """The same object as ``fault`` if the run is stuck because of an exception that ``run()`` has raised.
+
+    A cancel may end such a run. This is reset to None if the journal shows that an earlier version of the code got
+    further, because a cancel could then miss compensations.
     """
     _unloaded_tasks: Sequence[asyncio.Task[Any]] = ()
+    """The asyncio tasks that existed when the unload began, as opposed to tasks that their clean-up has created."""
     _late_cancel: Error | None = None
-    """A cancel that was pending when ``run`` returned, and was delivered during the clean-up."""
-    _held_cancel: Canceled | None = None
-    """A cancel that was postponed because a step had already committed its transaction, whose result comes first."""
+    """The error for a cancel of the run that arrived after ``run()`` had ended, while other tasks were cleaning up."""
+    _postponed_cancel: Canceled | None = None
+    """A cancel of the run that was postponed, so that ``run()`` first gets the result of a committed transaction."""
 
     @functools.cached_property
-    def _followed(self) -> dict[str, str]:
+    def _subscriptions(self) -> dict[str, str]:
+        """For each child run, the key of the step that has subscribed to its outcome."""
         return {}
 
     @property
     def _children(self) -> Children:  # not cached, because that would create a reference cycle
         steps = StepMaker(self.line, self._number, self._await, self._wait)
-        return Children(self.program.name, self.id, self._record, steps, self._followed)
+        return Children(self.program.name, self.id, self._record, steps, self._subscriptions)
 
     def _load_patches(self) -> Patches:
         if self._patches is None:
@@ -210,27 +233,33 @@ class Replay(BaseReplay):
     # Called by the state machine
 
     def can_cancel_bug(self) -> bool:
-        """Return whether the run is stuck at a bug. If so, a cancel with ``cancels_tasks`` compensates and ends it."""
+        """Return whether the run is stuck because ``run()`` has raised an exception, and has not been canceled yet.
+
+        If so, a cancel entry with ``cancels_tasks`` runs the compensations and ends the run.
+        """
         return self.fault is not None and self.fault is self._bug and not self.is_canceled
 
     @property
     def is_replaying(self) -> bool:
-        """Whether the code that runs now has run before, or runs only to be unloaded."""
+        """Whether the code that is executing has run before, or executes only because the replay is being unloaded."""
         return self.position <= self._replayed_up_to or self.is_unloaded
 
     @property
     def waits_for_clean_up(self) -> bool:
-        """Whether ``q.map`` and the end of the run wait for all clean-up. Otherwise they act as in Quorate 0.4."""
+        """Whether ``q.map`` and the end of the run wait until the asyncio tasks that they cancel have cleaned up.
+
+        If not, both behave as in Quorate 0.4.
+        """
         return bool(self._record.waits_for_clean_up)
 
     def take_patches(self) -> dict[str, Any]:
-        """Return the patch fields of the run's record. They must be durable before the next step starts."""
+        """Return the record fields that store the answers of ``patched()``. Commit them before the next step starts."""
         return self._load_patches().take()
 
     def cancel_entry(self, now: float, *, cancels_tasks: bool) -> JournalEntry:
-        """Return the entry to store for a pending cancel.
+        """Return the journal entry to store for a pending cancel.
 
-        If the run is stuck at a bug, it records how far the code got.
+        If the run is stuck at a bug, the entry's value records how far ``run()`` got; see :class:`CanceledBug`.
         """
         entry = JournalEntry("cancel", "cancel", now, ended=now, cancels_tasks=cancels_tasks)
         if cancels_tasks and self.can_cancel_bug():
@@ -238,13 +267,13 @@ class Replay(BaseReplay):
         return entry
 
     def replay(self, input: JournalEntry, entries: Mapping[str, JournalEntry], *, seen: int = -1) -> Iterator[str]:
-        """Start the run, and deliver the stored outcomes.
+        """Start ``run()``, and deliver the stored outcomes.
 
-        This yields the next key at intervals, so that the caller can do other work. It also yields whenever the next
-        entry's value is not loaded, so that the caller can read it.
+        This generator pauses at intervals, so that the caller can do other work. It also pauses before each entry whose
+        value is not loaded, so that the caller can read the value. Each time, it yields the key of the next entry.
 
-        ``is_replaying`` is true up to the position ``seen``, and wherever the journal shows that the code has run
-        before.
+        ``seen`` is a position up to which the caller knows that the code has run before. ``is_replaying`` is true up to
+        that position, or further if the journal shows that the code got further.
         """
         items = sorted(entries.items(), key=lambda item: item[1].position)
         open_count = bisect.bisect_left(items, 1, key=lambda item: item[1].position)
@@ -256,7 +285,9 @@ class Replay(BaseReplay):
         )
         self._open_steps = frozenset(key for key, entry in items[:open_count] if entry.kind in ("step", "call", "read"))
         self.begin(input)
-        # After a bug, the journal may go on with outcomes of open steps that no code has acted on, and then a cancel.
+        # If run() hits a bug, the journal may still have more outcomes: those of steps that were open at the time, and
+        # then a cancel. No code has acted on these outcomes, so they are delivered despite the bug. But if some version
+        # of the code has acted on a later outcome, the replay stops, and a cancel may not end the run.
         acted_on = -1 if "cancel" in entries and entries["cancel"].cancels_tasks else self._record.passed
         done = 0
         while done < len(outcomes):
@@ -268,12 +299,13 @@ class Replay(BaseReplay):
             yield key
             done = self._deliver_many(outcomes, done, OUTCOMES_PER_PASS)
             if len(self.new_waits) > len(self.waits):
-                # Drop the waits that have ended, which would keep their results in memory.
+                # Drop the waits that have ended. Otherwise the list would keep their results in memory.
                 self.new_waits = [step for step in self.new_waits if self.waits.get(step.key) is step]
         for key, entry in items[:open_count]:
             if entry.kind == "call" or entry.mark is not None:
-                # This open call or transaction may have taken effect, so the code must still have it, to settle it.
-                step = self._match(key, entry)
+                # This call or SQL transaction has no outcome, but may have taken effect. The code must still await it,
+                # so that the worker can find out what happened.
+                step = self._find_matching_step(key, entry)
                 if (
                     step is not None
                     and entry.mark is not None
@@ -281,18 +313,23 @@ class Replay(BaseReplay):
                 ):
                     self._bug, self.fault = None, Fault(reason, step.line)
             elif entry.kind == "step" and key not in self.steps:
-                self._bug = None  # earlier code got past this bug, and may have added a compensation
+                # An earlier version of the code began this step, so it got past the bug. It may have added a
+                # compensation that a cancel would now miss.
+                self._bug = None
         if self._record.ended is None and (reason := self._load_patches().find_skipped(entries)):
             self._bug = None
             self.refuse(reason, self._find_waiting_line())
 
     def _deliver_any(self, key: str, entry: JournalEntry) -> bool:
-        """Deliver an outcome of any kind, and return whether the code may run. After a bug, only close the step."""
+        """Deliver an outcome of any kind, and return whether the code may continue.
+
+        If the run is stuck at a bug, only remove the step from the open ones, and do not wake the code.
+        """
         if entry.kind == "cancel":
             self._cancel(entry)
         elif entry.shares_commit and entry.kind in WAITS and key not in self.waits:
-            pass  # the code has abandoned this wait because of an earlier outcome in the same commit
-        elif (step := self._match(key, entry)) is not None:
+            pass  # an earlier outcome in the same commit has made the code stop waiting for this one
+        elif (step := self._find_matching_step(key, entry)) is not None:
             del (self.steps if key in self.steps else self.waits)[key]
             if self.fault is not None:
                 return False
@@ -308,6 +345,7 @@ class Replay(BaseReplay):
         return True
 
     def _check_tasks(self) -> None:
+        """Advance a cancel or a clean-up, log failed tasks, and detect a deadlock. Called when all tasks wait."""
         loop = self.loop
         if self._cancellation is not None and (self.fault is None or not self._record.waits_for_clean_up):
             self._cancellation.advance()
@@ -320,7 +358,11 @@ class Replay(BaseReplay):
                 self._find_waiting_line(),
             )
 
-    def _match(self, key: str, entry: JournalEntry) -> Step | None:
+    def _find_matching_step(self, key: str, entry: JournalEntry) -> Step | None:
+        """Return the open step that a journal entry belongs to. If none matches, make the run stuck and return None.
+
+        Also return None if the run is already stuck, unless the cause is an exception in ``run()``.
+        """
         step = self.steps.get(key) or self.waits.get(key)
         if step is None:
             other = next(iter((*self.steps.values(), *self.waits.values())), None)
@@ -355,6 +397,7 @@ class Replay(BaseReplay):
         self.refuse(f"the stored outcome of {step.name} cannot be read: {problem}", step.line)
 
     def _cancel(self, entry: JournalEntry) -> None:
+        """Deliver the journal entry that cancels the run."""
         text = f"{self.program.name} {self.id!r} was canceled"
         if self._record.deadline is not None and entry.started >= self._record.deadline:
             text += " because its deadline has passed"
@@ -381,9 +424,10 @@ class Replay(BaseReplay):
         return CanceledBug(len(self._compensations), tuple(self.steps))
 
     def _cancel_bug(self, bug: CanceledBug, text: str) -> None:
-        """End a run that is stuck at a bug.
+        """End a run that is stuck at a bug as canceled, after running its compensations.
 
-        If the bug has been fixed, discard what the fixed code did after it.
+        ``bug`` says how far the faulty code got. If the bug has been fixed since, this replay has got further. In that
+        case, discard the steps and compensations that it has added beyond that point.
         """
         self.fault = self._bug = self.ending = self._restart = self._settled = None
         warning, fault = self.warning, self._end_tasks()
@@ -400,7 +444,9 @@ class Replay(BaseReplay):
         del self._compensations[bug.compensations :]
         for step in self._compensations:
             step.is_abandoned = False
-            step.target = f"undo/{step.target}"  # so that its key does not depend on which steps ran after the bug
+            # The prefix numbers compensations separately, so that their keys do not depend on which steps the fixed
+            # code began after the bug.
+            step.target = f"undo/{step.target}"
         self._counts.clear()
         self._load_patches().forget_marks()
         self._start_main(self._end(Ending(error=Error("Canceled", text))))
@@ -411,6 +457,7 @@ class Replay(BaseReplay):
         return fault
 
     def _end_tasks(self) -> Fault | None:
+        """Cancel all asyncio tasks until they have ended, and let no step begin. Return a fault if they never end."""
         self.is_unloaded = self.loop.is_quiet = True
         self.loop.watchers.clear()
         self._unloaded_tasks = list(self.loop.tasks)
@@ -438,8 +485,8 @@ class Replay(BaseReplay):
             if self.is_unloaded:
                 self._warn_of_ignored_unload(program.first_line)
                 return
-            if self._held_cancel is not None and is_cancel_pending(self._main):
-                raise self._held_cancel
+            if self._postponed_cancel is not None and is_cancel_pending(self._main):
+                raise self._postponed_cancel
             ending = Ending(b"" if self._restart else program.encode(result, program.result_type, "the result"))
         except BaseException as raised:
             if self.is_unloaded:
@@ -455,24 +502,28 @@ class Replay(BaseReplay):
         await self._end(ending)
 
     async def _end(self, ending: Ending) -> None:
+        """End the other asyncio tasks, wait for open steps, compensate after an error, and set ``ending``."""
         is_cancelable = not self.program.is_transaction
         is_first_return = (
             is_cancelable and ending.error is None and self._restart is None and not self._has_passed_this_point()
         )
+        # A cancel is "missed" if it has been requested, but run() has returned before the cancel was delivered.
         has_missed_cancel = is_first_return and self.must_not_complete is not None and self.must_not_complete()
         self.is_ending = True
         if is_cancelable and self.is_canceled and (ending.error is None or self._restart is not None):
             self._warn_of_ignored_cancel("restarts" if self._restart else "returns", self.program.first_line)
         if is_cancel_pending(self._main):
-            # If a TaskGroup has raised another error in place of a cancel, it repeats the cancel. Absorb that here.
+            # A TaskGroup that raises another error in place of a cancel also cancels its parent task again. Absorb that
+            # second cancel here, so that it does not interrupt the compensations.
             with contextlib.suppress(asyncio.CancelledError):
                 await asyncio.sleep(0)
         if not self._record.waits_for_clean_up:
             if isinstance(self._cancellation, Cancellation):
                 await self._cancellation.wait_for_clean_up()
         elif len(self.loop.tasks) > 1:
-            # If the code has missed a cancel, let that cancel be stored first. Otherwise a replay could not distinguish
-            # it from a cancel that arrived during the clean-up.
+            # If run() has returned before a requested cancel was delivered, do not count the run as ending yet, so that
+            # the cancel is stored first. Otherwise a replay could not distinguish that cancel from one that arrived
+            # during the clean-up.
             self.is_ending = not has_missed_cancel
             self._cancellation = CleanUp(self.loop, self.steps, self.waits, self._warn_of_task, self._refuse_task)
             await self._cancellation.ended
@@ -483,7 +534,8 @@ class Replay(BaseReplay):
         if len(self.loop.tasks) > 1 or self._timers is not None or self.steps:
             await self._end_tasks_and_steps()
         if has_missed_cancel and self.fault is None:
-            # No await is left to raise the cancel, so treat this as a bug, which the cancel then ends.
+            # run() has returned, so it has no await left at which the cancel could be raised. Make the run stuck as if
+            # at a bug. The pending cancel then ends it like any run that is stuck at a bug.
             self.is_ending = False
             self.fault = self._bug = Fault("run() has returned although it was canceled", self.program.first_line)
             return
@@ -501,7 +553,7 @@ class Replay(BaseReplay):
         return self.position <= self._last_stored_position and not self.steps.keys() >= self._open_steps
 
     async def _end_tasks_and_steps(self) -> None:
-        """End the other tasks, and wait until each step that has begun has an outcome."""
+        """End the other asyncio tasks, and wait until each step that has begun has an outcome."""
         while others := [task for task in self.loop.tasks if task is not self._main]:
             for task in others:
                 task.cancel()
@@ -524,11 +576,15 @@ class Replay(BaseReplay):
             self.fault = Fault(shorten(reason), line or self.line() or self._find_waiting_line())
 
     def stop(self, reason: str) -> NoReturn:
-        """Make the run stuck, and interrupt its code. This is for synchronous functions, which cannot wait forever."""
+        """Make the run stuck, and interrupt its code by raising CancelledError.
+
+        Synchronous functions use this. An asynchronous one calls :meth:`refuse` instead, and then waits forever.
+        """
         self.refuse(reason)
         raise asyncio.CancelledError(reason)
 
     async def _refuse_call(self) -> None:
+        """Make the run stuck and wait forever, because ``run()`` has made a request that cannot become a step."""
         self.refuse(
             "run() uses a stream, a broadcast, a search, a limit, or a reference that was made outside of it: move "
             "that into a @q.step, or call at() inside run()"
@@ -550,7 +606,8 @@ class Replay(BaseReplay):
         self.refuse(reason, self._line_of(task))
 
     def _line_of(self, task: RunTask) -> str:
-        # Fall back to the creator, because a task such as gather(self.go.wait()) has no line of user code.
+        # Fall back to the task that created this one, because a task such as the one in gather(self.go.wait()) has no
+        # line of user code.
         creator = [task.creator] if isinstance(task.creator, RunTask) else []
         return find_waiting_line(self.program, [task, *creator])
 
@@ -578,7 +635,10 @@ class Replay(BaseReplay):
     def call(
         self, reference: Reference, method: Method, arguments: Any, named: Any, options: StartOptions | None = None
     ) -> Coroutine[Any, Any, Any]:
-        """Return the coroutine for a call of a component or of another run. ``options`` are those of a ``start``."""
+        """Return the coroutine for a call of a component or of another run.
+
+        If the call starts a run, ``options`` has the options that were passed to ``start()``.
+        """
         step = self._number(self._prepare_call(reference, method, arguments, named))
         if method.name == "start" and is_workflow(reference):
             return self._children.follow(step, options)
@@ -589,7 +649,7 @@ class Replay(BaseReplay):
         return self._children.result(reference, seconds, decode)
 
     def sleep(self, seconds: float) -> Coroutine[Any, Any, Any]:
-        """Return the coroutine that waits for a time."""
+        """Return the coroutine that sleeps for ``seconds``."""
         return self._wait(self._number(Step("sleep", "sleep", self.line(), lambda _: None)), seconds)
 
     def signal(self, name: str, type: Any, seconds: float | None) -> Coroutine[Any, Any, Any]:
@@ -613,7 +673,8 @@ class Replay(BaseReplay):
         timers = self._timers = self._timers or Timers(self.loop, self.waits)
         handle, step = timers.create(self.position, self.line(), when, callback, arguments, context)
         task = None if self.is_unloaded else asyncio.current_task(self.loop)
-        if task is not None and not self.loop.is_cleaning_up():  # a clean-up may have a timeout
+        # Timers in clean-up code are exempt from these checks, because a clean-up may use a timeout.
+        if task is not None and not self.loop.is_cleaning_up():
             if self._has_ended_tasks:
                 self.refuse(_WAITS_AFTER_END, step.line)
             elif self.is_canceled and not self.is_ending:
@@ -640,9 +701,10 @@ class Replay(BaseReplay):
             raise
 
     async def _await_transaction(self, step: Step, cancel: Canceled) -> Any:
-        """Postpone the run's cancel until it is known whether a step has committed.
+        """Postpone the run's cancel until it is known whether a step's SQL transaction has committed.
 
-        If it has, return its result first.
+        If it has committed, return the step's result, and let the next await raise the cancel. Otherwise raise the
+        cancel now.
         """
         step.future = self.loop.create_future()
         try:
@@ -650,7 +712,7 @@ class Replay(BaseReplay):
         except Exception:
             raise cancel from None
         if not self.program.is_transaction:
-            self._held_cancel = cancel
+            self._postponed_cancel = cancel
             repeat_cancel(self.loop, cancel)
         return result
 
@@ -669,7 +731,8 @@ class Replay(BaseReplay):
         return True
 
     def _begin_after_cancel(self, step: Step) -> None:
-        if self._held_cancel is not None and is_cancel_pending(asyncio.current_task(self.loop)):
+        """Handle a step that begins after the run was canceled: track it as clean-up, or warn of an ignored cancel."""
+        if self._postponed_cancel is not None and is_cancel_pending(asyncio.current_task(self.loop)):
             return
         is_cleaning_up = self.loop.is_cleaning_up()
         if step.kind in WAITS:
@@ -682,7 +745,10 @@ class Replay(BaseReplay):
             self._warn_of_ignored_cancel(f"goes on with {step.name}", step.line)
 
     def _abandon(self, step: Step) -> None:
-        """Abandon a step. A wait ends at once. Any other step stays open until the machine delivers its outcome."""
+        """Note that the code no longer awaits a step.
+
+        A wait is removed at once. Any other step stays open until the state machine delivers its outcome.
+        """
         self.waits.pop(step.key, None)
         if step.key in self.steps and not step.is_abandoned:
             step.is_abandoned = True
@@ -712,9 +778,10 @@ class Replay(BaseReplay):
         if name not in patches.answers:
             if not isinstance(name, str) or len(name) > 100 or len(patches.answers) >= PATCHES_MAX:
                 self.stop(f"invalid patch {name!r}: use up to {PATCHES_MAX} names of at most 100 characters")
-            # The choice of a new branch is stored before any later step starts. So a run that got past this point
-            # without that record has taken the old branch. Right after the last commit, old code may also have passed
-            # this point without storing anything.
+            # When a run takes the new branch, the patch's name is stored before any later step starts. So if the run
+            # has passed this point before and the name is not stored, it took the old branch. If the replay is exactly
+            # at the last stored outcome, the journal cannot tell: old code may have passed this point without storing
+            # anything. Then take the new branch only if all code that has executed this run had the patch.
             is_new = not self._has_passed_this_point() and (
                 self.position > self._last_stored_position or name in self._record.known_patches
             )
@@ -724,8 +791,11 @@ class Replay(BaseReplay):
         return patches.answers[name] if self.is_unloaded else patches.ask(name)
 
     def restart(self, input: Any) -> NoReturn:
-        """See :meth:`Workflow.restart`. A cancel that was postponed for a committed step overrides the restart."""
-        has_cancel = self._held_cancel is not None and is_cancel_pending(asyncio.current_task(self.loop))
+        """See :meth:`Workflow.restart`.
+
+        If a cancel was postponed by :meth:`_await_transaction` and is still pending, the run does not restart.
+        """
+        has_cancel = self._postponed_cancel is not None and is_cancel_pending(asyncio.current_task(self.loop))
         if not (self.is_ending or self.is_unloaded or self._restart or has_cancel):
             if not self.position:
                 self.stop("run() restarts before its first step, and so would never end: await a step or a wait first")
@@ -735,7 +805,8 @@ class Replay(BaseReplay):
                 self.stop(str(error))
             task = asyncio.current_task()
             if task is not self._main and isinstance(task, RunTask) and self._record.waits_for_clean_up:
-                # The CancelledError below counts as this task's one cancel.
+                # The end of the run cancels each asyncio task only once. For this task, the CancelledError below counts
+                # as that cancel.
                 task.cancels, task.is_ending = task.cancels + 1, True
                 cancel_except([self._main], {task})
             elif task is not self._main:

@@ -1,4 +1,4 @@
-"""What the code of a run awaits, and how a run ends or gets stuck. The machine reads these from the replay."""
+"""What the code of a run awaits, and how a run ends or gets stuck. The state machine reads these from the replay."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ __all__ = [
 ]  # fmt: skip
 
 WAITS: Final = ("sleep", "signal", "child")
-"""The kinds of steps that need no attempt."""
+"""The kinds of steps that only wait, so that the worker has nothing to execute for them."""
 _ADVICE: Final = "Deploy code that makes the same steps again, and put the change under `if self.patched(...)`"
 
 
@@ -45,7 +45,10 @@ def describe_different_arguments(step: Step, difference: str = "") -> str:
 
 
 def describe_different_database(step: Step, database: str) -> str:
-    """Return the reason for a stuck run: a step may have committed in a database that it no longer uses. Else ""."""
+    """Return the reason for a stuck run if ``step`` no longer uses ``database``, or "" if it still does.
+
+    An earlier attempt at the step has begun a transaction in that database, which may have committed.
+    """
     if step.policy.transaction is not None and step.policy.transaction.database.name == database:
         return ""
     return (
@@ -55,7 +58,7 @@ def describe_different_database(step: Step, database: str) -> str:
 
 
 def address_of(reference: Reference) -> str:
-    """Return the part of a step's key that identifies its receiver."""
+    """Return the part of a call's journal key that identifies the receiver: a hash of the receiver's key and slot."""
     return fingerprint(reference.key, place_of(reference.slot))[:20]
 
 
@@ -69,7 +72,7 @@ def describe_different_step(entry: JournalEntry, position: int, other: Step | No
 
 
 def why_not_a_step(program: Program, reference: Reference, method: Method) -> str:
-    """Return why ``run`` may not make this call, or "" if it may."""
+    """Return why ``run()`` may not make this call, or "" if it may."""
     if not (method.is_exactly_once or method.is_read):
         return (
             f"{method.shown} is a plain {method.kind}, which a replay would repeat: declare it with "

@@ -1,7 +1,8 @@
 """The timers of a run's event loop, on which the sleeps and timeouts of asyncio and AnyIO are built.
 
-A timer is a wait, and gets an entry in the journal only if it fires. Its key includes the position at which it was
-started. So adding a timeout to the code, or removing one, does not renumber the timers that start after later outcomes.
+A timer is a wait, and gets an entry in the journal only if it fires. Its key is ``timer@P#N``: it is the Nth timer that
+the code has started after the outcome at position P. So adding a timeout to the code, or removing one, does not change
+the keys of the timers that start after later outcomes.
 """
 
 from __future__ import annotations
@@ -48,7 +49,7 @@ class Timers:
     def create(
         self, position: int, line: str, when: float, callback: Any, arguments: tuple[Any, ...], context: Any
     ) -> tuple[_Handle, Step]:
-        """Return a timer that has not started, and its wait. Raises ValueError."""
+        """Return the handle of a timer that has not started, and its wait. Raises ValueError if ``when`` is NaN."""
         if math.isnan(when):
             raise ValueError("invalid time of a timer: it is not a number")
         self._count = self._count + 1 if position == self._position else 1

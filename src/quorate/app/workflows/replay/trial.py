@@ -1,9 +1,9 @@
 """Finds out which outcomes of a failed run ``resume()`` has to forget. It does no I/O.
 
 Only the code knows whether it has handled a failure. So this module runs *trials*: replays that have no effect. A trial
-replays the journal without the failures that are known to be unhandled, and then lets the open steps succeed with
-placeholder results. If the run still ends with an old failure, that failure is unhandled too, and the next trial leaves
-it out. A placeholder never reaches the journal.
+replays the journal without the failures that are known to be unhandled, and then lets the steps that have no outcome
+succeed with made-up *placeholder* results. If ``run()`` still ends with a failure from the journal, that failure is
+unhandled too, and the next trial leaves it out. A placeholder never reaches the journal.
 """
 
 from __future__ import annotations
@@ -31,35 +31,46 @@ from quorate.errors import QuorateError
 __all__ = ["Retries", "TrialReplay", "find_retries"]
 
 EXACT_TRIALS: Final = 6
-"""The first trials find one unhandled failure each. Later ones also take all failures that the code handles alike."""
+"""How many trial replays find only one unhandled failure each.
+
+To finish sooner, each later trial that finds a failure also counts as unhandled all other failures that the code has
+handled in the same way.
+"""
 TRIALS_MAX: Final = 24
+"""The maximum number of trial replays that look for unhandled failures in one journal."""
 PLACEHOLDER_ROUNDS_MAX: Final = 20
-"""How many times a trial lets all open steps succeed."""
+"""How many times at most one trial replay gives made-up results to all steps that it is waiting for."""
 PLACEHOLDERS_MAX: Final = 5000
-"""A trial stops early once this many steps have received a placeholder."""
+"""A trial replay stops early once this many steps have received a made-up result."""
 _PLACEHOLDERS: Final = tuple(map(msgspec.msgpack.encode, ("?", True, 1, [], {}, None)))
+"""The candidates for a made-up result. A step gets the first one that decodes as its result type."""
 
 
 class Retries(NamedTuple):
-    """What ``resume()`` does with the outcomes that it cannot keep in place. Each field holds keys of the journal."""
+    """The changes that ``resume()`` makes to the journal of a failed run. Each field holds keys of journal entries."""
 
     reopened: set[str]
-    """Steps and calls that have failed or were canceled, and that the code awaits again."""
+    """Steps and calls that failed or were canceled, and that the resumed code awaits again. They get new attempts."""
     forgotten: set[str]
-    """Waits, reads, and steps that have run only because of the failure."""
+    """Entries that are deleted: waits, reads, and steps that ran only because of the failure."""
     displaced: dict[str, Step]
-    """Steps whose outcomes are still valid, but which the resumed code reaches later, or under another key."""
+    """Steps whose outcomes are still valid, but no longer fit their positions in the journal.
+
+    The resumed code reaches these steps later than the failed run did, or under another key.
+    """
     children: set[str]
     """The calls that have started or followed a child whose failure has made the run fail."""
 
 
 class _TrialLoop(RunLoop):  # type: ignore[misc]
+    """A run's event loop that also records, for each asyncio task, the exception in whose handler it was created."""
+
     @functools.cached_property
     def _inherited_errors(self) -> dict[object, BaseException | None]:
         return {}
 
     def handled_error(self) -> BaseException | None:
-        """Return the exception that the running code handles, or in whose handler its task was created."""
+        """Return the exception that the running code is handling, or else the one in whose handler its task began."""
         error = sys.exc_info()[1]
         is_own = error is not None and error is not self._outer_error
         return error if is_own else self._inherited_errors.get(asyncio.current_task(self))
@@ -72,31 +83,35 @@ class _TrialLoop(RunLoop):  # type: ignore[misc]
 
 @final
 class TrialReplay(Replay):  # type: ignore[misc]
-    """A replay that notes in which ``except`` or ``finally`` block each step begins, and what ``run`` raises."""
+    """A replay whose steps are never executed, and which shows how the code handles failures.
+
+    It records which exceptions the code is handling when each step begins, and the error with which ``run()`` ends.
+    """
 
     loop: _TrialLoop
     _loop_class = _TrialLoop
 
     raised: Error | None = None
+    """The error with which ``run()`` has ended, if any."""
 
     @functools.cached_property
-    def begun(self) -> dict[str, tuple[Step, list[BaseException]]]:
+    def begun_steps(self) -> dict[str, tuple[Step, list[BaseException]]]:
         """Each step by its key, with the exceptions that the code was handling when the step began."""
         return {}
 
     @property
     def is_over(self) -> bool:
-        """Whether ``run`` has ended, or cannot go on."""
+        """Whether ``run()`` has ended, or cannot go on."""
         return self.is_ending or self.fault is not None
 
     def find_open(self, key: str) -> Step | None:
-        """Return the step or wait with a key, if it has no outcome."""
+        """Return the step or wait with this key, if it has begun and has no outcome yet."""
         step: Step | None = self.steps.get(key) or self.waits.get(key)
         return step
 
     def _begin(self, step: Step) -> Any:
         if not self.is_unloaded:
-            self.begun[step.key] = step, _related_errors(self.loop.handled_error())
+            self.begun_steps[step.key] = step, _related_errors(self.loop.handled_error())
         return super()._begin(step)
 
     async def _end(self, ending: Ending) -> None:
@@ -105,7 +120,7 @@ class TrialReplay(Replay):  # type: ignore[misc]
 
 
 def _related_errors(error: BaseException | None) -> list[BaseException]:
-    """Return an exception, the members of a group, and the exceptions in whose handlers these were raised."""
+    """Return ``error`` and, recursively, its ``__context__`` and the members of exception groups."""
     errors: dict[int, BaseException] = {}
     pending = [error]
     while pending:
@@ -118,9 +133,10 @@ def _related_errors(error: BaseException | None) -> list[BaseException]:
 def find_retries(
     entries: Mapping[str, JournalEntry], position: int, create_trial: Callable[[], TrialReplay], *, has_children: bool
 ) -> Retries | None:
-    """Return what a run that failed at ``position`` has to forget, or None if the code does not match its journal.
+    """Return how ``resume()`` must change the journal of a run that failed at ``position``.
 
-    ``has_children`` says whether the failure of a child can be repaired.
+    Return None if the code does not match the journal. ``has_children`` says whether ``resume()`` may also resume the
+    child runs whose failures have made this run fail.
     """
     search = _RetrySearch(entries, create_trial, has_children)
     return search.find(position) if search.replay_history() else None
@@ -128,14 +144,15 @@ def find_retries(
 
 @final
 class _RetrySearch:
-    """Runs trials on one journal until it has found all unhandled failures."""
+    """Replays one journal repeatedly, without effects, until it has found all unhandled failures."""
 
     def __init__(
         self, entries: Mapping[str, JournalEntry], create: Callable[[], TrialReplay], has_children: bool
     ) -> None:
         self._create_trial = create
-        self._stored = entries
+        self._stored_entries = entries
         self._outcomes = sorted((key for key in entries if entries[key].position), key=lambda k: entries[k].position)
+        """The keys of the entries that have an outcome, in the order of their positions."""
         self._failures = [
             key
             for key in (
@@ -146,66 +163,81 @@ class _RetrySearch:
             if (error := entries[key].error) is not None
             and (has_children if is_child_failure(key, entries[key]) else error.kind == "StepFailed")
         ]
-        self._entries = dict(entries)
-        """A copy of the entries in which the error of each failure is tagged, so that it can be recognized when ``run``
-        raises it: ``error.position`` is the failure's number in ``_failures``, from 1."""
+        """The keys of the failures that ``resume()`` could retry: those of steps, and possibly those of child runs."""
+        self._tagged_entries = dict(entries)
+        """A copy of the entries in which each failure is tagged, so that it is recognized when ``run()`` raises it.
+
+        The tag is ``error.position``, which here holds the failure's number in ``_failures``, counted from 1.
+        """
         for number, key in enumerate(self._failures, 1):
             error = entries[key].error
             assert error is not None, "it is a failure"
-            self._entries[key] = msgspec.structs.replace(
+            self._tagged_entries[key] = msgspec.structs.replace(
                 entries[key], error=msgspec.structs.replace(error, position=number)
             )
         self._steps: dict[str, Step] = {}
+        """By key, the steps that the code begins when it replays the unchanged journal."""
         self._handled_failures: dict[str, set[str]] = {}
-        """For each step that began in an exception handler, the failures that were being handled, not counting cancels.
+        """For each step that began in an exception handler, the keys of the failures that were being handled.
+
+        Cancels do not count as failures.
         """
-        self._after_cancel: set[str] = set()
-        """The steps that began in the clean-up of a canceled task."""
+        self._steps_after_cancel: set[str] = set()
+        """The keys of the steps that began in the clean-up of a canceled asyncio task."""
         self._handling_signatures: dict[str, Hashable] = {}
-        """For each failure, a value that is equal for all failures that the code has handled in the same way."""
+        """For each failure, a summary of how the code handled it. Failures with equal summaries were handled alike."""
         self._unhandled: set[str] = set()
+        """The keys of the failures that have been found to be unhandled so far."""
 
     @contextlib.contextmanager
     def _start_trial(self) -> Iterator[TrialReplay]:
         trial = self._create_trial()
         try:
             # This runs the code until it first waits, and delivers nothing.
-            next(trial.replay(self._stored[INPUT], self._stored, seen=sys.maxsize), None)
+            next(trial.replay(self._stored_entries[INPUT], self._stored_entries, seen=sys.maxsize), None)
             yield trial
         finally:
             trial.unload()
 
     def replay_history(self) -> bool:
-        """Replay all outcomes, and record how the code handles each failure. Return whether it matches the journal."""
+        """Replay all outcomes, and record how the code handles each failure.
+
+        Return whether the code matches the journal.
+        """
         with self._start_trial() as trial:
             for key in self._outcomes:
-                trial.deliver(key, self._entries[key])
+                trial.deliver(key, self._tagged_entries[key])
                 if trial.fault is not None and not trial.can_cancel_bug():
                     return False
-            self._steps = {key: step for key, (step, _) in trial.begun.items()}
+            self._steps = {key: step for key, (step, _) in trial.begun_steps.items()}
             raised = {key: error for key in self._failures if (error := _raised_by(self._steps.get(key))) is not None}
             keys = {id(error): key for key, error in raised.items()}
             handlers = defaultdict(list)
-            for key, (step, errors) in trial.begun.items():
+            for key, (step, errors) in trial.begun_steps.items():
                 if errors:
                     self._handled_failures[key] = {keys[id(error)] for error in errors if id(error) in keys}
                     if _is_cancel(errors):
-                        self._after_cancel.add(key)
+                        self._steps_after_cancel.add(key)
                     for failure in self._handled_failures[key]:
-                        handlers[failure].append((step.line, key in self._stored and self._stored[key].error is None))
-            awaited = {step.source for key, step in self._steps.items() if key in self._stored}
+                        handlers[failure].append(
+                            (step.line, key in self._stored_entries and self._stored_entries[key].error is None)
+                        )
+            awaited = {step.source for key, step in self._steps.items() if key in self._stored_entries}
             for key in self._failures:
                 lines = [line for _, line in traceback.walk_tb(raised[key].__traceback__)] if key in raised else []
-                self._handling_signatures[key] = self._stored[key].line, tuple(lines), tuple(handlers[key])
-                if key.startswith(CHILD) and (start := self._steps.get(source := self._source_of(key))) is not None:
+                self._handling_signatures[key] = self._stored_entries[key].line, tuple(lines), tuple(handlers[key])
+                if (
+                    key.startswith(CHILD)
+                    and (start := self._steps.get(source := self._subscription_key_of(key))) is not None
+                ):
                     self._handling_signatures[key] = start.line, source in awaited
-                if key in self._steps and key not in raised and self._stored[key].kind in ATTEMPTED:
-                    self._unhandled.add(key)  # the failure was never raised in the code
+                if key in self._steps and key not in raised and self._stored_entries[key].kind in ATTEMPTED:
+                    self._unhandled.add(key)  # the code never received this failure, so it cannot have handled it
             self._unhandled.update(self._find_cause(trial, self._outcomes)[:1])
         return True
 
     def _find_cause(self, trial: TrialReplay, delivered: list[str]) -> list[str]:
-        """Return the failures that may have caused the error with which a trial ended, the most likely one first."""
+        """Return the keys of the failures that may have ended ``run()`` in ``trial``, the most likely one first."""
         if (raised := trial.raised) is None:
             return []
         if raised.kind == "StepFailed" and 0 < raised.position <= len(self._failures):
@@ -214,31 +246,39 @@ class _RetrySearch:
             key
             for key in reversed(delivered)
             if key in self._handling_signatures
-            and (error := self._stored[key].error) is not None
+            and (error := self._stored_entries[key].error) is not None
             and (error.kind, error.message) == (raised.kind, raised.message)
         ]
 
     def find(self, position: int) -> Retries:
-        """Return the retries for a run that has failed at a position."""
-        self._unhandled.update(key for key in self._failures if self._stored[key].position == position)
+        """Return how ``resume()`` must change the journal of a run that has failed at ``position``."""
+        self._unhandled.update(key for key in self._failures if self._stored_entries[key].position == position)
         for number in range(TRIALS_MAX):
             if not (found := self._find_unhandled(position, is_exact=number < EXACT_TRIALS)):
                 break
             self._unhandled |= found
         with self._start_trial() as trial:
-            left = self._replay_without_unhandled(trial, [])
-            attempted = [key for key in left if self._stored[key].kind in ATTEMPTED]
-            reopened = {key for key in attempted if self._needs_retry(key) and self._is_open(trial, key)}
-        displaced = {key: self._steps[key] for key in left if self._is_displaced(key)}
-        children = {self._source_of(key) for key in self._unhandled if is_child_failure(key, self._stored[key])}
-        saved = {key for key in self._unhandled if not (self._stored[key].position or key.startswith(CHILD))}
-        return Retries(reopened, set(left) - reopened - displaced.keys() | saved, displaced, children)
+            undelivered = self._replay_without_unhandled(trial, [])
+            attempted = [key for key in undelivered if self._stored_entries[key].kind in ATTEMPTED]
+            reopened = {key for key in attempted if self._needs_retry(key) and self._awaits_same_step(trial, key)}
+        displaced = {key: self._steps[key] for key in undelivered if self._is_reusable(key)}
+        children = {
+            self._subscription_key_of(key)
+            for key in self._unhandled
+            if is_child_failure(key, self._stored_entries[key])
+        }
+        saved = {key for key in self._unhandled if not (self._stored_entries[key].position or key.startswith(CHILD))}
+        return Retries(reopened, set(undelivered) - reopened - displaced.keys() | saved, displaced, children)
 
-    def _source_of(self, key: str) -> str:
+    def _subscription_key_of(self, key: str) -> str:
+        """Return the key of the call that has subscribed to the child run whose outcome is stored under ``key``."""
         return key[len(CHILD) :] if key.startswith(CHILD) else self._steps[key].source
 
     def _find_unhandled(self, position: int, *, is_exact: bool) -> set[str]:
-        """Return further failures with which the run would end."""
+        """Replay without the failures known to be unhandled, and return further failures that would end the run.
+
+        With ``is_exact``, return only the failure that ends this replay. Otherwise add all that the code handles alike.
+        """
         others = [key for key in self._failures if key not in self._unhandled]
         if not others:
             return set()
@@ -252,10 +292,10 @@ class _RetrySearch:
             return {key for key in others if self._handling_signatures[key] == self._handling_signatures[causes[0]]}
         if not is_inconclusive:
             return set()
-        # The code got stuck on a placeholder, so the trial shows nothing. Fall back to the failures after which no step
-        # began, because it is safe to retry those.
+        # A made-up result has made the code stuck, so this replay shows nothing. Fall back to the later failures to
+        # which the code did not react by beginning a step. It is safe to retry those failures.
         acted_on = {step.position for key, step in self._steps.items() if not self._is_clean_up(key)}
-        outcomes = {key: self._stored[key] for key in others if self._stored[key].kind in ATTEMPTED}
+        outcomes = {key: self._stored_entries[key] for key in others if self._stored_entries[key].kind in ATTEMPTED}
         return {key for key, entry in outcomes.items() if position < entry.position and entry.position not in acted_on}
 
     def _is_clean_up(self, key: str) -> bool:
@@ -263,73 +303,88 @@ class _RetrySearch:
         return not self._unhandled.isdisjoint(self._handled_failures.get(key, ()))
 
     def _needs_retry(self, key: str) -> bool:
-        """Return whether an outcome is an unhandled failure, or the cancel of a step."""
-        entry = self._stored[key]
+        """Return whether the outcome under ``key`` is an unhandled failure, or says that its step was canceled."""
+        entry = self._stored_entries[key]
         return key in self._unhandled or bool(
             entry.kind in ATTEMPTED and entry.error and entry.error.kind == "Canceled"
         )
 
-    def _is_displaced(self, key: str) -> bool:
-        """Return whether an outcome that no longer fits at its position is still valid.
+    def _is_reusable(self, key: str) -> bool:
+        """Return whether the resumed run may reuse an outcome that no longer fits its position in the journal.
 
-        That of a clean-up step is not.
+        Only outcomes of steps and calls can be reused. A step that must be retried has to run again, and so does a step
+        that cleaned up after an unhandled failure or a cancel.
         """
-        if self._stored[key].kind not in ("step", "call") or key not in self._steps:
+        if self._stored_entries[key].kind not in ("step", "call") or key not in self._steps:
             return False
-        return not (self._needs_retry(key) or self._is_clean_up(key) or key in self._after_cancel)
+        return not (self._needs_retry(key) or self._is_clean_up(key) or key in self._steps_after_cancel)
 
-    def _is_open(self, trial: TrialReplay, key: str) -> bool:
-        """Return whether, under this key, the trial awaits the same step as the original run did."""
+    def _awaits_same_step(self, trial: TrialReplay, key: str) -> bool:
+        """Return whether ``trial`` awaits the same step under this key as the failed run did."""
         if (step := trial.find_open(key)) is None or self._is_clean_up(key):
             return False
-        if key not in self._steps or key not in trial.begun:  # a timer
+        if key not in self._steps or key not in trial.begun_steps:  # a timer
             return True
-        return has_same_arguments(step, self._steps[key]) and bool(trial.begun[key][1]) == (
+        return has_same_arguments(step, self._steps[key]) and bool(trial.begun_steps[key][1]) == (
             key in self._handled_failures
         )
 
     def _replay_without_unhandled(self, trial: TrialReplay, delivered: list[str]) -> list[str]:
-        """Deliver the outcomes that still fit once the unhandled failures are left out.
+        """Deliver to ``trial`` the outcomes that its code still awaits once the unhandled failures are left out.
 
-        Return the keys of the others.
+        Append their keys to ``delivered``, and return the keys of the outcomes that were not delivered.
         """
-        left = []
+        undelivered = []
         for key in self._outcomes:
-            step, entry = trial.find_open(key), self._entries[key]
+            step, entry = trial.find_open(key), self._tagged_entries[key]
             is_awaited = step is not None and not step.is_abandoned
-            if entry.kind == "cancel" or (self._is_open(trial, key) and not (is_awaited and self._needs_retry(key))):
+            if entry.kind == "cancel" or (
+                self._awaits_same_step(trial, key) and not (is_awaited and self._needs_retry(key))
+            ):
                 trial.deliver(key, entry)
                 delivered.append(key)
             else:
-                left.append(key)
-        return left
+                undelivered.append(key)
+        return undelivered
 
-    def _look_ahead(self, trial: TrialReplay, left: list[str], delivered: list[str]) -> None:
-        """Continue the trial as the resumed run would continue if no further step failed."""
+    def _look_ahead(self, trial: TrialReplay, undelivered: list[str], delivered: list[str]) -> None:
+        """Continue ``trial`` as the resumed run would continue if no further step failed.
+
+        Each step gets a stored outcome that it can reuse, or else a made-up result. The keys of the reused outcomes are
+        appended to ``delivered``.
+        """
         saved: defaultdict[tuple[str, bytes], list[str]] = defaultdict(list)
-        for key in reversed(left):
-            if self._is_displaced(key):
+        for key in reversed(undelivered):
+            if self._is_reusable(key):
                 saved[self._steps[key].target, self._steps[key].digest].append(key)
-        for key in reversed(find_unused_outcomes(self._stored)):
+        for key in reversed(find_unused_outcomes(self._stored_entries)):
             if key not in self._unhandled:
-                saved[self._stored[key].name, self._stored[key].digest].append(key)
-        resumed = {self._source_of(key) for key in self._unhandled if is_child_failure(key, self._stored[key])}
+                saved[self._stored_entries[key].name, self._stored_entries[key].digest].append(key)
+        resumed = {
+            self._subscription_key_of(key)
+            for key in self._unhandled
+            if is_child_failure(key, self._stored_entries[key])
+        }
 
         def find_outcome(step: Step) -> str | None:
             if step.kind == "child":
                 return (
-                    CHILD + step.source if CHILD + step.source in self._stored and step.source not in resumed else None
+                    CHILD + step.source
+                    if CHILD + step.source in self._stored_entries and step.source not in resumed
+                    else None
                 )
-            name = find_saved(step, saved, lambda key: self._steps.get(key) or self._stored[key])
+            name = find_saved(step, saved, lambda key: self._steps.get(key) or self._stored_entries[key])
             return keys.pop() if (keys := saved.get(name)) else None
 
-        position = max((self._stored[key].position for key in self._outcomes), default=0)
+        position = max((self._stored_entries[key].position for key in self._outcomes), default=0)
         rounds = placeholders = 0
         while not trial.is_over and rounds < PLACEHOLDER_ROUNDS_MAX and placeholders < PLACEHOLDERS_MAX:
             steps = [*trial.steps.values(), *trial.waits.values()]
             ready = [(step, find_outcome(step)) for step in steps]
             ready = [(step, key) for step, key in ready if key is not None]
-            if not ready:  # answer the newest steps first, because exception handlers have begun those
+            # No stored outcome fits, so make up results. Answer the newest steps first, because they are the ones that
+            # exception handlers have begun.
+            if not ready:
                 guessed = [step for step in reversed(steps) if step.kind not in WAITS or step.kind == "child"]
                 guessed = guessed or sorted(steps, key=lambda step: (step.name == "timer", step.until or 0.0))[:1]
                 ready, rounds, placeholders = (
@@ -343,22 +398,22 @@ class _RetrySearch:
                     if name is None:
                         entry.value = _choose_placeholder(step)
                     else:
-                        entry.value, entry.error = self._entries[name].value, self._entries[name].error
+                        entry.value, entry.error = self._tagged_entries[name].value, self._tagged_entries[name].error
                         delivered.append(name)
                     trial.deliver(step.key, entry)
 
 
 def _is_cancel(errors: list[BaseException]) -> bool:
-    """Return whether these errors mean that a task is being canceled.
+    """Return whether these errors mean that an asyncio task is being canceled.
 
-    A timeout also uses a cancel, but does not count.
+    asyncio also implements a timeout by canceling the task, but a timeout does not count here.
     """
     is_timeout = any(isinstance(error, asyncio.TimeoutError) for error in errors)
     return not is_timeout and any(isinstance(error, asyncio.CancelledError) for error in errors)
 
 
 def _raised_by(step: Step | None) -> BaseException | None:
-    """Return the exception that a step has raised in the code."""
+    """Return the exception that awaiting ``step`` has raised in the workflow's code, or None."""
     if step is None or not step.future.done() or step.future.cancelled():
         return None
     error: BaseException | None = step.future.exception()
@@ -366,7 +421,7 @@ def _raised_by(step: Step | None) -> BaseException | None:
 
 
 def _choose_placeholder(step: Step) -> bytes:
-    """Return a value that decodes as the step's result type. If no such value is known, make the step return None."""
+    """Return a made-up result that decodes as the step's result type. If none does, make the step return None."""
     for value in _PLACEHOLDERS:
         with contextlib.suppress(QuorateError):
             (step.decode or step.method.decode_result)(value)
