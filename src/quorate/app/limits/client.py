@@ -31,7 +31,7 @@ from quorate.errors import QuorateError
 __all__ = ["HEARTBEAT_SECONDS", "LimitClients", "LocalClient", "PermitClient", "RemoteClient", "Ticket"]
 
 HEARTBEAT_SECONDS: Final = 10.0
-"""The server sends a value at least this often, so that the client notices a stream that has gone silent."""
+"""The server sends a message on each stream at least this often, so that a client can notice a broken stream."""
 UPDATE_TIMEOUT_SECONDS: Final = 5.0
 RETRY_SECONDS: Final = 0.05
 RETRY_SECONDS_MAX: Final = 1.0
@@ -43,7 +43,8 @@ NEW_TICKETS_MAX: Final = 1000
 class Ticket:
     """A request for a permit.
 
-    ``notify`` is called when the permit is granted, and may also be called shortly before.
+    ``notify`` is called when the permit is granted. It may also be called shortly before, as an advance notice, so it
+    has to check ``is_granted``.
     """
 
     __slots__ = ("_client", "notify", "waiter")
@@ -79,7 +80,7 @@ class PermitClient:
 
     @property
     def waits_for_worker(self) -> bool:
-        """Whether tickets wait for a permit of this worker, rather than for one of a limit."""
+        """Whether tickets now wait because of the step's own ``concurrency=``, rather than because of a limit."""
         return False
 
     @property
@@ -121,20 +122,21 @@ class LocalClient(PermitClient):
 
     @property
     def waits_for_worker(self) -> bool:
-        """See :class:`PermitClient`."""
+        """Always True, because only the step's own ``concurrency=`` applies."""
         return True
 
     def note_ask(self, waiter: Waiter) -> None:
-        """See :class:`PermitClient`."""
+        """Queue a new ticket, and grant it at once if a permit is free."""
         has_others = bool(self._queue.lanes)
         self._queue.add(waiter)
         if not has_others:  # if others wait, either no permit is free, or a grant is already scheduled
             self._grant()
 
     def note_release(self, waiter: Waiter) -> None:
-        """Free the permit, but grant it only in the next pass of the event loop.
+        """Free the permit, but grant it to another ticket only in the next pass of the event loop.
 
-        A run may release many tickets in a row, and these must not be granted each other's permits in between.
+        A run may release many tickets in a row. A permit that one of them frees must not go to another that is about to
+        be released too.
         """
         self._queue.remove(waiter)
         if self._queue.lanes:
@@ -165,42 +167,44 @@ class RemoteClient(PermitClient):
         self._must_send_update = asyncio.Event()
         self._must_reopen = asyncio.Event()
         self._link_session_and_claim: object = None
+        """What :meth:`_find_session_and_claim` returned when the current stream was opened."""
         self._link_numbers = itertools.count(1)
-        self._received_count = 0
+        self._received_notice_count = 0
         self._is_open = self._is_sending = self._has_rate = False
         clients.watcher.listen(self._check_link)
 
     @property
     def is_busy(self) -> bool:
-        """See :class:`PermitClient`."""
+        """Whether the stream is not open yet, or there are changes that the server has not received."""
         has_pending_update = self._is_sending or self._must_send_update.is_set()
         return not self._is_open or has_pending_update or any(user.is_busy for user in self.joint_clients)
 
     def note_ask(self, waiter: Waiter) -> None:
-        """See :class:`PermitClient`."""
+        """Send a new ticket to the server with the next update."""
         self._unsent_asks[waiter.number] = waiter
         self._must_send_update.set()
 
     def note_start(self, waiter: Waiter) -> None:
-        """See :class:`PermitClient`. If the limit has no rate, the start is reported only with the next update."""
+        """Report the start of a ticket's work: at once if the limit has a rate, and otherwise with the next update."""
         self._unsent_starts.append(waiter.number)
         if self._has_rate:
             self._must_send_update.set()
 
     def note_release(self, waiter: Waiter) -> None:
-        """See :class:`PermitClient`."""
+        """Report the release of a ticket, unless the ticket was never sent to the server."""
         waiter.state = RELEASED
         if self._unsent_asks.pop(waiter.number, None) is None:
             self._unsent_releases.append(waiter.number)
             self._must_send_update.set()
 
     def _find_session_and_claim(self) -> tuple[int, object]:
-        """Return this worker's session (0 if it has none), and the claim of the worker that hosts the server."""
+        """Return this worker's session (0 if it has none), and the record of which worker owns the limit's server."""
         table = self._clients.watcher.table
         worker = table.workers.get(self._clients.worker_name())
         return 0 if worker is None else worker.session, table.claim(self._definition.name, 0)
 
     def _check_link(self) -> None:
+        """Reopen the stream if this worker has a new session, or the server has moved."""
         if self._link_session_and_claim != self._find_session_and_claim():
             self._must_reopen.set()
 
@@ -220,17 +224,20 @@ class RemoteClient(PermitClient):
             pause = RETRY_SECONDS if self._is_open else min(2 * pause, RETRY_SECONDS_MAX)
             self._is_open = False
 
-    def _call_arguments(self, method: str, seconds: float, *arguments: Any) -> Any:
+    def _build_call_arguments(self, method: str, seconds: float, *arguments: Any) -> Any:
         reference = self._clients.caller.reference(self._definition, b"", 0, seconds)
         return reference, self._definition.methods[method], arguments, {}
 
     async def _listen(self, session: int, link: int, pause: float) -> None:
+        """Open stream number ``link``, and handle its grants until it ends. If it never opens, sleep for ``pause``."""
         host, waiters = self._clients.host, [ticket.waiter for ticket in self.tickets.values()]
         waiters.sort(key=lambda waiter: (waiter.state == WAITING, -waiter.priority, waiter.since))
         first = sum(waiter.state != WAITING for waiter in waiters) + NEW_TICKETS_MAX
         self._unsent_asks = {waiter.number: waiter for waiter in waiters[first:]}
-        self._unsent_starts, self._unsent_releases, self._received_count = [], [], 0
-        arguments = self._call_arguments("attend", 3 * HEARTBEAT_SECONDS, session, link, self.bounds, waiters[:first])
+        self._unsent_starts, self._unsent_releases, self._received_notice_count = [], [], 0
+        arguments = self._build_call_arguments(
+            "attend", 3 * HEARTBEAT_SECONDS, session, link, self.bounds, waiters[:first]
+        )
         with contextlib.suppress(QuorateError), contextlib.ExitStack() as stack:
             async with contextlib.aclosing(self._clients.caller.stream(*arguments)) as stream:  # type: ignore[type-var]
                 async for turns in stream:
@@ -246,9 +253,10 @@ class RemoteClient(PermitClient):
             await asyncio.sleep(pause)
 
     def _receive(self, turns: Turns) -> None:
-        self._received_count += 1
+        self._received_notice_count += 1
         self._has_rate = turns.has_rate
-        # A deployment may have just added the rate. Then the starts that are not reported yet count against it.
+        # A deployment may have just added a rate to the limit. The starts that are not reported yet count against that
+        # rate, so report them now.
         if self._has_rate and self._unsent_starts:
             self._must_send_update.set()
         for number in turns.granted:
@@ -259,7 +267,7 @@ class RemoteClient(PermitClient):
             if (ticket := self.tickets.get(number)) is not None:
                 ticket.notify()
         if self._clients.host.environment.runtime.clock.is_manual:
-            # Acknowledge each value, because a test waits for that.
+            # Acknowledge each message of the server, because a test waits until none is in flight.
             self._must_send_update.set()
 
     async def _send_updates(self, session: int, link: int) -> None:
@@ -270,14 +278,16 @@ class RemoteClient(PermitClient):
             asks = [
                 self._unsent_asks.pop(number) for number in list(itertools.islice(self._unsent_asks, NEW_TICKETS_MAX))
             ]
-            news = (asks, self._unsent_starts, self._unsent_releases, self._received_count)
+            news = (asks, self._unsent_starts, self._unsent_releases, self._received_notice_count)
             self._unsent_starts, self._unsent_releases = [], []
             if not self._unsent_asks:
                 self._must_send_update.clear()
             is_link_current = None
             while is_link_current is None:
                 try:
-                    arguments = self._call_arguments("update", UPDATE_TIMEOUT_SECONDS, session, link, sequence, *news)
+                    arguments = self._build_call_arguments(
+                        "update", UPDATE_TIMEOUT_SECONDS, session, link, sequence, *news
+                    )
                     is_link_current = await self._clients.caller.call(*arguments)
                 except QuorateError:  # retry any error: a lost release would leak a permit  # noqa: PERF203
                     await asyncio.sleep(RETRY_SECONDS)
@@ -287,7 +297,7 @@ class RemoteClient(PermitClient):
 
 
 class HostedServer(Protocol):
-    """The parts of a server that its worker uses."""
+    """The parts of a :class:`LimitServer` that the worker hosting it uses."""
 
     @property
     def is_busy(self) -> bool: ...
@@ -297,7 +307,7 @@ class HostedServer(Protocol):
 
 @final
 class LimitClients:
-    """One worker's clients for the limits of its app, by component, and the servers that it hosts."""
+    """One worker's client for each limit of its app, and the limit servers that the worker hosts."""
 
     def __init__(self, host: Host, caller: Caller, watcher: TableWatcher, worker_name: Callable[[], str]) -> None:
         self.host: Final = host
@@ -307,7 +317,7 @@ class LimitClients:
         self.by_component: Final[dict[str, RemoteClient]] = {}
         self.servers: Final[dict[HostedServer, None]] = {}
         self.waiting_contexts: Final[list[object]] = []
-        """The invocations that wait in ``acquire()``. A test's clock may advance meanwhile."""
+        """The contexts of the calls and jobs that wait in ``acquire()``. A test's clock may advance while they wait."""
         self._tasks: list[asyncio.Task[None]] | None = None
         watcher.listen(self._notify_servers)
 
@@ -318,7 +328,7 @@ class LimitClients:
             self._tasks.append(self.host.environment.tasks.start(client.run()))
 
     def start(self) -> None:
-        """Connect the clients, when the worker has joined."""
+        """Connect the clients. Call this once the worker has joined the app."""
         self._tasks = [self.host.environment.tasks.start(client.run()) for client in self.by_component.values()]
 
     def close(self) -> None:

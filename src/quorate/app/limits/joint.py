@@ -7,10 +7,11 @@
           └──────granted, but the worker is full─────┘
 
 A worker is *full* if all permits of ``concurrency=`` are held. A full worker asks the limit for nothing. Otherwise it
-passes one ticket on to the limit for each of its own free permits, in the fair order. If the limit does not grant a
-ticket at once, perhaps because its group is full, the ticket stays in the limit's queue, and the worker passes further
-tickets on. If a grant arrives while the worker is full, the worker returns it, and withdraws all its tickets that wait
-at the limit. So at most one round of grants is returned for each step that starts.
+passes one ticket on to the limit for each of its own free permits, in the order that ``queue.py`` defines. If the limit
+does not grant a ticket at once, perhaps because the ticket's group has reached ``per_group``, the ticket stays in the
+limit's queue, and the worker passes further tickets on. If a grant arrives while the worker is full, the worker returns
+it, and withdraws all its tickets that wait at the limit. So after a step has started and filled the worker, the worker
+returns only the grants that were already on their way.
 
 The server sees only ordinary requests and releases. It counts no start for a ticket that is released before its work
 has started. A ticket that is requested again keeps its original time, and so its position.
@@ -30,8 +31,8 @@ from quorate.app.limits.records import GRANTED, RELEASED, Bounds, Waiter
 __all__ = ["JointClient"]
 
 EXPECTED_GRANT_SECONDS: Final = 0.02
-"""If the limit has not granted a ticket after this long, assume that it is queued there. A wrong guess wastes one
-grant."""
+"""If the limit has not granted a ticket after this long, assume that the ticket has to wait, and request another. If
+the grant was only slow, the worker may get one grant more than it can use."""
 
 
 @final
@@ -43,25 +44,25 @@ class JointClient(PermitClient):
         self._concurrency = concurrency
         self._remote = remote
         self._backlog = WaitQueue(Bounds(per_group=min(concurrency, remote.bounds.per_group or concurrency)))
-        """Chooses the next ticket to pass on to the limit. Its "holders" are the tickets that were passed on, so that
-        no lane passes on more tickets than could start."""
+        """Chooses the next ticket to pass on to the limit. This queue counts a ticket that was passed on as a holder.
+        So its ``per_group`` keeps a group from passing on more tickets of one priority than could start."""
         self._backlog_entries: dict[int, Waiter] = {}
         """The backlog's entry for each waiting ticket. In this dict and the next three, the key is the ticket's number.
         """
         self._asked: dict[int, Ticket] = {}
-        """The tickets at the limit that are still waiting."""
+        """The requests to the limit that have not been granted yet."""
         self._held: dict[int, Ticket] = {}
-        """The tickets at the limit that have been granted."""
+        """The requests to the limit that have been granted. Each also takes one permit of ``concurrency=``."""
         self._expected_until: dict[int, float] = {}
         """For each ticket whose grant may be in flight, the time until which the grant is expected."""
         self._missed_grants = 0
         """How many expected grants have failed to arrive since the last grant."""
-        self._next_pass: asyncio.Handle | None = None
+        self._scheduled_ask: asyncio.Handle | None = None
         remote.joint_clients.append(self)
 
     @property
     def waits_for_worker(self) -> bool:
-        """See :class:`PermitClient`."""
+        """Whether all permits of the step's own ``concurrency=`` are held."""
         return not self._free_permits
 
     @property
@@ -70,24 +71,24 @@ class JointClient(PermitClient):
 
     @property
     def is_busy(self) -> bool:
-        """See :class:`PermitClient`."""
-        return self._next_pass is not None
+        """Whether this client is about to pass more tickets on to the limit."""
+        return self._scheduled_ask is not None
 
     def note_ask(self, waiter: Waiter) -> None:
-        """See :class:`PermitClient`."""
-        # Make each lane its own group in the backlog. Otherwise the tickets that a group has passed on to the limit
-        # would hold back that group's tickets of a higher priority.
+        """Add a new ticket to the backlog, from which it is later passed on to the limit."""
+        # In the backlog, treat each pair of a priority and a group as a separate group. Otherwise the tickets that a
+        # group has passed on to the limit would hold back that group's tickets of a higher priority.
         lane = f"{waiter.priority} {waiter.group}"
         entry = self._backlog_entries[waiter.number] = Waiter("", lane, waiter.priority, waiter.since, waiter.number)
         self._backlog.add(entry)
         self._ask_soon()
 
     def note_start(self, waiter: Waiter) -> None:
-        """See :class:`PermitClient`."""
+        """Report the start of a ticket's work to the limit."""
         self._held[waiter.number].start()
 
     def note_release(self, waiter: Waiter) -> None:
-        """See :class:`PermitClient`."""
+        """Remove a ticket from the backlog, and release its request or permit at the limit."""
         waiter.state, number = RELEASED, waiter.number
         self._ask_soon()  # before the release, so that one update carries both the release and the next request
         if number in self._backlog_entries:
@@ -100,19 +101,20 @@ class JointClient(PermitClient):
         self._expected_until.pop(number, None)
 
     def _ask_soon(self) -> None:
-        if self._next_pass is not None:
-            self._next_pass.cancel()
-        self._next_pass = asyncio.get_running_loop().call_soon(self._ask_next)
+        if self._scheduled_ask is not None:
+            self._scheduled_ask.cancel()
+        self._scheduled_ask = asyncio.get_running_loop().call_soon(self._ask_next)
 
     def _ask_next(self) -> None:
-        self._next_pass = None
+        self._scheduled_ask = None
         if not self._free_permits:
             return
         now = time.monotonic()
         for number in [number for number, until in self._expected_until.items() if until <= now]:
             del self._expected_until[number]
             self._missed_grants += 1
-        # Missed grants double the number of requests in each round, so ten rounds get past a thousand full groups.
+        # Send as many new requests as have gone unanswered. The total then doubles with each call, so it takes only ten
+        # calls to get past a thousand groups that have reached per_group.
         wanted = max(self._free_permits, self._missed_grants)
         for entry in self._backlog.grant(wanted - len(self._expected_until), now):
             waiter, notify = self.tickets[entry.number].waiter, functools.partial(self._on_limit_notice, entry.number)
@@ -121,9 +123,10 @@ class JointClient(PermitClient):
             self._expected_until[entry.number] = now + EXPECTED_GRANT_SECONDS
         if self._expected_until and self._backlog.lanes:
             seconds = max(next(iter(self._expected_until.values())) - now, 0.001)
-            self._next_pass = asyncio.get_running_loop().call_later(seconds, self._ask_next)
+            self._scheduled_ask = asyncio.get_running_loop().call_later(seconds, self._ask_next)
 
     def _on_limit_notice(self, number: int) -> None:
+        """Handle the limit's notice that the ticket ``number`` is granted, or soon will be."""
         ticket = self.tickets[number]
         if number not in self._asked:  # an advance notice that has arrived after the ticket was granted or withdrawn
             return
@@ -139,11 +142,14 @@ class JointClient(PermitClient):
             ticket.waiter.state = GRANTED
             ticket.notify()
             for entry in () if self._free_permits else self._backlog.take_upcoming(time.monotonic()):
-                if (near := self.tickets.get(entry.number)) is not None:
-                    near.notify()
+                if (upcoming := self.tickets.get(entry.number)) is not None:
+                    upcoming.notify()
 
     def _withdraw_asked(self) -> None:
-        """Withdraw all tickets that wait at the limit. Otherwise it would keep granting them to this full worker."""
+        """Move all tickets that wait at the limit back to the backlog, because this worker has no free permit.
+
+        Otherwise the limit would keep granting permits that this worker cannot use.
+        """
         while self._asked:
             number, ticket = self._asked.popitem()  # in reverse order, so that the first ticket ends up in front
             ticket.release()

@@ -1,8 +1,8 @@
 """Lets a worker host the limits that another version of the program adds after the worker has started.
 
-Every worker hosts every limit of the app. If the worker's code does not declare a limit, it hosts it without bounds. So
-the worker's runs can still release their permits of that limit, and queued runs continue when the deployment that added
-the limit is rolled back.
+Every worker must be able to host every limit of the app. If the worker's code does not declare a limit, the worker
+hosts that limit without bounds. So the worker's runs can still release their permits of that limit, and queued runs
+continue when the deployment that added the limit is rolled back.
 """
 
 from __future__ import annotations
@@ -44,8 +44,8 @@ class LateLimits:
         self._find_unknown = find
         self._host_limit = host
         self._offer_limits = offer
-        self._added: list[Definition] = []
-        self._checked_changes = -1
+        self._added_limits: list[Definition] = []
+        self._seen_worker_changes = -1
         self._changed = asyncio.Event()
         self._task = clients.host.environment.tasks.repeat(self._update_offers, after=math.inf, wake=self._changed)
         self._is_closed = False
@@ -58,23 +58,23 @@ class LateLimits:
         self._task.cancel()
 
     def _check_table(self) -> None:
-        # If a message is addressed to a limit that this worker does not know, it waits until the limit's owner changes.
+        # A message to a limit that this worker does not know would wait until the limit's owner changes.
         # To avoid that, add each limit as soon as the placement table shows it.
         table = self._clients.watcher.table
-        if self._is_closed or self._checked_changes == table.worker_changes:
+        if self._is_closed or self._seen_worker_changes == table.worker_changes:
             return
-        self._checked_changes = table.worker_changes
+        self._seen_worker_changes = table.worker_changes
         for definition in self._find_unknown().values():
             self._host_limit(definition)
             self._clients.add(definition, Bounds())
-            self._added.append(definition)
-        if self._added:
+            self._added_limits.append(definition)
+        if self._added_limits:
             self._changed.set()
 
     async def _update_offers(self) -> float:
-        """Offer the added limits that are missing from this worker's row. Return the seconds until the next try."""
+        """Announce the added limits that this worker does not offer yet. Return the seconds until the next try."""
         worker = self._clients.watcher.table.workers.get(self._clients.worker_name())
-        if worker is not None and (missing := [one for one in self._added if one.name not in worker.offers]):
+        if worker is not None and (missing := [one for one in self._added_limits if one.name not in worker.offers]):
             try:
                 await self._offer_limits(missing)
             except QuorateError as error:

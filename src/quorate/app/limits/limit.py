@@ -23,6 +23,7 @@ from quorate.errors import ConfigError, InvalidArgument, WaitTimeout
 __all__ = ["Limit", "LimitBlock", "Rate", "define_server", "open_clients", "retired_limits"]
 
 BOUND_MAX: Final = 1_000_000_000
+"""The largest value of ``concurrency=``, ``per_group=`` and the count of a rate."""
 TIMEOUT_SECONDS_MIN: Final = 0.25
 """The shortest timeout of ``acquire()``. Even getting a free permit takes a request to the server."""
 
@@ -73,32 +74,34 @@ class Limit:
         self.bounds: Final = Bounds(concurrency, per_group, () if rate is None else ((rate.count, rate.per),))
         self.definition: Final = define_server(app, name)
         self.clients: Final[dict[object, LimitClients]] = {}
-        """The limit clients of each worker in this process. The key is the ``threads`` object of the worker's runtime,
-        because all copies of a runtime share it."""
+        """The limit clients of each worker in this process. The key is ``runtime.threads``, which identifies the
+        worker: a worker has several copies of its runtime, but they all share that object."""
 
     def acquire(self, *, group: str | None = None, priority: int = 0, timeout: Duration | None = None) -> LimitBlock:
         """Hold a permit in a call or a job: ``async with model.acquire():``, or ``with`` in a plain ``def``.
 
         ``group`` and ``priority`` decide the order of the waiters, and ``timeout`` bounds the wait.
 
-        Raises InvalidArgument. Entering the block raises WaitTimeout, and ConfigError in a process that is no worker.
+        Raises InvalidArgument. Entering the block raises WaitTimeout, and ConfigError outside of a worker.
         """
         seconds = math.inf if timeout is None else to_seconds(timeout, "timeout", may_be_infinite=True)
         return LimitBlock(self, check_group(group), check_priority(priority), seconds)
 
     async def pause(self, duration: Duration) -> None:
-        """Delay all new starts for a ``duration``, as a provider's ``Retry-After`` asks. It never shortens a pause.
+        """Delay all new starts for ``duration``, for example to obey a ``Retry-After`` header.
 
-        Raises InvalidArgument, and the errors of a call.
+        If the limit is already paused for longer, that pause stays.
+
+        Raises InvalidArgument, and the errors of a call to a component.
         """
         await self._server().pause(to_seconds(duration, "duration", may_be_infinite=True))
 
     async def resume(self) -> None:
-        """End a pause. Raises the errors of a call."""
+        """End a pause. Raises the errors of a call to a component."""
         await self._server().pause(None)
 
     async def status(self) -> LimitStatus:
-        """Return the holders and the waiters. Raises the errors of a call."""
+        """Return the holders and the waiters. Raises the errors of a call to a component."""
         status: LimitStatus = await self._server().look()
         return status
 
@@ -123,7 +126,8 @@ class LimitBlock:
         limit, context = self._limit, current.get()
         runtime = limit.definition.runtime()
         if context is not None and context.barrier is not None:
-            # Inside run(), the barrier makes the run stuck: a workflow must use limit= instead.
+            # Wait until the changes that this code can see are durable. Inside a workflow's run(), barrier() makes the
+            # run stuck instead, because a workflow must use limit= rather than acquire().
             await context.barrier()
         clients = limit.clients.get(runtime.threads)
         if clients is None or runtime.loop is not asyncio.get_running_loop():
@@ -183,7 +187,7 @@ def retired_limits(
 ) -> dict[str, Definition]:
     """Return the limits that only other versions of the program declare.
 
-    Workers host them, so that the runs in their queues are admitted.
+    This worker has to host them too. Otherwise the runs in their queues might never be admitted.
     """
     names = [name for name, one in declarations.items() if name.startswith(PREFIX) and one.kind == "singleton"]
     return {name: define_server(app, name.removeprefix(PREFIX)) for name in names if name not in definitions}
@@ -191,7 +195,7 @@ def retired_limits(
 
 @contextlib.contextmanager
 def open_clients(clients: LimitClients, limits: Mapping[str, Limit]) -> Iterator[None]:
-    """Add a client for each limit that a worker hosts, and let ``acquire()`` find them during a block."""
+    """Add a client for each limit that a worker hosts. Until the ``with`` block ends, ``acquire()`` uses them."""
     threads = clients.host.environment.runtime.threads
     for name, definition in clients.host.definitions.items():
         if name.startswith(PREFIX):

@@ -26,6 +26,7 @@ GRANT_WINDOW_SECONDS: Final = 10.0
 ADVANCE_NOTICE_SECONDS: Final = 0.25
 """A waiter is notified this long before its expected turn, so that its run is loaded by then."""
 ADVANCE_NOTICES_MAX: Final = 1000
+"""How many waiters at most are told at one time that their permit will come soon."""
 
 _since: Final = operator.attrgetter("since")
 
@@ -35,7 +36,7 @@ class _Lane:
     """The waiters of one group at one priority, oldest first.
 
     Released waiters are removed lazily: when they reach the front, or make up most of the list. ``first`` is the index
-    of the front, and ``size`` counts those that still wait.
+    of the front in ``waiters``, and ``size`` counts the waiters that still wait.
     """
 
     __slots__ = ("first", "group", "priority", "size", "waiters")
@@ -64,17 +65,18 @@ class WaitQueue:
         self.bounds = bounds
         self.holders: Final[dict[Waiter, None]] = {}
         self.lanes: Final[dict[tuple[str, int], _Lane]] = {}
+        """The waiters, by group and priority. The waiters of one group at one priority are called a *lane*."""
         self._holders_per_group: dict[str, int] = {}
         self._turns: dict[int, OrderedDict[str, _Lane]] = {}
-        """The lanes of each priority, in the order of their turns."""
+        """For each priority, the waiters of each group. The groups take turns, and the first one is served next."""
         self._priorities: list[int] = []
+        """The keys of ``_turns``, in ascending order."""
         self._lanes_of_full_groups: dict[str, dict[int, _Lane]] = {}
-        """By group and priority, the lanes that get no turns because their group holds all that ``per_group`` allows.
-        """
+        """The waiters that are passed over because their group has reached ``per_group``, by group and priority."""
         self._recent_grants = Starts()
         self._unused_grants = Starts()
-        self._notified: set[Waiter] = set()
-        self._notified_at = -math.inf
+        self._given_advance_notice: set[Waiter] = set()
+        self._last_advance_notice_at = -math.inf
 
     def set_bounds(self, bounds: Bounds) -> None:
         """Change the bounds. Holders keep their permits, even if they exceed the new bounds."""
@@ -86,7 +88,7 @@ class WaitQueue:
     def add(self, waiter: Waiter, *, is_first: bool = False) -> None:
         """Add a waiter, or a holder if it has a permit already.
 
-        ``is_first`` puts it before others with equal ``since``.
+        With ``is_first``, the waiter goes before other waiters with the same ``since``, instead of after them.
         """
         if waiter.state != WAITING:
             self._add_holder(waiter)
@@ -157,14 +159,19 @@ class WaitQueue:
 
     def take_upcoming(self, now: float) -> list[Waiter]:
         """Return the waiters that will soon get a permit at the current grant rate, except those already notified."""
-        if not self.lanes or now < self._notified_at + ADVANCE_NOTICE_SECONDS / 5:
+        if not self.lanes or now < self._last_advance_notice_at + ADVANCE_NOTICE_SECONDS / 5:
             return []
         count = min(self._recent_grants.count(now, ADVANCE_NOTICE_SECONDS), ADVANCE_NOTICES_MAX)
-        near = list(itertools.islice(self._upcoming(), count))
-        notified, self._notified, self._notified_at = self._notified, set(near), now
-        return [waiter for waiter in near if waiter not in notified]
+        upcoming_waiters = list(itertools.islice(self._upcoming(), count))
+        notified, self._given_advance_notice, self._last_advance_notice_at = (
+            self._given_advance_notice,
+            set(upcoming_waiters),
+            now,
+        )
+        return [waiter for waiter in upcoming_waiters if waiter not in notified]
 
     def _upcoming(self) -> Iterator[Waiter]:
+        """Yield the waiters in about the order in which they will get permits."""
         ready = (self._turns[priority].values() for priority in reversed(self._priorities))
         for lanes in itertools.chain(
             ready, [(lane for full in self._lanes_of_full_groups.values() for lane in full.values())]
@@ -180,6 +187,7 @@ class WaitQueue:
         self._holders_per_group[waiter.group] = self._holders_per_group.get(waiter.group, 0) + 1
 
     def _shrink_lane(self, lane: _Lane) -> None:
+        """Note that one waiter has left a lane, and remove the lane if it is now empty."""
         lane.size -= 1
         if not lane.size:
             del self.lanes[lane.group, lane.priority]
@@ -191,6 +199,7 @@ class WaitQueue:
             lane.waiters, lane.first = list(lane), 0
 
     def _reopen_group(self, group: str) -> None:
+        """Let a group that had reached ``per_group`` take turns again."""
         for lane in self._lanes_of_full_groups.pop(group, {}).values():
             self._join_turns(lane)
 

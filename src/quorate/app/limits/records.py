@@ -67,9 +67,9 @@ def check_priority(priority: int) -> int:
 
 
 def limit_of_message(sender: str, receiver: str, components: Container[str]) -> str:
-    """Return the name of the limit that depends on the delivery of a message, or "" if no limit does.
+    """Return the name of the limit that sends or receives a message, or "" if there is none.
 
-    ``components`` are the names of the app's components.
+    ``components`` are the names of the app's components. The result is also "" if the receiver is not among them.
     """
     names = [name for name in (sender, receiver) if name.startswith(PREFIX) and receiver in components]
     return names[0].removeprefix(PREFIX) if names else ""
@@ -115,13 +115,17 @@ class Bounds(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Waiter(msgspec.Struct, array_like=True, gc=False, eq=False):
-    """A request for a permit: the ticket of a worker, or a run. A run is stored in this form, under its ``name``."""
+    """A request for a permit. It is either a worker's *ticket*, for a step or an ``acquire()`` block, or a whole run.
+
+    Tickets live only in memory. The request of a run is stored in this form, under its ``name``.
+    """
 
     name: str
     """For a ticket, the description that operators see. For a run, see :func:`name_run`."""
     group: str
     priority: int
     since: float
+    """When the wait began. Within a group and a priority, the oldest waiter goes first."""
     number: int
     """For a ticket, its number within its worker. For a run, its order among the runs with the same ``since``."""
     state: int = WAITING
@@ -130,27 +134,29 @@ class Waiter(msgspec.Struct, array_like=True, gc=False, eq=False):
 
 
 class Turns(msgspec.Struct, array_like=True):
-    """The server's notice to a worker: the numbers of the tickets that are granted now, and that soon will be."""
+    """The message in which a limit's server tells a worker which of its tickets have their permits."""
 
     granted: list[int] = []
+    """The numbers of the tickets that are granted now."""
     soon: list[int] = []
+    """The numbers of the tickets that will probably be granted soon, so that the worker can load their runs."""
     has_rate: bool = False
     """Whether the limit has a rate, so that the worker must report each start at once."""
 
 
 class LimitRecord(msgspec.Struct, omit_defaults=True):
-    """The value of a limit's component."""
+    """The stored state of a limit, apart from its queued and admitted runs."""
 
     version: int
     paused_until: float = 0.0
     starts: list[tuple[float, int]] = []
     """For a rate: the recent starts, as pairs of a time and a count."""
     unstarted: int = 0
-    """For a rate: how many tickets had a permit, but had not reported their start."""
+    """For a rate: how many tickets had a permit, but had not reported their start, when this record was written."""
 
 
 class LimitHolder(msgspec.Struct, frozen=True):
-    """A step, a block of ``acquire()`` or a run that has a permit. ``worker`` is empty for a run."""
+    """A holder of a permit: a step, an ``acquire()`` block or a run. ``worker`` is empty for a run."""
 
     name: str
     group: str
@@ -168,9 +174,10 @@ class Lane(msgspec.Struct, frozen=True):
 
 
 class LimitStatus(msgspec.Struct, frozen=True):
-    """The state of a limit. Blocks of ``acquire()`` count as steps.
+    """The state of a limit. ``acquire()`` blocks count as steps.
 
-    ``holders`` lists at most 100 holders. ``lanes`` lists at most 100 lanes, ordered by priority and then by length.
+    ``holders`` lists at most 100 holders. ``lanes`` counts the waiters of each group at each priority. It has at most
+    100 entries: the highest priority comes first, and within a priority the group with the most waiters.
     """
 
     name: str
@@ -185,7 +192,7 @@ class LimitStatus(msgspec.Struct, frozen=True):
     paused_seconds: float
     """How much longer the limit is paused."""
     missing_workers: tuple[str, ...] = ()
-    """After the limit has moved to another worker, it grants nothing until these workers have reported their holders.
-    """
+    """The workers that have not yet reported which permits they hold. After the limit has moved to another worker, it
+    grants nothing until all have reported."""
     holders: tuple[LimitHolder, ...] = ()
     lanes: tuple[Lane, ...] = ()

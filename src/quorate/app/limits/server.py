@@ -1,19 +1,21 @@
 """The component of a limit. Its single instance, the *server*, decides who gets a permit.
 
-The tickets of workers are not stored. A new server grants nothing until every worker that hosts the limit has opened
-its stream and reported which permits it holds. From then on, that worker ignores the former server. The permits of a
-worker end with its session.
+Workers request permits for steps and ``acquire()`` blocks with *tickets*, which are not stored. A new server grants
+nothing until every worker that hosts the limit has opened its stream and reported which permits it holds. Once a worker
+has reported, it ignores the former server. The permits of a worker end with its session.
 
-Runs are stored in the map ``runs``, and communicate by messages. The run sends ``enqueue``, and the server answers with
-``admit``. If the limit has a rate, the run then sends ``confirm``. Its last commit sends ``leave``.
+The requests of whole runs are stored in the map ``runs``, and are made by messages. A run sends ``enqueue``, and the
+server answers with ``admit``. If the limit has a rate, the run then sends ``confirm``. The run's last commit sends
+``leave``.
 
-The server writes outside of transactions, so that a grant never waits for one. The commit that acknowledges a message
-is queued after the handler's write. Each handler may be repeated at any time: if a late duplicate of ``enqueue`` queues
-a run that has already left, the run answers ``admit`` with another ``leave``.
+The server writes outside of its calls' transactions, so that a grant never waits for a transaction. The commit that
+acknowledges a message is queued after the handler's write, so no message is acknowledged before its effect is stored.
+Each handler may be repeated at any time: if a late duplicate of ``enqueue`` queues a run that has already left, the run
+answers ``admit`` with another ``leave``.
 
-A start counts against a rate from its grant until one full window after the server has learned that the start took
-place. So no network delay can bring two starts closer together than the rate allows. The record of the starts is
-durable before a grant is sent.
+A permit counts against a rate from the moment it is granted. It stops counting one full window after the server has
+learned that the work has started. So no network delay can bring two starts closer together than the rate allows. The
+record of the starts is durable before a grant is sent.
 """
 
 from __future__ import annotations
@@ -66,9 +68,9 @@ __all__ = ["LimitServer"]
 GRANTS_PER_PASS_MAX: Final = 200
 """How many permits are granted in one pass of the event loop."""
 LISTED_MAX: Final = 100
-"""The maximum number of holders, lanes or groups in the answer to a query."""
+"""The maximum length of each list that ``look()`` and ``rivals()`` return."""
 BLOCKING_RUNS_MAX: Final = 1000
-"""``rivals()`` leaves out a group if more runs than this hold the permits that it waits for."""
+"""The search for deadlocks, ``rivals()``, skips a group that is blocked by more runs than this."""
 RUN_CHECK_SECONDS: Final = 2.0
 """The timeout of a request that checks whether a run exists, and the pause before a retry."""
 _RUNS: Final = "runs"
@@ -79,7 +81,7 @@ _encode: Final = msgspec.msgpack.Encoder().encode
 
 @dataclass(eq=False)
 class _Link:
-    """The latest stream of one worker's session."""
+    """The latest stream on which the server sends grants to one worker's session, and that worker's tickets."""
 
     number: int
     bounds: Bounds
@@ -91,13 +93,13 @@ class _Link:
     wakeup: asyncio.Event = field(default_factory=asyncio.Event)
     is_open: bool = True
     sent: int = 0
-    """How many values the server has sent on the stream."""
+    """How many messages the server has sent on the stream."""
     received: int = 0
-    """How many of those values the worker has acknowledged."""
+    """How many of the sent messages the worker has acknowledged."""
 
 
 class LimitServer(Component[None]):
-    """The instance of a limit's component."""
+    """Grants the permits of one limit. It is the only instance of the limit's component."""
 
     schema = VERSION
 
@@ -114,14 +116,15 @@ class LimitServer(Component[None]):
         )
         self._queue = WaitQueue(Bounds())
         self._links: dict[int, _Link] = {}
+        """The stream of each worker, by the worker's session."""
         self._runs: dict[str, Waiter] = {}
         self._runs_per_workflow = Counter[str]()
-        self._unstarted: set[Waiter] = set()
+        self._unstarted_holders: set[Waiter] = set()
         """The holders that have not reported their start yet. They count against each rate."""
         self._missing_workers: list[str] = []
-        self._knows_all_holders = self._is_pass_due = False
+        self._knows_all_holders = self._is_grant_scheduled = False
         self._alarm: tuple[float, Alarm] | None = None
-        self._checked_changes = -1
+        self._seen_placement_changes = -1
         while state.key.queue:  # wait for the last writes of an earlier instance
             await state.key.queue[-1].wait()
         await state.prepare("a limit", format=3, is_message=True)
@@ -136,7 +139,7 @@ class LimitServer(Component[None]):
             runs.sort(key=operator.attrgetter(field_name))
         for run in runs:
             self._add_run(run)
-        self._last_queued = runs[-1] if runs else None
+        self._last_queued_run = runs[-1] if runs else None
         self._removed_runs_check = environment.tasks.start(self._forget_removed_runs(runs))
         self.clients.servers[self] = None
         self._hold = self._activation.hold(self)  # must come last, because it may call close() at once
@@ -145,8 +148,8 @@ class LimitServer(Component[None]):
     async def _forget_removed_runs(self, runs: list[Waiter]) -> None:
         """Free the permits of runs that were removed with their workflow while no server ran.
 
-        Such runs are older than all runs of a later workflow with the same name. So the search for a workflow ends at
-        its first run that still exists.
+        ``runs`` is sorted oldest first. A workflow of the same name may have been declared again since, but its runs
+        are all newer than the removed ones. So the check of a workflow ends at its first run that still exists.
         """
         unchecked = self._runs_per_workflow.keys() & self.clients.host.definitions.keys()
         for run in runs:
@@ -156,10 +159,11 @@ class LimitServer(Component[None]):
                 continue
             if await self._run_exists(run):
                 unchecked.remove(workflow)
-            elif run.name in self._runs and self._is_in_charge():
-                self._count_start(run)  # the run may have just ended normally, with its messages still in flight
+            elif run.name in self._runs and self._owns_limit():
+                # Count a start to be safe: the run may have just ended normally, with its ``confirm`` still in flight.
+                self._count_start(run)
                 self._remove_run(run.name)
-                self._write(self._with_record(Changes()))
+                self._write(self._add_record_to(Changes()))
                 self._grant_soon()
 
     async def _run_exists(self, run: Waiter) -> bool:
@@ -191,14 +195,14 @@ class LimitServer(Component[None]):
         """Whether a grant is scheduled, being stored, or in flight to a worker."""
         links = [link for link in self._links.values() if link.is_open]
         is_sending = any(link.wakeup.is_set() or link.sent > link.received for link in links)
-        return self._is_pass_due or is_sending or bool(self._activation.state.key.queue)
+        return self._is_grant_scheduled or is_sending or bool(self._activation.state.key.queue)
 
     def check_table(self) -> None:
         """Free the permits of the sessions that have ended, and of the workflows that were removed."""
         table = self._table
-        if self._checked_changes == table.placement_changes or self._activation.ending is not None:
+        if self._seen_placement_changes == table.placement_changes or self._activation.ending is not None:
             return
-        self._checked_changes = table.placement_changes
+        self._seen_placement_changes = table.placement_changes
         for session in self._links.keys() - {worker.session for worker in table.workers.values()}:
             self._drop_link(session)
         if removed := self._runs_per_workflow.keys() - table.declarations.keys():
@@ -210,7 +214,10 @@ class LimitServer(Component[None]):
 
     @stream
     async def attend(self, session: int, number: int, bounds: Bounds, tickets: list[Waiter]) -> AsyncIterator[Turns]:
-        """Replace all tickets of a worker's session, and yield their grants. ``number`` identifies the stream."""
+        """Open a worker's stream: replace all tickets of its session with ``tickets``, and yield their grants.
+
+        ``number`` identifies the stream, and is higher for each new stream of the worker.
+        """
         if all(worker.session != session for worker in self._table.workers.values()):
             raise Refused(Overloaded(f"{self._name} does not know this worker's session yet; try again"))
         if session in self._links:
@@ -241,11 +248,15 @@ class LimitServer(Component[None]):
         self, session: int, number: int, sequence: int, asks: list[Waiter], starts: list[int], releases: list[int],
         received: int,
     ) -> bool:  # fmt: skip
-        """Apply the changes to a worker's tickets. Return False if the worker has to open a new stream."""
+        """Apply the changes to a worker's tickets. Return False if the worker has to open a new stream.
+
+        ``number`` identifies the stream, and ``sequence`` numbers the updates within it. ``asks`` are new tickets;
+        ``starts`` and ``releases`` are ticket numbers. ``received`` counts the stream's messages that have arrived.
+        """
         link = self._links.get(session)
         if link is None or link.number != number or not link.is_open:
             return False
-        if sequence > link.sequence:  # otherwise this is a repetition, which is possible for any read
+        if sequence > link.sequence:  # otherwise this is a duplicate, because reads may be retried
             link.sequence, link.received = sequence, received
             self._add_tickets(link, session, asks)
             for ticket in filter(None, map(link.tickets.get, starts)):
@@ -253,22 +264,23 @@ class LimitServer(Component[None]):
             for ticket in filter(None, (link.tickets.pop(released, None) for released in releases)):
                 if ticket.state == GRANTED:
                     self._queue.count_unused(time.monotonic())
-                self._unstarted.discard(ticket)
+                self._unstarted_holders.discard(ticket)
                 self._queue.remove(ticket)
             self._grant()
             # Store that all granted tickets have started. Otherwise the next server would count them again.
-            if self._record.unstarted and not self._unstarted and self._is_in_charge():
-                self._write(self._with_record(Changes()))
+            if self._record.unstarted and not self._unstarted_holders and self._owns_limit():
+                self._write(self._add_record_to(Changes()))
         return True
 
     def _add_tickets(self, link: _Link, session: int, tickets: list[Waiter]) -> None:
         for ticket in tickets:
-            # Skip released tickets, which appear if a request is repeated: it carries their current states.
+            # Skip tickets that are already released. A request that is sent again has each ticket's current state, and
+            # the worker may have released the ticket in the meantime.
             if ticket.state <= STARTED:
                 ticket.session, link.tickets[ticket.number] = session, ticket
                 self._queue.add(ticket)
                 if ticket.state == GRANTED:
-                    self._unstarted.add(ticket)
+                    self._unstarted_holders.add(ticket)
 
     def _drop_link(self, session: int) -> None:
         link = self._links.pop(session)
@@ -279,14 +291,16 @@ class LimitServer(Component[None]):
         link.wakeup.set()
 
     def _update_from_links(self) -> None:
-        """Recompute the bounds from the links, and check whether all workers have reported their holders."""
+        """Apply the strictest bounds that any worker declares, and check whether all have reported their holders."""
         workers = [worker for worker in self._table.workers.values() if self._name in worker.offers]
         self._queue.set_bounds(Bounds.strictest(link.bounds for link in self._links.values()))
         if not self._knows_all_holders:
             self._missing_workers = sorted(worker.name for worker in workers if worker.session not in self._links)
             if not self._missing_workers:
                 self._knows_all_holders = True
-                # Each permit that was unstarted under the former server has by now started, or been reported again.
+                # The former server stored how many holders had not reported their start. Each may have started since,
+                # so count them all as starting now. A holder that still has not started was also reported again by its
+                # worker.
                 self._add_starts(self._record.unstarted)
         self._grant_soon()
 
@@ -298,11 +312,11 @@ class LimitServer(Component[None]):
         """Add a run to the queue."""
         if name not in self._runs:
             number = (
-                self._last_queued.number + 1
-                if self._last_queued is not None and self._last_queued.since == since
+                self._last_queued_run.number + 1
+                if self._last_queued_run is not None and self._last_queued_run.since == since
                 else 0
             )
-            run = self._last_queued = Waiter(name, group, priority, since, number)
+            run = self._last_queued_run = Waiter(name, group, priority, since, number)
             self._add_run(run)
             self._write(self._changes_for_run(run))
             self._grant_soon()
@@ -313,7 +327,7 @@ class LimitServer(Component[None]):
         """Count the start of a run that was admitted."""
         if (run := self._runs.get(name)) is not None and run.state == GRANTED:
             self._count_start(run)
-            self._write(self._with_record(self._changes_for_run(run)))
+            self._write(self._add_record_to(self._changes_for_run(run)))
             self._grant_soon()
 
     @call(idempotent=True, retry=_RETRY_FOREVER)
@@ -329,18 +343,19 @@ class LimitServer(Component[None]):
         self._runs_per_workflow[split_run(run.name)[0]] += 1
         self._queue.add(run)
         if run.state == GRANTED:
-            self._unstarted.add(run)
+            self._unstarted_holders.add(run)
 
     def _remove_run(self, name: str) -> None:
         run = self._runs.pop(name)
         self._runs_per_workflow[workflow := split_run(name)[0]] -= 1
         if not self._runs_per_workflow[workflow]:
             del self._runs_per_workflow[workflow]
-        self._unstarted.discard(run)  # a run that has started has sent ``confirm`` before ``leave``
+        self._unstarted_holders.discard(run)  # a run that has started has sent ``confirm`` before ``leave``
         self._queue.remove(run)
         self._write(self._changes_for_run(run))
 
     def _admit(self, run: Waiter) -> None:
+        """Store that a run has its permit, and send it ``admit`` in the same commit."""
         workflow, token, id = split_run(run.name)
         if not self._queue.bounds.rates:
             self._count_start(run)
@@ -357,7 +372,7 @@ class LimitServer(Component[None]):
         """Delay new starts for at least ``seconds`` from now. None ends the pause."""
         record = self._record
         record.paused_until = 0.0 if seconds is None else max(record.paused_until, self._clock.now() + seconds)
-        if (batch := self._write(self._with_record(Changes()))) is None:
+        if (batch := self._write(self._add_record_to(Changes()))) is None:
             raise Refused(self._activation.state.key.discarded())
         self._grant_soon()
         try:
@@ -367,7 +382,7 @@ class LimitServer(Component[None]):
 
     @read
     async def look(self) -> LimitStatus:
-        """Return the status."""
+        """Return the limit's status, including its holders and the number of waiters in each group."""
         workers, now = {worker.session: worker.name for worker in self._table.workers.values()}, self._clock.now()
         holders = (
             LimitHolder(one.name if one.session else _describe_run(one.name), one.group, one.priority, worker)
@@ -382,7 +397,8 @@ class LimitServer(Component[None]):
     async def rivals(self, group: str | None) -> list[tuple[str, list[str]]]:
         """Return the groups whose queued runs are blocked only by other runs, each with the names of those runs.
 
-        This serves to find deadlocks. With a ``group``, only that group is examined. Otherwise the result is a sample.
+        The search for deadlocks calls this. With a ``group``, only that group is examined. With None, the result may
+        list only some of the blocked groups.
         """
         queue = self._queue
         groups = (
@@ -423,30 +439,31 @@ class LimitServer(Component[None]):
         return 0.0 if is_retired else self._record.paused_until
 
     def _grant_soon(self) -> None:
-        if not self._is_pass_due:
-            self._is_pass_due = True
-            self._activation.environment.tasks.loop.call_soon(self._run_pass)
+        if not self._is_grant_scheduled:
+            self._is_grant_scheduled = True
+            self._activation.environment.tasks.loop.call_soon(self._run_scheduled_grant)
 
-    def _run_pass(self) -> None:
-        self._is_pass_due = False
+    def _run_scheduled_grant(self) -> None:
+        self._is_grant_scheduled = False
         self._grant()
 
     def _grant(self) -> None:
         queue, now = self._queue, self._clock.now()
-        if not (queue.lanes and self._knows_all_holders and self._is_in_charge()):
+        if not (queue.lanes and self._knows_all_holders and self._owns_limit()):
             return
         if now < self._paused_until:
             self._set_alarm(self._paused_until)
             return
         starts_left = [
-            (count - len(self._unstarted) - self._starts.count(now, per), per) for count, per in queue.bounds.rates
+            (count - len(self._unstarted_holders) - self._starts.count(now, per), per)
+            for count, per in queue.bounds.rates
         ]
         granted = queue.grant(min([GRANTS_PER_PASS_MAX, *(left for left, _ in starts_left)]), time.monotonic())
         if full := [per for left, per in starts_left if left <= len(granted)]:
             self._set_alarm(min(self._starts.next_expiry(now, per) for per in full))
         elif len(granted) == GRANTS_PER_PASS_MAX:
             self._grant_soon()
-        self._unstarted.update(granted)
+        self._unstarted_holders.update(granted)
         for run in [waiter for waiter in granted if not waiter.session]:
             self._admit(run)
         if not (tickets := [(self._links[one.session], one.number) for one in granted if one.session]):
@@ -454,7 +471,7 @@ class LimitServer(Component[None]):
         send = functools.partial(self._send_grants, tickets)
         if not starts_left:
             send(None)
-        elif (batch := self._write(self._with_record(Changes()))) is not None:
+        elif (batch := self._write(self._add_record_to(Changes()))) is not None:
             batch.callbacks.append(send)
 
     def _send_grants(self, tickets: list[tuple[_Link, int]], error: QuorateError | None) -> None:
@@ -480,7 +497,7 @@ class LimitServer(Component[None]):
     def _count_start(self, waiter: Waiter) -> None:
         if waiter.state == GRANTED:
             waiter.state = STARTED
-            self._unstarted.discard(waiter)
+            self._unstarted_holders.discard(waiter)
             self._add_starts(1)
 
     def _add_starts(self, count: int) -> None:
@@ -491,13 +508,15 @@ class LimitServer(Component[None]):
 
     # Storing
 
-    def _is_in_charge(self) -> bool:
-        # The placement table may show the end of this worker's session before the worker notices it. The limit would
-        # then seem to be declared by nobody, and so to have no bounds.
+    def _owns_limit(self) -> bool:
+        """Return whether this instance may still grant permits: it is active, and its worker has a session."""
+        # The placement table may show the end of this worker's session before the worker notices it. The server then
+        # drops that session's stream, and the bounds that came with it, so the limit could seem to have no bounds.
         is_member = self.clients.worker_name() in self._table.workers
         return self._activation.ending is None and self.clients.host.is_alive() and is_member
 
     def _changes_for_run(self, run: Waiter) -> Changes:
+        """Return the changes that store a run's request, or that delete the request if the run has left."""
         head = self._activation.state.key.latest
         generation = head.generation(_RUNS)
         value = _encode(msgspec.structs.replace(run, name="")) if run.name in self._runs else None
@@ -506,11 +525,12 @@ class LimitServer(Component[None]):
             changes.generations[_RUNS] = generation
         return changes
 
-    def _with_record(self, changes: Changes) -> Changes:
+    def _add_record_to(self, changes: Changes) -> Changes:
+        """Add the limit's record, with its pause and its recent starts, to ``changes``, and return ``changes``."""
         record = self._record
         record.starts = list(self._starts.buckets)
         if self._knows_all_holders:
-            record.unstarted = sum(waiter.session != 0 for waiter in self._unstarted)
+            record.unstarted = sum(waiter.session != 0 for waiter in self._unstarted_holders)
         changes.fields.update(schema=VERSION, value=(msgspec.Raw(_encode(record)),))
         return changes
 

@@ -1,4 +1,4 @@
-"""Counts the starts in a sliding window of time. This module does no I/O."""
+"""Counts events, such as the starts of steps, in a sliding window of time. This module does no I/O."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ BUCKETS_PER_WINDOW: Final = 100
 
 @final
 class Starts:
-    """Recent starts, grouped into buckets. A bucket has the time of its last start, so no start expires too early.
+    """Recent starts, grouped into buckets. A bucket expires with its last start, so no start expires too early.
 
     >>> starts = Starts()
     >>> for now in (0.0, 0.001, 0.5):
@@ -28,9 +28,10 @@ class Starts:
         self._bucket_opened_at = -math.inf
 
     def add(self, now: float, count: int, *, shortest: float, longest: float) -> None:
-        """Add starts.
+        """Record ``count`` starts at the time ``now``.
 
-        ``shortest`` and ``longest`` are the seconds of the windows that ``count()`` will be called with.
+        ``shortest`` and ``longest`` are the lengths, in seconds, of the shortest and the longest window that
+        :meth:`count` will be asked about. They decide how wide a bucket is, and how long it is kept.
         """
         buckets = self.buckets
         if buckets and now < self._bucket_opened_at + shortest / BUCKETS_PER_WINDOW:

@@ -21,14 +21,17 @@ P = ParamSpec("P")
 In = TypeVar("In")
 
 NAME_BYTES_MAX: Final = 200
-"""The id of a run is the name plus the due time, so this leaves room for the time."""
+"""The longest name of a schedule. A run's id is the name plus the due time, so this leaves room for the time."""
 ARGUMENTS_BYTES_MAX: Final = 32 << 10
 """Kept small, because every update of a schedule stores the arguments again, as does every run that it starts."""
 
 
 @final
 class Schedules:
-    """The schedules of an app, made by :meth:`App.schedules`. All methods also raise the errors of a call."""
+    """The schedules of an app, made by :meth:`App.schedules`.
+
+    Besides the errors that it lists, each method may raise the errors of a call to a component.
+    """
 
     def __init__(self, definition: Definition) -> None:
         self._definition = definition
@@ -50,7 +53,7 @@ class Schedules:
 
         A paused schedule stays paused, and active runs continue. Repeating the call changes nothing.
 
-        Raises InvalidArgument, and LimitExceeded for arguments of over 32 KiB. Nothing is stored then.
+        Raises InvalidArgument, and LimitExceeded for arguments of over 32 KiB. In both cases, nothing is stored.
         """
         reference = self._at(name)
         if not isinstance(when, (Cron, Every)):
@@ -108,7 +111,7 @@ class Schedules:
     async def delete(self, name: str) -> bool:
         """Delete the schedule ``name``, and return whether it existed.
 
-        Active runs continue, and waiting ones never start.
+        Runs that have started continue. Runs that were still waiting to start never do.
 
         Raises InvalidArgument for an invalid name.
         """

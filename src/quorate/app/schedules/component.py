@@ -42,20 +42,23 @@ __all__ = ["ScheduleKey", "define_schedules"]
 
 SLOTS: Final = 64
 IDLE_SECONDS: Final = 10.0
+"""How long an idle schedule stays in a worker's memory."""
 HISTORY_MAX: Final = 10
+"""How many ended or skipped runs a schedule remembers."""
 ERROR_LENGTH_MAX: Final = 200
-STARTS_MAX: Final = 8
+RUNS_PER_UPDATE_MAX: Final = 8
 """How many runs one update of a schedule starts, and how many active runs it checks."""
 CHECK_TIMEOUT_SECONDS: Final = 0.5
 """The timeout for reading a run's status. It is short, because the reminders of other schedules may be waiting."""
 RECHECK_SECONDS: Final = 600.0
-"""While an active run delays due times, the schedule checks this often that the run still exists."""
+"""While a schedule waits for a run to end, it checks this often that the run still exists."""
 REMINDER: Final = b"due"
 NO_RUN_ERROR: Final = "its start was set aside or dropped"
+"""The error in the history for a run that does not exist, because its start message was never applied."""
 
 
 @contextlib.contextmanager
-def _passing_errors_on() -> Iterator[None]:
+def _passing_errors_to_caller() -> Iterator[None]:
     """Pass Quorate's errors to the caller unchanged, instead of as CallFailed."""
     try:
         yield
@@ -64,7 +67,7 @@ def _passing_errors_on() -> Iterator[None]:
 
 
 class ScheduleKey(Component[str]):
-    """The remote interface of one schedule. An instance has no state of its own."""
+    """The remote methods of one schedule. An instance caches nothing: each method reads the stored schedule."""
 
     by_name = Index(StoredSchedule, lambda schedule: schedule.name)
 
@@ -75,13 +78,13 @@ class ScheduleKey(Component[str]):
     @read
     async def look(self) -> StoredSchedule | None:
         """Return the schedule, if it exists."""
-        with _passing_errors_on():
+        with _passing_errors_to_caller():
             return await self.state.get(StoredSchedule, default=None)
 
     @call(idempotent=True)
     async def set(self, terms: Terms) -> None:
-        """Create the schedule, or replace its terms."""
-        with _passing_errors_on():
+        """Create the schedule, or replace its due times, options, target and arguments."""
+        with _passing_errors_to_caller():
             await self._activation.state.key.slot.storage.formats.require_finalized("a schedule")
             schedule = await self.look()
             if schedule is None:
@@ -92,7 +95,7 @@ class ScheduleKey(Component[str]):
     @call(idempotent=True)
     async def set_paused(self, paused: bool) -> None:
         """Pause or resume the schedule."""
-        with _passing_errors_on():
+        with _passing_errors_to_caller():
             record = (schedule := await self._load_existing()).record
             if paused != record.paused:
                 record.paused, record.after = paused, max(record.after, self._now())
@@ -100,8 +103,8 @@ class ScheduleKey(Component[str]):
 
     @call(idempotent=True)
     async def trigger(self) -> str | None:
-        """Add a run now. Returns its id, or None if it is skipped."""
-        with _passing_errors_on():
+        """Add a run now. Return its id, or None if the ``overlap`` option skips it."""
+        with _passing_errors_to_caller():
             schedule = await self._load_existing()
             await self._check_active_runs(schedule)
             # Each run needs its own id, even under a test's clock that stands still.
@@ -115,7 +118,7 @@ class ScheduleKey(Component[str]):
     @call(idempotent=True)
     async def delete(self) -> bool:
         """Erase the schedule, and return whether it existed. Start messages that it has sent are still delivered."""
-        with _passing_errors_on():
+        with _passing_errors_to_caller():
             if exists := await self.look() is not None:
                 await self.state.erase()
             return exists
@@ -129,9 +132,9 @@ class ScheduleKey(Component[str]):
             self._note_run_ended(
                 schedule, id, "" if outcome.error is None else outcome.error.message or outcome.error.kind
             )
-            # If so, the stored reminder needs no update.
+            # If no run is active or waiting, there is nothing to start, and the stored reminder needs no update.
             is_idle = not (schedule.record.active or schedule.record.waiting)
-            with _passing_errors_on():
+            with _passing_errors_to_caller():
                 await (self._store(schedule) if is_idle else self._advance(schedule))
 
     async def on_reminder(self, name: str) -> None:
@@ -165,13 +168,13 @@ class ScheduleKey(Component[str]):
         )
 
     async def _check_active_runs(self, schedule: StoredSchedule) -> None:
-        """Check whether the runs that would block a new run are still active.
+        """Check whether the runs that would block a new run are still active, and record the end of any that is not.
 
-        A run may have ended while its outcome is still on its way, or it may never have started.
+        A run may have ended while the message with its outcome is still on its way, or it may never have started.
         """
-        is_delivered = not self._activation.state.key.latest.unsent
+        is_outbox_empty = not self._activation.state.key.latest.unsent
 
-        async def ask(id: str, workflow: Definition) -> None:
+        async def check_run(id: str, workflow: Definition) -> None:
             reference = workflow.reference(id, CHECK_TIMEOUT_SECONDS)
             try:
                 run = await reference.caller.call(reference, record_method(workflow.name), (), {})
@@ -184,25 +187,26 @@ class ScheduleKey(Component[str]):
 
         if schedule.terms.policy.overlap == "allow" and len(schedule.record.active) < WAITING_MAX:
             return
-        runs = dict(itertools.islice(schedule.started.items(), STARTS_MAX))
+        runs = dict(itertools.islice(schedule.started.items(), RUNS_PER_UPDATE_MAX))
         for id, name in runs.items():
             is_declared = name in self.definitions or name in workflows_of(self.table)
-            # Give up on a run whose workflow no worker declares. The next start message then waits in the outbox, where
-            # the health check reports it. While that message waits, its run stays active, so that no more pile up.
-            if not is_declared and (is_delivered or name != schedule.terms.workflow):
+            # Give up on a run whose workflow no worker declares. The start message of the next run then waits in the
+            # outbox, where the health check reports it. Do not give up on that next run while its message waits and the
+            # schedule has the same target. Otherwise more start messages would pile up.
+            if not is_declared and (is_outbox_empty or name != schedule.terms.workflow):
                 self._note_run_ended(schedule, id, f"no worker declares {name}")
-        if is_delivered:
+        if is_outbox_empty:
             known = [(id, self.definitions[name]) for id, name in runs.items() if name in self.definitions]
-            await asyncio.gather(*itertools.starmap(ask, known))
+            await asyncio.gather(*itertools.starmap(check_run, known))
 
     async def _advance(self, schedule: StoredSchedule) -> None:
-        """Bring a schedule up to date, and store it. Must run in a transaction."""
+        """Start the runs that are due, store the schedule, and set its next reminder. Must run in a transaction."""
         state, terms, record, now = self._activation.state, schedule.terms, schedule.record, self._now()
         rule, since = rule_of(terms.timing), self._activation.owned.state.since
         due_runs, wake_at = advance(record, self.key, rule, _policy(schedule), now, {}, schedule.started.keys(), since)
-        for run in due_runs[STARTS_MAX:]:
+        for run in due_runs[RUNS_PER_UPDATE_MAX:]:
             run.begun, wake_at = False, now
-        for run in due_runs[:STARTS_MAX]:
+        for run in due_runs[:RUNS_PER_UPDATE_MAX]:
             schedule.started[run.id] = terms.workflow
             parent = Parent(SCHEDULES, self.key.encode(), SCHEDULES, f"{run.id}#0", terms.options)
             arguments = msgspec.msgpack.encode((parent, terms.arguments))
@@ -221,7 +225,10 @@ class ScheduleKey(Component[str]):
 
 
 def _policy(schedule: StoredSchedule) -> JobPolicy:
-    """Return the policy that applies now. With too many active runs, "allow" becomes "skip", as runs may never end."""
+    """Return the schedule's policy, but with ``overlap="skip"`` in place of "allow" if too many runs are active.
+
+    Otherwise runs that never end would make the stored schedule grow without bound.
+    """
     policy = schedule.terms.policy
     if policy.overlap == "allow" and len(schedule.record.active) > WAITING_MAX:
         return msgspec.structs.replace(policy, overlap="skip")
@@ -229,6 +236,6 @@ def _policy(schedule: StoredSchedule) -> JobPolicy:
 
 
 def define_schedules(app: Declarer, definitions: Mapping[str, Definition]) -> Definition:
-    """Return the hidden component. ``definitions`` are all those of the app, and may still grow."""
+    """Return the hidden component. ``definitions`` has all of the app's components, and more may be added later."""
     cls = type(SCHEDULES, (ScheduleKey,), {"definitions": definitions})
     return Definition(app, cls, Declaration("sharded", SLOTS), passivate=IDLE_SECONDS, is_internal=True)

@@ -1,4 +1,7 @@
-"""Finds the schedules that stuck runs block, for an app's health check. Without a stuck run, it reads nothing."""
+"""Finds the schedules that cannot start a run because an earlier run is stuck. The app's health check reports them.
+
+If no run is stuck, nothing is read from the store.
+"""
 
 from __future__ import annotations
 
@@ -14,12 +17,12 @@ RUNS_MAX: Final = 1000
 """How many stuck runs of a workflow are read, oldest first."""
 SCHEDULES_MAX: Final = 20
 """How many schedules are read for each workflow."""
-NAMED_MAX: Final = 3
-"""How many schedules the message about one workflow names."""
+SCHEDULES_IN_MESSAGE_MAX: Final = 3
+"""The message about a workflow names at most this many schedules."""
 
 
 async def find_held_up(definitions: Mapping[str, Any], stuck: Mapping[str, WorkCount | str]) -> dict[str, str]:
-    """Return a sentence for each workflow whose stuck runs keep schedules from starting further ones."""
+    """Return a message for each workflow whose stuck runs keep schedules from starting new runs."""
     sentences = {}
     for workflow, stuck_runs in stuck.items():
         if workflow not in definitions or isinstance(stuck_runs, str) or not stuck_runs.count:
@@ -31,6 +34,6 @@ async def find_held_up(definitions: Mapping[str, Any], stuck: Mapping[str, WorkC
                 if id in schedule.started and schedule.terms.policy.overlap != "allow" and not schedule.record.paused:
                     held_up.append(f"the schedule {name!r} waits for the stuck run {id!r} of {workflow}")
         if held_up:
-            more = ", and so do others" if len(held_up) > NAMED_MAX else ""
-            sentences[workflow] = f"{', '.join(held_up[:NAMED_MAX])}{more}; resume or end that run"
+            more = ", and so do others" if len(held_up) > SCHEDULES_IN_MESSAGE_MAX else ""
+            sentences[workflow] = f"{', '.join(held_up[:SCHEDULES_IN_MESSAGE_MAX])}{more}; resume or end that run"
     return sentences

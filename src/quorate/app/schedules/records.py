@@ -1,4 +1,4 @@
-"""The stored form of a schedule, and its status as programs see it. Pure."""
+"""The stored form of a schedule, and its status as programs see it. This module does no I/O."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ SCHEDULES: Final = "schedules"
 
 
 class Terms(msgspec.Struct, frozen=True):
-    """The arguments of ``Schedules.set``. ``arguments`` has the encoded arguments of the workflow's ``start``."""
+    """What was passed to ``Schedules.set()``. ``arguments`` is the encoded input for the workflow's ``start()``."""
 
     timing: Timing
     policy: JobPolicy
@@ -30,15 +30,16 @@ class Terms(msgspec.Struct, frozen=True):
 
 
 class StoredSchedule(msgspec.Struct, omit_defaults=True):
-    """The value of a schedule's key."""
+    """The stored state of one schedule."""
 
     name: str
     terms: Terms
     record: Record
     started: dict[str, str] = {}
-    """The workflow of each active run, by the run's id. It may differ from ``terms.workflow`` after a ``set``."""
+    """The workflow of each active run, by the run's id. If ``set()`` has changed the target since the run started, this
+    differs from ``terms.workflow``."""
     triggered_us: int = 0
-    """The time in the id of the last triggered run."""
+    """The timestamp in the id of the last run that ``trigger()`` added, in microseconds since 1970."""
 
 
 @dataclass(frozen=True)
@@ -46,9 +47,9 @@ class ScheduleStatus:
     """A schedule, as ``get`` and ``list`` return it.
 
     * ``name``, ``when``: as they were passed to ``set``.
-    * ``target``, ``input``: the name of the workflow or task, and its input as plain data. That has the real values
-      of secrets, so ``repr()`` leaves it out.
-    * ``paused``, ``next_due``: whether it is paused, and otherwise its next due time.
+    * ``target``, ``input``: the name of the workflow or task, and its input as plain data. ``input`` contains the real
+      values of secrets, so ``repr()`` leaves it out.
+    * ``paused``, ``next_due``: whether the schedule is paused, and its next due time (None while it is paused).
     * ``active``, ``waiting``: the ids of the runs that have started and not ended, and of those that will start.
     * ``history``: the last ten runs that have ended or were skipped, oldest first.
     """
@@ -65,7 +66,7 @@ class ScheduleStatus:
 
 
 def status_of(stored: StoredSchedule) -> ScheduleStatus:
-    """Return the status that a stored schedule shows."""
+    """Convert a stored schedule to the status that programs see."""
     terms, record, timing, policy = stored.terms, stored.record, stored.terms.timing, stored.terms.policy
     options: dict[str, Any] = {"missed": policy.missed, "overlap": policy.overlap, "jitter": policy.jitter}
     options |= {"group": terms.options.group or None, "priority": terms.options.priority or 0}

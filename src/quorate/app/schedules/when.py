@@ -1,4 +1,4 @@
-"""``q.Cron`` and ``q.Every``: when a schedule starts its runs, and with which options. Pure."""
+"""``q.Cron`` and ``q.Every``: when a schedule starts its runs, and with which options. This module does no I/O."""
 
 from __future__ import annotations
 
@@ -21,6 +21,8 @@ rule_of: Final = functools.lru_cache(maxsize=1024)(schedule_of)
 
 @dataclass(frozen=True, kw_only=True)
 class _When:
+    """The options that :class:`Cron` and :class:`Every` share."""
+
     missed: Missed = "once"
     overlap: Overlap = "skip"
     jitter: Duration = 0.0
@@ -49,7 +51,7 @@ class _When:
 @final
 @dataclass(frozen=True)
 class Cron(_When):
-    """Due times by a cron expression: ``q.Cron("0 7 * * *", tz="Europe/Berlin")``. ``str()`` says them in words.
+    """Due times by a cron expression: ``q.Cron("0 7 * * *", tz="Europe/Berlin")``. ``str()`` describes them.
 
     ``expression``, ``tz``, ``missed``, ``overlap`` and ``jitter`` are as in :meth:`App.cron`. Each run is started with
     ``group`` and ``priority``. Raises InvalidArgument.

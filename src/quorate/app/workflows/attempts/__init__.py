@@ -1,1 +1,1 @@
-"""Runs steps and calls, and holds their permits."""
+"""Makes the attempts at a run's steps and calls, and holds the permits that those attempts need."""

@@ -21,13 +21,13 @@ cdef class Attempt(AttemptResult):
     cdef public object task
     cdef readonly bint is_executing, is_stopped
     cdef Site _site
-    cdef object _id, _tickets, _trial, _threads, _observer_callbacks
+    cdef object _id, _tickets, _trial, _acquired_pool, _observer_callbacks
     cdef bint _is_abandoned, _is_interruptible, _has_timed_out
 
     cdef _succeed(self, bytes value)
-    cdef bint _needs_trial(self)
+    cdef bint _needs_crash_trial(self)
     cdef StepContext _open_context(self)
     cdef _close_context(self, StepContext context, failure)
-    cdef _take_result(self, StepContext context, result)
+    cdef _record_result(self, StepContext context, result)
     cdef _start_code(self, StepContext context)
     cpdef bytes encode_result(self, result)

@@ -1,7 +1,8 @@
-"""One attempt at a step, a call or a read. It runs outside the turn of its key, and returns a journal entry.
+"""One attempt at a step of a run, or at a call or a read that the run makes to a component.
 
-An entry whose ``ended`` is set is the step's outcome. Any other entry says in ``until`` when the next attempt is due,
-and the state machine sets the run's reminder to that time.
+An attempt runs in the background, so the run can serve other requests meanwhile. Its result is a journal entry. If the
+entry's ``ended`` is set, the entry is the step's outcome. Otherwise its ``until`` says when the next attempt is due,
+and the run's state machine sets the run's reminder to that time.
 """
 
 from __future__ import annotations
@@ -45,16 +46,18 @@ from quorate.errors import CallFailed, InvalidArgument, QuorateError, Unreachabl
 __all__ = ["Attempt", "Site"]
 
 FAILURES_KEPT_MAX: Final = 10
+"""How many of a step's most recent failures its journal entry lists."""
 PREVENTED_PAUSE_SECONDS_MAX: Final = 10.0
-TURN_WAIT_SECONDS: Final = HOLD_SECONDS / 2
-"""How long a call may wait for its turn at a busy key. This is shorter than the receiver keeps results, so that a
+"""The longest pause before a retry, if something outside of the step's code has prevented the attempt."""
+BUSY_KEY_WAIT_SECONDS: Final = HOLD_SECONDS / 2
+"""How long a call may wait behind other calls to the same key. The receiver keeps results for longer than this, so a
 duplicate of the call still finds the result of the first copy."""
 _ENCODED_NONE: Final = msgspec.msgpack.encode(None)
 _UNSTORABLE_ERRORS: Final = (CallFailed, *ENCODING_ERRORS)
 
 
 class Site:
-    """What the attempts of a loaded run share. ``RunningAttempts`` in ``running.py`` implements the callbacks."""
+    """The parts of a loaded run that its attempts use. ``RunningAttempts`` in ``running.py`` implements the methods."""
 
     __slots__ = ("activation", "engine", "extensions", "program", "stored")
 
@@ -75,10 +78,14 @@ class Site:
 
 
 class Attempt(AttemptResult):
-    """One attempt at a step. Once it has ended, the state machine reads its result."""
+    """One attempt at a step. Once it has ended, the run's state machine reads its result.
+
+    ``entry`` is the step's journal entry, or None if it has none yet. ``is_inherited`` says that the step may have been
+    running when a worker died. ``tickets`` hold the attempt's permits, and are released when it ends.
+    """
 
     __slots__ = (
-        "_has_timed_out", "_id", "_is_abandoned", "_is_interruptible", "_observer_callbacks", "_site", "_threads",
+        "_acquired_pool", "_has_timed_out", "_id", "_is_abandoned", "_is_interruptible", "_observer_callbacks", "_site",
         "_tickets", "_trial", "instance", "is_executing", "is_stopped", "step", "task",
     )  # fmt: skip
 
@@ -110,14 +117,16 @@ class Attempt(AttemptResult):
         self._tickets = tickets
         self._is_abandoned = step.is_abandoned  # a copy, because unloading the run also sets the step's flag
         self._is_interruptible = False
-        self._threads: Any = None
-        """The workflow's pool of threads or child processes, while the attempt holds one of them."""
+        """Whether ``stop()`` and ``abandon()`` may cancel the asyncio task at this moment."""
+        self._acquired_pool: Any = None
+        """The workflow's pool of threads or child processes, while the attempt holds a thread or a process from it."""
         self._observer_callbacks: Sequence[Finish] = ()
         self._trial: Trial | None = None
+        """While the step is checked for crashing its worker, the state of that check; see ``delivery/poison.py``."""
 
     @property
     def can_outlast_move(self) -> bool:
-        """Whether the attempt can continue here if its run moves: the user's code is running, and was not stopped."""
+        """Whether the attempt can continue here if its run moves: the step's code is running, and was not stopped."""
         return self.is_executing and not self.is_stopped
 
     @property
@@ -131,21 +140,26 @@ class Attempt(AttemptResult):
         return name_step(*self._id)
 
     def add_digest(self) -> None:
-        """Add the arguments' digest to the entry.
+        """Add the digest of the step's arguments to the journal entry.
 
-        It is left out only if a first attempt with scalar arguments succeeds.
+        Every entry needs the digest, except that of a step with scalar arguments whose first attempt succeeds. So
+        ``__init__`` leaves the digest out of such an entry, and this method adds it if the attempt takes another
+        course.
         """
         self.entry.digest = self.step.digest
 
     def _interrupt(self) -> None:
-        """Cancel the user's code or the wait for a reply. A thread cannot be canceled, so the attempt waits for it."""
+        """Cancel the step's code, or the wait for a reply.
+
+        Code that runs in a thread cannot be canceled, so the attempt then waits until that code returns.
+        """
         if self._is_interruptible:
             self.task.cancel()
 
     def abandon(self) -> None:
-        """Interrupt the attempt once, because the run no longer awaits its step.
+        """Interrupt the attempt, because the run no longer awaits its step. Further calls do nothing.
 
-        The attempt still produces a result.
+        Unlike after :meth:`stop`, the attempt still produces a result.
         """
         if not self._is_abandoned:
             self._is_abandoned = True
@@ -167,21 +181,21 @@ class Attempt(AttemptResult):
                 try:
                     if step.kind != "step":
                         await self._run_call()
-                    elif not (self._needs_trial() or step.method.uses_thread) or await self._wait_for_start():
+                    elif not (self._needs_crash_trial() or step.method.uses_thread) or await self._wait_for_start():
                         context = self._open_context()
                         try:
                             result = await self._start_code(context)
                         except BaseException as raised:
-                            self._take_error(context, raised)
+                            self._record_error(context, raised)
                         else:
-                            self._take_result(context, result)
+                            self._record_result(context, result)
                 except asyncio.CancelledError:
                     if not (self.is_stopped or self._is_abandoned):
                         raise
                 finally:
                     self._is_interruptible = self.is_executing = False
-                    if self._threads is not None:
-                        self._threads.release()
+                    if self._acquired_pool is not None:
+                        self._acquired_pool.release()
             if not entry.value or self._is_abandoned:
                 self.add_digest()
             if not entry.value and not self.is_stopped:
@@ -190,10 +204,10 @@ class Attempt(AttemptResult):
                 entry.ended = site.engine.now()
             self.has_result = entry.ended is not None or entry.until is not None
             if self._trial is not None or (entry.level and entry.ended is not None):
-                # The attempt has not crashed the worker, so remove its mark.
+                # The attempt has not crashed the worker, so remove the crash mark from its journal entry.
                 self.end_trial()
                 if not self.has_result and site.stored.record.ended is None:
-                    await self._store_mark()
+                    await self._store_crash_mark()
         except QuorateError as error:
             site.on_error(self, error)
         finally:
@@ -202,6 +216,11 @@ class Attempt(AttemptResult):
             site.on_end(self)
 
     async def _settle_failure(self) -> None:
+        """Decide what becomes of an attempt without a value.
+
+        If the step is about to end with an error, first make sure that its call or its SQL transaction has not taken
+        effect, and never will.
+        """
         entry = self.entry
         if self._is_abandoned:
             entry.error = entry.error or Error("Canceled", "the run does not wait for this step any more")
@@ -213,7 +232,11 @@ class Attempt(AttemptResult):
             entry.until = None
 
     async def _settle_transaction(self) -> None:
-        """Keep the error only if no attempt has committed, and none still can. Until that is known, the step pauses."""
+        """Ask the database whether any attempt at the step has committed its transaction.
+
+        If one has, its result replaces the entry's error. If none has and none still can, the error becomes the step's
+        outcome. If the database cannot tell yet, the step pauses, and asks again later.
+        """
         try:
             value = await StepTransaction(self._site, self, self.step_id).find_result()
         except Obstacle as obstacle:
@@ -244,6 +267,7 @@ class Attempt(AttemptResult):
         self.fault = Fault(reason, line or self.step.line)
 
     def _record_failure(self, text: str) -> float:
+        """Add a failure to the list in the journal entry, and return the current time."""
         entry, now = self.entry, self._site.engine.now()
         entry.failures = (
             *entry.failures[1 - FAILURES_KEPT_MAX :],
@@ -261,7 +285,11 @@ class Attempt(AttemptResult):
         self.entry.until = self._record_failure(text) + pause
 
     def _fail(self, failure: CallFailed, policy: Retry, *, is_last: bool = False, is_declared: bool = False) -> None:
-        """Count a failed attempt. Then schedule a retry, end the step with an error, or make the run stuck."""
+        """Count a failed attempt. Then schedule a retry, end the step with an error, or make the run stuck.
+
+        ``is_last`` forbids a retry. ``is_declared`` says that the app has declared the exception's class. Such an
+        exception is not retried, but stored as the step's outcome.
+        """
         step, entry, clock = self.step, self.entry, self._site.engine.clock
         name, text = failure.original.type, shorten(failure.original.text)
         is_declared = is_declared or bool(failure._declared)
@@ -274,7 +302,7 @@ class Attempt(AttemptResult):
             return
         entry.attempts += 1
         if (is_declared or is_last) and step.is_compensation:
-            entry.until = clock.now()  # this gets the entry stored, so that a repair sees that a compensation has run
+            entry.until = clock.now()  # this gets the entry stored, so resume() sees that a compensation has run
             self._make_stuck(
                 f"the compensation {step.name} raised {name}: {text}; remove the cause, and resume the run"
             )
@@ -297,31 +325,35 @@ class Attempt(AttemptResult):
 
     # Steps
 
-    def _needs_trial(self) -> bool:
-        """Return whether the step may have crashed a worker, so that it must run under a mark.
+    def _needs_crash_trial(self) -> bool:
+        """Return whether the step may have crashed a worker, so that this attempt has to be watched.
 
-        See ``delivery/poison.py``.
+        A watched attempt (a *trial*) stores a *crash mark* in its journal entry before its code runs. If the worker
+        dies, the run's next owner finds the mark, and suspects the step. See ``delivery/poison.py``.
         """
         entry = self.entry
         return bool(self.is_inherited or entry.epoch or entry.is_alone or entry.level or entry.rounds)
 
     async def _wait_for_start(self) -> bool:
-        """Wait for a thread and for the step's trial, if it needs them. Return whether its code may run."""
+        """Wait until the step's code may start. Return False if it must not run in this attempt.
+
+        The step may need a free thread. If it is suspected of crashing workers, it also waits for other suspects.
+        """
         site = self._site
         if self.step.method.uses_thread:
             await site.engine.threads[site.program].acquire(self.step.name)
-            self._threads = site.engine.threads[site.program]
-        if site.engine.is_stopping or (self._needs_trial() and not await self._begin_trial()):
+            self._acquired_pool = site.engine.threads[site.program]
+        if site.engine.is_stopping or (self._needs_crash_trial() and not await self._begin_crash_trial()):
             return False
         self.entry.started = site.engine.now()
         return True
 
-    def _set_mark(self, mark: TrialMark) -> None:
+    def _set_crash_mark(self, mark: TrialMark) -> None:
         entry = self.entry
         entry.epoch, entry.is_alone, entry.level, entry.rounds, entry.cause = mark
 
-    async def _begin_trial(self) -> bool:
-        """Store a mark that identifies this attempt if it crashes the worker, and return whether it may run."""
+    async def _begin_crash_trial(self) -> bool:
+        """Store a crash mark, which identifies this attempt if it kills the worker. Return whether the code may run."""
         site, entry = self._site, self.entry
         mark = TrialMark(entry.epoch, entry.is_alone, entry.level, entry.rounds, entry.cause)
         trial = site.engine.poison.prepare(site.stored.state.key.slot, self.step_id, mark)
@@ -329,47 +361,52 @@ class Attempt(AttemptResult):
             entry.until = trial.verdict_at
             return False
         if trial.verdict_at is not None:
-            self._set_mark(trial.mark._replace(epoch=0, cause=0))  # the step remains suspected of crashing workers
+            self._set_crash_mark(
+                trial.mark._replace(epoch=0, cause=0)
+            )  # the step remains suspected of crashing workers
             self._fail(worker_lost(self.step.name), self.step.policy.retry)
             return False
-        if mark.is_alone:  # store that the last attempt did not crash its worker, before another suspect can crash it
-            self._set_mark(trial.mark._replace(epoch=0))
-            await self._store_mark_uninterrupted()
+        if mark.is_alone:
+            # The last attempt ran as the only suspect, and did not crash its worker. Store that now: if another suspect
+            # crashed this worker first, the old mark would put the blame on this step.
+            self._set_crash_mark(trial.mark._replace(epoch=0))
+            await self._store_crash_mark_uninterrupted()
             if self.is_stopped or self._is_abandoned:
                 return False
         await trial.begin(is_patient=True)
-        self._trial, trial.on_cleared = trial, self._clear_mark
+        self._trial, trial.on_cleared = trial, self._store_cleared_crash_mark
         try:
-            await self._store_mark_uninterrupted()
+            await self._store_crash_mark_uninterrupted()
         except BaseException:
             self.end_trial()
             raise
         return not (self.is_stopped or self._is_abandoned or site.engine.is_stopping)
 
-    async def _store_mark_uninterrupted(self) -> None:
-        self._is_interruptible = False  # an interrupted write would force the run to be loaded again
-        await self._store_mark()
+    async def _store_crash_mark_uninterrupted(self) -> None:
+        self._is_interruptible = False  # an interrupted write would force the worker to reload the run
+        await self._store_crash_mark()
         self._is_interruptible = True
 
-    async def _store_mark(self) -> None:
+    async def _store_crash_mark(self) -> None:
         self.add_digest()
         if self._trial is not None:
-            self._set_mark(self._trial.mark)
+            self._set_crash_mark(self._trial.mark)
         await self._site.stored.write(RunCommit(entries=[(self.key, self.entry, False)]))
 
-    async def _clear_mark(self) -> None:
+    async def _store_cleared_crash_mark(self) -> None:
+        """Store that the step is no longer a suspect, because its code has run for a while without a crash."""
         try:
             if self._trial is not None:
-                await self._store_mark()
+                await self._store_crash_mark()
         except QuorateError as error:
             self._site.on_error(self, error)
 
     def end_trial(self) -> None:
-        """Remove the trial's mark from the entry, and let the next suspected steps run."""
+        """Stop watching this attempt for a crash: clear the entry's crash mark, and let other suspected steps run."""
         if self._trial is not None:
             self._trial.end()
         self._trial = None
-        self._set_mark(TrialMark())
+        self._set_crash_mark(TrialMark())
 
     def _open_context(self) -> StepContext:
         """Enter the context of the step's code, and start its timeout."""
@@ -390,12 +427,12 @@ class Attempt(AttemptResult):
 
     def _close_context(self, context: StepContext, failure: CallFailed | None) -> None:
         self._site.engine.deadlines.remove(self)
-        context.deadline = None  # tasks that outlive the step have no deadline
+        context.deadline = None  # asyncio tasks that outlive the step have no deadline
         context.transaction = None  # break the reference cycle
         for finish in self._observer_callbacks:
             finish(failure)
 
-    def _take_result(self, context: StepContext, result: Any) -> None:
+    def _record_result(self, context: StepContext, result: Any) -> None:
         self._close_context(context, None)
         current.set(None)
         if context.mistake is not None:
@@ -407,7 +444,7 @@ class Attempt(AttemptResult):
             except StepMistake as mistake:
                 self._make_stuck(str(mistake))
 
-    def _take_error(self, context: StepContext, error: BaseException) -> None:
+    def _record_error(self, context: StepContext, error: BaseException) -> None:
         """Record the error that the step's code has raised. If the attempt was interrupted, raise the error again."""
         step, program, engine = self.step, self._site.program, self._site.engine
         where = f"{program.name} {self.instance.id!r}: the step {step.name}()"
@@ -452,6 +489,7 @@ class Attempt(AttemptResult):
         return started
 
     def _start_wrapped(self, context: StepContext) -> Awaitable[Any]:
+        """Start the step's code with the middleware, observers, outputs, permits and injected faults that apply."""
         site, step = self._site, self.step
         program, extensions = site.program, site.extensions
         proceed: Proceed = functools.partial(step.method.start_encoded, self.instance, step.arguments)
@@ -460,7 +498,8 @@ class Attempt(AttemptResult):
         if context.transaction is not None:
             context.transaction.tickets = self._tickets
         elif self._tickets:
-            # Start the tickets last: a rate counts from then, and middleware and the emitter may wait first.
+            # Report the start to the limit only just before the step's code runs. A rate counts from that report, and
+            # middleware or the emitter may wait before they call the code.
             proceed = functools.partial(self._start_tickets, proceed)
         if program.outputs:
             emitter = Emitter(site.engine, site.stored, step, context, lambda: self.is_stopped)
@@ -509,7 +548,7 @@ class Attempt(AttemptResult):
                 answer = await self._send(arguments)
             else:
                 answer = await probe.around(self._site.activation, step, functools.partial(self._send, arguments))
-        except RetryAfter as error:  # only a probe raises it here
+        except RetryAfter as error:  # only a fault that a test injects raises it here
             self.entry.until = self._site.engine.now() + error.seconds
         except CallFailed as failure:
             if failure._has_run and not failure._is_prevented:
@@ -520,7 +559,8 @@ class Attempt(AttemptResult):
             is_final = is_workflow(step.reference)  # the receiving run has another input, has ended, or does not exist
             refusal = CallFailed(str(error), type="InvalidArgument", text=str(error))
             if is_final and refused_signal(error) in step.reference.definition.cls.__quorate_program__.signals:
-                # This worker knows the signal, so the receiver runs another version of the code.
+                # The receiver has refused a signal that this worker's code declares. So the receiver runs another
+                # version of the code, and a later attempt may succeed.
                 self._record_prevented(error)
             elif is_final and step.is_compensation and step.method.name == "start":
                 self._make_stuck(f"the compensation {step.name} was refused: {error}")
@@ -532,21 +572,22 @@ class Attempt(AttemptResult):
             self._record_prevented(error)
         else:
             self.entry.attempts += 1
-            self._receive(answer)
+            self._record_answer(answer)
 
     async def _skip_call(self, error: Error) -> None:
-        """Make sure that the call cannot take effect later, unless it already has.
+        """Make sure that a call that the run has given up cannot take effect later.
 
-        The receiver stores the error for it.
+        The receiver stores ``error`` as the call's result, so a delayed copy of the call does not run. If the call has
+        already taken effect, the receiver answers with the real result, and that becomes the step's outcome.
         """
         try:
             answer = await self._send(msgspec.msgpack.encode(error), skip=True)
         except QuorateError as problem:
             self._record_prevented(problem)
         else:
-            self._receive(answer)
+            self._record_answer(answer)
 
-    def _receive(self, answer: bytes) -> None:
+    def _record_answer(self, answer: bytes) -> None:
         step, entry = self.step, self.entry
         verdict, data = verdict_of(answer) if step.kind == "call" else (0, answer)
         if verdict == SKIPPED:
@@ -562,12 +603,13 @@ class Attempt(AttemptResult):
             self._succeed(_ENCODED_NONE if verdict else data)
 
     async def _send(self, arguments: bytes, *, skip: bool = False) -> bytes:
+        """Send the call or the read, and return the encoded answer. For ``skip``, see :meth:`_skip_call`."""
         site, step = self._site, self.step
         engine, reference, method = site.engine, step.reference, step.method
         workers = engine.table.workers.values()
         if not any(method.component in worker.offers for worker in workers):
             raise Unreachable(f"no worker hosts {method.component}: start one")
-        seconds = (method.timeout or MESSAGE_SECONDS) + (TURN_WAIT_SECONDS if step.kind == "call" else 0.0)
+        seconds = (method.timeout or MESSAGE_SECONDS) + (BUSY_KEY_WAIT_SECONDS if step.kind == "call" else 0.0)
         call = Call(0, method.path, reference.key, reference.slot, 0, seconds, arguments)
         call.signature = method.signature
         call.extra = extra = Extra(step.headers)

@@ -20,7 +20,10 @@ RESULT_RETENTION_SECONDS: Final = 3600.0
 
 
 class Collect(msgspec.Struct, tag=True):
-    """Request to wait for an attempt, and reply with :class:`Collected`. ``cancel`` first abandons the attempt."""
+    """Asks a worker to wait for an attempt, and to reply with :class:`Collected`.
+
+    With ``cancel``, the worker first interrupts the attempt.
+    """
 
     token: str
     cancel: bool = False
@@ -42,7 +45,7 @@ class Collected(msgspec.Struct):
 
 
 class LocalAttempt(Protocol):
-    """The parts of :class:`Attempt` that are needed without its run."""
+    """The parts of :class:`Attempt` that this worker still uses after the attempt's run has moved away."""
 
     task: asyncio.Task[None]
     entry: JournalEntry
@@ -55,7 +58,10 @@ class LocalAttempt(Protocol):
 
 @final
 class DetachedAttempts:
-    """The detached attempts, by token. Each is kept until its result is stored, so a second move cannot lose it."""
+    """The attempts that continue here after their runs have moved, by token.
+
+    An attempt is kept until the new owner has stored its result, so the result is not lost if the run moves again.
+    """
 
     def __init__(self, deadlines: Deadlines) -> None:
         self.attempts: Final[dict[str, LocalAttempt]] = {}
@@ -92,6 +98,6 @@ class DetachedAttempts:
             attempt.stop()
 
     def forget_all(self) -> None:
-        """Interrupt all attempts, because the worker's session is gone, and the owners no longer wait for them."""
+        """Interrupt all attempts, because this worker's session has ended, so their runs no longer wait for them."""
         for token in list(self.attempts):
             self.forget(token)

@@ -1,4 +1,4 @@
-"""Stores the items that one attempt at a step emits. After a move, it sends them to the run's new owner."""
+"""Stores the output items that one attempt at a step emits. If the run has moved, they go to its new owner."""
 
 from __future__ import annotations
 
@@ -17,16 +17,16 @@ from quorate.errors import ConfigError, InvalidArgument, LimitExceeded, QuorateE
 __all__ = ["Emitter"]
 
 PENDING_BYTES_MAX: Final = 2 * BATCH_BYTES
-"""``emit`` waits while more than this many bytes are not stored yet."""
+"""``emit()`` waits while more than this many bytes of items are not stored yet."""
 SEND_TIMEOUT_SECONDS: Final = 5.0
 RETRY_SECONDS: Final = 0.1
 
 
 @final
 class Emitter:
-    """Stores the items of one attempt.
+    """Stores the output items of one attempt.
 
-    One batch is in flight at a time, and items that arrive meanwhile form the next.
+    One batch is in flight at a time, and items that arrive meanwhile form the next batch.
     """
 
     def __init__(
@@ -53,7 +53,8 @@ class Emitter:
             if self._context.transaction is None:
                 await self.retract()
             else:
-                # Only the transaction knows whether earlier items are from a committed attempt, so it retracts them.
+                # Items of an earlier attempt must stay if that attempt has committed. Only the transaction can find
+                # that out, so it calls retract() itself.
                 self._context.transaction.emitter = self
             return await proceed()
         finally:
@@ -66,15 +67,15 @@ class Emitter:
                     del log.attempts[key]
 
     async def retract(self) -> None:
-        """Retract the items that the step has emitted so far, because its code is about to run."""
+        """Withdraw the output items that the step has emitted so far, because its code is about to run from the top."""
         await self.flush()
         if self._log.has_items_of(key := self._step.key):
-            # An interrupted write would force the run to be loaded again.
+            # Shield the write, because an interrupted write would force the worker to reload the run.
             await asyncio.shield(self._log.retract_step(key))
         self._sent_count = 0
 
     async def flush(self) -> None:
-        """Wait until the items so far are durable."""
+        """Wait until the items that were emitted so far are durable."""
         if self._sender is not None and not self._is_stopped():
             await asyncio.wait([self._sender])
 
@@ -111,6 +112,7 @@ class Emitter:
         self._sender, self._pending_bytes = None, 0
 
     async def _send(self, items: list[tuple[str, bytes]]) -> bool:
+        """Store a batch, directly or through the run's current owner. Return False if the run has too many items."""
         state, arguments = self._stored.state, (self._step.key, self._id, self._sent_count, items)
         if state.refusal is None:
             return await self._log.append(*arguments)

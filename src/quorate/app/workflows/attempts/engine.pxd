@@ -14,7 +14,7 @@ cdef class Engine:
     cdef public object failing_since, probe
     cdef public bint is_stopping, replays_always
     cdef bint _has_system_clock
-    cdef list _ready
+    cdef list _runs_to_advance
     cdef object _starter
 
     cpdef double now(self)

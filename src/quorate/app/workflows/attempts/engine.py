@@ -41,7 +41,7 @@ FINISH_POLL_SECONDS: Final = 0.02
 
 
 class BusyRun(Protocol):
-    """The parts of :class:`Driver` that the engine uses."""
+    """The parts of :class:`Driver`, the object that executes one loaded run, that the engine uses."""
 
     def advance(self) -> None: ...
     def waits_only_for(self, step_ids: Container[str]) -> bool: ...
@@ -57,7 +57,7 @@ def programs_of(definitions: Mapping[str, Definition]) -> list[Program]:
 
 
 class Engine:
-    """What the runs in one worker share. It implements the state machine's ``Surroundings``.
+    """What the runs in one worker share. It implements the protocol ``Surroundings`` of ``machine/run.py``.
 
     Raises ConfigError if a workflow needs a resource that the worker lacks.
     """
@@ -77,11 +77,11 @@ class Engine:
         """The runs that have work to do now. A test waits for them."""
         self.is_stopping = False
         self.replays_always = False
-        """Whether each run is unloaded after each outcome, and so replayed for the next. Only tests set this."""
+        """Whether a run is unloaded after each outcome of a step, which forces a replay. Only tests set this."""
         self.probe: Any = None
-        """The :class:`Probe` of a test that injects faults. It is None in production."""
+        """The :class:`Probe` with which a test injects faults into steps and calls. It is None in production."""
         self.failing_since: float | None = None
-        """When the store began to refuse the commits of runs."""
+        """When the store began to refuse the commits of runs. It is None again once a commit succeeds."""
         self.dispatcher: Final = dispatcher
         self.poison: Final[PoisonDetector] = host.poison
         self.caller: Final = caller
@@ -90,17 +90,18 @@ class Engine:
         self.runtime = runtime_for_runs(host.environment.runtime)
         self.resources = {program: resources.for_component(program.cls) for program in programs}
         self.marks: Final = marks
-        """The marks of transactional steps, by the name of their database."""
+        """By database name, access to the SQL rows that prove which steps with ``transaction=`` have committed."""
         for program in programs:
             for shown, transaction in program.transactions:
                 marks[transaction.database.name].check_step(shown, transaction.is_async)
         self.loading: Final = asyncio.Semaphore(LOADING_RUNS_MAX)
+        """Bounds how many runs are read and replayed at a time."""
         self.budget: Final = ReadingBudget()
         self.retention: Final = Retention(host)
         self.app_version = ""
         self.detached: Final = DetachedAttempts(host.environment.deadlines)
         self.confirmations: Final[set[asyncio.Task[None]]] = set()
-        """The tasks that are telling other workers that the results of their detached attempts are stored."""
+        """The asyncio tasks that are telling other workers to forget an attempt; see ``forget_attempt()``."""
         self.waits_for_attempts = True
         """Whether a stopping worker waits for its attempts. A test may clear it."""
         self.parking: Final = Parking(host, dispatcher, limit_clients)
@@ -113,7 +114,7 @@ class Engine:
         self._is_alive = host.is_alive
         self._worker_name = worker_name
         self._formats = host.storage.formats
-        self._ready: list[BusyRun] = []
+        self._runs_to_advance: list[BusyRun] = []
         self._task_context = host.environment.tasks.new_context()
         dispatcher.scheduler.register(self.retention)
         for program in programs:
@@ -121,12 +122,12 @@ class Engine:
 
     @property
     def is_finalized(self) -> bool:
-        """See :class:`Surroundings`."""
+        """Whether the app has ruled out a return to Quorate 0.3, so that runs may store data that 0.3 cannot read."""
         return self._formats.is_finalized
 
     @property
     def has_newest_forms(self) -> bool:
-        """See :class:`Surroundings`."""
+        """Whether the app has ruled out a return to Quorate 0.4, so that runs may store data that 0.4 cannot read."""
         return self._formats.has_newest_forms
 
     def now(self) -> float:
@@ -134,23 +135,23 @@ class Engine:
         return time.time() if self._has_system_clock else self.clock.now()
 
     def new_id(self, size: int) -> str:
-        """See :class:`Surroundings`. This uses message ids, which are cheap because they are generated in batches."""
+        """Return ``size`` random bytes as text. They come from a message id, which is cheap to generate."""
         assert size <= 12, "that is the size of those ids"
         return new_message_id()[: 2 * size]
 
     def new_code(self, program: Program, id: str, record: RunRecord) -> Replay:
-        """See :class:`Surroundings`."""
+        """Return a new execution of the workflow's ``run()`` that has not started yet."""
         return Replay(program, id, record, self.runtime, self.resources[program])
 
     def new_trial(self, program: Program, id: str, record: RunRecord) -> TrialReplay:
-        """See :class:`Surroundings`."""
+        """Return an execution of ``run()`` without effects, which finds the outcomes that ``resume()`` must forget."""
         return TrialReplay(program, id, record, self.runtime, self.resources[program])
 
     def start_eagerly(self, coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None] | None:
-        """Start a task, and run it now until it first waits. Return None if it has ended without waiting.
+        """Start an asyncio task, and run it now until it first waits. Return None if it has ended without waiting.
 
-        If the program has set a task factory, that factory must create the task. The task then starts only in the next
-        pass of the event loop.
+        If the program has set a task factory on the event loop, that factory must create the task. The task then starts
+        only in the next pass of the event loop.
         """
         if self._starter.has_factory():
             return self.tasks.start(coroutine)
@@ -159,25 +160,26 @@ class Engine:
         return task
 
     def schedule(self, run: BusyRun) -> None:
-        """Advance a run in the next pass of the event loop, outside of any task."""
-        if not self._ready:
+        """Advance a run in the next pass of the event loop, outside of any asyncio task."""
+        if not self._runs_to_advance:
             self.tasks.loop.call_soon(self._advance_ready, context=self._task_context)
-        self._ready.append(run)
+        self._runs_to_advance.append(run)
 
     def _advance_ready(self) -> None:
-        ready, self._ready = self._ready[::-1], []
-        # pop() frees an ended run before the next one allocates, so that no garbage collection is triggered.
+        ready, self._runs_to_advance = self._runs_to_advance[::-1], []
+        # pop() lets an ended run be freed before the next run allocates objects. The count of live objects then stays
+        # level, and does not trigger the garbage collector.
         while ready:
             ready.pop().advance()
 
     @property
     def can_hand_over(self) -> bool:
-        """Whether an attempt may continue here when its run moves. That needs all workers to support the hand-over."""
+        """Whether an attempt may continue here when its run moves. All workers must be recent enough for that."""
         workers = self.table.workers
         return self._worker_name() in workers and all(worker.format >= RUNS_FORMAT for worker in workers.values())
 
     def detach(self, attempt: LocalAttempt) -> AttemptToken:
-        """Keep an attempt whose run moves, and return what its next owner needs to find it."""
+        """Let an attempt continue here while its run moves. Return the token with which the next owner finds it."""
         worker = self.table.workers[self._worker_name()]
         return AttemptToken(worker.name, worker.session, self.detached.add(attempt))
 
@@ -189,9 +191,11 @@ class Engine:
         """Wait until the running steps have ended and their results are stored, or until the deadline."""
         while self.waits_for_attempts and self._is_alive() and time.monotonic() < deadline:
             detached, has_others = self.detached.attempts.values(), len(self.table.workers) > 1
-            # Another worker may still collect the result, or one may join while the attempt runs.
+            # Wait for an attempt whose run has moved away if another worker may still ask for its result. Also wait
+            # while such an attempt runs, because another worker may join meanwhile.
             is_awaited = any(has_others or not attempt.task.done() for attempt in detached)
-            # A run that has just moved here may wait for an attempt in a worker that is stopping too.
+            # A run that has just moved here may have an attempt in another worker that is stopping too. That worker
+            # waits until this one has loaded the run and asked for the result.
             may_collect = has_others and self._is_loading()
             if not (is_awaited or may_collect or self.confirmations or any(run.has_attempts for run in self.busy)):
                 return

@@ -1,6 +1,6 @@
-"""Counts the attempts, or the ended runs, of one workflow in this worker, and how many failed.
+"""Counts recent failures for the health checks.
 
-Health checks use this.
+A worker has two counters for each workflow: one for attempts at steps, and one for runs that have ended.
 """
 
 from __future__ import annotations
@@ -19,13 +19,17 @@ WINDOW_SECONDS: Final = 300.0
 
 @final
 class Failures:
-    """Counts recent failures. Callers increment ``total`` for each attempt or run, so a success costs only that."""
+    """Counts how many of the recent attempts or runs have failed.
+
+    Callers increment ``total`` for every attempt or run, and call :meth:`add` only for a failure.
+    """
 
     def __init__(self) -> None:
         self.total = 0
         self._failures = Starts()
         self._last_error = ""
         self._totals: deque[tuple[float, int]] = deque()
+        """Samples of ``total`` within the window, as pairs of a time and a value."""
         self._total_before_window = 0
         """The total at the beginning of the window."""
 

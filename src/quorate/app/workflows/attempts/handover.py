@@ -1,9 +1,9 @@
-"""An attempt that began under a former owner of its run, and goes on in that worker.
+"""Lets a run's new owner get the result of an attempt that still runs in the worker of a former owner.
 
-The former owner has stored its name, its session and a token in the step's entry. Each later owner asks that worker for
-the result of that token, stores the result in place of the entry, and then tells the worker to forget it. So only that
-attempt's result is accepted, and only once. If the session is gone, the attempt counts as lost, and the step is
-repeated.
+Before the run moved, the former owner stored its own name, its session and a token in the step's journal entry. Each
+later owner sends the token to that worker to ask for the result, replaces the journal entry with the result, and then
+tells that worker to forget the attempt. So only this attempt's result is accepted, and only once. If that worker's
+session has ended, the attempt counts as lost, and the step is repeated.
 """
 
 from __future__ import annotations
@@ -26,12 +26,13 @@ from quorate.errors import QuorateError
 __all__ = ["RemoteAttempt", "forget_attempt"]
 
 POLL_SECONDS: Final = 5.0
+"""The timeout of one request to the worker that runs the attempt."""
 RETRY_SECONDS: Final = 0.2
 
 
 @final
 class RemoteAttempt(AttemptResult):
-    """The run's current owner's proxy for an attempt in another worker. It has the interface of :class:`Attempt`."""
+    """Represents an attempt that runs in another worker. It has the same interface as :class:`Attempt`."""
 
     task: asyncio.Task[None]
     can_outlast_move: Final = False
@@ -51,18 +52,18 @@ class RemoteAttempt(AttemptResult):
         self.is_stopped = False
         self._engine = engine
         self._on_end = on_end
-        self._runner = entry.runner
+        self._attempt_token = entry.runner
         self._is_abandoned = is_abandoned
         self._request_task: asyncio.Task[bytes] | None = None
 
     def abandon(self) -> None:
-        """Cancel the attempt. Its result is still awaited."""
+        """Ask the other worker to interrupt the attempt, and keep waiting for its result."""
         if not self._is_abandoned:
             self._is_abandoned = True
             self._interrupt()
 
     def stop(self) -> None:
-        """Stop waiting. The attempt continues, and the run finds its token when it is loaded again."""
+        """Stop waiting. The attempt continues, and the run asks for its result again after it is next loaded."""
         self.is_stopped = True
         self._interrupt()
 
@@ -71,7 +72,7 @@ class RemoteAttempt(AttemptResult):
             self._request_task.cancel()
 
     async def run(self) -> None:
-        """Wait until the attempt has a result, or is lost."""
+        """Wait until the attempt has ended, or the session of its worker has."""
         try:
             await self._wait()
         finally:
@@ -79,19 +80,19 @@ class RemoteAttempt(AttemptResult):
 
     async def _wait(self) -> None:
         while not self.is_stopped:
-            worker = self._engine.table.workers.get(self._runner.worker)
-            self.is_inherited = worker is None or worker.session != self._runner.session
-            answer = Collected() if self.is_inherited else await self._collect()
+            worker = self._engine.table.workers.get(self._attempt_token.worker)
+            self.is_inherited = worker is None or worker.session != self._attempt_token.session
+            answer = Collected() if self.is_inherited else await self._request_result()
             if not answer.is_running:
                 self.entry = answer.entry or msgspec.structs.replace(self.entry, runner=None)
                 self.has_result, self.fault = answer.entry is not None, answer.fault and Fault(*answer.fault)
                 if not (self.has_result or self.is_inherited):
-                    forget_attempt(self._engine, self._runner)
+                    forget_attempt(self._engine, self._attempt_token)
                 return
 
-    async def _collect(self) -> Collected:
-        request = Collect(self._runner.token, self._is_abandoned)
-        request_task = self._request_task = asyncio.ensure_future(_ask(self._engine, self._runner, request))
+    async def _request_result(self) -> Collected:
+        request = Collect(self._attempt_token.token, self._is_abandoned)
+        request_task = self._request_task = asyncio.ensure_future(_ask(self._engine, self._attempt_token, request))
         try:
             await asyncio.wait([request_task])
         finally:

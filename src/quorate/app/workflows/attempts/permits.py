@@ -1,9 +1,9 @@
-"""The tickets of the steps of one run that wait for a limit, or for their own ``concurrency=``.
+"""The tickets (requests for permits) of the steps of one run that wait for a limit or for their ``concurrency=``.
 
-A step starts no attempt until it has its permit. If all open steps of a run wait for permits for a while, the run is
-*parked*: its driver ends, and only the tickets stay in memory. The tickets are not stored. Instead, the run keeps a
-reminder, so that the next owner of its slot replays it. That owner requests the permits again with the same times, and
-therefore gets the same positions in the queue.
+A step starts no attempt until it has its permit. If all unfinished steps of a run wait for permits for a while, the run
+is *parked*: it is unloaded, and only the tickets stay in memory. The tickets are not stored. Instead, the run keeps a
+stored reminder, so that the next owner of its slot replays it. That owner requests the permits again with the original
+waiting times, and therefore gets the same positions in the queue.
 """
 
 from __future__ import annotations
@@ -33,15 +33,19 @@ __all__ = ["Parking", "RunPermits"]
 UNLOAD_SECONDS: Final = 1.0
 """How long a run stays loaded when it only waits for permits."""
 TEST_UNLOAD_SECONDS: Final = 0.005
+"""Replaces ``UNLOAD_SECONDS`` under a test's manual clock."""
 PERMIT_HOLD_SECONDS: Final = 5.0
 """How long a granted permit is held for a parked run. A run that takes longer to load must request it again."""
 
-OnTurn: TypeAlias = Callable[[str], None]
+OnPermit: TypeAlias = Callable[[str], None]
 
 
 @final
 class Parking:
-    """Holds the permit client of each step in this worker, and the tickets of the worker's parked runs."""
+    """Holds the permit client of each step in this worker, and the tickets of its parked runs.
+
+    A run is *parked* if it was unloaded while its steps wait for permits.
+    """
 
     def __init__(self, host: Host, dispatcher: Dispatcher, clients: LimitClients | None) -> None:
         self.parked: Final[dict[SlotId, dict[bytes, RunPermits]]] = {}
@@ -71,13 +75,13 @@ class Parking:
         return JointClient(policy.concurrency, remote) if policy.concurrency else remote
 
     def find(self, owned: OwnedSlot, key: bytes) -> RunPermits | None:
-        """Return the tickets of a parked run."""
+        """Return the tickets of a run that was unloaded while it waits for permits, or None for any other run."""
         return self.parked.get(owned.slot_id, {}).get(key)
 
-    def release(self, owned: OwnedSlot, key: bytes, kept: Container[str] = ()) -> None:
-        """If a run is parked, release the tickets of all its steps except those in ``kept``."""
+    def release(self, owned: OwnedSlot, key: bytes, keys_to_keep: Container[str] = ()) -> None:
+        """If a run is unloaded and waits for permits, release its tickets, except for the steps in ``keys_to_keep``."""
         if permits := self.find(owned, key):
-            permits.release_all(kept)
+            permits.release_all(keys_to_keep)
 
     def wake(self, owned: OwnedSlot, key: bytes) -> None:
         """Load a run. If that fails, trigger its reminder, which keeps retrying."""
@@ -104,44 +108,45 @@ class Parking:
 
 @final
 class RunPermits:
-    """The tickets of one run's waiting steps.
+    """The tickets (requests for permits) of one run's waiting steps.
 
-    While the run is loaded, its ``on_turn`` callback gets the key of each step whose permit is granted. It gets "" if
-    only ``expects_grant`` may have changed.
+    While the run is loaded, the callback that was passed to :meth:`adopt` is called with the key of each step whose
+    permit is granted. It is called with "" if no permit was granted, but ``expects_grant`` may have changed.
     """
 
-    __slots__ = ("_alarm", "_key", "_on_turn", "_owned", "_parking", "_tickets", "expects_grant", "inherited")
+    __slots__ = ("_alarm", "_key", "_on_permit", "_owned", "_parking", "_tickets", "expects_grant", "inherited")
 
     def __init__(self, parking: Parking, owned: OwnedSlot, key: bytes) -> None:
         self.expects_grant = False
         """Whether the run should stay loaded, because a permit may come soon."""
         self.inherited: set[str] = set()
-        """The waiting steps that may have been running when a worker died."""
+        """The keys of the waiting steps that may have been running when a worker died."""
         self._parking = parking
         self._owned = owned
         self._key = key
         self._tickets: dict[str, Ticket] = {}
-        self._on_turn: OnTurn | None = None
+        self._on_permit: OnPermit | None = None
         self._alarm: Alarm | None = None
 
     def __bool__(self) -> bool:
         return bool(self._tickets)
 
-    def adopt(self, on_turn: OnTurn) -> None:
-        """Give the tickets to the driver of their run."""
+    def adopt(self, on_permit: OnPermit) -> None:
+        """Note that the run is loaded, and report its grants to ``on_permit`` from now on."""
         self._unpark()
-        self._on_turn = on_turn
+        self._on_permit = on_permit
 
     def park(self, timer: float | None) -> None:
-        """Keep the tickets while the run is unloaded, and wake the run at the time ``timer``.
+        """Keep the tickets while the run is unloaded. Load the run again at the time ``timer``, if there is one.
 
-        No ticket may be granted.
+        The caller must make sure that none of the tickets has been granted yet.
         """
         self._parking.deadlines.remove(self)
         if timer is not None:
-            # Use an alarm in memory, because the run's only stored reminder is meant for the next owner.
+            # Use an alarm in memory. The run has only one stored reminder, and that is in use: it makes the slot's next
+            # owner load the run.
             self._alarm = self._parking.clock.call_later(min(timer - self._parking.clock.now(), 86_400.0), self._wake)
-        self._on_turn = None
+        self._on_permit = None
         self._parking.parked.setdefault(self._owned.slot_id, {})[self._key] = self
 
     def _unpark(self) -> None:
@@ -175,9 +180,9 @@ class RunPermits:
             ticket.release()
         self.expects_grant &= bool(self._tickets)
 
-    def release_all(self, kept: Container[str] = ()) -> None:
-        """Release the tickets of all steps except those in ``kept``."""
-        for key in [key for key in self._tickets if key not in kept]:
+    def release_all(self, keys_to_keep: Container[str] = ()) -> None:
+        """Release the tickets of all steps except those in ``keys_to_keep``."""
+        for key in [key for key in self._tickets if key not in keys_to_keep]:
             self.release(key)
         if not self._tickets:
             self._unpark()
@@ -192,28 +197,29 @@ class RunPermits:
 
     def _expect_grant(self) -> None:
         self.expects_grant = True
-        self._set_timer(self._parking.unload_seconds, RunPermits._stop_expecting)
+        self._replace_timer(self._parking.unload_seconds, RunPermits._stop_expecting)
 
-    def _set_timer(self, seconds: float, function: Callable[[RunPermits], None]) -> None:
+    def _replace_timer(self, seconds: float, function: Callable[[RunPermits], None]) -> None:
         self._parking.deadlines.remove(self)
         self._parking.deadlines.add(time.monotonic() + seconds, function, self)
 
     def _stop_expecting(self) -> None:
         self.expects_grant = False
-        if self._on_turn is not None:
-            self._on_turn("")
+        if self._on_permit is not None:
+            self._on_permit("")
 
     def _notify(self, key: str) -> None:
+        """Handle the notice that the permit of the step ``key`` is granted, or soon will be."""
         is_granted = self._tickets[key].is_granted
-        if self._on_turn is None:
+        if self._on_permit is None:
             if is_granted:
-                self._set_timer(PERMIT_HOLD_SECONDS, RunPermits._release_and_wake)
+                self._replace_timer(PERMIT_HOLD_SECONDS, RunPermits._release_and_wake)
             self._wake()
         elif is_granted:
-            self._on_turn(key)
+            self._on_permit(key)
         else:
             self._expect_grant()
-            self._on_turn("")
+            self._on_permit("")
 
     def _release_and_wake(self) -> None:
         self.release_all()

@@ -1,4 +1,4 @@
-"""The attempts of one run in this worker, and their permits. It starts and stops them as the run's machine says."""
+"""Starts and stops the attempts of one run, as the run's state machine directs, and holds their permits."""
 
 from __future__ import annotations
 
@@ -36,13 +36,18 @@ class RunningAttempts(Site):
         Site.__init__(self, engine, program, activation, stored)
         self.notify = notify
         self.by_key: dict[str, AnyAttempt] = {}
+        """The current attempt of each step, by the step's key in the journal."""
         self.ended: list[AttemptResult] = []
+        """The attempts that have ended, and that the state machine has not read yet."""
         self.error: QuorateError | None = None
         """Why an attempt could not write to the run's store."""
         self.permits: RunPermits | None = None
         self.has_permit_news = False
+        """Whether ``queued``, ``granted`` or ``permits.expects_grant`` may have changed since the driver read them."""
         self.queued: list[str] = []
+        """The keys of the steps that have newly begun to wait for a permit."""
         self.granted: list[str] = []
+        """The keys of the waiting steps whose permits were newly granted."""
         self._dropped: list[AnyAttempt] = []
         """The attempts that are still executing, although the run no longer waits for them."""
 
@@ -56,7 +61,9 @@ class RunningAttempts(Site):
         tickets: Sequence[Ticket] | None = ()
         if step.kind == "step" and (step.policy.limit is not None or step.policy.concurrency):
             permits = self.permits or self._adopt_permits()
-            if is_inherited:  # remember it here, because the machine forgets it if the run is unloaded during the wait
+            if is_inherited:
+                # Remember that the step may have been running when a worker died. The state machine forgets that if the
+                # run is unloaded while the step waits for its permit.
                 permits.inherited.add(step.key)
             if step.is_abandoned:
                 permits.release(step.key)
@@ -73,7 +80,7 @@ class RunningAttempts(Site):
         attempt.task = self.engine.start_eagerly(attempt.run())
 
     def collect(self, key: str, entry: JournalEntry, is_abandoned: bool) -> None:
-        """Wait for an attempt that continues in another worker."""
+        """Start to wait, in the background, for the result of an attempt that continues in another worker."""
         attempt = self.by_key[key] = RemoteAttempt(self.engine, key, entry, self.on_end, is_abandoned=is_abandoned)
         attempt.task = self.engine.environment.tasks.start(attempt.run())
 
@@ -104,9 +111,9 @@ class RunningAttempts(Site):
         return [key for key, attempt in self.by_key.items() if attempt.can_outlast_move]
 
     def detach(self) -> dict[str, JournalEntry]:
-        """Let the executing attempts continue without this run.
+        """Let the executing attempts continue in this worker, although the run is about to move.
 
-        Return their entries, with tokens for the next owner.
+        Return their journal entries by step key. Each has a token with which the next owner can ask for the result.
         """
         entries = {}
         for key in self.executing():
@@ -119,7 +126,7 @@ class RunningAttempts(Site):
         return entries
 
     def when_unused(self, instance: object, function: Callable[[], None]) -> None:
-        """Call a function as soon as no step is executing on an instance of the workflow."""
+        """Call ``function`` as soon as no step is executing on ``instance``, an object of the workflow's class."""
         for attempt in (*self.by_key.values(), *self._dropped) if self.by_key or self._dropped else ():
             uses_instance = isinstance(attempt, Attempt) and attempt.instance is instance and attempt.is_executing
             if uses_instance and attempt.task is not None and not attempt.task.done():
@@ -130,6 +137,7 @@ class RunningAttempts(Site):
     # Permits
 
     def _adopt_permits(self) -> RunPermits:
+        """Return the run's tickets, including any that stayed in memory while the run was unloaded."""
         if self.permits is None:
             parking, owned, key = self.engine.parking, self.activation.owned, self.activation.key
             self.permits = parking.find(owned, key) or RunPermits(parking, owned, key)
@@ -137,18 +145,19 @@ class RunningAttempts(Site):
         return self.permits
 
     def _on_permit(self, key: str) -> None:
+        """Tell the driver that the step ``key`` has its permit. With "", only tell it to look at the permits again."""
         if key:
             self.granted.append(key)
         self.has_permit_news = True
         self.notify()
 
     def keep_permits(self, keys: Container[str]) -> None:
-        """Release the tickets of all steps except those in ``keys``."""
+        """Give up the permits and the queue positions of all waiting steps, except the steps in ``keys``."""
         if self.permits is not None:
             self.permits.release_all(keys)
 
     def park_permits(self, keys: Container[str]) -> None:
-        """Park the tickets of the steps in ``keys``, and release all others, because the run is being unloaded."""
+        """Prepare to unload the run: the steps in ``keys`` keep waiting for their permits, and all others stop."""
         self.keep_permits(keys)
         permits, self.permits = self.permits, None
         if permits:

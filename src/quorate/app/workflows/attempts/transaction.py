@@ -1,12 +1,14 @@
 """The run's side of a step with ``transaction=``. ``database/marks.py`` is the side of the application's database.
 
-The transaction first inserts the step's *mark*, a row that locks out every other attempt until the transaction ends.
-The attempt then writes the step's open entry to the journal. Only the run's current owner can do that, and only for its
-current attempt. So an attempt is either refused, or holds the mark of a step that had no outcome. Three things follow:
+The transaction first inserts the step's *mark*, its row in the table ``quorate_marks``. That row locks out every other
+attempt until the transaction ends. The attempt then records the mark in the step's journal entry. Only the run's
+current owner can do that, and only for its current attempt. So either the journal refuses the attempt, or the attempt
+holds the mark of a step that had no outcome yet. Three things follow:
 
-* If the journal does not name a mark, no code of the step has run in a transaction.
+* If the step's journal entry records no mark, no code of the step has run in a transaction.
 * An attempt that can insert the mark knows that no earlier attempt has committed, and that none ever will.
-* Once the outcome is durable, the mark can be removed, even if a worker with an old attempt is paused for a long time.
+* Once the outcome is durable, the mark can be removed, even if a paused worker wakes up later with an old attempt. That
+  attempt can insert the mark again, but the journal refuses it.
 """
 
 from __future__ import annotations
@@ -30,7 +32,10 @@ __all__ = ["Marks", "Obstacle", "StepMark", "StepMistake", "StepTransaction", "i
 
 
 class Obstacle(RetryAfter):
-    """Raised if an attempt cannot proceed for now. The step is retried, and the attempt is not counted."""
+    """Raised if an attempt cannot use its transaction for now, for example because another attempt's is still open.
+
+    The step is retried, and this attempt does not count toward its maximum number of attempts.
+    """
 
     def __init__(self, reason: str) -> None:
         super().__init__(0.0)
@@ -42,7 +47,10 @@ class StepMistake(GiveUp):
 
 
 class StepMark(NamedTuple):
-    """The id of a step, and the workflow, run and key under which the journal has its entry."""
+    """Identifies a step's row in ``quorate_marks``. Once committed, that row proves that the step has committed.
+
+    ``step`` is the step's id. ``workflow``, ``run`` and ``key`` locate the step's entry in the journal.
+    """
 
     step: str
     workflow: str
@@ -51,7 +59,7 @@ class StepMark(NamedTuple):
 
 
 class Marks(Protocol):
-    """The marks in one database, for one worker."""
+    """One worker's access to the table ``quorate_marks`` of one database, which records the committed steps."""
 
     def check_step(self, shown: str, is_async: bool) -> None:
         """Raise ConfigError unless the worker's database driver matches the step: both async, or both not."""
@@ -60,13 +68,13 @@ class Marks(Protocol):
         """Call ``code`` with a connection, unless an attempt has already committed. Return the committed result."""
 
     async def find_result(self, mark: StepMark) -> bytes | None:
-        """Return the committed result, or None if no attempt has committed or ever will.
+        """Return the step's committed result, or None if no attempt has committed and none ever will.
 
-        Raises Obstacle or StepMistake.
+        Raises Obstacle if that cannot be determined yet, and StepMistake for an error that no retry can fix.
         """
 
     def remove(self, step_id: str) -> None:
-        """Remove a mark soon."""
+        """Delete a step's row from ``quorate_marks`` soon, in the background."""
 
 
 class MarkedAttempt(Protocol):
@@ -81,7 +89,10 @@ class MarkedAttempt(Protocol):
 
 
 def in_transaction(function: Callable[..., Any]) -> Any:
-    """Return a step's method as its callers see it: without the connection, and marked as a call."""
+    """Wrap a step's method so that it runs in the step's SQL transaction.
+
+    The wrapper passes the connection itself, so its signature lacks that parameter. It is decorated with ``call``.
+    """
     names = list(inspect.signature(function).parameters)
     if len(names) < 2:
         raise ConfigError(f"{function.__name__}() has transaction=, so its first parameter must take the connection")
@@ -91,7 +102,9 @@ def in_transaction(function: Callable[..., Any]) -> Any:
         context: Any = current.get()
 
         def code(connection: Any) -> Any:
-            context.starts = None  # after a conflict, the code runs again, and must derive the same ids for its tasks
+            # After a conflict in the database, this function is called again. Reset the count of the Quorate tasks that
+            # the step has started, so that they get the same ids as the first time.
+            context.starts = None
             return function(self, connection, *arguments, **named)
 
         try:
@@ -105,7 +118,7 @@ def in_transaction(function: Callable[..., Any]) -> Any:
 
 @final
 class StepTransaction:
-    """The transaction of one attempt, which is passed to :class:`Marks`. ``site`` is the :class:`Site` of its run."""
+    """The SQL transaction of one attempt, which :class:`Marks` executes. ``site`` is the run's :class:`Site`."""
 
     def __init__(self, site: Any, attempt: MarkedAttempt, step_id: str) -> None:
         policy = attempt.step.policy
@@ -115,9 +128,11 @@ class StepTransaction:
         self._database: Final[str] = policy.transaction.database.name
         self._marks: Final[Marks] = site.engine.marks[self._database]
         self.emitter: Any = None
-        """The :class:`Emitter` of the attempt, if its workflow has outputs. Its items are durable before the commit."""
+        """The :class:`Emitter` of the attempt, if its workflow has outputs. The emitted items are stored before the
+        transaction commits."""
         self.tickets: Sequence[Ticket] = ()
-        """The permits of the attempt. A rate counts from the start of the code, and not from the wait for the mark."""
+        """The permits of the attempt. Their start is reported only after the step's row in ``quorate_marks`` is
+        inserted, because that may involve a wait, and a rate must count from the start of the step's code."""
         self._site = site
         self._attempt = attempt
 
@@ -130,20 +145,24 @@ class StepTransaction:
             raise StepMistake(f"the step has committed, but its result cannot be read: {error}") from None
 
     async def find_result(self) -> bytes | None:
-        """See :meth:`Marks.find_result`."""
+        """Return the step's committed result, or None; see :meth:`Marks.find_result`."""
         return await self._marks.find_result(self.mark)
 
     async def confirm(self) -> None:
-        """Record the inserted mark in the journal. Raises Obstacle unless this attempt is still the current one."""
-        # Write in a separate task, because an interrupted write would force the run to be loaded again.
-        if reason := await asyncio.shield(self._site.engine.tasks.start(self._note_mark())):
+        """Record in the journal that this attempt has inserted the step's row in ``quorate_marks``.
+
+        Call this just before the step's code runs. Raises Obstacle unless this attempt is still the current one.
+        """
+        # Write in a separate asyncio task, because an interrupted write would force the worker to reload the run.
+        if reason := await asyncio.shield(self._site.engine.tasks.start(self._record_mark_in_journal())):
             raise Obstacle(reason)
         if self.emitter is not None:
             await self.emitter.retract()
         for ticket in self.tickets:
             ticket.start()
 
-    async def _note_mark(self) -> str:
+    async def _record_mark_in_journal(self) -> str:
+        """Write the step's journal entry. Return "" on success, and otherwise the reason why it was not written."""
         site, attempt = self._site, self._attempt
         stored, commit = site.stored, RunCommit(entries=[(self.mark.key, attempt.entry, False)])
         try:
@@ -163,7 +182,7 @@ class StepTransaction:
         return ""
 
     def encode(self, result: Any) -> bytes:
-        """Return the encoded result to store in the mark.
+        """Return the encoded result to store in the step's row in ``quorate_marks``.
 
         Raises if the transaction must roll back, for example because a step in a thread has exceeded its timeout.
         """
