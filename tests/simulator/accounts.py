@@ -1,7 +1,7 @@
-"""The components that stories call. The stored value of each is the list of its *effects*, one for each write.
+"""The components that the simulator's test cases call. Each write appends one *effect* to a component's stored list.
 
-An effect is a pair of texts. Its *mark* identifies the request, and its *token* the execution of the method that stored
-it. So a request that takes effect twice shows up as a repeated mark.
+An effect is a pair of strings: a *mark*, which is a unique label of the request, and a *token*, which is a unique label
+of the method execution that stored it. So a request that takes effect twice shows up as a repeated mark.
 """
 
 import asyncio
@@ -19,10 +19,14 @@ def declare_accounts(
     witness, names, app, order_class, *, slots=2, pipeline=False, passivate=600, expire=None, max_active=100,
     has_others=False,
 ):  # fmt: skip
-    """Declare ``Account``, and with ``has_others`` a singleton and a daemon. ``names`` are the program's globals."""
+    """Declare the sharded component ``Account``, and return its class.
+
+    With ``has_others``, also declare the singleton ``Bank`` and the daemon ``Branch``, and add them to ``names``, which
+    holds the globals of the generated program.
+    """
 
     class AccountMethods:
-        """The methods that all three components share."""
+        """The methods of ``Account``, ``Bank`` and ``Branch``. The argument ``mark`` uniquely labels the request."""
 
         schema = 1
 
@@ -43,7 +47,7 @@ def declare_accounts(
         @contextlib.contextmanager
         def detect_overlap(self, mark):
             if self.running:
-                witness.overlaps.append(mark)
+                witness.overlapping_marks.append(mark)
             self.running += 1
             try:
                 yield
@@ -51,10 +55,11 @@ def declare_accounts(
                 self.running -= 1
 
         async def store(self, mark, seconds=0.0, plan=()):
-            """Store an effect.
+            """Append the pair of ``mark`` and a new token to the stored list, and return the token.
 
-            The attribute changes before the write. So if Quorate drops the write but keeps the instance, a later commit
-            reveals it.
+            ``plan`` lists how each execution with this ``mark`` behaves, for example "fail" or "crash".
+            ``self.effects`` changes before the write. So if Quorate drops the write but keeps the instance, a later
+            commit reveals the bug.
             """
             token, behavior = witness.token("c"), witness.next_behavior(plan, mark)
             witness.world.on_cue("call", f"Account/{self.key}", witness.world.current)
@@ -150,7 +155,7 @@ def declare_accounts(
         async def on_reminder(self, name):
             if witness.next_behavior(["fail"] if name.endswith("3]") else [], "reminder", name) == "fail":
                 raise Broken(name)
-            witness.reminded.append((name, witness.world.now, q.now().timestamp()))
+            witness.delivered_reminders.append((name, witness.world.now, q.now().timestamp()))
 
         # Maps and erasure
 
@@ -189,6 +194,8 @@ def declare_accounts(
 
 
 def _keyless():
+    """Return the base classes for a component that has no key."""
+
     class Keyless(q.Component[None]):
         pass
 

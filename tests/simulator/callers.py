@@ -1,7 +1,7 @@
-"""The requests that callers and operators make. Each public method of ``Caller`` is the action of an event.
+"""The requests that callers and operators make. The action of an ``Event`` can name any public method of ``Caller``.
 
-Runs and keys are named like ``A/r1``. A request is made in the caller's process, or with the option ``via`` in a
-worker.
+Runs and keys are named like ``A/r1``: the workflow or component, then the id or key. A request is made in the caller's
+process, unless the option ``via`` gives the number of a worker that makes it.
 """
 
 import asyncio
@@ -21,14 +21,15 @@ from simulator.library import Declined, with_options
 from simulator.program import SHARED_ID, SHARED_INPUT
 
 OPERATOR_ACTIONS = ("end", "check", "erase", "settle", "drop_for_limits", "look_at_limit")
+"""The requests that are always made in the caller's process, even with the option ``via``."""
 
 
 @dataclasses.dataclass(eq=False)
 class Request:
     """One request and its outcome.
 
-    ``token`` is the unique text that it sends: the run's input, the signal's value or the effect's mark. ``items``
-    holds what a reader of an output has received.
+    ``token`` is the unique string that the request sends: a run's input, a signal's value, or the label that a
+    component's method stores. For a ``read``, ``items`` has the time, number and value of each output item received.
     """
 
     action: str
@@ -86,7 +87,7 @@ class Caller:
 
     def __init__(self, stage, request):
         self._stage, self._request = stage, request
-        self._names = stage.names(request.process.version)
+        self._names = stage.globals_of(request.process.version)
 
     def _class(self, run):
         return self._names[run.partition("/")[0]]
@@ -96,12 +97,12 @@ class Caller:
         return self._class(run).at(run.partition("/")[2], timeout=5.0, **options)
 
     def _task(self, run, **options):
-        """Return the handle for the start of a task, or None for a workflow."""
+        """If ``run`` names a task, return its handle with the start ``options`` applied. Return None for a workflow."""
         is_task = isinstance(self._class(run), q.Task)
         return with_options(self._class(run), run.partition("/")[2], options, timeout=5.0)[0] if is_task else None
 
     def _order(self, run, input):
-        """Return the input for a start. Starts with the same number in ``input`` get equal inputs."""
+        """Return the ``Order`` that is the input of a start. Starts with the same number ``input`` get equal orders."""
         if run.endswith(f"/{SHARED_ID}"):
             self._request.token = SHARED_INPUT
         elif input is not None:
@@ -177,13 +178,13 @@ class Caller:
         await self._stage.admin.change(Erase(address_of(self._stage.admin, component, key.encode() or None)))
 
     async def settle(self, how="retry"):
-        """Retry or drop the messages that are set aside."""
+        """Retry or drop the messages that Quorate has stopped delivering because they failed too often."""
         admin = self._stage.admin
         for component, key, name in self._stage.ledger.find_rows("failed"):
             await admin.change(Settle(address_of(admin, component, key or None), name, how))
 
     async def drop_for_limits(self):
-        """Try to drop the messages between runs and limits."""
+        """Try to drop the undelivered messages that a limit has sent or is to receive."""
         admin, ledger = self._stage.admin, self._stage.ledger
         for component, key, name in ledger.find_rows("message"):
             data = ledger.rows[component, key].get(("message", name))
@@ -216,9 +217,9 @@ class Caller:
         return self._names["Account"].at(account, timeout=5.0, idempotency_key=key)
 
     async def call(self, account="a", method="add", key=None, arguments=()):
-        """Call a method of ``accounts.py`` with the request's token as its mark.
+        """Call a method of a component in ``accounts.py``, and pass the request's unique token as ``mark``.
 
-        Calls of ``add`` with the same ``key`` have the same idempotency key and mark.
+        Calls of ``add`` with the same ``key`` have the same idempotency key and the same ``mark``.
         """
         if "Account" not in self._names:
             return None
@@ -241,12 +242,13 @@ class Caller:
     async def transact(
         self, accounts="", plan=(), starts=None, signals=False, after=None, deadline=None, pause=0.0, commits=True
     ):
-        """Send rows in a transaction of the team's database."""
-        if self._stage.team_database is not None:
+        """Write outbox rows in one transaction of the app's own SQL database; see ``outbox.transact``."""
+        if self._stage.app_database is not None:
             options = accounts, plan, starts, signals, after, deadline, pause, commits
             await outbox.transact(self._stage, self._names, self._request, *options)
 
     async def look(self, account="a"):
+        """Read the token of the newest write to an account."""
         return await self._account(account).newest() if "Account" in self._names else None
 
     async def follow(self, account="a", seconds=3.0):
@@ -259,12 +261,16 @@ class Caller:
                 await asyncio.wait_for(receive(), seconds)
 
     async def search(self):
-        """Return each account's number of effects by the index, the index's count, all keys, and their maps."""
+        """Query the accounts through indexes and listings, and return four results.
+
+        They are the number of writes to each account according to the index, the number of accounts in the index, all
+        keys, and the items of each nonempty map.
+        """
         if "Account" not in self._names:
             return None
         cls, app = self._names["Account"], self._names["app"]
-        found = cls.by_size.find(since=0, before=1000, reverse=False, limit=100, cursor=None)
-        sizes = {key: len(effects) async for key, effects in found}
+        matches = cls.by_size.find(since=0, before=1000, reverse=False, limit=100, cursor=None)
+        sizes = {key: len(effects) async for key, effects in matches}
         keys = [key async for key in app.keys(cls, prefix="")]
         maps = {key: dict(items) for key in keys if (items := await cls.at(key).list_map())}
         return sizes, await cls.by_size.count(since=0, before=1000), keys, maps

@@ -28,8 +28,8 @@ NORMAL_STORE_BYTES = 1 << 32
 class Cluster:
     """The store, with the interface that ``RigSession`` of ``quorate.testing`` expects of its ``rig``.
 
-    ``on_rows`` is called with the changed rows of components, and the process that sent them. ``fate_of`` returns the
-    fault to inject into a commit, or None.
+    ``on_rows(rows, process, sent_at)`` is called with the rows of components that a commit has changed, its sender, and
+    the time of sending. ``fate_of(command, process)`` returns the fault to inject into a commit, or None.
     """
 
     def __init__(self, world, latency, commit_latency, on_rows, fate_of):
@@ -40,10 +40,13 @@ class Cluster:
         self.store = Store(known_version=STORE_VERSION)
         self.index = self._sessions = 0
         self.sender = None
-        """The process that sent the command that is being applied, and the time at which it did so."""
+        """A pair for the command being applied: the process that sent it, and the wall time of sending."""
         self.watchers = []
         self.on_placement = lambda event: None
-        """Called for each change of the app's table of workers, plans and claims. Workers watch no other keys."""
+        """Called with each change of the keys below ``live/``: the app's workers, slot plans and slot claims.
+
+        Workers watch no other keys.
+        """
         self.clients = []
         self._on_rows = on_rows
         self._changes = self.store.watch(b"", b"", after=0)
@@ -128,13 +131,16 @@ class Connection:
 
     @property
     def runs(self):
+        """Whether the process is running, that is, neither dead nor paused."""
         return not self.process.is_dead and self.rig.now >= self.process.paused_until
 
     def lane(self, ttl, label=""):
+        """Open a session and return it. ``quorate.testing`` calls this method by this name."""
         self.sessions.append(session := Session(self, ttl, label or self.label))
         return session
 
     def lane_says(self, session, state):
+        """Tell the listeners of ``session`` about its new state."""
         for watched_session, callback in list(self.listeners):
             if watched_session is session:
                 callback(state)
@@ -187,7 +193,7 @@ class Session(RigSession):
         super().lose(why)
 
     def skip(self, seconds):
-        """Extend the session's deadlines by a jump of the clock, so that the jump does not end the session."""
+        """Extend the session's deadlines by ``seconds``, so that a clock jump of that length does not end it."""
         self.deadline, self.expires, self.most = self.deadline + seconds, self.expires + seconds, self.most + seconds
 
     def submit(self, command, timeout):
@@ -257,7 +263,10 @@ class Backend(RigBackend):
 
 
 class Runner:
-    """Carries out the flows of a client, in place of :class:`quorate.client.runner.AsyncRunner`."""
+    """Takes the place of :class:`quorate.client.runner.AsyncRunner`.
+
+    It drives a client's *flows*: generators that yield each request or pause, and are resumed with the answer.
+    """
 
     def __init__(self, connection):
         self.loop = connection.process.loop
@@ -297,7 +306,7 @@ class Runner:
         pass
 
     def _wait(self, step, *callback):
-        """Have the event loop call a function when a step of a flow has its answer."""
+        """Have the event loop call ``callback`` when ``step``, a request or pause that a flow has yielded, is done."""
         if isinstance(step, Pause):
             self.loop.call_later(step.seconds, *callback)
         elif step.told:

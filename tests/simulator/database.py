@@ -1,8 +1,8 @@
 """A ``StateStore`` that behaves as the PostgreSQL store does, without its SQL. It passes ``StateStoreSuite``.
 
-It models two kinds of late commits. A commit that waits for a standby has been checked and holds its locks, but is not
-visible yet. Reads overtake it, while later commits of its key and the next owner of its slot wait for it. A commit that
-hangs in a proxy holds no locks, so later writes overtake it too.
+It models two kinds of late commits. A commit that waits for a standby server has been checked and holds its locks, but
+is not visible yet. Reads overtake it. Later commits of its key wait for it, and so does the next owner of its slot. A
+commit that hangs in a proxy holds no locks, so later writes overtake it too.
 """
 
 import itertools
@@ -17,7 +17,11 @@ TIMEOUT_SECONDS = 5.0
 
 
 class Database:
-    """The server. ``on_rows`` and ``fate_of`` are as in :class:`Cluster`."""
+    """The simulated database server.
+
+    ``on_rows`` is called with the rows that a commit has changed. ``fate_of`` returns the fault to inject into a
+    commit, or None.
+    """
 
     def __init__(self, world, latency, commit_latency, on_rows, fate_of, value_max=1 << 20):
         self.world = world
@@ -28,13 +32,15 @@ class Database:
         self.value_max = value_max
         self.entries_max = 1000 if value_max > 10_000 else 12
         self.heads = SortedDict()
-        """The version and the bytes of each key's head. A deleted head keeps its version."""
+        """The version and the bytes of each key's main row, its *head*. A deleted head keeps its version."""
         self.entries = SortedDict()
-        """The entries by component, kind, key, slot and name."""
+        """All rows other than heads, each with its slot, sorted by component, kind, key, slot and name."""
         self.epochs = {}
+        """For each component and slot, the epoch of its latest owner. A commit with another epoch is refused."""
         self.seals = {}
+        """For each component and index, the bytes that ``Store.seal`` has stored."""
         self.locked = []
-        """The addresses of the commits that wait for a standby."""
+        """The addresses of the keys that are locked by a commit that waits for a standby server."""
         self.versions = itertools.count(1)
         self.is_full = False
         self.down_until = self.flaky_until = 0.0
@@ -82,7 +88,7 @@ def _prefix(address, kind):
 
 
 class Store:
-    """The connections of one worker."""
+    """One worker's ``StateStore``, which sends its requests to the simulated ``Database``."""
 
     identity = "simulated database"
 
@@ -243,6 +249,7 @@ class Store:
 
 
 def _outcome_of(function):
+    """Return the result of ``function``, or the ``Moved`` or ``LimitExceeded`` error that it raises."""
     try:
         return function()
     except (Moved, LimitExceeded) as error:

@@ -1,4 +1,4 @@
-"""The faults of workers, stores, networks and clocks. Each public method of ``Faults`` is the action of an event."""
+"""The faults of workers, stores, networks and clocks. Each public method of ``Faults`` is an ``Event`` action."""
 
 import asyncio
 import collections
@@ -6,9 +6,10 @@ import collections
 from quorate.app.admin import operations
 from quorate.app.admin.removal import open_removal
 from quorate.errors import InvalidArgument, QuorateError
-from simulator.team_database import COMMIT_FATES, LATE_SECONDS
+from simulator.app_database import COMMIT_FATES, LATE_SECONDS
 
 Fate = collections.namedtuple("Fate", "kind seconds")
+"""A fault of one commit. ``kind`` is a key of ``FATES``, and ``seconds`` is how long the commit is delayed."""
 FATES = {
     "slow": "is acknowledged late",
     "refused": "is refused",
@@ -17,7 +18,10 @@ FATES = {
     "unanswered": "has an unknown outcome; reads overtake it, and fences wait for it",
     "overtaken": "has an unknown outcome; reads and fences overtake it",
 }
-"""The ways in which a commit can go wrong, with their descriptions for the transcript."""
+"""The ways in which a commit can go wrong, with their descriptions for the transcript.
+
+A *fence* is the write that Quorate sends after an unknown outcome, so that the store refuses the commit if it is late.
+"""
 RECOVERY_SECONDS = 6.0
 """How long a worker may need to notice that a fault is over, or that it has lost its session."""
 REMOVAL_ATTEMPTS_MAX = 20
@@ -25,11 +29,12 @@ REMOVAL_ATTEMPTS_MAX = 20
 
 
 class Faults:
-    """Injects faults. ``cued`` is the process in which the current event's cue occurred, or None."""
+    """Injects faults into the processes and stores of a ``Stage``."""
 
     def __init__(self, stage):
         self._stage, self._world = stage, stage.world
-        self.cued = None
+        self.cued_process = None
+        """The process in which the current event's cue, such as a commit, occurred. None if the event has no cue."""
         self.all_ended_at = 0.0
         """The time at which all faults injected so far will have ended."""
         self._deployments = 0
@@ -40,14 +45,14 @@ class Faults:
             return next(
                 (worker for worker in self._stage.workers if not worker.is_dead and worker not in workers), None
             )
-        if number is None and self.cued in workers:
-            return self.cued
+        if number is None and self.cued_process in workers:
+            return self.cued_process
         return workers[(number or 0) % len(workers)] if workers else None
 
     def _record_fault(self, text, process, seconds):
         """Record a fault that lasts for ``seconds``, and return the time of its end."""
         self._world.note(text, process)
-        self._stage.note_trouble(text, process, seconds + RECOVERY_SECONDS)
+        self._stage.note_fault(text, process, seconds + RECOVERY_SECONDS)
         self.all_ended_at = max(self.all_ended_at, self._world.now + seconds)
         return self._world.now + seconds
 
@@ -101,12 +106,12 @@ class Faults:
             for _ in range(stage.story.workers):
                 stage.start_missing_worker()
 
-        if (stage := self._stage).database is None:
+        if (stage := self._stage).store_database is None:
             self._record_fault("all workers are told to stop", None, stage.story.stop_seconds + 1)
             stage.caller.spawn(remove())
 
     def deploy(self, version=2, gap=0.5, is_canary=False):
-        """Replace the workers of other versions one at a time. A canary only adds one worker."""
+        """Replace the workers of other versions one at a time. With ``is_canary``, only add one new worker."""
         self._world.note(f"version {version} is deployed{' to a canary' * is_canary}")
         self._stage.version = version
         self._deployments += 1
@@ -162,15 +167,15 @@ class Faults:
                 self._stage.cluster.end_session(session)
 
     def jump(self, worker=None, seconds=1.0):
-        """Move the wall clock of a worker. Clocks stay within the minute that the manual asks for."""
+        """Move the wall clock of a worker. All clocks stay within a minute of each other, as the manual requires."""
         if process := self._choose_worker(worker):
             process.clock_error = min(max(process.clock_error + seconds, -25.0), 25.0)
             self._stage.clock_errors.append(process.clock_error)
             self._world.note(f"has its wall clock moved by {seconds} s", process)
 
     def pass_hours(self, hours=2):
-        """Advance all clocks by some hours at once, without ending any session. This event takes no cue."""
-        self._stage.skip(hours * 3600)
+        """Advance all clocks by ``hours`` at once, without ending any session. Do not use the option ``cue`` here."""
+        self._stage.jump_clock(hours * 3600)
 
     # The network
 
@@ -181,66 +186,69 @@ class Faults:
 
     def isolate(self, worker=None, seconds=1.0):
         if process := self._choose_worker(worker):
-            self._stage.note_trouble("network", None, seconds + RECOVERY_SECONDS)
+            self._stage.note_fault("network", None, seconds + RECOVERY_SECONDS)
             until = self._record_fault(f"reaches no other process for {seconds} s", process, seconds)
             process.isolated_until = max(process.isolated_until, until)
 
     def reset(self, worker=None):
         if process := self._choose_worker(worker):
-            self._stage.note_trouble("network", None, RECOVERY_SECONDS)
+            self._stage.note_fault("network", None, RECOVERY_SECONDS)
             self._record_fault("loses its connections, and the frames in them", process, 0.0)
             self._stage.network.reset(process)
 
     def lag(self, worker=None, seconds=3.0, most=0.5):
         if process := self._choose_worker(worker):
-            self._stage.note_trouble("network", None, seconds + most + RECOVERY_SECONDS)
+            self._stage.note_fault("network", None, seconds + most + RECOVERY_SECONDS)
             process.delay = most
             process.slow_until = self._record_fault(f"gets up to {most} s of delay for {seconds} s", process, seconds)
 
     # The store
 
     def spoil(self, fate="unanswered", seconds=1.0):
-        """Inject a fault from ``FATES`` into the commit that is this event's cue."""
-        if self.cued is not None:
+        """Inject a fault from ``FATES`` into the commit that this event has waited for with ``cue="commit"``."""
+        if self.cued_process is not None:
             self._stage.fate = Fate(fate, seconds)
-            self._record_fault(f"sends a commit that {FATES[fate]} ({seconds} s)", self.cued, seconds)
+            self._record_fault(f"sends a commit that {FATES[fate]} ({seconds} s)", self.cued_process, seconds)
             if fate != "refused":  # the commit's locks and its session delay other commits
-                self._stage.note_trouble("store", None, seconds + RECOVERY_SECONDS)
+                self._stage.note_fault("store", None, seconds + RECOVERY_SECONDS)
 
     def fill_store(self, seconds=2.0):
-        store = self._stage.database or self._stage.cluster
+        store = self._stage.store_database or self._stage.cluster
         self._record_fault(f"the store is full for {seconds} s", None, seconds)
         store.set_full(True)
         self._world.after(seconds, store.set_full, False)
 
     def fail_reads(self, seconds=2.0):
-        if self._stage.database is not None:
-            self._stage.database.flaky_until = self._record_fault(f"some reads fail for {seconds} s", None, seconds)
+        if self._stage.store_database is not None:
+            self._stage.store_database.flaky_until = self._record_fault(
+                f"some reads fail for {seconds} s", None, seconds
+            )
 
     def take_store_down(self, seconds=2.0):
         until = self._record_fault(f"the store is down for {seconds} s", None, seconds)
-        if self._stage.database is not None:
-            self._stage.database.down_until = max(self._stage.database.down_until, until)
-        for process in self._stage.workers if self._stage.database is None else ():
+        if self._stage.store_database is not None:
+            self._stage.store_database.down_until = max(self._stage.store_database.down_until, until)
+        for process in self._stage.workers if self._stage.store_database is None else ():
             process.cut_off_until = max(process.cut_off_until, until)
 
-    # The team's database
+    # The app's own SQL database
 
     def spoil_commit(self, fate="unanswered", seconds=0.0):
-        """Inject a fault into the cued worker's next commit of a transactional step.
+        """Inject a fault from ``COMMIT_FATES`` into the next SQL commit of a transactional step.
 
-        The database keeps that transaction open for ``seconds``.
+        The fault hits the worker in which this event's cue occurred. The database keeps the transaction open for
+        ``seconds``.
         """
-        if (database := self._stage.team_database) is not None and self.cued is not None:
-            self._world.note(f"will have a commit that {COMMIT_FATES[fate]} ({seconds} s)", self.cued)
-            database.fates[self.cued] = fate, seconds
+        if (database := self._stage.app_database) is not None and self.cued_process is not None:
+            self._world.note(f"will have a commit that {COMMIT_FATES[fate]} ({seconds} s)", self.cued_process)
+            database.fates[self.cued_process] = fate, seconds
 
     def spoil_sql(self, seconds=2.0, is_down=False):
-        """Make some requests to the team's database fail, or all of them with ``is_down``.
+        """Make some requests to the app's own database fail, or all of them with ``is_down``.
 
         A commit that reports an error may still take effect, at once or later.
         """
-        if (database := self._stage.team_database) is not None:
+        if (database := self._stage.app_database) is not None:
             self._world.note(f"the team's database {'is down' if is_down else 'drops connections'} for {seconds} s")
             name, until = "down_until" if is_down else "flaky_until", self._world.now + seconds
             setattr(database, name, max(getattr(database, name), until))

@@ -1,4 +1,4 @@
-"""The features that stories can have, and the random subset of them that one seed enables.
+"""The features that a generated test case (a story) can have, and the random subset of them that one seed enables.
 
 A story with few features uses each of them several times, so rare pairs of features occur together (swarm testing).
 """
@@ -10,27 +10,31 @@ LEAVES = {
     "step": 6, "call": 2, "read": 0.5, "sleep": 2, "signal": 2, "child": 4, "undo": 2, "emit": 2, "log": 1.5,
     "now": 0.5, "decline": 0.4, "bug": 1, "restart": 1,
 }  # fmt: skip
-"""The statements that contain no others, with their weights."""
+"""The statements that contain no other statements, with their weights in a random choice."""
 BLOCKS = {
     "repeat": 1, "patch": 3, "try": 2, "finally": 3, "locked": 0.5, "wait_for": 1, "gather": 3, "race": 1,
     "background": 1, "map": 2, **({"timeout": 1.5, "group": 1.5} if hasattr(asyncio, "TaskGroup") else {}),
 }  # fmt: skip
+"""The statements that contain other statements, with their weights in a random choice."""
 REQUESTS = {
     "signal": 3, "cancel": 3, "resume": 4, "repair": 3, "end": 1, "erase": 0.7, "start": 2, "result": 1.5,
     "status": 0.5, "read": 2, "check": 0.7, "list_runs": 0.2, "pause_limit": 1, "look_at_limit": 1,
     "drop_for_limits": 0.5, "call": 4, "send": 2, "look": 1, "settle": 0.7,
 }  # fmt: skip
+"""The kinds of request, with their weights. "repair" is a ``resume()`` that may have ``from_step``."""
 FAULTS = {
     "join": 2, "stop": 2, "drain": 1, "kill": 3, "pause": 1.5, "block": 0.7, "jump": 1, "cut_off": 1, "isolate": 1,
     "reset": 1, "lag": 1, "spoil": 6, "fill_store": 1, "fail_reads": 1, "take_store_down": 1, "pass_hours": 0.7,
     "end_session": 1,
 }  # fmt: skip
+"""The methods of ``Faults`` that a seed may choose, with their weights."""
 OPTIONS = (
     "failures", "declines", "decisions", "bad values", "crashes", "lingering", "stubborn", "timeouts", "stuck steps",
     "concurrency", "pool", "gate", "acquire", "outputs", "accounts", "groups", "after", "deadline", "shared child",
     "deployments", "rollbacks", "skew", "long waits", "short retention", "tenant", "decorator", "knobs", "observers",
     "typed arguments", "pydantic", "padding", "small store", "self-cancel",
 )  # fmt: skip
+"""The features that are simply on or off for a seed; see ``Features.has``."""
 THEMES = {
     "cancels": "cancel, deadline, finally, map, gather, try, undo, restart, bug, failures, stubborn, self-cancel",
     "repairs": "resume, repair, failures, bug, stuck steps, gather, group, try, finally, signal, undo, log, deadline",
@@ -51,8 +55,9 @@ NEEDED_BY = {
     "pool": ([], ["look_at_limit"]),
     "gate": ([], ["drop_for_limits"]),
 }
-"""For each option, the statements and the requests that are disabled without it."""
+"""For each of ``OPTIONS`` that others depend on: the statements and the requests that are disabled without it."""
 LONG_SECONDS = 3000
+"""A duration that ends only when the simulation makes the clock jump."""
 
 
 class Features:
@@ -94,10 +99,11 @@ class Features:
         return self.rng.choice(values)
 
     def pick(self, weights):
+        """Return a random key of ``weights``, chosen by its weight."""
         return self.rng.choices(list(weights), list(weights.values()))[0]
 
     def maybe(self, chance, **choices):
-        """Include each option with the probability ``chance``, and choose one of its listed values."""
+        """Return a dict that has each keyword with the probability ``chance``, set to one of its listed values."""
         return {name: self.rng.choice(values) for name, values in choices.items() if self.happens(chance)}
 
     def between(self, least, most):

@@ -1,9 +1,9 @@
-"""Generates a story from a seed.
+"""Generates a story, which is one test case, from a seed.
 
 ::
 
     features.py ──▶ statements.py ──▶ the workflows ─┐
-         │               idioms.py ──▶ both          ├──▶ Story
+         │               idioms.py ──▶ more of both  ├──▶ Story
          └────────▶ plot.py ────────▶ the events ────┘
 """
 
@@ -27,7 +27,7 @@ KNOBS = {
 }
 """Constants of ``quorate.app`` that a story may override, with values at which a small story reaches rare paths."""
 IDIOM_SHARE = 0.75
-"""The share of workflows that are built around an idiom. The others are generated statement by statement."""
+"""The share of workflows that are built around a pattern of ``idioms.py``. The others have only random statements."""
 
 
 def generate(seed):
@@ -47,7 +47,7 @@ def _draw_story(seed):
         runs = [f"{name}/r{len(plot.runs) + number + 1}" for number in range(features.one_of(2, 3, 4))]
         draft = Draft(features, Statements(features, name == names[-1]), plot, settings, name, runs)
         workflows[name] = _draw_workflow(draft)
-        events += draft.events + [plot.start(features.between(*draft.starts), run) for run in runs]
+        events += draft.events + [plot.start(features.between(*draft.start_interval), run) for run in runs]
         plot.runs += runs
     events += _draw_events(features, plot)
     _make_consistent(settings, features, workflows, events)
@@ -85,7 +85,7 @@ def _draw_workflow(draft):
             + statements.random_block(features.one_of(0, 0, 1, 2))
         )
     else:
-        draft.starts = 0.0, features.one_of(0.5, 4.0)
+        draft.start_interval = 0.0, features.one_of(0.5, 4.0)
         block = statements.random_block(features.one_of(2, 4, 7))
     return Node("workflow", block, **draft.options)
 
@@ -114,8 +114,10 @@ def _make_consistent(settings, features, workflows, events):
     has_large_values = features.has("accounts") or any("padding" in node.options for node in nodes)
     if features.has("small store") and not has_large_values:
         settings |= {"store": "database", "value_max": 2048}
-    # If a patch is behind a flag, only a hand-over tells the next owner that the old code has passed that point.
-    # So keep the flag only if every move is planned, and the workflow makes no call, because calls are not handed over.
+    # With is_behind_flag, the old code contains a patched() call that it never executes. The next owner of the run
+    # learns that the old code has passed that point only if the run is handed over to it.
+    # So keep the option only if every move of a slot is planned and the workflow makes no call, because calls are not
+    # handed over.
     is_planned = not any(event.action in FAULTS.keys() - {"join", "stop", "drain"} for event in events)
     is_planned &= "stop_seconds" not in settings and "crash" not in repr((nodes, events))
     for workflow in workflows.values():
@@ -125,6 +127,7 @@ def _make_consistent(settings, features, workflows, events):
 
 
 def _draw_bounds(features):
+    """Return random options for a limit; see ``spelling.BOUNDS``."""
     bounds = features.maybe(0.45, concurrency=[1, 1, 2], per_group=[1], rate=[(1, 1.0), (2, 2.0)]) or {"concurrency": 1}
     changes = [{"since": 2}, {"until": 2}, *[{"rate_since": 2}] * 2 * ("rate" in bounds and len(bounds) > 1)]
     return bounds | (features.one_of(*changes) if features.has("deployments", 0.6) else {})

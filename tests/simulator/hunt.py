@@ -1,7 +1,8 @@
-"""Finds the seeds that catch the bugs of ``old_bugs.py``.
+"""Finds the seeds that catch the bugs of ``old_bugs.py``. A mutation is the code edit that puts one bug back.
 
-Most seeds catch none of the rare bugs. So a seed is first played with all remaining mutations at once, and the set is
-bisected only if that fails. A bug counts as caught if the seed fails with that mutation alone, and passes without it.
+Most seeds catch none of the rare bugs. So a seed is first played with all given mutations at once, and the set is
+bisected only if a law is then broken. A bug counts as caught if the seed fails with its mutation alone, and passes
+without it.
 """
 
 import functools

@@ -1,7 +1,7 @@
 """Idioms: common patterns of workflows, each with the requests and faults that test it.
 
-Random statements rarely add up to a saga, or to a fallback that an operator then repairs. So most workflows are built
-around an idiom. Its details, its timing and the statements around it are still random.
+Random statements rarely add up to a saga, or to a fallback after which an operator resumes the run. So most workflows
+are built around an idiom. Its details, its timing and the statements around it are still random.
 """
 
 import collections
@@ -11,10 +11,12 @@ from simulator.program import SHARED_ID
 from simulator.story import Event, Node
 
 IDIOMS = collections.defaultdict(list)
-"""The idioms of each theme."""
+"""For each theme of ``features.THEMES``, the functions that generate its idioms."""
 
 
 def idiom(*themes):
+    """Return a decorator that registers a function in ``IDIOMS`` under each of ``themes``."""
+
     def add(function):
         for theme in themes:
             IDIOMS[theme].append(function)
@@ -26,21 +28,25 @@ def idiom(*themes):
 class Draft:
     """A workflow that is being generated, and its runs.
 
-    An idiom returns the workflow's statements, and adds events and settings to the draft.
+    Each ``@idiom`` function receives a draft, adds events and settings to it, and returns the workflow's statements.
     """
 
     def __init__(self, features, statements, plot, settings, name, runs):
         self.features, self.statements, self.plot, self.settings = features, statements, plot, settings
         self.name, self.runs = name, runs
         self.child = chr(ord(name) + 1)
-        """The name of the next workflow."""
+        """The name of the workflow that this one may start as a child: "B" for "A"."""
         self.one_of, self.maybe, self.between = features.one_of, features.maybe, features.between
         self.options, self.events = {}, []
-        self.starts = 0.0, 1.0
-        """The interval in which the runs start."""
+        self.start_interval = 0.0, 1.0
+        """The earliest and the latest time at which the runs start."""
 
     def require(self, *options, **settings):
-        """Enable options, and set settings of the story. Setting ``pool`` or ``gate`` also enables that option."""
+        """Enable ``options`` of the seed's features, and add ``settings`` to the story.
+
+        The settings ``pool`` (the limit for steps) and ``gate`` (the limit for runs) also enable the option of that
+        name.
+        """
         self.features.options.update(options, settings.keys() & {"pool", "gate"})
         self.settings.update(settings | {"knobs": self.settings["knobs"] | settings.get("knobs", {})})
 
@@ -63,9 +69,10 @@ class Draft:
                 }
                 self.add(self.between(earliest, latest), action, run=run, **chosen)
 
-    def repair(self, *from_steps):
+    def resume_runs(self, *from_steps):
+        """Have an operator resume each run when it fails or gets stuck, with ``from_step`` one of ``from_steps``."""
         for run in self.runs:
-            self.events += self.plot.repairs(run, from_steps)
+            self.events += self.plot.resume_events(run, from_steps)
 
     def step(self, *seconds, **options):
         return Node("step", **{"seconds": self.one_of(*seconds)} if seconds else {}, **options)
@@ -113,7 +120,7 @@ def bug_beside_other_work(draft):
 def last_attempt_that_is_slow_to_stop(draft):
     draft.disable_faults()
     draft.request_for_runs(draft.one_of("cancel", "cancel", "end"), cue="attempt", delay=[0.3, 1.0])
-    draft.repair(None, 1)
+    draft.resume_runs(None, 1)
     return [draft.step(2, attempts=1, plan=("fail",), on_exhausted="stuck", is_stubborn=True)]
 
 
@@ -123,21 +130,21 @@ def restart_that_cleans_up(draft):
     return [Node("finally", [draft.any_step(), Node("restart")], [draft.step(1, 2)])]
 
 
-# Repairs
+# Runs that an operator resumes
 
 
 @idiom("repairs", "cancels")
 def saga(draft):
     plan = draft.one_of((), ("give up",), ("give up",), ("fail",), ("decline",))
     draft.options |= draft.maybe(0.5, cancels_itself=[True])
-    draft.repair(None, 1, 2, 2)
+    draft.resume_runs(None, 1, 2, 2)
     return [draft.any_step(), Node("undo", plan=plan), draft.one_of(draft.failing_step(), Node("decline"))]
 
 
 @idiom("repairs")
 def fallback_beside_a_failure(draft):
     fallback = Node("try", [draft.failing_step(9)], [draft.any_step()])
-    draft.repair(None, None, None, 2)
+    draft.resume_runs(None, None, None, 2)
     branches = [draft.failing_step()], [draft.step(0, 1, 1), fallback]
     return [Node("finally", [Node("gather", *branches, return_exceptions=True, reraises=True)], [Node("log")])]
 
@@ -145,7 +152,7 @@ def fallback_beside_a_failure(draft):
 @idiom("repairs", "deployments")
 def patch_in_an_error_handler(draft):
     draft.require(**draft.maybe(0.8, version=[2]))
-    draft.repair(None, None, 2)
+    draft.resume_runs(None, None, 2)
     handler = [Node("patch", [draft.any_step()], [])]
     return [draft.any_step(), Node("try", [draft.failing_step()], handler, raises=True)]
 
@@ -160,7 +167,7 @@ def stuck_runs_that_move(draft):
 
 @idiom("repairs", "time")
 def approval_that_times_out(draft):
-    draft.repair(1, 2, 2)
+    draft.resume_runs(1, 2, 2)
     draft.request_for_runs("signal", 2, 7)
     return [draft.any_step(), Node("signal", timeout=draft.one_of(1, 2))]
 
@@ -170,7 +177,7 @@ def approval_that_times_out(draft):
 
 @idiom("families", "repairs")
 def child_beside_a_failure(draft):
-    draft.repair(None, None, 2)
+    draft.resume_runs(None, None, 2)
     for run in () if draft.statements.is_last else draft.runs:
         child = f"{draft.child}{run[1:]}.1"
         draft.add(0.0, draft.one_of("end", "cancel", "signal"), run=child, cue="failed", of=run)
@@ -180,7 +187,7 @@ def child_beside_a_failure(draft):
 @idiom("families", "requests")
 def child_that_callers_share(draft):
     draft.require(store="database", commit_latency=draft.one_of(0.01, 0.05))
-    child, draft.starts = f"{draft.child}/{SHARED_ID}", (0.0, 0.3)
+    child, draft.start_interval = f"{draft.child}/{SHARED_ID}", (0.0, 0.3)
     if not draft.statements.is_last:
         draft.add(0.0, "execute", run=child)
         draft.add(draft.between(0.3, 0.9), draft.one_of("end", "end", "cancel"), run=child)
@@ -190,7 +197,7 @@ def child_that_callers_share(draft):
 @idiom("families")
 def child_in_each_round(draft):
     draft.require("short retention", seconds=20.0)
-    draft.repair(None, 1, 1)
+    draft.resume_runs(None, 1, 1)
     child, pause = Node("child", **draft.maybe(0.3, is_shared=[True])), Node("sleep", seconds=4)
     restart = Node("rounds", [draft.failing_step(), pause, Node("restart")], [])
     return [child, draft.one_of(restart, restart, Node("repeat", [pause, child]))]
@@ -209,7 +216,7 @@ def signal_for_a_stuck_run(draft):
 
 @idiom("time")
 def timeout_in_an_outage(draft):
-    draft.starts = 0.0, 0.5
+    draft.start_interval = 0.0, 0.5
     draft.request_for_runs("signal", 0.5, 1.4)
     draft.add(1.4, draft.one_of("take_store_down", "take_store_down", "pause"), seconds=draft.one_of(3.0, 7.0))
     return [draft.timeout([Node("sleep", seconds=2), Node("signal"), draft.any_step()], 3)]
@@ -220,7 +227,10 @@ def timeout_in_an_outage(draft):
 
 @idiom("deployments", "moves")
 def patch_before_a_running_step(draft):
-    """The generator removes ``is_behind_flag`` again if the story has a fault other than a planned move."""
+    """Deploy a patch while a later step runs.
+
+    ``generator.py`` removes the option ``is_behind_flag`` if the story has a fault other than a planned move of slots.
+    """
     draft.features.faults = {kind: 1 for kind in draft.features.faults if kind in ("join", "stop", "drain")}
     draft.add(draft.between(1, 2), "deploy")
     return [draft.step(0, 1), Node("patch", [draft.step()], [], is_behind_flag=True), draft.step(3, 5)]
@@ -298,7 +308,7 @@ def items_around_a_bug(draft):
 
 @idiom("outputs", "repairs")
 def items_that_are_repaired(draft):
-    draft.repair(None, None, 2, 3)
+    draft.resume_runs(None, None, 2, 3)
     draft.request_for_runs("read", 1, 5)
     branches = [draft.failing_step(2), Node("emit")], [draft.step(0.3, 1), Node("emit")]
     return [Node("gather", *branches, return_exceptions=True, reraises=True)]
@@ -307,7 +317,7 @@ def items_that_are_repaired(draft):
 @idiom("outputs")
 def many_items(draft):
     draft.require(knobs={"workflows.journal.output_log.ITEMS_MAX": 40})
-    draft.repair(1, 1, 2)
+    draft.resume_runs(1, 1, 2)
     return [draft.step(0, emits=draft.one_of(15, 30)), Node("emit"), draft.failing_step(2)]
 
 
@@ -329,7 +339,7 @@ def callers_that_wait(draft):
     for run in draft.runs:
         draft.add(at := draft.between(0, 2), "execute", run=run, input=1)
         draft.add(at + 0.5, draft.one_of("end", "end", "cancel"), run=run)
-    draft.starts = 4.0, 5.0
+    draft.start_interval = 4.0, 5.0
     return [draft.step(1, 3)]
 
 
@@ -386,7 +396,7 @@ def retries_under_a_rate(draft):
 def commit_fault_during_a_pause(draft):
     limit, at = draft.one_of("pool", "gate"), draft.between(0, 1)
     draft.require(limit)
-    draft.options["limit"], draft.starts = limit == "gate", (2.0, 6.0)
+    draft.options["limit"], draft.start_interval = limit == "gate", (2.0, 6.0)
     draft.add(at, "pause_limit", limit=limit, seconds=8.0)
     draft.events.append(draft.plot.spoil(at, f"limit:{limit}/"))
     return [draft.step(0, 0.3, limit=limit == "pool")]
@@ -401,7 +411,7 @@ def limit_that_changes(draft):
         draft.add(draft.between(0, 0.5), "pause_limit", limit="gate", seconds=LONG_SECONDS)
         return [draft.any_step()]
     draft.require(pool={"concurrency": 20, "rate": (1, 1.0), "rate_since": 2}, version=1, stop_seconds=300.0)
-    draft.options["limit"], draft.starts = False, (0.0, 6.0)
+    draft.options["limit"], draft.start_interval = False, (0.0, 6.0)
     return [draft.step(0.3, limit=True, plan=("linger",), is_selective=True)]
 
 

@@ -1,9 +1,10 @@
-"""The history of the store's rows. It decodes them as docs/internals/state.md says, without Quorate's own code.
+"""Records the history of the store's rows. This module decodes them as docs/internals/state.md says, without Quorate's
+own code.
 
 ::
 
     RunHistory        one run, from its start to its erasure
-    └ JournalSegment  its journal between two restarts or repairs
+    └ JournalSegment  its journal until the next restart, or the next resume() that rewrites the journal
 
 Each generated value contains a *token* such as ``[s3.17]``. A value is durable once its token has appeared in a row.
 """
@@ -50,7 +51,7 @@ class Write:
 
 @dataclasses.dataclass(eq=False)
 class JournalSegment:
-    """A run's journal from its start, a restart or a repair until the next of these.
+    """One stretch of a run's journal. It begins with the start, a restart, or a ``resume()`` that rewrites the journal.
 
     Besides its stored fields, each of the ``entries`` has ``key``, ``stored_at``, and the ``write`` that stored it.
     """
@@ -58,14 +59,15 @@ class JournalSegment:
     history: "RunHistory"
     since: float
     repair: dict | None
+    """If a ``resume()`` began this segment, what the run's record has stored about that request. Otherwise None."""
     until: float = math.inf
     entries: dict = dataclasses.field(default_factory=dict)
     writes: list = dataclasses.field(default_factory=list)
     items: dict = dataclasses.field(default_factory=dict)
     """The items of the run's output by number. A ``q.Retried`` is represented by the tuple of its numbers."""
     has_restarted: bool = False
-    rewritten: list = dataclasses.field(default_factory=list)
-    """The outcomes that a commit has replaced outside of a repair."""
+    replaced_outcomes: list = dataclasses.field(default_factory=list)
+    """The outcomes that a commit has replaced although no ``resume()`` was rewriting the journal. Each one is a bug."""
 
     @property
     def record(self):
@@ -114,37 +116,40 @@ class RunHistory:
 
 
 Effect = collections.namedtuple("Effect", "at key mark token")
+"""One write to an account. ``mark`` labels the request, and ``token`` labels the method execution that stored it."""
 
 
 class Ledger:
-    """Records every commit of a story. ``workflows`` maps the name of each workflow to its node."""
+    """Records every commit of a story. ``workflows`` maps the name of each workflow to its ``story.Node``."""
 
     def __init__(self, world, workflows):
         self.rows = collections.defaultdict(dict)
-        """For each component and key, the values by kind and name."""
-        self.durable = {}
-        """When each token was first stored."""
+        """The current rows: ``rows[component, key][kind, name]`` is the stored value."""
+        self.token_stored_at = {}
+        """For each token, such as ``[s3.17]``, the time at which it first appeared in a stored row."""
         self.histories = []
         self.effects = []
-        """What calls and messages have added to the values of components, in order."""
-        self.removed_at = {}
+        """An ``Effect`` for each write that a call or message has stored in an account, in order."""
+        self.reminder_removed_at = {}
         """When each reminder of a component was deleted."""
-        self.set_aside = []
-        """The values of the messages that were set aside."""
+        self.set_aside_messages = []
+        """The stored bytes of each message that Quorate stopped delivering because it failed too often."""
         self.failed_messages = []
         """The time, the receiver and the method of each stored failure of a message."""
         self.values = {}
+        """The current stored value of each account, by a name such as ``Account/a``."""
         self.schedules = schedules.ScheduleHistory(world)
         self._world = world
         self._workflows = workflows
-        self._open = {}
+        self._existing_runs = {}
 
     def history(self, workflow, id):
-        return self._open.get((workflow, id))
+        """Return the history of the run that exists now under this id, or None."""
+        return self._existing_runs.get((workflow, id))
 
-    def find_rows(self, wanted):
+    def find_rows(self, wanted_kind):
         """Return the component, the key and the name of each row of a kind."""
-        return [(*address, name) for address, rows in self.rows.items() for kind, name in rows if kind == wanted]
+        return [(*address, name) for address, rows in self.rows.items() for kind, name in rows if kind == wanted_kind]
 
     def histories_of(self, name, begin=0.0, end=math.inf):
         """Return the runs with a name such as ``A/r1`` that have existed within an interval."""
@@ -154,20 +159,20 @@ class Ledger:
             if history.name == name and history.since <= end and history.until >= begin
         ]
 
-    def note(self, changes, process, sent_at):
+    def record_commit(self, changes, process, sent_at):
         """Record the rows that one transaction has changed."""
         world, keys = self._world, {}
         for component, key, kind, name, value in changes:
             keys[component, key] = rows = self.rows[component, key]
             if value is None:
                 if rows.pop((kind, name), None) is not None and kind == "reminder":
-                    self.removed_at[name] = world.now
+                    self.reminder_removed_at[name] = world.now
                 continue
             rows[kind, name] = value
             for token in _TOKEN_BYTES.findall(value[:5000]):
-                self.durable.setdefault(token.decode(), world.now)
+                self.token_stored_at.setdefault(token.decode(), world.now)
             if kind == "failed":
-                self.set_aside.append(value)
+                self.set_aside_messages.append(value)
             elif kind == "message" and (message := self.read_message(value))[2]:
                 self.failed_messages.append((world.now, *message[:2]))
         for (component, key), rows in keys.items():
@@ -194,7 +199,7 @@ class Ledger:
         return f"{component}/{key.decode()}", method, failures
 
     def items(self, component, key, map):
-        """Return the present items of a map by name."""
+        """Return the current items of the state map ``map`` of one key, by item name."""
         rows = self.rows.get((component, key.encode()), {})
         return _read_map(rows, _read_head(rows), map)
 
@@ -203,7 +208,7 @@ class Ledger:
         record = head.value and types.SimpleNamespace(**_RECORD_DEFAULTS | head.value)
         if history is not None and (not record or record.started != history.last.record.started):
             history.until = history.segments[-1].until = world.now
-            del self._open[workflow, id]
+            del self._existing_runs[workflow, id]
             world.note(f"erases {history.name}", process)
             world.on_cue("erased", history.name, process)
             history = None
@@ -212,7 +217,7 @@ class Ledger:
         write = Write(world.now, record, process, sent_at, {})
         if history is None:
             self.histories.append(history := RunHistory(workflow, id, world.now))
-            self._open[workflow, id] = history
+            self._existing_runs[workflow, id] = history
         previous = history.last if history.segments else None
         segment = _segment_for_write(history, write)
         entries = _read_journal(rows, head, record)
@@ -238,7 +243,7 @@ class Ledger:
                 continue
             entry.stored_at, entry.write = write.at, write
             if known is not None and known.position and not write.record.is_repairing:
-                segment.rewritten.append(known)
+                segment.replaced_outcomes.append(known)
             if entry.position:
                 outcome = entry.error["message"] if entry.error else repr(entry.value)
                 text = f"stores outcome {entry.position} of {segment.history.name}, {entry.name}: {outcome[:120]}"
@@ -247,7 +252,10 @@ class Ledger:
 
 
 def _segment_for_write(history, write):
-    """Return the segment to which a write belongs. A restart, or a repair that forgets outcomes, begins a new one."""
+    """Add a write to its journal segment, and return that segment.
+
+    A restart begins a new segment, and so does a ``resume()`` that rewrites the journal.
+    """
     record, previous = write.record, history.segments[-1] if history.segments else None
     if previous is None:
         history.segments.append(JournalSegment(history, write.at, None))
@@ -271,6 +279,7 @@ def _read_as_workflow(task, entries):
 
 
 def _read_head(rows):
+    """Decode the head, which is the main row of a key. A key without that row gets an empty head."""
     data = rows.get(("head", b""), b"\x92\x00\x90")
     fields = dict(enumerate(_decode(data[1:] if data[0] < 5 else data)))
     return types.SimpleNamespace(

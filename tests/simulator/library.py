@@ -14,19 +14,19 @@ import quorate.app as q
 
 
 class Declined(Exception):
-    """The declared error of every program."""
+    """The error that every generated program declares with ``app.error``."""
 
 
 class Broken(Exception):
-    """The undeclared error of steps and methods."""
+    """An error of steps and component methods that the program does not declare with ``app.error``."""
 
 
 class Bug(Exception):
-    """Raised by ``run`` itself."""
+    """Raised by a workflow's ``run()`` itself, to simulate a bug that makes the run stuck."""
 
 
 def each(at, count):
-    """Return the ``at`` values for ``count`` rounds of a loop or items of a map."""
+    """Return ``count`` labels, "<at>.0", "<at>.1" and so on, for the rounds of a loop or the items of a map."""
     return [f"{at}.{number}" for number in range(count)]
 
 
@@ -72,7 +72,7 @@ def random_text():
 
 
 def set_precision():
-    """Give the running task a decimal context that differs from the default, so that losing it changes results."""
+    """Give the running asyncio task a non-default decimal context, so that results change if Quorate loses it."""
     decimal.setcontext(decimal.Context(prec=5))
 
 

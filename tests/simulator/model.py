@@ -1,8 +1,8 @@
-"""The reference model for the law *same story*: a program on plain asyncio, fed a journal's outcomes in order.
+"""The reference model: it runs a generated program on plain asyncio, and feeds it a journal's outcomes in order.
 
-It adds to asyncio only what the manual promises for runs. A cancel reaches every task as ``q.Canceled``. Timers fire
-when the journal says so. ``except`` and ``finally`` blocks run to their end, and compensations run after them. The
-model shares no code with the engine.
+``laws/same_story.py`` compares each real run with it. The model adds to asyncio only what the manual promises for runs.
+A cancel reaches every asyncio task as ``q.Canceled``. Timers fire when the journal says so. ``except`` and ``finally``
+blocks run to their end, and compensations run after them. The model shares no code with the engine.
 """
 
 import asyncio
@@ -21,10 +21,11 @@ from simulator import library
 from simulator.program import MODULE
 
 WAITS = ("sleep", "timer", "signal", "child")
+"""The kinds of ``Operation`` that only wait. The other kinds are steps, calls and reads."""
 
 
 class Canceled(q.Canceled, asyncio.CancelledError):
-    """The cancel of a run."""
+    """The exception by which the model delivers a run's cancel to the program."""
 
 
 class Mismatch(Exception):
@@ -35,7 +36,8 @@ class Mismatch(Exception):
 class Operation:
     """A step, call or wait that the program awaits.
 
-    ``position`` and ``since`` are the position and the time of the last outcome before the program began to await it.
+    ``position`` is the journal position of the last outcome before the program began to await this operation, and
+    ``since`` is the time of that outcome.
     """
 
     kind: str
@@ -57,12 +59,13 @@ class Operation:
     delays_cancel: bool = False
     """Whether the run's cancel is delayed until this transactional step has an outcome."""
     start: "Operation | None" = None
-    """For a child's result: the start of that child in this journal."""
+    """For a wait for a child's result: the operation in this journal that started the child, if there is one."""
     options: dict = dataclasses.field(default_factory=dict)
     """For the start of a child: its options."""
     future: object = None
     """For a timer: the future that it resolves."""
     entry: object = None
+    """The journal entry that has this operation's outcome, once the model has received it."""
     error: Exception | None = None
     """The error that this operation has raised in the program."""
     handled_error: BaseException | None = None
@@ -73,12 +76,12 @@ class Operation:
         return self.abandoned_at is not None
 
     def __str__(self):
-        what = f"{self.target}.{self.name}" if self.target else f"{self.kind} {self.name}".strip()
-        return f"{what}({', '.join(map(repr, self.arguments[:1]))}) at line {self.line}"
+        subject = f"{self.target}.{self.name}" if self.target else f"{self.kind} {self.name}".strip()
+        return f"{subject}({', '.join(map(repr, self.arguments[:1]))}) at line {self.line}"
 
 
 class Task(asyncio.Task):
-    """A task that counts its cancels. Its hash is its number, so that sets of tasks have a repeatable order."""
+    """An asyncio task that counts its cancels. Its hash is its number, so sets of tasks have a repeatable order."""
 
     def __init__(self, coroutine, loop, number):
         self.number, self.cancels, self.has_pending_run_cancel = number, 0, False
@@ -137,6 +140,8 @@ class TaskGroup(getattr(asyncio, "TaskGroup", object)):
 
 
 class Loop(asyncio.AbstractEventLoop):
+    """An event loop without a clock of its own. Each timer is an ``Operation`` that fires when the journal says so."""
+
     def __init__(self, model):
         self.model, self.ready, self.tasks = model, collections.deque(), []
 
@@ -182,7 +187,7 @@ class Model:
     """The state of one version of a program after it has received the outcomes of one journal segment.
 
     ``ending`` is None while the run is open, and then a pair of "returns", "raises" or "restarts" and a value.
-    ``bug_at`` is the position of the last outcome before ``run`` raised a bug. ``mismatch`` says why the journal does
+    ``bug_at`` is the position of the last outcome before ``run()`` raised a bug. ``mismatch`` says why the journal does
     not match the program, or is None.
     """
 
@@ -192,13 +197,16 @@ class Model:
         self.position, self.ending, self.bug_at, self.mismatch = 0, None, None, None
         self.is_canceled = self.is_ending = False
         self.bugs = []
-        """The positions at which the program has raised a bug, even if the exception never propagated out of ``run``.
+        """The positions at which the program has raised a bug, even if the exception never propagated out of ``run()``.
         """
         self._compensations, self._starts, self._restart = [], {}, None
         self._ending_after_late_cancel = None
         self._is_task = segment.history.workflow == program.task
         self._tasks_with_delayed_cancel = set()
-        """The tasks that received a committed step's result first, and get the run's cancel at their next await."""
+        """The asyncio tasks that were canceled while they awaited a transactional step that then committed.
+
+        Each has received the step's result, and gets the run's cancel at its next await.
+        """
         self._numbers = collections.defaultdict(lambda: itertools.count(1))
         self._loop = Loop(self)
         begin = segment.entries["input"]
@@ -254,19 +262,21 @@ class Model:
         if entry.name.endswith(".follow") or (entry.shares_commit and entry.kind in ("sleep", "child")):
             return None  # the program no longer awaits this outcome
         awaited = "; ".join(map(str, self.waiting)) or "nothing"
-        shown = f"{entry.name}({str(entry.arguments or '')[:60]})"
-        raise Mismatch(f"outcome {entry.position} is {shown}, but the model awaits {awaited}")
+        description = f"{entry.name}({str(entry.arguments or '')[:60]})"
+        raise Mismatch(f"outcome {entry.position} is {description}, but the model awaits {awaited}")
 
     def _cancel(self, entry):
-        if entry.value and self.ending is not None and self.ending[0] == "returns":  # the cancel met no await
+        # run() has returned without reaching an await at which the cancel could be raised. The journal flags such a
+        # cancel like one that ends a bug, with a true entry.value, so handle it in the same way.
+        if entry.value and self.ending is not None and self.ending[0] == "returns":
             self.ending, self.is_ending, self.bug_at = None, False, self.position
-        if self.is_ending:  # the cancel was pending when run() returned, and the other tasks are still cleaning up
+        if self.is_ending:  # the cancel was pending when run() returned, and other asyncio tasks are still cleaning up
             self._ending_after_late_cancel, self.is_canceled = ("raises", "Canceled"), True
             return
         if (self.bug_at is None) == bool(entry.value):
             raise Mismatch(f"the cancel at {entry.position} {'has' if entry.value else 'has not'} ended a bug")
         self.is_canceled, self._restart = True, None
-        if self.bug_at is not None:  # the other tasks end without any effect
+        if self.bug_at is not None:  # after a bug, the other asyncio tasks are dropped, and none of their code runs
             for operation in list(self.waiting):
                 self.abandon(operation)
             self._loop.tasks.clear()
@@ -288,10 +298,10 @@ class Model:
                 self._loop.drain()
 
     def _needs_final_cancel(self, task):
-        """Return whether a task needs a cancel now that ``run`` has ended.
+        """Return whether an asyncio task has to be canceled now that ``run()`` has ended.
 
-        It does if it has not had one yet, if it has begun a new wait after it, or if its clean-up waits without a
-        timeout.
+        A task that is cleaning up is canceled only if it waits without a timeout. Any other task is canceled if it has
+        not been canceled since ``run()`` ended, or if it has begun a new wait since then.
         """
         waits = [operation for operation in self.waiting if operation.task is task and operation.kind in WAITS]
         if task.is_cleaning_up:
@@ -303,7 +313,8 @@ class Model:
     def _cancel_exactly_once(self, tasks):
         """Cancel each of ``tasks`` exactly once.
 
-        asyncio passes a cancel on to the task that is being awaited, so all other tasks ignore cancels meanwhile.
+        asyncio passes a task's cancel on to the task that it awaits. To stop that, all other tasks ignore cancels
+        meanwhile.
         """
         others, cancels = self._open_tasks_except(self._main), {task: task.cancels for task in tasks}
         for task in others:
@@ -335,7 +346,10 @@ class Model:
         await self._end(ending if self._restart is None else ("restarts", self._restart))
 
     def _kind_of(self, error):
-        """Return the kinds of error that a run may store if it ends with this exception, or None if it is a bug."""
+        """Return the error kind that the journal stores if ``run()`` raises ``error``, or None if ``error`` is a bug.
+
+        For an exception group, return the kinds of all members, separated by spaces. The journal may store any of them.
+        """
         if members := getattr(error, "exceptions", None):
             kinds = list(map(self._kind_of, members))
             return None if None in kinds else " ".join(kinds)
@@ -359,7 +373,7 @@ class Model:
         self.ending = ending
 
     def handled_failures(self):
-        """Return the failed steps whose error a task has caught and handled, after which that task ended normally."""
+        """Return the failed steps whose error was caught and handled in an asyncio task that then ended normally."""
         ended = {task for task in self._loop.tasks if task.done() and not task.cancelled() and not task.exception()}
         return [
             operation
@@ -422,8 +436,8 @@ class Model:
     async def _delay_cancel(self, operation, cancel):
         """Wait for the outcome of a canceled transactional step.
 
-        If the step has committed, return its result, and deliver the cancel at the next await. The run of an
-        ``@app.task`` has no further await, so it completes.
+        If the step has committed, return its result, and deliver the cancel at the next await. An ``@app.task`` has no
+        await after its only step, so its run completes instead.
         """
         future, task = self._loop.create_future(), asyncio.current_task()
         operation.delays_cancel, operation.resolve = True, lambda entry: future.done() or future.set_result(entry)
@@ -442,7 +456,11 @@ class Model:
         return task in self._tasks_with_delayed_cancel and task._must_cancel
 
     def id_of_child(self, task, token):
-        """Return the id under which the journal has a child task that the program started without an id."""
+        """Return the id that Quorate chose for a child ``@app.task`` that the program started without an id.
+
+        The id is read from the journal entry whose input contains ``token``. If there is no such entry, return
+        ``token``.
+        """
         for entry in self.segment.entries.values():
             if entry.name.startswith(f"{task} '") and token in repr(entry.arguments):
                 return entry.name.split("'")[1]
@@ -453,7 +471,7 @@ class Model:
         tasks, pending = [], collections.deque(items)
 
         async def begin(item):
-            """The manual says that no item begins after the first error."""
+            """Call ``function``, unless another item has failed: the manual says that no item begins after an error."""
             if not return_exceptions and any(task.done() and (task.cancelled() or task.exception()) for task in tasks):
                 raise asyncio.CancelledError
             return await _call(function, item)
@@ -473,7 +491,7 @@ class Model:
         return [q.Canceled() if task.cancelled() else task.exception() or task.result() for task in tasks]
 
     async def _end_items(self, tasks, error, return_exceptions):
-        """Cancel the items of a map, and wait for them. Returns the error that the map raises."""
+        """Cancel the asyncio tasks of a map's items, wait for them, and return the error that the map has to raise."""
         ended = []
         for task in tasks:
             task.add_done_callback(ended.append)
@@ -487,7 +505,7 @@ class Model:
                 ended.clear()
         if return_exceptions or not isinstance(error, asyncio.CancelledError):
             return error
-        # As in any finally block, the error of a clean-up takes the place of the cancel.
+        # If an item's clean-up has raised, its error replaces the cancel, as in any finally block.
         errors = (task.exception() for task in ended if not task.cancelled())
         return next((exception for exception in errors if exception and not isinstance(exception, q.Canceled)), error)
 
@@ -517,7 +535,7 @@ async def _call(function, item):
 
 
 def _may_be_outcome_of(operation, entry):
-    """Return whether an entry of the journal may be the outcome of what the program awaits."""
+    """Return whether an entry of the journal may be the outcome of an operation that the program awaits."""
     is_at_line = entry.line.endswith(f":{operation.line}")
     if operation.kind == "step":
         return entry.name == operation.name and entry.arguments[0] == operation.arguments[0]

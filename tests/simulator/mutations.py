@@ -2,8 +2,9 @@
 
 A mutation edits the source of a module in memory, and replaces the code objects of the edited functions. Every
 reference to such a function sees the change, even one that a decorator or the compiled core holds. A call in progress
-keeps its old code, and so does a nested function that already exists. So apply a mutation before the app is declared.
-While it is applied, the compiled modules of ``workflows/`` run from their Python source.
+keeps its old code, and so does a nested function that already exists. Declaring an app creates such functions, so apply
+a mutation before that. While a mutation is applied, the compiled modules of ``workflows/`` run from their Python
+source.
 """
 
 import ast
@@ -27,7 +28,10 @@ class Edit(NamedTuple):
 
 
 class Mutation(NamedTuple):
-    """A bug that ``commit`` has fixed. If it has no ``edits``, then ``needs`` says why it cannot be reintroduced."""
+    """An old bug, and the ``edits`` that put it back. ``commit`` is the git commit that fixed it.
+
+    If there are no ``edits``, then ``needs`` says why the bug cannot be put back.
+    """
 
     name: str
     symptom: str
@@ -35,7 +39,7 @@ class Mutation(NamedTuple):
     commit: str
     edits: tuple[Edit, ...]
     test: str = ""
-    """The node id of a plain test that fails with the bug."""
+    """The pytest node id of an ordinary test that fails with the bug."""
     needs: str = ""
     """What is needed to observe the bug, if the simulator cannot show it."""
 
@@ -75,7 +79,8 @@ def _compile_edits(name, edits):
         if ast.dump(old) != ast.dump(new):
             changed.append((path, _first_line(old), _first_line(new)))
             old.body, old.args.vararg = new.body, new.args.vararg
-    if ast.dump(old_tree) != ast.dump(new_tree):  # a constant, a default or a decorator would keep its value
+    # Only code objects are swapped, so a constant, a default or a decorator would keep its old value.
+    if ast.dump(old_tree) != ast.dump(new_tree):
         raise MutationError(f"{where}: an edit is outside of the body of a function: edit the code that uses it")
     swaps = []
     for path, old_line, new_line in changed:

@@ -1,18 +1,22 @@
-"""The outbox in stories: transactions that send rows, and their generation. ``laws/rows.py`` checks the rows."""
+"""Generates and runs SQL transactions that send calls and starts through the outbox of the app's own database.
+
+``laws/rows.py`` checks what becomes of the outbox rows.
+"""
 
 import asyncio
 import contextlib
 import dataclasses
 import random
 
+from simulator.app_database import Transaction
 from simulator.library import with_options
 from simulator.story import Event, Story
-from simulator.team_database import Transaction
 
 SEEDS = range(401, 481, 4)
 """The seeds with an outbox that the default tests play. Every fourth seed from 401 on has one."""
 NAME = "shop"
 RELAY = f"outbox:{NAME}"
+"""The name of Quorate's component that reads the outbox table and delivers its rows."""
 KNOBS = {
     "database.lanes.PAGE_ROWS": 2,
     "database.lanes.RECEIVER_MESSAGES_MAX": 2,
@@ -20,14 +24,15 @@ KNOBS = {
     "database.lanes.SEARCH_PAGES": 1,
     "database.relay.PAGE_ROWS": 3,
 }
+"""Constants of ``quorate.app`` that a story may override, with values at which a few rows reach rare paths."""
 
 
 @dataclasses.dataclass(eq=False)
 class SentRow:
-    """One row that a story has sent.
+    """One row that a story has written to the outbox table.
 
-    ``mark`` is the mark of the effect that it requests, or the input of the run that it starts. ``at`` is the time of
-    the ``send`` call.
+    ``mark`` is the row's unique label: the string that the called account stores, or the input of the run that the row
+    starts. ``at`` is the time of the ``send`` call.
     """
 
     transaction: Transaction
@@ -48,7 +53,7 @@ async def transact(stage, names, request, accounts, plan, starts, signals, after
 
     Each letter of ``accounts`` names an account that gets a row. ``starts`` names a run that a further row starts.
     """
-    transaction, world = Transaction(stage.team_database, request.process), stage.world
+    transaction, world = Transaction(stage.app_database, request.process), stage.world
 
     def note(receiver, mark, **options):
         stage.sent_rows.append(SentRow(transaction, receiver, mark, world.now, request.process.wall_time(), options))
@@ -103,10 +108,11 @@ def add_to(story):
         events.append(Event(time() * rng.choice([0, 1]), action, **options, **cue, **maybe(0.5, skip=[1, 2, 4])))
     if rng.random() < 0.4:
         events.append(Event(time(), "spoil_sql", seconds=rng.choice([2.0, 5.0])))
-    for node in story.nodes():  # is_behind_flag is valid only if all moves are planned
+    for node in story.nodes():  # is_behind_flag is valid only without unplanned faults, and this function adds some
         node.options.pop("is_behind_flag", None)
     knobs = story.knobs | {"database.relay.IDLE_SECONDS": 0.5} | maybe(0.35, **{k: [v] for k, v in KNOBS.items()})
     settings = {"outbox": maybe(0.5, reuses_numbers=[True]), "accounts": story.accounts or {}, "knobs": knobs}
     events = sorted(story.events + events, key=lambda event: event.at)
-    kept = {name: value for name, value in story.settings.items() if name != "value_max"}  # accounts exceed it
-    return Story(story.workflows, events, **kept | settings)
+    # The values of accounts would exceed value_max.
+    old_settings = {name: value for name, value in story.settings.items() if name != "value_max"}
+    return Story(story.workflows, events, **old_settings | settings)

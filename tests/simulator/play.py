@@ -5,8 +5,8 @@
     events ──▶ calm ──▶ an hour passes ──▶ calm ──▶ every run is canceled or ended ──▶ days pass
                  └ progress, audit           └ progress                                   └ nothing stays, all others
 
-The second line of the diagram says which laws are checked when. *Calm* means that the faults have ended. No request
-is sent while the world calms down, so stored work has to make progress by itself.
+The second line of the diagram names the laws that are checked at each point. *Calm* is a phase after the faults have
+ended. No request is sent during it, so stored work has to make progress by itself.
 """
 
 import collections
@@ -24,21 +24,25 @@ from simulator.stage import Stage
 from simulator.world import BOOT_TIME
 
 PROGRESS_SECONDS = 90.0
-"""How long due work may stand still under the law *progress*. The longest pause before a retry is a minute."""
+"""How long due work may stand still before that counts as a violation. The longest pause before a retry is a minute."""
 AUDIT_SECONDS = 45.0
-"""How long status and health may lag behind the rows. Workers count their backlog every 15 seconds."""
+"""How long status and health may lag behind the stored rows. Workers count their backlog only every 15 seconds."""
 CLOCK_JUMP_SECONDS = (60, 600, 3600, 3600, 6 * 3600, 18 * 3600, *[86_400] * 10)
-"""The jumps of the clock at the end of a story, in seconds. They continue until everything is erased."""
+"""The successive jumps of the clock at the end of a story. The story ends as soon as everything is erased."""
 
 
 @dataclasses.dataclass
 class Verdict:
+    """The result of playing one story."""
+
     violations: list
     transcript: list
     missed: list
     """The events that never happened, because their time was after the story's end or their cue never occurred."""
     counts: dict
-    """Counts of runs by status, attempts, effects and faults, by which tests confirm that stories exercise something.
+    """The numbers of runs in each status, and of attempts, writes to accounts, faults and so on.
+
+    Tests use these numbers to confirm that the stories exercise something.
     """
 
     @property
@@ -54,6 +58,10 @@ def judge(story):
 
 
 def play(story):
+    """Play a story in this process, and return its verdict.
+
+    This function patches the clocks for good, so tests call ``judge``, which runs it in a child process.
+    """
     warnings.simplefilter("ignore")  # killed workers leave coroutines that were never awaited
     sys.unraisablehook = lambda _: None
     director = Director(story)
@@ -65,20 +73,21 @@ def play(story):
     counts |= {"scheduled runs": len(stage.ledger.schedules.runs)}
     transactions = [attempt.transaction for attempt in stage.witness.attempts if attempt.transaction]
     counts |= {"commits of steps": sum(transaction.committed_at < math.inf for transaction in transactions)}
-    counts |= {"troubles": len(stage.troubles), "passes": stage.world.passes}
+    counts |= {"troubles": len(stage.fault_intervals), "passes": stage.world.passes}
     return Verdict(violations, transcript, director.missed, dict(counts))
 
 
 class Director:
-    """Takes one story through its phases, and triggers each event at its time or cue."""
+    """Takes a story through its phases, and triggers each event at its time or at the moment its ``cue`` names."""
 
     def __init__(self, story):
         self.story, self.stage = story, Stage(story)
         self.world, self.faults, self.judge = self.stage.world, Faults(self.stage), Judge(self.stage)
         self.began = self._last_event_at = BOOT_TIME
         self.missed = []
-        self._armed = []
-        """The events that wait for a cue, each with the number of cues that it still has to skip."""
+        self._waiting_events = []
+        """The events that wait for a cue, such as a commit, each with the number of matching cues still to be skipped.
+        """
         self.world.on_cue = self._on_cue
 
     def play(self):
@@ -118,27 +127,27 @@ class Director:
             if event.at < self.story.seconds:
                 self.world.run(event.at - elapsed)
                 elapsed = event.at
-                self._arm(event)
+                self._perform_or_await_cue(event)
             else:
                 self.missed.append(event)
         self.world.run(self.story.seconds - elapsed)
-        self.missed += [event for event, _ in self._armed]
-        self._armed.clear()
+        self.missed += [event for event, _ in self._waiting_events]
+        self._waiting_events.clear()
 
-    def _arm(self, event):
+    def _perform_or_await_cue(self, event):
         if "cue" in event.options:
-            self._armed.append([event, event.options.get("skip", 0)])
+            self._waiting_events.append([event, event.options.get("skip", 0)])
         else:
             self._perform(event, None)
 
     def _on_cue(self, cue, subject, process):
-        for armed in [armed for armed in self._armed if armed[0].options["cue"] == cue]:
+        for armed in [armed for armed in self._waiting_events if armed[0].options["cue"] == cue]:
             options = armed[0].options
             wanted = options.get("of") or options.get("run", "")
             if (f"/state/{wanted}".encode() in subject) if cue == "commit" else subject.startswith(wanted):
                 armed[1] -= 1
-                if armed[1] < 0 and armed in self._armed:
-                    self._armed.remove(armed)
+                if armed[1] < 0 and armed in self._waiting_events:
+                    self._waiting_events.remove(armed)
                     if options.get("delay") or cue not in ("commit", "attempt", "call"):
                         when = self.world.now + options.get("delay", 0.0)
                         self._last_event_at = max(self._last_event_at, when)
@@ -146,21 +155,21 @@ class Director:
                     else:
                         self._perform(armed[0], process)
 
-    def _perform(self, event, cued):
+    def _perform(self, event, cued_process):
         options = {name: value for name, value in event.options.items() if name not in spelling.TIMING_OPTIONS}
         if hasattr(Faults, event.action):
-            self.faults.cued = cued
+            self.faults.cued_process = cued_process
             getattr(self.faults, event.action)(**options)
         else:
             callers.submit(self.stage, event.action, **options)
 
-    # Calm
+    # After the faults have ended
 
     def _wait_until_calm(self):
         stage, world = self.stage, self.world
         world.run(
             max(self._last_event_at - world.now, 0.0) + 1.0
-        )  # lets the events happen that are delayed after a cue
+        )  # an event with the option delay may still be due after its cue
         world.run(max(self.faults.all_ended_at - world.now, 0.0))
         stage.start_missing_worker()
         self.faults.finish_deployment()
@@ -190,7 +199,7 @@ class Director:
             is_open = any(request.ended == math.inf for request in submitted)
             return [Violation("progress", "a schedule can be deleted", "one is left")] * is_open
 
-        def find_open_tasks():  # each jump of the clock would make their attempts time out
+        def find_open_tasks():  # the later jumps of the clock would make every attempt of an open task time out
             runs = [run for run in rows.runs.values() if run.until == math.inf and self.story.schedules.get("is_task")]
             return [Violation("progress", "a scheduled task ends", f"{run.id} is open") for run in runs]
 
@@ -203,7 +212,10 @@ class Director:
         return violations
 
     def _wait_until_resolved(self, find, seconds):
-        """Advance time until ``find`` returns no violation. Return those that persist for longer than ``seconds``."""
+        """Advance time until ``find()`` returns no violation, and then return an empty list.
+
+        If violations persist for longer than ``seconds``, return them instead.
+        """
         since, began = {}, self.world.now
         while violations := find():
             now = self.world.now
@@ -233,7 +245,7 @@ class Director:
         return []
 
     def _skip(self, seconds):
-        self.stage.skip(seconds)
+        self.stage.jump_clock(seconds)
         self.world.run(0.3 + 30 * self.story.commit_latency)
 
     # The end
@@ -264,7 +276,7 @@ class Director:
     def _let_days_pass(self):
         for seconds in CLOCK_JUMP_SECONDS:
             self._skip(seconds)
-            if not leftovers.in_store(self.judge) and not leftovers.in_workers(self.judge):
+            if not leftovers.find_in_store(self.judge) and not leftovers.find_in_workers(self.judge):
                 return []
         self.world.run(30.0)
-        return leftovers.in_store(self.judge) or leftovers.in_workers(self.judge)
+        return leftovers.find_in_store(self.judge) or leftovers.find_in_workers(self.judge)

@@ -5,7 +5,7 @@ from simulator.features import LONG_SECONDS
 from simulator.story import Event
 
 REQUEST_CUES = ("commit", "landed", "read", "attempt", "attempt ends", "returns", "stuck", "failed", "queued")
-"""The cues for which a request may wait."""
+"""The moments for which a generated request may wait; see ``spelling.CUES``."""
 
 
 class Plot:
@@ -18,7 +18,10 @@ class Plot:
         return round(self.seconds * 0.8 * self._features.rng.random() ** 1.5, 2)
 
     def cue(self, *cues, chance=0.6):
-        """With the probability ``chance``, return options that make an event wait for one of ``cues``."""
+        """With the probability ``chance``, return options that make an event wait for one of the moments in ``cues``.
+
+        Otherwise return an empty dict. ``spelling.CUES`` explains the moments.
+        """
         features = self._features
         if not features.happens(chance):
             return {}
@@ -49,7 +52,7 @@ class Plot:
             return Event(at, "execute", run=run, **options, **features.maybe(0.2, timeout=[0.5, 3.0]))
         return Event(at, "start", run=run, **options)
 
-    def repairs(self, run, from_steps=(None, None, 1, 2, 3)):
+    def resume_events(self, run, from_steps=(None, None, 1, 2, 3)):
         """Return the events of an operator who resumes a run whenever it has failed or is stuck."""
         features, events = self._features, []
         for cue in ("failed", "stuck"):
@@ -63,7 +66,7 @@ class Plot:
         """Return the events for one request. They sometimes include a fault for the commit that the request causes."""
         features = self._features
         if kind in ("resume", "repair") and features.happens(0.7):
-            return self.repairs(run) if kind == "repair" else self.repairs(run, [None])
+            return self.resume_events(run) if kind == "repair" else self.resume_events(run, [None])
         event = self._request(kind, run)
         if "spoil" not in features.faults or "cue" in event.options or not features.happens(0.2):
             return [event]
@@ -106,7 +109,8 @@ class Plot:
         features, one_of = self._features, self._features.one_of
         account = one_of("a", "a", "b", "b", "Bank", "Branch")
         plan = one_of((), (), ("fail",), ("fail",) * 3, ("decline",), *[("crash",)] * features.has("crashes"))
-        plan *= account != "Branch"  # only its own worker could drop a message that is set aside
+        # Calls of the daemon Branch never fail: only its own worker could drop a message that has failed too often.
+        plan *= account != "Branch"
         methods = {
             "add": (one_of(0.0, 0.3), plan),
             "add_plainly": (one_of(0.0, 1.0),),
@@ -127,6 +131,7 @@ class Plot:
     # Faults
 
     def spoil(self, at, subject, **options):
+        """Return an event that injects a random fault into a commit of the run or key ``subject``."""
         one_of = self._features.one_of
         options |= {"fate": one_of(*FATES, "unanswered"), "seconds": one_of(0.0, 0.3, 1.0, 1.0, 7.0)}
         return Event(at, "spoil", cue="commit", of=subject, **options)

@@ -2,7 +2,7 @@
 
 Every generated step gets two arguments. ``at`` identifies the round of a loop or the item of a map, so a step's name
 and its ``at`` identify one call of it. ``last`` is the latest value that the calling asyncio task has received, so a
-wrong outcome is visible in all later steps. All versions of a program have the same line numbers.
+wrong outcome is visible in the arguments of all later steps. All versions of a program have the same line numbers.
 """
 
 import itertools
@@ -38,11 +38,11 @@ class Program:
         self.story = story
         self.steps, self.patches = {}, {}
         self.task = next((name for name, node in story.workflows.items() if node.kind == "task"), None)
-        """The name of the task, which is also that of its step."""
+        """The name of the story's ``@app.task``, or None. The task's only step has the same name in ``steps``."""
         self.transactional = set()
         """The names of the steps that have ``transaction=``."""
         self.steps_behind_bugs = set()
-        """The steps in a ``finally`` block whose ``try`` block has a bug that a later version fixes."""
+        """The steps in each ``finally`` block whose ``try`` block raises ``Bug`` until a later version fixes it."""
         self._lines = []
         """For each line: its text, the versions that have it, its replacement in other versions, and a comment."""
         self._numbers = itertools.count(1)
@@ -65,6 +65,7 @@ class Program:
         return names
 
     def _add(self, depth, line, *, since=1, until=99, other=""):
+        """Add a line to the program versions in ``range(since, until)``. The other versions get ``other`` instead."""
         note = f"since version {since}" if since > 1 else f"before version {until}" if until < 99 else ""
         indent = "    " * depth
         self._lines.append((indent + line if line else "", range(since, until), other and indent + other, note))
@@ -182,14 +183,20 @@ class Program:
         return [f"{name}(at)" for name in names]
 
     def _account_call(self, number, options):
-        """Return the source of the method and arguments of a call. Its mark names the run and the statement."""
+        """Return two pieces of source for a call of an account: the method, and the arguments.
+
+        The first argument is a label that names the calling run and the statement.
+        """
         mark = f'f"{self._name}/{{self.id}} c{number} {{at}}"'
         return f"Account.at({options.get('account', 'a')!r}).add", mark + _keywords(
             options, ("seconds", "plan")
         ) + _order_argument(options)
 
     def _child(self, options):
-        """Return a child's workflow name and the source of its handle and input, or None in the last workflow."""
+        """Return the name of the child workflow, the source of its handle, and the source of its input.
+
+        Return None in the story's last workflow, which has no child.
+        """
         names = list(self.story.workflows)
         if (name := next(iter(names[names.index(self._name) + 1 :]), None)) is None:
             return None
@@ -233,7 +240,10 @@ class Program:
         self._add(depth, line[options.get("how", "execute")])
 
     def _calls_of_task(self, number, options, handle, order):
-        """Return the lines that differ for a child task, which takes its options in ``at()`` and has no signals."""
+        """Return the source lines that differ if the child is an ``@app.task``, by the name of the request.
+
+        A task takes its start options in ``at()``, and has no signals.
+        """
         start = _keywords(options, _START_OPTIONS)
         handle = f"{handle[:-1]}{start})"
         if options.get("is_unnamed"):

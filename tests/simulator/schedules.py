@@ -1,7 +1,7 @@
-"""Schedules in stories: their declarations, their requests, and their generation from a seed.
+"""Declares schedules in a story's program, makes requests for them, and generates those requests from a seed.
 
-Every schedule starts the workflow or task ``Tick``, which sleeps and may then fail. ``laws/due_times.py`` checks its
-runs.
+Every schedule starts the workflow or task ``Tick``, which sleeps and may then fail. ``laws/due_times.py`` checks the
+runs of ``Tick``.
 """
 
 import asyncio
@@ -17,12 +17,15 @@ SEEDS = range(400, 450, 5)
 """The seeds with schedules that the default tests play. Every fifth seed from 400 on has schedules."""
 COMPONENTS = ("schedules", "Tick")
 ACTIONS = {"set": 3, "delete": 2, "pause": 1, "resume": 2, "trigger": 2, "get": 0.5, "list": 0.5}
+"""The methods of ``app.schedules()`` that a story calls, with their weights in a random choice."""
 
 # The program
 
 
 @dataclasses.dataclass
 class Work:
+    """The input of ``Tick``: how long it sleeps, and whether it then fails."""
+
     seconds: float
     fails: bool
 
@@ -93,7 +96,10 @@ class ScheduleHistory:
         self.names = set()
         """The names of the schedules that exist."""
         self.due_until = math.inf
-        """When the faults ended. The story waits for the runs of earlier due times, and then deletes the schedules."""
+        """The time at which the faults ended.
+
+        The story waits until the due times before it have their runs, and then deletes the schedules.
+        """
         self._world = world
 
     def follow(self, component, key, value, process):
@@ -112,9 +118,13 @@ class ScheduleHistory:
 
 
 def add_to(story):
-    """Return the story with schedules added. They have their own random numbers, so the rest stays the same."""
+    """Return the story with schedules added.
+
+    They are drawn from a separate random generator, so the rest of the story is unchanged.
+    """
     rng, events = random.Random(f"schedules {story.seed}"), list(story.events)
-    skips_hours = any(event.action == "pass_hours" for event in events)  # missed="all" would start too many
+    # After such a jump of the clock, missed="all" would start too many runs.
+    skips_hours = any(event.action == "pass_hours" for event in events)
 
     def draw(at, how, name):
         options = {"via": rng.randrange(3)} if rng.random() < 0.2 else {}

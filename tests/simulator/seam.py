@@ -2,8 +2,8 @@
 
 The app layer takes all its times from ``time.monotonic``, ``time.time`` and ``time.perf_counter``, and all its random
 numbers and ids from ``os.urandom``. It looks these functions up at each use, so they can be patched at no cost in
-production. ``test_seam.py`` checks that it uses no other sources. The listener and the watchdog's thread are replaced
-entirely.
+production. ``test_seam.py`` checks that the app layer has no other source of time or randomness. The listener and the
+watchdog's thread are replaced entirely.
 
 Each story runs in a child process of its own. So no patch has to be undone, no story sees the caches of another, and a
 killed worker never runs a ``finally`` block.
@@ -35,7 +35,7 @@ def install(world):
     server.Listener = Listener
     idle_thread = types.SimpleNamespace(start=lambda: None, join=lambda: None)
     watchdog.threading = types.SimpleNamespace(**vars(watchdog.threading) | {"Thread": lambda **_: idle_thread})
-    gc.disable()  # the collector would run finalizers at times that depend on the parent's history
+    gc.disable()  # the collector would run finalizers at times that depend on what the parent process did earlier
 
 
 def isolated(function, *arguments):

@@ -8,10 +8,11 @@ from simulator.play import judge
 from simulator.program import Program
 from simulator.shrinking import shrink
 
-GATE_SEEDS = range(400)
-"""The seeds of the default tests."""
+DEFAULT_SEEDS = range(400)
+"""The seeds that the default test run plays."""
 COMMAND = "tests/nightly/app_stories"
-LINES_MAX = 80
+TRANSCRIPT_LINES_MAX = 80
+"""The most lines of the transcript that a report shows."""
 
 
 def violations_of(story):
@@ -25,8 +26,8 @@ def violations_of(story):
 def first_failure(seeds):
     """Return the first seed that breaks a law, with that violation, or None."""
     for seed in seeds:
-        if found := violations_of(generate(seed)):
-            return seed, found[0]
+        if violations := violations_of(generate(seed)):
+            return seed, violations[0]
     return None
 
 
@@ -46,16 +47,16 @@ def tell(story, command=""):
         verdict = judge(story)
         transcript = [line for line in verdict.transcript if line[0] >= 0 and not line[2].endswith(" s pass")]
         missed = verdict.missed
-    happened = [f"{time:10.3f} s  {name:<6} {text[:200]}" for time, name, text in transcript]
-    if len(happened) > LINES_MAX:
-        happened[LINES_MAX:] = [f"and {len(happened) - LINES_MAX} more lines"]
+    transcript_lines = [f"{time:10.3f} s  {name:<6} {text[:200]}" for time, name, text in transcript]
+    if len(transcript_lines) > TRANSCRIPT_LINES_MAX:
+        transcript_lines[TRANSCRIPT_LINES_MAX:] = [f"and {len(transcript_lines) - TRANSCRIPT_LINES_MAX} more lines"]
     broken = list(map(str, violations_of(story)))
     parts = {
         "The program": Program(story).source().strip("\n"),
         "The world": ", ".join(f"{name}={value!r}" for name, value in story.settings.items()) or "the default",
         "The events": "\n".join(map(str, story.events)) or "none",
         "The events that are too late, or whose cue does not come": "\n".join(map(str, missed)),
-        "What happens": "\n".join(happened),
+        "What happens": "\n".join(transcript_lines),
         "The broken laws": "\n".join(broken[:5]) or "none",
         "To repeat it": command,
         "To keep it in test_found_faults.py": repr(story),
@@ -64,6 +65,7 @@ def tell(story, command=""):
 
 
 def tell_failure(seed, violation, mutation=""):
+    """Shrink the story of a failing seed, and return a readable report of it."""
     return tell(
         shorten(generate(seed), violation), f"{COMMAND} tell {seed}" + f" --mutation {mutation}" * bool(mutation)
     )

@@ -19,20 +19,21 @@ from quorate.errors import ConfigError
 from simulator.accounts import declare_accounts
 
 
-def _memoize(function, key_of, keep=lambda result: result):
+def _memoize(function, key_of, convert=lambda result: result):
+    """Return ``function`` with a cache. ``key_of`` computes the cache key, and ``convert`` the value that is cached."""
     results = {}
 
     def memoized(*arguments, **options):
         key = key_of(*arguments), *options.items()
         if key not in results:
-            results[key] = keep(function(*arguments, **options))
+            results[key] = convert(function(*arguments, **options))
         return results[key]
 
     return memoized
 
 
 def _annotation_key(annotation):
-    # Unions with the same members in another order are equal, so the key also has their repr.
+    # Two unions with the same members in a different order compare equal. The repr in the key tells them apart.
     return annotation if isinstance(annotation, type) else (annotation, repr(annotation))
 
 
@@ -53,10 +54,10 @@ _MEMOIZED = {
 }
 
 
-def take():
+def install_caches():
     """Install the caching functions, and return an ExitStack that restores the originals."""
     stack = contextlib.ExitStack()
-    stack.enter_context(unittest.mock.patch.object(Method, "check_types", return_value=None))  # it only warns
+    stack.enter_context(unittest.mock.patch.object(Method, "check_types", return_value=None))  # check_types only warns
     for module in [module for name, module in sys.modules.items() if name.startswith("quorate.app.")]:
         for function, memoized in _MEMOIZED.items():
             if vars(module).get(function.__name__) is function:
@@ -68,7 +69,8 @@ def take():
 @functools.cache
 def warm_up():
     """Fill the caches in the parent process, by declaring a small app."""
-    pydantic.create_model("Warm", token=(str, ...))  # the first model looks for plugins in all installed packages
+    # pydantic searches all installed packages for plugins when its first model is created.
+    pydantic.create_model("Warm", token=(str, ...))
     app = q.App("warm")
     declare_accounts(None, {}, app, str)
     app.limit("limit", concurrency=1)
@@ -78,8 +80,9 @@ def warm_up():
         async def run(self, input):
             return input
 
-    with take():
+    with install_caches():
         for definition in app.definitions.values():
             definition.offer()
-            with contextlib.suppress(ConfigError):  # only a worker provides what Quorate's own components need
+            # Quorate's own components need resources that only a worker provides.
+            with contextlib.suppress(ConfigError):
                 Resources().for_component(definition.cls)

@@ -10,7 +10,8 @@ def shrink(story, still_fails):
         is_smaller, tried = False, 0
         while (candidate := _nth(_smaller_stories(story), tried)) is not None:
             if still_fails(candidate):
-                story, is_smaller = candidate, True  # the next untried candidate moves up to the same index
+                # The new story's next untried candidate has the same index, so `tried` stays.
+                story, is_smaller = candidate, True
             else:
                 tried += 1
     return story

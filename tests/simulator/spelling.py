@@ -1,12 +1,12 @@
-"""Rejects a story that has a misspelled name. Such a story would pass without testing what its author meant."""
+"""Rejects a story with a misspelled option, action or other name, which would pass without testing what was meant."""
 
 import inspect
 
 from simulator import schedules
 from simulator.accounts import declare_accounts
+from simulator.app_database import COMMIT_FATES
 from simulator.callers import Caller
 from simulator.faults import FATES, Faults
-from simulator.team_database import COMMIT_FATES
 
 _STEP_OPTIONS = (
     "attempts timeout concurrency on_exhausted limit transaction "  # of its decorator
@@ -35,7 +35,7 @@ OPTIONS = {
         ("emit", "log", "now", "leave", "decline", "rounds", "finally", "locked", "group", "race", "background"), ""
     ),
 }
-"""The allowed options for each kind of node."""
+"""For each kind of ``story.Node``, its allowed options, separated by spaces."""
 PLAN_WORDS = (
     "succeed", "fail", "decline", "give up", "retry later", "pause the pool", "linger", "crash",
     "return a huge result", "decline with a huge error", "decline with half an emoji",
@@ -46,10 +46,21 @@ CUES = (
     "sql begin", "marked", "sql commit", "sql committed",
     "queued", "running", "stuck", "completed", "failed", "canceled",
 )  # fmt: skip
-"""The moments for which an event can wait."""
+"""The moments for which an event can wait with its option ``cue``.
+
+"commit": a worker sends a commit. "landed": the store has applied one. "read": a worker reads a key from the "database"
+store. "attempt" and "attempt ends": a step's code begins or ends. "call": a method of an account begins to write.
+"returns": ``run()`` ends. "erased": a run is erased. "sql begin", "sql commit" and "sql committed": a step's
+transaction begins, sends its commit, or has committed. "marked": a row is inserted into quorate_marks. The remaining
+names are statuses, and mean that a run is stored with that status.
+"""
 BOUNDS = ("concurrency", "per_group", "rate", "since", "until", "rate_since")
-"""The options of a limit. The last three are the program versions that add it, remove it, and add its rate."""
+"""The options of a limit in a story.
+
+``since`` is the program version that adds the limit, ``until`` removes it, and ``rate_since`` adds its rate.
+"""
 TIMING_OPTIONS = ("cue", "of", "skip", "delay")
+"""The options that say when an ``Event`` happens. They are not passed to its action."""
 
 
 def check(story):

@@ -13,13 +13,13 @@ from quorate.app.admin.connection import open_admin
 from quorate.errors import QuorateError
 from simulator import library, outbox, schedules, seam, shortcuts
 from simulator.accounts import declare_accounts
+from simulator.app_database import AppDatabase, Pool
 from simulator.cluster import Cluster
 from simulator.database import Database, Store
 from simulator.laws.placement import Placement
 from simulator.ledger import Ledger
 from simulator.network import Network
 from simulator.program import Program
-from simulator.team_database import Pool, TeamDatabase
 from simulator.witness import Witness
 from simulator.world import Process, World
 
@@ -27,11 +27,11 @@ APP = "story"
 RESTART_SECONDS = 1.0
 """The delay before a dead worker is replaced, unless the story sets another."""
 MOVE_SECONDS = 8.0
-"""The longest time that a planned move takes."""
+"""The longest time that a planned move of slots takes, after a worker joins, stops or is drained."""
 
 
 @dataclasses.dataclass(eq=False)
-class Trouble:
+class FaultInterval:
     """An interval in which a fault may affect ``process``, or all processes if that is None."""
 
     kind: str
@@ -47,9 +47,11 @@ class Worker(Process):
         super().__init__(stage.world, name)
         self.version, self.started_at = version, stage.world.now
         self.running = None
+        """The value of ``async with app.run()``, or None until the worker has started."""
         self.stopping = asyncio.Event()
         self.ready_at = self.stop_began = self.stop_noticed_at = math.inf
         self.has_left = False
+        """Whether the worker has exited by itself after it was told to stop, instead of dying."""
         self.restart_seconds = RESTART_SECONDS
 
     @property
@@ -64,13 +66,16 @@ class Worker(Process):
 
 
 class Stage:
-    """All parts of one story while it runs. It patches the clocks, so it needs a process of its own."""
+    """The processes, stores and records of one running story.
+
+    It patches the clocks, so it needs a real process of its own.
+    """
 
     def __init__(self, story):
         self.story, self.program = story, Program(story)
         self.world = world = World(story.seed, story.pass_seconds)
         seam.install(world)
-        shortcuts.take()
+        shortcuts.install_caches()
         for name, value in story.knobs.items():
             module, _, constant = name.rpartition(".")
             module = importlib.import_module(f"quorate.app.{module}")
@@ -80,34 +85,36 @@ class Stage:
         self.witness = Witness(world, self.ledger)
         _capture_logs(self.witness)
         self.fate = None
-        """The fault for the commit that is being sent. A ``spoil`` event sets it when that commit is its cue."""
+        """The fault to inject into the commit that is being sent, or None. ``Faults.spoil`` sets it."""
         timing = story.latency, story.commit_latency, self._note_rows, self._fate_of
         self.network, self.cluster = Network(world, story.latency), Cluster(world, *timing)
-        self.database = Database(world, *timing, story.value_max) if story.store == "database" else None
-        self.team_database = None if story.outbox is None else TeamDatabase(world, story.latency, **story.outbox)
+        self.store_database = Database(world, *timing, story.value_max) if story.store == "database" else None
+        """The simulated PostgreSQL that holds Quorate's state, or None if the cluster holds it."""
+        self.app_database = None if story.outbox is None else AppDatabase(world, story.latency, **story.outbox)
+        """The app's own SQL database, for the outbox and transactional steps, or None."""
         self.sent_rows = []
         self.version = story.version
         """The version of the program that workers run if they start from now on."""
-        self.workers, self.troubles, self.moves, self.requests = [], [], [], []
+        self.workers, self.fault_intervals, self.moves, self.requests = [], [], [], []
         self.clock_errors = [0.0]
         self._names = {}
         self._numbers = itertools.count(1)
         self.caller = self.admin = None
         self.placement = Placement(self)
-        self.cluster.on_placement = self.placement.note
+        self.cluster.on_placement = self.placement.on_change
 
     def _note_rows(self, rows, process, sent_at):
-        for component, key, kind, _, _ in rows if self.database is None else ():
+        for component, key, kind, _, _ in rows if self.store_database is None else ():
             if kind == "head" and process is not self.caller:  # the caller writes only to remove a component
                 self.placement.check_writer(component, key, process)
-        self.ledger.note(rows, process, sent_at)
+        self.ledger.record_commit(rows, process, sent_at)
 
     def _fate_of(self, command, process):
         self.fate = None
         self.world.on_cue("commit", command, process)
         return self.fate
 
-    def names(self, version):
+    def globals_of(self, version):
         """Return the globals of one version of the program. All processes with that version share them."""
         if version not in self._names:
             app, witness = q.App(APP, version=str(version)), self.witness
@@ -116,7 +123,7 @@ class Stage:
                 app.middleware(lambda call, proceed: proceed())
                 app.statistics()
             names = self._names[version] = {}
-            if self.team_database is not None:
+            if self.app_database is not None:
                 names |= outbox.declare(app)
             helpers = {
                 "app": app, "log": q.logger("story"), "watch": witness.watch,
@@ -144,13 +151,13 @@ class Stage:
         return worker
 
     async def _work(self, worker, client):
-        app, store = self.names(worker.version)["app"], self.database and Store(self.database, worker)
+        app, store = self.globals_of(worker.version)["app"], self.store_database and Store(self.store_database, worker)
         library.set_precision()
         try:
             async with app.run(
                 client, name=worker.name, listen=f"{worker.name}:7000",
                 stop_seconds=self.story.stop_seconds, store=store or "cluster",
-                provide={outbox.NAME: Pool(self.team_database, worker)},
+                provide={outbox.NAME: Pool(self.app_database, worker)},
             ) as worker.running:  # fmt: skip
                 worker.ready_at = self.world.now
                 if self.caller is not None:
@@ -167,7 +174,7 @@ class Stage:
     def _replace(self, worker):
         self.world.note("has left" if worker.has_left else "is dead", worker)
         if not worker.has_left:
-            self.note_trouble("death", worker, 6.0)
+            self.note_fault("death", worker, 6.0)
         if worker.stop_began == math.inf:
             self.world.after(worker.restart_seconds, self.start_missing_worker)
 
@@ -180,27 +187,27 @@ class Stage:
         return [worker for worker in self.workers if not worker.is_dead and worker.stop_began == math.inf]
 
     def start_caller(self):
-        """Connect a process that has the first version of the program, and an operator's connection."""
+        """Start the process that makes requests. It runs version 1 of the program, and also connects as an operator."""
 
         async def connect(client):
-            async with self.names(caller.version)["app"].connect(client), open_admin(client, APP) as self.admin:
+            async with self.globals_of(caller.version)["app"].connect(client), open_admin(client, APP) as self.admin:
                 await asyncio.Future()
 
         self.caller = caller = Process(self.world, "caller")
         caller.version = 1
         caller.task = caller.spawn(connect(self._boot(caller)))
 
-    # For the laws
+    # Records of faults and moves, which the checks in laws/ read
 
-    def note_trouble(self, kind, process, seconds):
-        self.troubles.append(Trouble(kind, process, self.world.now, self.world.now + seconds))
+    def note_fault(self, kind, process, seconds):
+        self.fault_intervals.append(FaultInterval(kind, process, self.world.now, self.world.now + seconds))
 
-    def had_trouble(self, begin, end, process=None):
+    def had_fault(self, begin, end, process=None):
         """Return whether a fault has affected ``process``, or by default any process, between ``begin`` and ``end``."""
         return any(
-            trouble.since <= end and trouble.until >= begin and (None in (process, trouble.process) or
-            trouble.process is process)
-            for trouble in self.troubles
+            fault.since <= end and fault.until >= begin and (None in (process, fault.process) or
+            fault.process is process)
+            for fault in self.fault_intervals
         )  # fmt: skip
 
     def had_moves(self, begin, end):
@@ -208,6 +215,7 @@ class Stage:
         return any(since <= end and until >= begin for since, until in self.moves)
 
     def note_move(self, seconds):
+        """Record that slots may move as planned for the next ``seconds`` plus ``MOVE_SECONDS``."""
         self.moves.append((self.world.now, self.world.now + seconds + MOVE_SECONDS))
 
     def had_serving_worker(self, time):
@@ -218,10 +226,10 @@ class Stage:
         """The largest difference between any two wall clocks during the story, in seconds."""
         return max(self.clock_errors) - min(self.clock_errors) + 1e-3
 
-    def skip(self, seconds):
+    def jump_clock(self, seconds):
         """Advance the clock in one jump. Timers that were due meanwhile fire late, but no session is lost."""
         self.world.note(f"{seconds:,} s pass")
-        self.note_trouble("skip", None, seconds + 1)
+        self.note_fault("skip", None, seconds + 1)
         for connection in self.cluster.clients:
             for session in connection.sessions:
                 session.skip(seconds)

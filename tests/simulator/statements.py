@@ -4,6 +4,7 @@ from simulator.features import BLOCKS
 from simulator.story import Node
 
 CLEAN_UP = {"step": 4, "call": 1, "sleep": 1, "emit": 2, "log": 1}
+"""The statements that an ``except`` or ``finally`` block may contain, with their weights in a random choice."""
 BEHAVIORS_BY_OPTION = {
     "declines": ["decline"],
     "decisions": ["retry later", "give up", "pause the pool"],
@@ -11,7 +12,7 @@ BEHAVIORS_BY_OPTION = {
     "bad values": ["return a huge result", "decline with a huge error", "decline with half an emoji"],
     "lingering": ["linger"],
 }
-"""For each option, the behaviors that it may add to a step's plan; see ``spelling.PLAN_WORDS``."""
+"""For each feature option, the behaviors that it allows for an attempt at a step; see ``spelling.PLAN_WORDS``."""
 
 
 class Statements:
@@ -21,7 +22,7 @@ class Statements:
         self._features, self.is_last, self._budget = features, is_last, 0
 
     def random_block(self, count):
-        """Return a block for the body of ``run``, with about ``count`` statements including the nested ones."""
+        """Return a block for the body of ``run()``, with about ``count`` statements including the nested ones."""
         self._budget, block = count, []
         while self._budget > 0:
             block += self._block(0, frozenset())
@@ -31,10 +32,10 @@ class Statements:
         return [node for _ in range(self._features.one_of(1, 2)) for node in self._statement(depth, within)]
 
     def _statement(self, depth, within):
-        """Return the nodes of one statement.
+        """Return the nodes of one random statement.
 
-        ``within`` contains "branch" inside an asyncio task other than that of ``run``, and "lock" while the lock is
-        held.
+        The set ``within`` describes the enclosing code. It contains "branch" if that code runs in an asyncio task other
+        than the main one of ``run()``, and "lock" if it holds the program's ``asyncio.Lock``.
         """
         features = self._features
         self._budget -= 1
@@ -45,7 +46,7 @@ class Statements:
         kind = features.pick({kind: weight for kind, weight in features.statements.items() if kind not in excluded})
         if kind in BLOCKS:
             return [self._compound(kind, depth + 1, within)]
-        if kind == "restart":  # a run must await something first
+        if kind == "restart":  # a run must await something before it restarts
             return [self.step(), Node("restart", **features.maybe(0.3, rounds=[2]))]
         return self._children(within) if kind == "child" else [self.leaf(kind)]
 

@@ -16,12 +16,12 @@ SETTINGS = {
     "stop_seconds": 30.0,
     "seconds": 10.0,  # no fault or request begins after this time
     "pool": None,  # the limit for steps: its bounds, and the program versions that have it (see spelling.BOUNDS)
-    "gate": None,  # the limit for runs, in the same form
-    "accounts": None,  # the options of the components; None leaves them out
+    "gate": None,  # the limit for runs, with the same options as "pool"
+    "accounts": None,  # the options of accounts.declare_accounts(); None leaves its components out
     "schedules": None,  # the options of schedules.declare(); None leaves them out
     "uses_pydantic": False,  # whether the input is a pydantic model with a generated field
     "value_max": 1 << 20,  # the largest value that the "database" store accepts, in bytes
-    "outbox": None,  # the options of the team's database; None leaves it out
+    "outbox": None,  # the options of AppDatabase, the app's own SQL database; None leaves it out
     "is_observed": False,  # whether the app has middleware and metrics
     "knobs": {},  # overrides for constants of Quorate, so that a small story reaches rare paths
 }
@@ -51,9 +51,10 @@ class Node:
 class Event:
     """A request (``callers.py``) or a fault (``faults.py``), ``at`` seconds after the workers have started.
 
-    With the option ``cue``, the event then waits for a certain moment, such as a commit, in its ``run`` or in the key
-    that ``of`` names. It ignores the first ``skip`` such moments, and happens ``delay`` seconds after the next one. A
-    fault without the option ``worker`` hits the worker in which the cue occurred.
+    With the option ``cue``, the event then waits for one of the moments in ``spelling.CUES``, such as a commit. Only
+    moments of the run or key that the option ``of`` names count; ``of`` defaults to the option ``run``. The
+    event ignores the first ``skip`` such moments, and happens ``delay`` seconds after the next one. A fault without the
+    option ``worker`` hits the worker in which that moment occurred.
     """
 
     def __init__(self, at, action, **options):
@@ -71,10 +72,10 @@ class Event:
 
 
 class Story:
-    """One test case. ``workflows`` maps each name to a node of the kind "workflow".
+    """One test case. ``workflows`` maps each name to a ``Node`` of the kind "workflow".
 
-    A workflow can start only the next one in that dict. The last node may instead be a "task", whose only statement is
-    a step.
+    Each workflow can start only the one that follows it in that dict. The last ``Node`` may instead be of the kind
+    "task", and its only statement is then a step.
     """
 
     def __init__(self, workflows, events, **settings):

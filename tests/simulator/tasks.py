@@ -1,4 +1,4 @@
-"""Adds a task and transactional steps to a story. ``laws/tasks.py`` and ``laws/transactions.py`` check them.
+"""Adds an ``@app.task`` and transactional steps to a story. ``laws/tasks.py`` and ``laws/transactions.py`` check them.
 
 The story's last workflow is turned into the task. So the requests, parents, messages and outbox rows that were
 generated for that workflow now exercise the task.
@@ -6,8 +6,8 @@ generated for that workflow now exercise the task.
 
 import random
 
+from simulator.app_database import COMMIT_FATES
 from simulator.story import Event, Node, Story
-from simulator.team_database import COMMIT_FATES
 
 SEEDS = range(500, 560, 3)
 """The seeds with tasks that the default tests play. Every third seed from 500 on has a task."""
@@ -33,21 +33,21 @@ def add_to(story):
     """Return the story with a task, transactional steps and their faults added."""
     rng, (*parents, task) = _Random(f"{story.seed}/tasks"), story.workflows
     workflows = dict(story.workflows)
-    kept = {name: value for name, value in workflows[task].options.items() if name in ("slots", "retention")}
+    task_options = {name: value for name, value in workflows[task].options.items() if name in ("slots", "retention")}
     step = rng.step(**rng.maybe(0.7, transaction=[True]), **rng.maybe(0.4, limit=[True]))
     step.options.pop("starts", None)
-    workflows[task] = Node("task", [step], **kept)
+    workflows[task] = Node("task", [step], **task_options)
     for name in parents:
         workflows[name].blocks[0][:0] = _draw_first_statements(rng, name == parents[-1])
     steps = [node for name in parents for node in workflows[name].walk() if _is_step(node)]
     for node in steps:
         node.options |= rng.maybe(0.6, transaction=[True]) | rng.maybe(0.1, starts=[1, 2])
-    for node in story.nodes():  # is_behind_flag is valid only if all moves are planned
+    for node in story.nodes():  # is_behind_flag is valid only without unplanned faults, and this function adds some
         node.options.pop("is_behind_flag", None)
     events = [event for event in story.events if not _is_signal_for(event, task)]
     runs = sorted({event.options["run"] for event in events if event.action in ("start", "execute")})
     for _ in range(rng.choice([2, 4, 8]) if runs else 0):
-        events += _draw_trouble(rng, rng.choice(runs))
+        events += _draw_faults_and_requests(rng, rng.choice(runs))
     # SQLite has one writer, so a step that runs long or waits for a permit would block all other transactions.
     can_use_one_writer = not any(word in repr(workflows) for word in ("linger", "acquires", "timeout="))
     dialect = "sqlite" if can_use_one_writer and rng.random() < 0.4 else "postgresql"
@@ -79,8 +79,8 @@ def _draw_first_statements(rng, is_parent_of_task):
     return nodes
 
 
-def _draw_trouble(rng, run):
-    """Return a few faults and requests that share one cue in a transaction."""
+def _draw_faults_and_requests(rng, run):
+    """Return a few faults and requests that all wait for the same moment in a transactional step of the run ``run``."""
     cue = {"cue": rng.choice(_CUES)} | rng.maybe(0.3, skip=[1, 2])
     events = []
     if rng.random() < 0.2:  # the worker wakes after another has taken over, and still believes it owns the run

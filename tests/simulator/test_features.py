@@ -80,7 +80,7 @@ def options_of(function):
 def used_features():
     """Return the names that stories call or define, and each pair of such a name and a keyword."""
     sources = [(Path(__file__).parent / name).read_text(encoding="utf-8") for name in FIXED_PROGRAM_FILES]
-    sources += [Program(generate(seed)).source() for seed in (*search.GATE_SEEDS, *tasks.SEEDS)]
+    sources += [Program(generate(seed)).source() for seed in (*search.DEFAULT_SEEDS, *tasks.SEEDS)]
     used = set()
     for node in (node for source in sources for node in ast.walk(ast.parse(source))):
         if isinstance(node, ast.Call):
@@ -109,7 +109,7 @@ def test_each_feature_is_generated_or_has_a_reason():
 
 def test_each_request_and_each_fault_is_generated():
     actions = {name for cls in (callers.Caller, faults.Faults) for name in vars(cls) if not name.startswith("_")}
-    stories = [generate(seed) for seed in (*search.GATE_SEEDS, *schedules.SEEDS, *outbox.SEEDS, *tasks.SEEDS)]
+    stories = [generate(seed) for seed in (*search.DEFAULT_SEEDS, *schedules.SEEDS, *outbox.SEEDS, *tasks.SEEDS)]
     assert actions - {event.action for story in stories for event in story.events} == {"search", "finish_deployment"}
     kinds = {name.removeprefix("_write_") for name in vars(Program) if name.startswith("_write_")}
     unused = kinds - {node.kind for story in stories for node in story.nodes()}

@@ -145,7 +145,7 @@ def test_old_bug_can_be_put_back(name):
 @pytest.mark.timeout(1800)
 def test_failure_is_found_shrunk_and_reported():
     mutations = [MUTATIONS["map-fails-with-eager-tasks"], MUTATIONS["run-rounds-unlike-step"]]
-    seeds = (seed for seed in search.GATE_SEEDS if any(node.kind == "now" for node in generate(seed).nodes()))
+    seeds = (seed for seed in search.DEFAULT_SEEDS if any(node.kind == "now" for node in generate(seed).nodes()))
     seed, caught = next((seed, caught) for seed in seeds if (caught := hunt.caught_by(mutations, seed)))
     assert list(caught) == ["run-rounds-unlike-step"]
     with applied(mutations[1]):

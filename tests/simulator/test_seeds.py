@@ -17,7 +17,7 @@ TESTS = Path(__file__).parents[1]
 
 
 @pytest.mark.timeout(1800)  # shrinking a failure plays hundreds of stories
-@pytest.mark.parametrize("first", search.GATE_SEEDS[::SEEDS_PER_TEST])
+@pytest.mark.parametrize("first", search.DEFAULT_SEEDS[::SEEDS_PER_TEST])
 def test_stories_keep_the_laws(first):
     if failure := search.first_failure(range(first, first + SEEDS_PER_TEST)):
         pytest.fail(search.tell_failure(*failure), pytrace=False)

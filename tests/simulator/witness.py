@@ -1,4 +1,7 @@
-"""Records what user code sees: each attempt, execution of ``run`` and log line. It also has the body of all steps."""
+"""Records what user code sees: each attempt at a step, each execution of ``run()``, and each log line.
+
+``Witness.work`` is also the body of every generated step.
+"""
 
 import asyncio
 import collections
@@ -12,14 +15,15 @@ import zlib
 import quorate.app as q
 from quorate.app.model.context import current
 from quorate.errors import QuorateError
+from simulator.app_database import SqlError
 from simulator.library import Broken, Bug, Declined
-from simulator.team_database import SqlError
 
 LONG_SECONDS = 400
 """An attempt that takes this long is still running when the laws are checked."""
 HUGE_BYTES = 1_500_000
 RETRY_AFTER_SECONDS = 1.5
 _INJECTED_ERRORS = (Broken, Bug, Declined, q.GiveUp, SqlError, TimeoutError)
+"""The errors that stories cause on purpose. If Quorate logs any other exception, that is a violation."""
 
 
 @dataclasses.dataclass(eq=False)
@@ -41,10 +45,10 @@ class Work:
 
 @dataclasses.dataclass(eq=False)
 class Attempt(Work):
-    """One attempt at a step.
+    """One attempt at a step. ``at`` and ``last`` are the step's arguments; ``program.py`` explains them.
 
-    ``how`` says how it ended: with a behavior from the step's plan, with "canceled", or with "error" if Quorate or the
-    database raised one.
+    ``how_ended`` is one of ``spelling.PLAN_WORDS``, or "canceled", or "error" if Quorate or the database raised an
+    error.
     """
 
     history: object = None
@@ -54,16 +58,19 @@ class Attempt(Work):
     step_id: str = ""
     number: int = 0
     token: str = ""
-    how: str = ""
+    """A unique string such as ``[s3.17]``, which the attempt puts into its result or error."""
+    how_ended: str = ""
     is_long: bool = False
     items: list = dataclasses.field(default_factory=list)
     has_acquired: bool = False
     saw_tenant_reset: bool = False
+    """Whether the attempt found the workflow's attribute ``tenant`` cleared, which ``run()`` does only at its end."""
     transaction: object = None
     started_tasks: int = 0
 
     @property
     def task_input(self):
+        """The input of the tasks that this attempt starts."""
         return f"{self.step_id} from a step"
 
     def __str__(self):
@@ -72,13 +79,13 @@ class Attempt(Work):
 
 @dataclasses.dataclass(eq=False)
 class Execution(Work):
-    """One execution of ``run``, live or replayed. ``how`` stays empty unless it reached its end outside a replay."""
+    """One execution of ``run()``, live or replayed. ``how_ended`` stays empty unless it ended outside a replay."""
 
     history: object = None
     is_replay: bool = False
     wall_time: float = 0.0
     """When the execution ended, by the wall clock of its process."""
-    how: str = ""
+    how_ended: str = ""
 
 
 @dataclasses.dataclass(eq=False)
@@ -89,36 +96,46 @@ class AcquireBlock(Work):
 
 
 class Witness(logging.Handler):
-    """The observations of one story. It is also the log handler for the lines of ``run`` and Quorate's errors."""
+    """The observations of one story. It is also the log handler for what ``run()`` logs, and for Quorate's errors."""
 
     def __init__(self, world, ledger):
         super().__init__()
         self.world, self.ledger = world, ledger
-        self.attempts, self.executions, self.blocks = [], [], []
-        self.shown = []
-        """The time, description and text of each value that Quorate has exposed, and that must be durable by then."""
-        self.reminders, self.reminded = {}, []
+        self.attempts, self.executions, self.acquire_blocks = [], [], []
+        self.exposed_values = []
+        """The time, description and text of each value that Quorate has shown to a caller, a step or the log.
+
+        Each value must be durable by that time.
+        """
+        self.reminders, self.delivered_reminders = {}, []
         """The due time of each reminder by name, and the name, time and wall time of each delivered reminder."""
-        self.lines = []
-        """The time, the process, the run and the text of each line that ``run`` has logged."""
-        self.overlaps = []
+        self.log_lines = []
+        """The time, the process, the run and the text of each line that ``run()`` has logged."""
+        self.overlapping_marks = []
+        """The label (``mark``) of each call that began while another call of the same component instance was running.
+        """
         self._execution_counts = collections.Counter()
         self._tokens = itertools.count(1)
 
     def token(self, label):
+        """Return a new unique string such as ``[s3.17]``, which ``ledger.py`` can recognize in stored rows."""
         return f"[{label}.{next(self._tokens)}]"
 
     def begin(self, kind, **fields):
+        """Return a new record of the ``Work`` subclass ``kind``, for code that begins now in the current process."""
         process = self.world.current
         sessions = [session for session in process.connection.sessions if session.is_worker_session]
         return kind(process, sessions[-1] if sessions else None, self.world.now, **fields)
 
-    def record_exposed(self, place, text):
+    def record_exposed(self, description, text):
         if not self.world.current.is_dead:
-            self.shown.append((self.world.now, place, text))
+            self.exposed_values.append((self.world.now, description, text))
 
     def next_behavior(self, plan, *subject):
-        """Return what ``plan`` says for this execution of a step or method, or "succeed" after the plan's end."""
+        """Count an execution of ``subject``, a step or method, and return the behavior that ``plan`` lists for it.
+
+        Return "succeed" if the list is used up.
+        """
         self._execution_counts[subject] += 1
         return plan[self._execution_counts[subject] - 1] if self._execution_counts[subject] <= len(plan) else "succeed"
 
@@ -131,7 +148,7 @@ class Witness(logging.Handler):
         error = record.exc_info and record.exc_info[1]
         if record.name == "story":
             self.record_exposed("a line of the log", record.getMessage())
-            self.lines.append(
+            self.log_lines.append(
                 (self.world.now, self.world.current, f"{record.workflow}/{record.run_id}", record.getMessage())
             )
         elif error and not (isinstance(error, _INJECTED_ERRORS) or self.world.current.is_dead):
@@ -139,7 +156,7 @@ class Witness(logging.Handler):
 
     @contextlib.contextmanager
     def watch(self, run, sets_tenant=False, cancels_itself=False):
-        """Record an execution of ``run``."""
+        """Record one execution of the method ``run()`` of the workflow instance ``run``."""
         world, history = self.world, self.ledger.history(type(run).__name__, run.id)
         execution = self.begin(Execution, history=history, is_replay=q.is_replaying())
         self.executions.append(execution)
@@ -157,27 +174,29 @@ class Witness(logging.Handler):
             if cancels_itself and how == "raises" and asyncio._get_running_loop() and asyncio.current_task():
                 asyncio.current_task().cancel()
             if not q.is_replaying() and world.current is execution.process and not world.current.is_dead:
-                execution.ended, execution.wall_time, execution.how = world.now, world.current.wall_time(), how
+                execution.ended, execution.wall_time, execution.how_ended = world.now, world.current.wall_time(), how
                 world.note(f"run() of {type(run).__name__}/{run.id} {how}")
                 world.on_cue("returns", f"{type(run).__name__}/{run.id}", world.current)
 
     @contextlib.asynccontextmanager
     async def hold(self, limit, group=None, priority=0, timeout=None):
-        """Hold a permit of a limit, if this version of the program declares the limit."""
+        """Hold a permit of ``limit`` during the block. ``limit`` is None if this version does not declare it."""
         async with (
             limit.acquire(group=group, priority=priority, timeout=timeout) if limit else contextlib.nullcontext()
         ):
             block = self.begin(AcquireBlock, group=group or "")
-            self.blocks += [block] if limit else []
+            self.acquire_blocks += [block] if limit else []
             try:
                 yield
             finally:
                 block.ended = self.world.now
 
     async def work(self, names, run, step, at, last, *, seconds=0, plan=(), emits=0, padding=0, sql=None, **extras):
-        """The body of every step. ``names`` are the globals of the program, and ``run`` is None in a task.
+        """Run one attempt at a step. Every generated step has this method as its body.
 
-        With ``is_selective``, only about half of the runs and items follow the ``plan``. The others succeed.
+        ``names`` holds the program's globals. ``run`` is the workflow instance, or None in an ``@app.task``. ``plan``
+        lists how each attempt behaves. With ``is_selective``, only about half of the runs and map items follow the
+        plan, and the others succeed.
         """
         world, process = self.world, self.world.current
         name = f"{step}/{current.get().run_id}" if run is None else f"{type(run).__name__}/{run.id}"
@@ -191,8 +210,8 @@ class Witness(logging.Handler):
         )  # fmt: skip
         if extras.pop("is_selective", False) and zlib.crc32(f"{name} {step} {at}".encode()) % 7 < 3:
             plan = ()
-        behavior, attempt.how = self.next_behavior(plan, name, step, at), "canceled"
-        # The items of a map take different times.
+        behavior, attempt.how_ended = self.next_behavior(plan, name, step, at), "canceled"
+        # The last digit of `at` numbers the items of a map. Use it to give them different durations.
         seconds = LONG_SECONDS if behavior == "linger" else seconds * (1 + 0.3 * (int(at[-1]) % 3))
         attempt.is_long = seconds == LONG_SECONDS
         self.attempts.append(attempt)
@@ -208,15 +227,15 @@ class Witness(logging.Handler):
                 await run.progress.emit(attempt.items[-1])
             await self._do_work(names, attempt, seconds, **extras)
             attempt.saw_tenant_reset = run is not None and run.tenant is None
-            attempt.how = behavior
+            attempt.how_ended = behavior
             return await self._finish_attempt(names, attempt.token, behavior) + " " * padding
         except (QuorateError, SqlError):
-            attempt.how = "error"
+            attempt.how_ended = "error"
             raise
         finally:
             if not process.is_dead:
                 attempt.ended = world.now
-                world.note(f"ends the {attempt}: {attempt.how}")
+                world.note(f"ends the {attempt}: {attempt.how_ended}")
                 world.on_cue("attempt ends", name, process)
 
     async def _do_work(self, names, attempt, seconds, *, acquires=False, calls=False, starts=(), is_stubborn=False):

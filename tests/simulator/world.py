@@ -1,7 +1,7 @@
 """Simulated time, and processes that each run an asyncio event loop in it.
 
-Every event is an entry in one queue that is ordered by time, so only the seed decides the order. This file knows
-nothing about Quorate: ``network.py``, ``cluster.py`` and ``database.py`` connect the processes.
+Everything that happens is an entry in one queue that is ordered by time, so only the seed decides the order. This file
+knows nothing about Quorate: ``network.py``, ``cluster.py`` and ``database.py`` connect the processes.
 """
 
 import asyncio
@@ -24,7 +24,7 @@ PASSES_MAX = 300_000
 class World:
     """The clock, the processes, and the transcript of what has happened.
 
-    A pass of an event loop takes ``pass_seconds``, so code that polls the clock sees it move.
+    Each pass (iteration) of an event loop takes ``pass_seconds``, so code that polls the clock sees it move.
     """
 
     def __init__(self, seed, pass_seconds=20e-6):
@@ -36,7 +36,7 @@ class World:
         self.processes = []
         self.transcript = []
         self.crashes = []
-        """The exceptions that reached the handler of an event loop."""
+        """The time, message and exception of each unexpected error, such as one in an event loop's callback."""
         self.passes = 0
         self.on_cue = lambda cue, subject, process: None
         """Called at each *cue*: a moment for which an event can wait, such as a commit or the start of an attempt."""
@@ -51,6 +51,7 @@ class World:
         return random.Random(f"{self.seed}/{purpose}")
 
     def note(self, text, process=None):
+        """Add a line to the transcript, under the name of ``process`` or by default of the running process."""
         self.transcript.append((self.now, (process or self.current or self).name, text))
 
     name = "world"
@@ -104,7 +105,7 @@ class Process:
         self.slow_until = self.delay = 0.0
         """Until ``slow_until``, the process's frames are late by up to ``delay`` seconds."""
         self.on_death = []
-        """Called when the process dies, with whether its machine survived to close its sockets."""
+        """Callbacks for the process's death. Their argument is True if its machine survives to close its sockets."""
         world.processes.append(self)
 
     def wall_time(self):

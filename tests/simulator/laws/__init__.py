@@ -1,4 +1,6 @@
-"""The checks for the laws of docs/internals/simulator.md. They use only the API, what user code saw, and the rows.
+"""The checks for the simulator's *laws*: the guarantees that docs/internals/simulator.md lists.
+
+The checks use only Quorate's API, what user code saw, and the stored rows. Below, the names of laws are in italics.
 
 ::
 
@@ -32,6 +34,7 @@ from simulator.laws.judge import Violation
 
 
 def check_history(judge):
+    """Return the violations of all laws in the history of a story that has ended, without duplicates."""
     laws = (
         transactions,
         tasks,
@@ -57,8 +60,8 @@ def check_history(judge):
 
 
 def _describe(error):
-    places, trace = [], getattr(error, "__traceback__", None)
+    locations, trace = [], getattr(error, "__traceback__", None)
     while trace is not None:
-        places.append(f"{trace.tb_frame.f_code.co_filename.rpartition('/')[2]}:{trace.tb_lineno}")
+        locations.append(f"{trace.tb_frame.f_code.co_filename.rpartition('/')[2]}:{trace.tb_lineno}")
         trace = trace.tb_next
-    return f"{error!r:.300} at {' > '.join(places[-4:])}"
+    return f"{error!r:.300} at {' > '.join(locations[-4:])}"

@@ -1,4 +1,7 @@
-"""After the faults have ended, status, listings, health, reported problems and holders of limits match the rows."""
+"""Checks, after the faults have ended, that what Quorate reports matches the stored rows.
+
+The reports are the statuses of runs, listings, health, the list of problems, and the holders of limits.
+"""
 
 import functools
 import math
@@ -13,17 +16,18 @@ from simulator.model import WAITS
 
 LAW = "truth"
 _COUNTED_ACTIONS = ("dropped", "interrupted", "set aside")
+"""A problem whose action ends with one of these words may stay listed although it names no open run."""
 
 
 def compare_with_rows(judge):
-    """Return a coroutine that returns the differences, to be run in the caller's process.
+    """Return a coroutine that lists the differences between Quorate's reports and the stored rows.
 
-    The rows may change while it runs, so only a difference that persists is a violation.
+    Run it in the caller's process. The rows may change meanwhile, so only a difference that persists is a violation.
     """
     models = [
         judge.model(history.segments[-1]) for history in _existing_runs(judge) if history.last.status == "running"
     ]
-    matching = (model for model in models if model and judge.difference(model) is None)
+    matching = (model for model in models if model and judge.find_difference(model) is None)
     return _compare(
         judge,
         [model.segment.history for model in matching if all(operation.kind in WAITS for operation in model.waiting)],
@@ -57,7 +61,7 @@ async def _compare_runs(waiting, judge, caller):
     for history in _existing_runs(judge):
         if history.last.record.ended is not None:
             continue
-        status = await judge.stage.names(1)[history.workflow].at(history.id).status()
+        status = await judge.stage.globals_of(1)[history.workflow].at(history.id).status()
         if status.status != history.last.status:
             yield Violation(
                 LAW, "a status is that of the rows", f"{history.name} is {history.last.status}, not {status.status}"
@@ -97,7 +101,7 @@ async def _compare_health(judge, caller):
 
 async def _compare_limits(judge, caller):
     for limit, find_holders in (("pool", permits.holders_of_pool), ("gate", permits.holders_of_gate)):
-        if judge.declares(judge.stage, limit):
+        if judge.declares_limit(judge.stage, limit):
             reported_holders, queued_runs = await caller.look_at_limit(limit)
             holders = [holder.name for holder in find_holders(judge) if holder.until > judge.world.now]
             if len(reported_holders) != len(holders):

@@ -1,6 +1,6 @@
-"""If a cancel is acknowledged or a deadline passes before ``run`` has ended, the code gets the cancel.
+"""Checks that a run's code gets the cancel if it is acknowledged, or the deadline passes, before ``run()`` has ended.
 
-How the code reacts is checked against the reference model, in ``same_story.py``.
+``same_story.py`` checks how the code reacts, by comparing it with the reference model.
 """
 
 import itertools
@@ -40,16 +40,17 @@ def _acknowledged_at(judge, history, requested_at):
     ]
     times += [
         entry.stored_at
-        for segment in judge.segments()
+        for segment in judge.journal_segments()
         for entry in segment.outcomes()
         if entry.name == f"{history.workflow} {history.id!r}.cancel"
     ]
-    if not judge.stage.had_trouble(requested_at, requested_at + ANSWER_SECONDS):
+    if not judge.stage.had_fault(requested_at, requested_at + ANSWER_SECONDS):
         times.append(requested_at + ANSWER_SECONDS)
     return min((time for time in times if time >= requested_at), default=math.inf)
 
 
 def _check_cause(judge, history, requested_at):
+    """Check that a stored cancel was caused by a request or by the run's deadline."""
     write = next((write for write in history.writes if write.at == requested_at), None)
     has_parent = history.workflow != next(iter(judge.story.workflows))
     if write is None or (has_parent and any(node.options.get("how") == "cancel" for node in judge.story.nodes())):
@@ -66,7 +67,7 @@ def _check_cause(judge, history, requested_at):
 
 
 def _check_bugs(judge, history):
-    """A run with a pending cancel does not become stuck when its code raises a bug after the last outcome."""
+    """Check that a run with a pending cancel does not get stuck if its code raises ``Bug`` after the last outcome."""
     if len({write.process.version for write in history.writes}) == 1:
         for before, write in itertools.pairwise(history.writes):
             has_run_code = before.status == "running" or before.record.epoch != write.record.epoch
@@ -76,22 +77,27 @@ def _check_bugs(judge, history):
 
 
 def _check_early_return(judge, history, requested_at):
-    """A run that returned before its cancel or deadline completes, even if it moves during its clean-up."""
+    """Check that a run completes if ``run()`` returned before the cancel or the deadline.
+
+    This holds even if the run moves to another worker during its clean-up.
+    """
     segment = history.segments[0]
     first = next(
-        (execution for execution in judge.witness.executions if execution.history is history and execution.how), None
+        (execution for execution in judge.witness.executions if execution.history is history and execution.how_ended),
+        None,
     )
-    if "cancel" in segment.entries and first and first.how == "returns" and first.ended < segment.until:
+    if "cancel" in segment.entries and first and first.how_ended == "returns" and first.ended < segment.until:
         time = min(requested_at - first.ended, (segment.record.deadline or math.inf) - first.wall_time)
         is_in_time = time > judge.stage.clock_spread + 20 * (judge.story.commit_latency + judge.story.latency)
-        if is_in_time and not judge.stage.had_trouble(first.ended, segment.entries["cancel"].stored_at):
+        if is_in_time and not judge.stage.had_fault(first.ended, segment.entries["cancel"].stored_at):
             yield Violation(LAW, "a run that has returned in time completes", f"{history.name} was canceled afterwards")
 
 
 def _check_effect(judge, history, acknowledged_at):
+    """Check that the code got a cancel or deadline that came before ``run()`` ended."""
     for segment in history.segments:
         if "cancel" in segment.entries and segment.has_restarted:
-            return  # the code has caught the cancel
+            return  # run() has caught the cancel, and restarted the run
         end = segment.entries.get("end")
         if end is None or "cancel" in segment.entries or judge.was_ended_without_code(segment):
             continue
@@ -99,26 +105,30 @@ def _check_effect(judge, history, acknowledged_at):
             execution
             for execution in judge.witness.executions
             if execution.history is history
-            and execution.how in ("returns", "raises")
+            and execution.how_ended in ("returns", "raises")
             and segment.since <= execution.ended <= end.stored_at
         ]
-        if not ends:  # only a replay reached the end, and the witness does not record the end of a replay
+        if not ends:  # only a replay reached the end of run(), and judge.witness does not record that
             continue
         first = min(ends, key=lambda execution: execution.ended)
         # If earlier outcomes make run() raise, no await is left at which the cancel could arrive. So the run may fail.
-        has_returned, deadline = first.how == "returns", segment.record.deadline or math.inf
+        has_returned, deadline = first.how_ended == "returns", segment.record.deadline or math.inf
         seen = [entry for entry in segment.outcomes() if entry.stored_at <= first.ended]
         ended_at = first.ended if has_returned else max((entry.stored_at for entry in seen), default=0.0)
         wall_time = first.wall_time if has_returned else max((entry.ended for entry in seen), default=0.0)
         if acknowledged_at < ended_at:
             text = (
-                f"{history.name} has {end.write.status}, although its cancel was acknowledged before run() {first.how}"
+                f"{history.name} has {end.write.status}, "
+                f"although its cancel was acknowledged before run() {first.how_ended}"
             )
             yield Violation(LAW, "a cancel reaches the code", text)
         elif (late := wall_time - deadline) > (
             _largest_backward_jump(judge) if has_returned else judge.stage.clock_spread
         ):
-            text = f"{history.name} has {end.write.status}, although run() {first.how} {late:.3f} s after its deadline"
+            text = (
+                f"{history.name} has {end.write.status}, "
+                f"although run() {first.how_ended} {late:.3f} s after its deadline"
+            )
             yield Violation(LAW, "a deadline reaches the code", text)
 
 

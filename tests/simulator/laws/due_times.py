@@ -1,4 +1,4 @@
-"""Each due time of a schedule starts one run, unless ``missed`` or ``overlap`` says otherwise."""
+"""Checks that each due time of a schedule starts one run, unless the option ``missed`` or ``overlap`` skips it."""
 
 import collections
 import itertools
@@ -11,6 +11,7 @@ from simulator.world import EPOCH
 
 LAW = "due times"
 CHANGES = ("set", "delete", "pause", "resume")
+"""The methods of ``app.schedules()`` that change a schedule."""
 
 
 def check(judge):
@@ -37,13 +38,13 @@ def _requests(judge, name=None, *methods):
     ]
 
 
-def _settled_at(request):
+def _latest_effect_at(request):
     """Return the latest time at which a request can have taken effect, or infinity if its outcome is unknown."""
     return request.ended if request.has_succeeded or isinstance(request.error, InvalidArgument) else math.inf
 
 
 def _due_time(run):
-    """Return the due time of a run by the world's clock, or None if it was triggered."""
+    """Return the due time of a run in simulated seconds (``World.now``), or None if ``trigger()`` started it."""
     text = run.id.rpartition("@")[2]
     return None if text.endswith("by hand") else datetime.fromisoformat(text.replace("Z", "+00:00")).timestamp() - EPOCH
 
@@ -52,7 +53,9 @@ def _deleted_before_new_set_at(judge, name):
     """If a schedule may have been deleted and set again, return the earliest time of the deletion, else infinity."""
     deleted_at = min((request.began for request in _requests(judge, name, "delete")), default=math.inf)
     return (
-        deleted_at if any(_settled_at(request) > deleted_at for request in _requests(judge, name, "set")) else math.inf
+        deleted_at
+        if any(_latest_effect_at(request) > deleted_at for request in _requests(judge, name, "set"))
+        else math.inf
     )
 
 
@@ -68,11 +71,15 @@ def _check_cause(judge, name, runs):
     spread = judge.stage.clock_spread
 
     def may_be_in_effect(beginnings, ends, due):
-        """Return whether a request in ``beginnings`` may be in effect at ``due``, and not undone by one in ``ends``."""
+        """Return whether a request in ``beginnings`` may be in effect at the time ``due``.
+
+        It is not in effect if a request in ``ends`` has certainly undone it by then.
+        """
         return any(
             request.began < due + spread
             and not any(
-                end.has_succeeded and _settled_at(request) < end.began and end.ended + spread < due for end in ends
+                end.has_succeeded and _latest_effect_at(request) < end.began and end.ended + spread < due
+                for end in ends
             )
             for request in beginnings
         )
@@ -99,14 +106,14 @@ def _check_overlap(judge, name, runs):
 
 def _check_triggers(judge, name, runs):
     triggers, triggered = _requests(judge, name, "trigger"), [run for run in runs if _due_time(run) is None]
-    if len(triggered) > sum(bool(request.result) or _settled_at(request) == math.inf for request in triggers):
+    if len(triggered) > sum(bool(request.result) or _latest_effect_at(request) == math.inf for request in triggers):
         yield Violation(LAW, "a trigger starts at most one run", f"{name} has {len(triggered)} triggered runs")
 
 
 def find_missing_runs(judge):
-    """Return a violation for each due time before the end of the faults that should have a run and has none.
+    """Return a violation for each due time that should have started a run, but has not.
 
-    Only the last ``set`` of each schedule is checked.
+    Only due times before the end of the faults are checked, and only those of each schedule's last ``set()``.
     """
     violations, story, stage, rows = [], judge.story, judge.stage, judge.ledger.schedules
     slack = 1 + stage.clock_spread + 30 * (story.latency + story.commit_latency + story.pass_seconds)
@@ -114,14 +121,14 @@ def find_missing_runs(judge):
         *earlier, last = _requests(judge, name, *CHANGES) or [None]
         if last is None or _method_of(last) != "set" or not last.has_succeeded:
             continue
-        if any(_method_of(request) == "pause" or _settled_at(request) > last.began for request in earlier):
+        if any(_method_of(request) == "pause" or _latest_effect_at(request) > last.began for request in earlier):
             continue
         options, runs = last.options, [run for run in rows.runs.values() if run.name == name]
         every, due_times = options.get("every", 2), set(map(_due_time, runs))
         first = math.ceil((last.ended + stage.clock_spread) / every) * every
         for due in range(first, int(rows.due_until), every):
             until = due + every + slack
-            is_disturbed = stage.had_trouble(due - slack, until) or stage.had_moves(due - slack, until)
+            is_disturbed = stage.had_fault(due - slack, until) or stage.had_moves(due - slack, until)
             may_be_missed = options.get("missed") != "all" and (is_disturbed or slack > 1.5)
             # A run counts as active from its due time until the schedule learns that it has ended.
             may_be_skipped = options.get("overlap", "skip") == "skip" and any(

@@ -1,4 +1,4 @@
-"""No reply, item, later step, call or line of the log follows from anything that is not yet durable."""
+"""Checks that no reply, output item, later step, call or log line depends on a value that is not yet durable."""
 
 import math
 
@@ -9,13 +9,18 @@ LAW = "durable first"
 
 
 def check(judge):
-    for time, place, text in judge.witness.shown:
+    for time, description, text in judge.witness.exposed_values:
         for token in TOKEN.findall(text):
-            if judge.ledger.durable.get(token, math.inf) > time and not (token[1] == "c" and judge.may_hide_effects):
-                yield Violation(LAW, "what leaves a worker is durable", f"{place} shows {token} before it is durable")
+            # A token that begins with "[c" was made by a method of a component in accounts.py.
+            if judge.ledger.token_stored_at.get(token, math.inf) > time and not (
+                token[1] == "c" and judge.may_hide_effects
+            ):
+                yield Violation(
+                    LAW, "what leaves a worker is durable", f"{description} shows {token} before it is durable"
+                )
     for model in judge.matching_models():
         begins = {
-            (operation.name, operation.arguments[0]): judge.began_at(model, operation)
+            (operation.name, operation.arguments[0]): judge.earliest_begin(model, operation)
             for operation in model.operations
             if operation.kind == "step"
         }

@@ -1,4 +1,4 @@
-"""What all laws share: the history of a story, and the reference model of each journal."""
+"""The queries that the checks of all laws share, about a story's history and the reference model of each journal."""
 
 from typing import NamedTuple
 
@@ -28,15 +28,19 @@ class Judge:
 
     @property
     def may_hide_effects(self):
-        """Whether an effect may never appear in a row, because a pipelined commit also deleted the value."""
+        """Whether a successful write to an account may never be visible in the store.
+
+        With ``pipeline=True``, one commit can combine that write with a later ``close()`` that deletes the value.
+        """
         is_closed = any(request.options.get("method") == "close" for request in self.requests)
         return is_closed and self.story.accounts is not None and self.story.accounts.get("pipeline", False)
 
-    def segments(self):
+    def journal_segments(self):
+        """Return all runs' journal segments. A restart, or a ``resume()`` that rewrites the journal, begins one."""
         return [segment for history in self.ledger.histories for segment in history.segments]
 
     def attempts_in(self, segment):
-        """Return the attempts that began during a segment, in workers that still had their session."""
+        """Return the step attempts that began during a journal segment, in workers that still had their session."""
         return [
             attempt
             for attempt in self.witness.attempts
@@ -45,35 +49,41 @@ class Judge:
             and attempt.has_session(attempt.began)
         ]
 
-    def model_of(self, segment, version):
+    def model_for_version(self, segment, version):
+        """Return the reference model of one program version, after it has received the outcomes of ``segment``."""
         key = segment, version, len(segment.writes)
         if key not in self._models:
             self._models[key] = Model(self.program, version, segment)
         return self._models[key]
 
     def model(self, segment):
-        """Return the model of a program version that matches the segment, or else of the last worker's version.
+        """Return the reference model of a program version that matches the journal segment.
 
-        Return None during a repair, and after an incompatible deployment.
+        If no version matches, use that of the last worker. Return None while ``resume()`` is still rewriting the
+        journal, and after an incompatible deployment.
         """
         if segment.record.is_repairing or self.has_incompatible_deployment(segment):
             return None
         oldest = max((self.program.patches[name] for name in segment.record.patches), default=1)
         versions = [version for version in self._versions(segment) if version >= oldest] or [oldest]
-        models = (self.model_of(segment, version) for version in versions)
-        matching = (model for model in models if self.difference(model) is None)
-        return next(matching, None) or self.model_of(segment, versions[0])
+        models = (self.model_for_version(segment, version) for version in versions)
+        matching = (model for model in models if self.find_difference(model) is None)
+        return next(matching, None) or self.model_for_version(segment, versions[0])
 
     def _versions(self, segment):
-        """Return the program versions that have written to a segment's run, beginning with the one that ended it."""
+        """Return the program versions that have written to a segment's run.
+
+        The version that ended the run comes first. The others follow in the order of their last write, newest first.
+        """
         ends = [segment.entries["end"].write] if "end" in segment.entries else []
         return dict.fromkeys(write.process.version for write in (*ends, *reversed(segment.history.writes)))
 
     def has_incompatible_deployment(self, segment):
-        """Return whether a deployment has made the code incompatible with this segment.
+        """Return whether a deployment has made the code incompatible with this journal segment.
 
-        That happens in three cases. The new version fixes a bug after which the run had continued. A rollback restores
-        a fixed bug. Or a version repairs a journal with a patch that it does not know.
+        That happens in three cases. First, the new version fixes a bug, but the run had already continued past that
+        bug. Second, a rollback restores a fixed bug. Third, a version carries out ``resume()`` on a journal that has a
+        patch unknown to that version.
         """
         versions, previous = (
             self._versions(segment),
@@ -84,15 +94,18 @@ class Judge:
             return True
         if not any(min(versions) < node.options.get("until", 0) <= max(versions) for node in self.story.nodes()):
             return False
-        model = self.model_of(segment, min(versions))
+        model = self.model_for_version(segment, min(versions))
         versions_in_order = [write.process.version for write in segment.writes]
         return bool(model.bugs) and (model.bugs[0] != model.bug_at or versions_in_order != sorted(versions_in_order))
 
     def matching_models(self):
-        return [model for model in map(self.model, self.segments()) if model and self.difference(model) is None]
+        """Return the reference model of each journal segment, leaving out the segments that no model matches."""
+        return [
+            model for model in map(self.model, self.journal_segments()) if model and self.find_difference(model) is None
+        ]
 
-    def difference(self, model):
-        """Return how a journal and its attempts differ from a model, or None."""
+    def find_difference(self, model):
+        """Describe how the journal and the step attempts differ from ``model``. Return None if they match."""
         segment = model.segment
         if model.mismatch is not None:
             return model.mismatch
@@ -131,8 +144,8 @@ class Judge:
             for request in self.requests
         )  # fmt: skip
 
-    def began_at(self, model, operation):
-        """Return when the last outcome before an operation became durable. The operation must not begin earlier."""
+    def earliest_begin(self, model, operation):
+        """Return the earliest time at which an operation may begin: when the last outcome before it became durable."""
         segment = model.segment
         stored = [entry.stored_at for entry in segment.outcomes() if entry.position == operation.position]
         return stored[0] if stored else segment.entries["input"].stored_at
@@ -144,20 +157,29 @@ class Judge:
             for request in self.requests
             if request.run == history.name and getattr(request, "value", request.token) == history.input
         ]
-        models = (self.model_of(segment, version) for segment in self.segments() for version in self._versions(segment))
+        models = (
+            self.model_for_version(segment, version)
+            for segment in self.journal_segments()
+            for version in self._versions(segment)
+        )
         return starts + [
-            (self.began_at(model, operation), operation.options)
+            (self.earliest_begin(model, operation), operation.options)
             for model in (models if history.workflow != next(iter(self.story.workflows)) else ())
             for operation in model.operations
             if (operation.target, operation.name, *operation.arguments) == (history.name, "start", history.input)
         ]
 
-    def declares(self, process, limit):
+    def declares_limit(self, process, limit):
+        """Return whether the program version of ``process`` declares the limit.
+
+        ``process`` may also be the ``Stage``, whose version is the one deployed last.
+        """
         bounds = getattr(self.story, limit)
         return bounds is not None and bounds.get("since", 1) <= process.version < bounds.get("until", 99)
 
     def is_declared(self, limit):
-        return any(self.declares(worker, limit) for worker in self.stage.workers if not worker.is_dead)
+        """Return whether any living worker declares the limit."""
+        return any(self.declares_limit(worker, limit) for worker in self.stage.workers if not worker.is_dead)
 
     def is_paused(self, limit):
         """Return whether a limit may be in a pause that lasts too long for the story to wait for its end."""
@@ -168,10 +190,14 @@ class Judge:
         )  # fmt: skip
 
     def uses_pool(self, attempt):
-        return bool(self.program.steps[attempt.step].get("limit")) and self.declares(attempt.process, "pool")
+        """Return whether an attempt needs a permit of "pool", the limit for steps."""
+        return bool(self.program.steps[attempt.step].get("limit")) and self.declares_limit(attempt.process, "pool")
 
     def count_unseen_failures(self, step, begin, end):
-        """Return how many attempts at a transactional step may have failed outside its code, unseen by the witness."""
+        """Return how many attempts at a transactional step may have failed between the times ``begin`` and ``end``.
+
+        Only failures outside the step's own code count, because ``self.witness`` does not record those.
+        """
         if step not in self.program.transactional:
             return 0
         sessions = [
@@ -185,20 +211,20 @@ class Judge:
             for session in sessions
             if not session.client.process.has_left or session.is_forced
         ]
-        failures = sum(begin <= time <= end for time in (*self.stage.team_database.failures, *losses))
+        failures = sum(begin <= time <= end for time in (*self.stage.app_database.failures, *losses))
         return failures + (end - begin) // self.program.steps[step].get("timeout", 600)
 
     def has_timed_out(self, attempt, until):
-        """Return whether an attempt may have reached its time limit before ``until``.
+        """Return whether an attempt may have reached its step's ``timeout`` before the time ``until``.
 
-        The limit also covers the commits that retract the items of earlier attempts, and that store this attempt's
-        items.
+        The timeout also covers two kinds of commit: those that retract the output items of earlier attempts, and those
+        that store this attempt's output items.
         """
         options, seconds = self.program.steps[attempt.step], min(attempt.until, until) - attempt.began
         if attempt.transaction is not None:  # the time limit covers the whole transaction
             seconds = min(attempt.transaction.left_at, attempt.process.died_at, until) - attempt.transaction.began
         if "emits" in options and "timeout" in options:
-            if attempt.how == "canceled":
+            if attempt.how_ended == "canceled":
                 return True
             seconds += 10 * self.story.commit_latency
         return seconds >= options.get("timeout", 600) - 1e-3

@@ -1,23 +1,23 @@
-"""After the last erasure and all retention periods, nothing of a run is left in the store or in any worker."""
+"""Checks that nothing of a run is left in the store or in any worker after all erasures and retention periods."""
 
 import asyncio
 import gc
 import types
 
 from simulator.laws.judge import Violation
-from simulator.laws.transactions import find_marks
+from simulator.laws.transactions import find_leftover_step_rows
 
 LAW = "nothing stays"
 _SKIPPED_TYPES = (type, types.ModuleType, types.FunctionType, types.BuiltinFunctionType, types.FrameType, BaseException)
-"""The search does not follow objects of these types, because they lead to everything in the process."""
+"""The types that ``_find_reference_chain`` does not follow, because they lead to everything in the process."""
 _SHARED_CLASSES = ("App", "Definition", "Extensions", "Limit", "Method", "Program")
-"""The search also skips these classes, because all workers of a version share their instances."""
+"""The classes that ``_find_reference_chain`` also skips, because all workers of a version share their instances."""
 
 
-def in_store(judge):
-    violations = find_marks(judge)
+def find_in_store(judge):
+    violations = find_leftover_step_rows(judge)
     for (component, key), rows in judge.ledger.rows.items():
-        # A limit and a relay keep their values, and no story erases a daemon.
+        # A limit and the outbox's relay component keep their stored values. No story erases the daemon Branch.
         kinds = {kind for kind, _ in rows} - ({"head"} if component.startswith(("limit:", "outbox:")) else set())
         if kinds and component != "Branch":
             text = f"{component}/{key.decode()} still has rows: {', '.join(sorted(kinds))}"
@@ -25,8 +25,8 @@ def in_store(judge):
     return violations
 
 
-def in_workers(judge):
-    """Search the objects that each worker and its tasks can reach for the id of a run, as str or bytes."""
+def find_in_workers(judge):
+    """Return a violation if a worker or one of its asyncio tasks still refers to the id of a run, as str or bytes."""
     ids = {history.id for history in judge.ledger.histories}
     ids |= {id.encode() for id in ids}
     for worker in judge.stage.live_workers() if ids else ():

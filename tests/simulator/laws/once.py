@@ -1,4 +1,8 @@
-"""A stored outcome is never produced again, a stored effect happens once, and each repeated attempt has a cause."""
+"""Checks that nothing happens twice without a cause.
+
+A step with a stored outcome does not run again, a call or message takes effect once, and each repeated attempt has a
+cause.
+"""
 
 import collections
 import itertools
@@ -9,7 +13,8 @@ from simulator.laws import rows
 from simulator.laws.judge import Violation
 
 LAW = "once"
-FAILURES = ("fail", "crash", "retry later", "pause the pool", "error")
+FAILED_ENDINGS = ("fail", "crash", "retry later", "pause the pool", "error")
+"""The values of ``Attempt.how_ended`` that justify another attempt."""
 
 
 def check(judge):
@@ -22,8 +27,8 @@ def check(judge):
 
 
 def _check_stored_outcomes(judge):
-    for segment in judge.segments():
-        for entry in segment.rewritten:
+    for segment in judge.journal_segments():
+        for entry in segment.replaced_outcomes:
             yield Violation(
                 LAW, "a stored outcome stays", f"outcome {entry.position} of {segment.history.name} is replaced"
             )
@@ -41,12 +46,13 @@ def _check_repeated_attempts(judge):
         for first, second in itertools.pairwise(attempts):
             if not (first.has_session(first.began) and second.has_session(second.began)):
                 continue
-            # Once the bug is fixed, the code reaches the finally block without an error, so the step there is new.
+            # A step in a finally block first ran because the try block raised Bug. Once a deployment has fixed the bug,
+            # the code reaches that step without an error, so it counts as a new step with a new id.
             is_new = first.step in judge.stage.program.steps_behind_bugs and _versions_differ(first, second)
             if first.step_id != second.step_id and not is_new:
                 yield Violation(LAW, "a step keeps its id", f"the {second} has another id than the one before it")
             if not _has_cause(judge, first, second):
-                text = f"the {second} follows one that has ended with '{first.how}'"
+                text = f"the {second} follows one that has ended with '{first.how_ended}'"
                 yield Violation(LAW, "a repeated attempt has a cause", text)
 
 
@@ -55,17 +61,20 @@ def _versions_differ(first, second):
 
 
 def _has_cause(judge, first, second):
+    """Return whether there is a valid reason why the attempt ``second`` repeats the attempt ``first``."""
     process = first.process
-    # If all workers stop together, none may be left to store the outcome of an attempt that has ended in time.
-    is_outage = process.has_left and first.how != "canceled" and not judge.stage.had_serving_worker(process.died_at)
+    # If all workers stop together, no worker may be left to store the outcome of an attempt that ended in time.
+    is_outage = (
+        process.has_left and first.how_ended != "canceled" and not judge.stage.had_serving_worker(process.died_at)
+    )
     return (
-        first.how in FAILURES
+        first.how_ended in FAILED_ENDINGS
         or (first.transaction is not None and _may_be_rolled_back(judge, first, second))
         or judge.has_timed_out(first, second.began)
         or is_outage
-        or (first.how in ("return a huge result", "decline with a huge error") and second.process is not process)
+        or (first.how_ended in ("return a huge result", "decline with a huge error") and second.process is not process)
         or not (first.has_session(second.began) or process.has_left)
-        or judge.stage.had_trouble(first.began, second.began, process)
+        or judge.stage.had_fault(first.began, second.began, process)
         or min(process.died_at, second.began) >= process.stop_began + judge.story.stop_seconds
         or "stuck" in first.history.statuses(first.began, second.began)
     )  # fmt: skip
@@ -74,21 +83,24 @@ def _has_cause(judge, first, second):
 def _may_be_rolled_back(judge, first, second):
     """Return whether the first attempt's transaction may have been rolled back without a stored outcome.
 
-    The error of a transactional step is stored only after its mark has been checked, and a move leaves little time for
-    that check.
+    Before Quorate stores the error of a transactional step, it looks in quorate_marks for the row that proves a commit.
+    If the run is moving to another worker, there may be too little time for that query.
     """
-    has_raised = first.how not in ("succeed", "linger", "canceled")
+    has_raised = first.how_ended not in ("succeed", "linger", "canceled")
     return first.transaction.has_failed or (has_raised and judge.stage.had_moves(first.until, second.began))
 
 
 def _check_effects(judge):
-    """Each effect is stored once. A run's call may repeat after a repair, and in each new run with the same id."""
+    """Check that each call or message writes to its account once.
+
+    A run's call may be repeated after ``resume()`` has rewritten the journal, and in each new run with the same id.
+    """
     for mark, count in collections.Counter(effect.mark for effect in judge.ledger.effects).items():
         histories = judge.ledger.histories_of(mark.partition(" ")[0])
         allowed = sum(1 + sum(segment.repair is not None for segment in history.segments) for history in histories) or 1
         if count > allowed:
             yield Violation(LAW, "an effect is stored once", f"{mark!r} has taken effect {count} times")
-    for mark in judge.witness.overlaps:
+    for mark in judge.witness.overlapping_marks:
         yield Violation(LAW, "calls of a key do not overlap", f"{mark!r} has run beside another call")
     for model in judge.matching_models():
         for operation in model.operations:
@@ -101,7 +113,10 @@ def _check_effects(judge):
 
 
 def _check_call(judge, model, operation):
-    """A call's outcome says whether it took effect. Otherwise a compensation could run before the effect."""
+    """Check that a call's outcome says whether the call took effect.
+
+    If it did not say so, a compensation could run before the write that it has to undo.
+    """
     segment, entry = model.segment, operation.entry
     effects = [effect for effect in judge.ledger.effects if effect.mark == operation.arguments[0]]
     is_stored = judge.may_hide_effects or any(effect.token == entry.value for effect in effects)
@@ -121,7 +136,7 @@ def _check_messages(judge):
         return
     effects, last_sent = {effect.mark: effect for effect in judge.ledger.effects}, {}
     order = {effect.mark: number for number, effect in enumerate(judge.ledger.effects)}
-    set_aside = b"".join(judge.ledger.set_aside)
+    set_aside = b"".join(judge.ledger.set_aside_messages)
     sent = [request for request in judge.requests if request.token in effects]
     for request in sorted(sent, key=lambda request: order[request.token]):
         if request.action == "send":
@@ -159,12 +174,12 @@ def _check_message_to_run(judge, request, sent_at, set_aside):
 
 
 def _check_signals(judge):
-    """Each signal that a run has stored is either unread or has been read once."""
+    """Check that each signal that a run has stored is either still unread or has been read once."""
     for time, receiver, method in judge.ledger.failed_messages:
         has_existed = any(
             history.since < time - 1.0 and history.until > time for history in judge.ledger.histories_of(receiver)
         )
-        if method == "signal" and has_existed and not judge.stage.had_trouble(time - 1.0, time):
+        if method == "signal" and has_existed and not judge.stage.had_fault(time - 1.0, time):
             yield Violation(LAW, "a message to a run is taken or dropped", f"a signal for {receiver} is retried")
     for history in judge.ledger.histories:
         read = collections.Counter(value for values in history.last.unread.values() for value in values)
@@ -172,6 +187,7 @@ def _check_signals(judge):
             if segment.has_restarted or segment is history.segments[-1]:
                 read.update(entry.value for entry in segment.outcomes() if entry.kind == "signal" and not entry.error)
         for value in history.signals:
-            is_from_run = not value.startswith("[")  # a parent may send it again after a repair or a new start
+            # A parent run may send its signal again after a resume() or a new start.
+            is_from_run = not value.startswith("[")
             if not 1 <= read[value] <= (math.inf if is_from_run else 1):
                 yield Violation(LAW, "a signal is read once", f"{history.name} has {value!r} {read[value]} times")

@@ -1,7 +1,8 @@
-"""A limit's bounds are never exceeded.
+"""Checks that a limit's bounds are never exceeded. A story can have two limits: "pool" for steps, and "gate" for runs.
 
-The law covers attempts in workers that declare the limit and have their session, and runs that began under the limit.
-``audit.py`` checks that every holder is alive, and ``progress.py`` that no work waits while its permits are free.
+An attempt counts if its worker declares the limit and still has its session. A run counts if it began under the limit.
+``audit.py`` checks that every holder is alive, and ``progress.py`` checks that no work waits while its permits are
+free.
 """
 
 import itertools
@@ -41,11 +42,11 @@ def check(judge):
 
 
 def _check_reported_holders(judge):
-    """A limit's status does not list a step of a run that has been stuck for a while."""
+    """Check that a limit's status does not list a step of a run that has been stuck for a while."""
     for request in judge.requests:
         if request.action == "look_at_limit" and request.options["limit"] == "pool" and request.has_succeeded:
             begin = request.began - 1.5 - 10 * judge.story.commit_latency
-            if judge.stage.had_trouble(begin, request.ended) or judge.stage.had_moves(begin, request.ended):
+            if judge.stage.had_fault(begin, request.ended) or judge.stage.had_moves(begin, request.ended):
                 continue
             for history in judge.ledger.histories:
                 is_named = any(name.startswith(f"{history.workflow} {history.id!r}:") for name in request.result[0])
@@ -54,14 +55,19 @@ def _check_reported_holders(judge):
 
 
 def holders_of_pool(judge):
+    """Return all past and present holders of "pool", the limit for steps: attempts and ``acquire()`` blocks."""
+
     def until(work):
         return min(work.until, work.session.ended_at, work.session.lost_at)
 
     def requested_at(attempt):
-        """Return the earliest time of the request for the permit. A retry after a conflict keeps its permit."""
+        """Return the earliest time at which an attempt can have requested its permit.
+
+        A retry after an SQL serialization conflict keeps the permit of the attempt before it, so it has no such bound.
+        """
         earlier = [other for other in attempts if other.step_id == attempt.step_id and other.began < attempt.began]
         is_repeated = earlier and earlier[-1].transaction and earlier[-1].transaction.has_conflict
-        return -math.inf if is_repeated else judge.ledger.durable.get(attempt.last, 0.0)
+        return -math.inf if is_repeated else judge.ledger.token_stored_at.get(attempt.last, 0.0)
 
     attempts = [attempt for attempt in judge.witness.attempts if judge.uses_pool(attempt)]
     holders = [
@@ -71,11 +77,12 @@ def holders_of_pool(judge):
         for attempt in attempts
         if attempt.has_session(attempt.began)
     ]
-    blocks = (block for block in judge.witness.blocks if block.has_session(block.began))
+    blocks = (block for block in judge.witness.acquire_blocks if block.has_session(block.began))
     return holders + [Holder("a block of acquire()", block.group, block.began, until(block), 0.0) for block in blocks]
 
 
 def holders_of_gate(judge):
+    """Return a holder for each interval in which a run had a permit of "gate", the limit for runs."""
     holders = []
     for history in judge.ledger.histories:
         requested_at, since = history.since, None
@@ -96,12 +103,12 @@ def _was_always_declared(judge, limit):
 
     A limit that no worker declares admits all queued runs.
     """
-    declaring = [worker for worker in judge.stage.workers if judge.declares(worker, limit)]
+    declaring = [worker for worker in judge.stage.workers if judge.declares_limit(worker, limit)]
     others = [worker for worker in judge.stage.workers if worker not in declaring]
     return (
         bool(declaring)
         and not any(worker.started_at > declaring[0].started_at for worker in others)
-        and (not others or judge.declares(judge.stage, limit))
+        and (not others or judge.declares_limit(judge.stage, limit))
     )
 
 
@@ -123,7 +130,7 @@ def _check_bounds(judge, limit, holders):
             0.0 if "rate_since" not in bounds else min((worker.ready_at for worker in declaring), default=math.inf) + 2
         )
         if "rate_since" in bounds and (
-            any(trouble.kind != "skip" for trouble in judge.stage.troubles) or judge.stage.version == 1
+            any(fault.kind != "skip" for fault in judge.stage.fault_intervals) or judge.stage.version == 1
         ):
             return
         count, per = bounds["rate"]

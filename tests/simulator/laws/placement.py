@@ -1,4 +1,8 @@
-"""The guarantees of placement, on which the other laws depend. They are checked at each change of a claim or plan."""
+"""Checks how slots are assigned to workers. The other laws depend on these guarantees.
+
+A *plan* says which worker should own each slot, and a *claim* is the key by which a worker owns one. The checks run at
+each change of either.
+"""
 
 import collections
 
@@ -12,11 +16,14 @@ LAW = "placement"
 FREE_SECONDS_MAX = 10.0
 """How long a slot may be without an owner when there is no fault. It allows for a session's expiry and a retry."""
 PLANS_KEPT = 3
-"""A worker may follow a plan that was replaced a moment ago."""
+"""How many of a component's latest plans count as valid. A worker may follow a plan that was replaced a moment ago."""
 
 
 class Placement:
-    """Follows the rows below ``live/`` of one app. ``owners`` has the worker of each claimed slot."""
+    """Follows an app's workers, slot plans and slot claims, which are stored below ``live/``, and collects violations.
+
+    ``owners`` maps each claimed slot to the name of its worker.
+    """
 
     def __init__(self, stage):
         self.violations = []
@@ -24,23 +31,23 @@ class Placement:
         self.plans = collections.defaultdict(lambda: collections.deque(maxlen=PLANS_KEPT))
         self._stage = stage
         self._free_since = {}
-        self._reassigned = set()
+        self._reassigned_slots = set()
         """The claimed slots that a recent plan has assigned to a worker other than their owner."""
-        self._leaving = set()
+        self._leaving_workers = set()
 
-    def note(self, event):
+    def on_change(self, event):
         folder, *names = event.name.decode().partition("/live/")[2].split("/")
         if folder == "claims" and names[1].isdigit():
-            (self._claim if event.kind is EventKind.PUT else self._release)((names[0], int(names[1])), event)
+            (self._on_claim if event.kind is EventKind.PUT else self._on_release)((names[0], int(names[1])), event)
         elif folder == "plans" and event.kind is EventKind.PUT:
-            self._plan(names[0], SlotMap.from_bytes(event.value))
+            self._on_plan(names[0], SlotMap.from_bytes(event.value))
         elif folder == "workers" and event.kind is EventKind.PUT:
             is_leaving = msgspec.json.decode(event.value).get("leaving", False)
-            (self._leaving.add if is_leaving else self._leaving.discard)(names[0])
+            (self._leaving_workers.add if is_leaving else self._leaving_workers.discard)(names[0])
 
     def check_writer(self, component, key, process):
         """Check that the writer of a key owns its slot. In the cluster, each commit is conditional on the claim."""
-        if (definition := self._stage.names(1)["app"].definitions.get(component)) and not definition.is_daemon:
+        if (definition := self._stage.globals_of(1)["app"].definitions.get(component)) and not definition.is_daemon:
             owner = self.owners.get((component, definition.slot_of(key)))
             if owner != process.name:
                 self._report("only the owner writes", f"{process.name} has written {component} {key}, not {owner}")
@@ -54,7 +61,7 @@ class Placement:
     def _report(self, rule, text):
         self.violations.append(Violation(LAW, rule, text))
 
-    def _claim(self, slot_id, event):
+    def _on_claim(self, slot_id, event):
         stage, name = self._stage, event.value.decode()
         for worker in stage.workers:
             host = None if worker.is_dead or worker.running is None else worker.running.host
@@ -66,21 +73,23 @@ class Placement:
                 self._report("a slot has one owner", f"{name} has claimed {slot_id} beside another owner")
         since = stage.world.now - FREE_SECONDS_MAX
         is_late = self._free_since.pop(slot_id, since) < since and not slot_id[0].startswith("limit:")
-        is_disturbed = stage.had_trouble(since, stage.world.now) or stage.had_moves(since, stage.world.now)
+        is_disturbed = stage.had_fault(since, stage.world.now) or stage.had_moves(since, stage.world.now)
         if is_late and not is_disturbed:
             self._report("a free slot gets an owner", f"{slot_id} has had none for over {FREE_SECONDS_MAX:g} s")
         self.owners[slot_id] = name
         is_planned_owner = all(plan.owner(slot_id[1]) == name for plan in self.plans[slot_id[0]])
-        (self._reassigned.discard if is_planned_owner else self._reassigned.add)(slot_id)
+        (self._reassigned_slots.discard if is_planned_owner else self._reassigned_slots.add)(slot_id)
 
-    def _release(self, slot_id, event):
+    def _on_release(self, slot_id, event):
         worker, now = self.owners.pop(slot_id), self._stage.world.now
         self._free_since[slot_id] = now
-        has_reason = slot_id in self._reassigned or worker in self._leaving or self._stage.had_moves(now, now)
+        has_reason = (
+            slot_id in self._reassigned_slots or worker in self._leaving_workers or self._stage.had_moves(now, now)
+        )
         if event.kind is not EventKind.EXPIRE and not has_reason:
             self._report("a slot moves only by a plan", f"{worker} has given {slot_id} away")
 
-    def _plan(self, component, plan):
+    def _on_plan(self, component, plan):
         if plans := self.plans[component]:
             before, counts = plans[-1], plan.counts()
             slots = sum(counts.values())
@@ -92,7 +101,7 @@ class Placement:
             if moved != moves_needed:
                 self._report("a plan moves as few slots as it can", f"{component}: {moved} instead of {moves_needed}")
         plans.append(plan)
-        self._reassigned.update(
+        self._reassigned_slots.update(
             (name, slot)
             for (name, slot), owner in self.owners.items()
             if name == component and plan.owner(slot) != owner

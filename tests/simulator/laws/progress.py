@@ -1,24 +1,28 @@
-"""After the faults have ended, all stored work progresses by itself. A run is stuck only for a documented reason."""
+"""Checks that all stored work progresses by itself once the faults have ended.
+
+It also checks that a run is stuck only for a documented reason.
+"""
 
 import itertools
 import math
 
 from simulator.laws import permits
 from simulator.laws.judge import Violation
-from simulator.laws.rows import find_waiting
+from simulator.laws.rows import find_unrelayed_rows
 from simulator.model import WAITS
 
 LAW = "progress"
 SOON_SECONDS = 40.0
-"""The story waits for timers that are due within this time. Its long timers, of 50 minutes, do not count as due."""
+"""A timer counts as due, and has to fire, if it ends within this time. The long timers of 50 minutes do not count."""
 LATE_SECONDS = 2.0
+"""How late a timer may fire without faults, in addition to clock skew and the time of a few commits."""
 PAIR_BYTES = 32
-"""The length of the prefix that the row names of all messages between the same two keys share."""
+"""The length of the prefix of a message's row name that identifies the pair of its sender and receiver."""
 ENDED = ("completed", "failed", "canceled")
 
 
 def check(judge):
-    for segment in judge.segments():
+    for segment in judge.journal_segments():
         for before, write in itertools.pairwise([None, *segment.writes]):
             is_new = before is None or (before.status, before.record.reason) != (write.status, write.record.reason)
             if write.status == "stuck" and write.record.is_repairing:
@@ -34,12 +38,12 @@ def check(judge):
 
 
 def _check_lateness(judge, model, operation):
-    """Without faults or moves, a timer is late by no more than the time of a few commits."""
+    """Check that, without faults or moves of slots, a timer is late by no more than the time of a few commits."""
     segment, entry, story = model.segment, operation.entry, judge.story
-    began, late = judge.began_at(model, operation), entry.ended - operation.since - operation.seconds
+    began, late = judge.earliest_begin(model, operation), entry.ended - operation.since - operation.seconds
     if late < LATE_SECONDS + judge.stage.clock_spread + 20 * (story.latency + story.commit_latency) or segment.repair:
         return
-    is_undisturbed = not judge.stage.had_trouble(began, entry.stored_at) and not judge.stage.had_moves(
+    is_undisturbed = not judge.stage.had_fault(began, entry.stored_at) and not judge.stage.had_moves(
         began, entry.stored_at
     )
     if is_undisturbed and segment.history.statuses(began, entry.stored_at) <= {"running", *ENDED}:
@@ -49,13 +53,15 @@ def _check_lateness(judge, model, operation):
 
 
 def _has_valid_reason(judge, segment, write):
+    """Return whether the run, which ``write`` stores as stuck, is stuck for a reason that the manual allows."""
     history, version, reason = segment.history, write.process.version, write.record.reason
     if any(judge.program.patches[name] > version for name in write.record.patches):
         return True  # after a rollback, the code does not match the journal
     if "Bug" in reason:
         return any(
-            execution.how == "has a bug" and execution.history is history for execution in judge.witness.executions
-        ) or any(judge.model_of(segment, version).bug_at is not None for segment in history.segments)
+            execution.how_ended == "has a bug" and execution.history is history
+            for execution in judge.witness.executions
+        ) or any(judge.model_for_version(segment, version).bug_at is not None for segment in history.segments)
     if "emits at most" in reason:
         return _count_items(judge, segment) >= judge.story.knobs["workflows.journal.output_log.ITEMS_MAX"]
     if "erased" in reason:
@@ -65,7 +71,7 @@ def _has_valid_reason(judge, segment, write):
     for attempt in judge.witness.attempts:
         if attempt.history is history and attempt.began <= write.at and attempt.step in reason:
             is_exhausted = judge.program.steps[attempt.step].get("on_exhausted") == "stuck" and "failed after" in reason
-            if (is_exhausted and not _was_abandoned(judge, segment, attempt)) or "huge" in attempt.how:
+            if (is_exhausted and not _was_abandoned(judge, segment, attempt)) or "huge" in attempt.how_ended:
                 return True
     step = reason.partition(" failed after")[0]
     if judge.count_unseen_failures(step, history.since, write.at):
@@ -78,7 +84,7 @@ def _was_abandoned(judge, segment, attempt):
     model, positions = judge.model(segment), {entry.position: entry.stored_at for entry in segment.outcomes()}
     is_disturbed = any(
         had_disturbance(attempt.began, attempt.until)
-        for had_disturbance in (judge.stage.had_trouble, judge.stage.had_moves)
+        for had_disturbance in (judge.stage.had_fault, judge.stage.had_moves)
     )
     return not is_disturbed and any(
         (operation.name, *operation.arguments[:1]) == (attempt.step, attempt.at)
@@ -88,11 +94,14 @@ def _was_abandoned(judge, segment, attempt):
 
 
 def _count_items(judge, segment):
-    """Return an upper bound on the items that a run has emitted since its start, restart or repair from step 1."""
+    """Return an upper bound on the output items that a run has emitted.
+
+    The count begins at the run's latest start, restart or ``resume(from_step=1)``.
+    """
     segments, count = segment.history.segments, 0
     for earlier in reversed(segments[: segments.index(segment) + 1]):
         count += sum(len(attempt.items) for attempt in judge.attempts_in(earlier))
-        count += len(judge.model_of(earlier, earlier.writes[-1].process.version).emitted)
+        count += len(judge.model_for_version(earlier, earlier.writes[-1].process.version).emitted)
         if earlier.repair is None or earlier.repair.get("from_step") == 1:
             return count
     return count
@@ -101,9 +110,9 @@ def _count_items(judge, segment):
 def find_due_work(judge):
     """Return a candidate violation for each piece of work that is due.
 
-    The caller reports those that stay unchanged for too long.
+    ``play.py`` calls this function repeatedly, and reports the candidates that persist for too long.
     """
-    due = [*_due_rows(judge), *_due_requests(judge), *find_waiting(judge)]
+    due = [*_find_due_rows(judge), *_find_due_requests(judge), *find_unrelayed_rows(judge)]
     now = judge.world.now
     due += [
         Violation(LAW, "an attempt ends", f"the {attempt} is running")
@@ -112,7 +121,7 @@ def find_due_work(judge):
     ]
     for history in judge.ledger.histories:
         if history.until == math.inf and history.last.status in ("queued", "running"):
-            due += _due_in_run(judge, history)
+            due += _find_due_in_run(judge, history)
     return due
 
 
@@ -121,7 +130,7 @@ def _may_wait_in_acquire(judge, attempt):
     return waits and _is_full(judge, "pool", permits.holders_of_pool(judge), "")
 
 
-def _due_rows(judge):
+def _find_due_rows(judge):
     wall_time = judge.stage.caller.wall_time()
     for (component, key), rows in judge.ledger.rows.items():
         refused = set()
@@ -129,7 +138,8 @@ def _due_rows(judge):
             if kind == "message":
                 receiver, method, failures = judge.ledger.read_message(rows[kind, name])
                 if failures and method in ("start", "start_with", "signal", "cancel"):
-                    refused.add(name[:PAIR_BYTES])  # the run refuses it, and the retries take minutes
+                    # The receiving run refuses this message, and the retries take minutes.
+                    refused.add(name[:PAIR_BYTES])
                 elif name[:PAIR_BYTES] not in refused:
                     text = f"{component}/{key.decode()} still has a message for {receiver}.{method}, after {failures} "
                     text += f"failures and {len(judge.ledger.effects)} effects"
@@ -138,17 +148,17 @@ def _due_rows(judge):
                 continue
             elif kind == "reminder" and judge.witness.reminders.get(name.decode(), math.inf) < wall_time + SOON_SECONDS:
                 yield Violation(LAW, "a reminder is delivered", f"{component}/{key.decode()} has {name.decode()}")
-    reminded = {name for name, _, _ in judge.witness.reminded}
+    reminded = {name for name, _, _ in judge.witness.delivered_reminders}
     if not any(
         request.options.get("method") in ("close", "forget_reminders") or request.action == "erase"
         for request in judge.requests
     ):
         for name in judge.witness.reminders.keys() - reminded:
-            if name.encode() in judge.ledger.removed_at:
+            if name.encode() in judge.ledger.reminder_removed_at:
                 yield Violation(LAW, "a reminder is delivered", f"the reminder {name} is gone, and has not come")
 
 
-def _due_requests(judge):
+def _find_due_requests(judge):
     for request in judge.requests:
         if request.ended < math.inf or request.process.is_dead:
             continue
@@ -157,7 +167,8 @@ def _due_requests(judge):
             yield Violation(LAW, "a request is answered", f"{request} is open after {len(request.items)} items")
 
 
-def _due_in_run(judge, history):
+def _find_due_in_run(judge, history):
+    """Return the candidate violations for an open run that should be making progress."""
     segment, record = history.segments[-1], history.last.record
     now = min(worker.wall_time() for worker in judge.stage.workers)
     name = f"{history.name}, after {len(segment.writes)} commits,"
@@ -173,7 +184,8 @@ def _due_in_run(judge, history):
         return [Violation(LAW, "after= ends", f"{name} is queued")] if record.begins < now + SOON_SECONDS else []
     if record.is_repairing:
         return [Violation(LAW, "a repair is carried out", f"{name} is being repaired")]
-    if (model := judge.model(segment)) is None or judge.difference(model) is not None:  # another law reports that
+    # If the journal does not match the model, same_story.py reports that.
+    if (model := judge.model(segment)) is None or judge.find_difference(model) is not None:
         return []
     if model.ending is not None or (model.bug_at is not None and not model.is_ending) or not model.waiting:
         return [Violation(LAW, "a run ends when its code has", f"{name} is running")]
@@ -183,14 +195,17 @@ def _due_in_run(judge, history):
     if is_canceled and not model.is_ending and not record.has_ignored_cancel:
         return [Violation("cancel", "a cancel reaches the code", f"{name} has not got its cancel")]
     return [
-        violation for operation in model.waiting if (violation := _due_operation(judge, model, operation, name, now))
+        violation
+        for operation in model.waiting
+        if (violation := _violation_if_operation_is_due(judge, model, operation, name, now))
     ]
 
 
-def _due_operation(judge, model, operation, name, now):
+def _violation_if_operation_is_due(judge, model, operation, name, now):
+    """Return a candidate violation if an awaited step, call or wait should progress now, else a false value."""
     history, rule = model.segment.history, None
     if operation.kind not in WAITS:
-        return _due_step(judge, model, operation, name)
+        return _violation_if_step_is_due(judge, model, operation, name)
     if operation.seconds is not None and operation.since + operation.seconds < now + SOON_SECONDS:
         rule = "a timer fires"
     elif operation.kind == "signal" and history.last.unread.get(operation.name):
@@ -201,7 +216,8 @@ def _due_operation(judge, model, operation, name, now):
     return rule and Violation(LAW, rule, f"{name} waits for {operation}")
 
 
-def _due_step(judge, model, operation, name):
+def _violation_if_step_is_due(judge, model, operation, name):
+    """Return a candidate violation if an awaited step or call should be running but is not, else None."""
     history, now = model.segment.history, judge.world.now
     running = [attempt for attempt in judge.witness.attempts if attempt.until > now]
     attempts = [
@@ -217,7 +233,7 @@ def _due_step(judge, model, operation, name):
         return Violation(LAW, "a step that is given up ends", text)
     if any(attempt in running for attempt in attempts):
         return None
-    uses_pool = options.get("limit") and judge.declares(judge.stage, "pool")
+    uses_pool = options.get("limit") and judge.declares_limit(judge.stage, "pool")
     if uses_pool and _is_full(judge, "pool", permits.holders_of_pool(judge), history.last.record.group):
         return None
     for worker in judge.stage.live_workers():

@@ -1,4 +1,4 @@
-"""All readers of an output see the same items. Only the items of discarded attempts are retracted."""
+"""Checks that all readers of an output see the same items, and that only items of discarded attempts are retracted."""
 
 import collections
 import math
@@ -17,7 +17,7 @@ def check(judge):
         if request.action in ("read", "result") and has_failed:
             has_timed_out = request.ended - request.began >= (request.options.get("timeout") or math.inf) - 0.05
             # A reader of an output may fail in an outage, but result() has to keep waiting.
-            must_not_fail = request.action == "result" or not judge.stage.had_trouble(request.began, request.ended)
+            must_not_fail = request.action == "result" or not judge.stage.had_fault(request.began, request.ended)
             has_stopped = getattr(request.process, "stop_began", math.inf) <= request.ended
             if must_not_fail and not has_stopped and not (has_timed_out or isinstance(request.error, RequestTimeout)):
                 yield Violation(LAW, "a planned move fails no reader", f"{request} has raised {request.error!r}")
@@ -77,8 +77,8 @@ def _check_items(judge, model):
             if attempt.history is history and (attempt.step, attempt.at) == (operation.name, operation.arguments[0])
         ]
         for attempt in attempts:
-            is_disturbed = judge.stage.had_trouble(attempt.began, operation.entry.stored_at)
-            if attempt.token in f"{operation.entry.value}{operation.entry.error}" and attempt.how != "canceled":
+            is_disturbed = judge.stage.had_fault(attempt.began, operation.entry.stored_at)
+            if attempt.token in f"{operation.entry.value}{operation.entry.error}" and attempt.how_ended != "canceled":
                 needed.update(attempt.items)
             elif operation.entry.error is not None and (
                 operation.is_abandoned or attempt is attempts[-1] or is_disturbed

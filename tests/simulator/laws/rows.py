@@ -1,4 +1,4 @@
-"""A committed row of the outbox takes effect once and in order. A row that is rolled back has no effect."""
+"""Checks that committed outbox rows take effect once and in order, and that a rolled-back row has no effect."""
 
 import itertools
 import math
@@ -9,7 +9,7 @@ LAW = "once"
 
 
 def check(judge):
-    ledger, set_aside = judge.ledger, b"".join(judge.ledger.set_aside)
+    ledger, set_aside = judge.ledger, b"".join(judge.ledger.set_aside_messages)
     for row in judge.stage.sent_rows:
         histories = [history for history in ledger.histories_of(row.receiver) if history.input == row.mark]
         times = [effect.at for effect in ledger.effects if effect.mark == row.mark] + [
@@ -32,19 +32,22 @@ def check(judge):
 
 
 def _check_times(judge, row, history):
-    """``after=`` and ``deadline=`` count from the ``send`` call, but neither ends before the run has started."""
+    """Check that ``after=`` and ``deadline=`` count from the ``send`` call.
+
+    If such a time has already passed when the run is started, the run's record has the time of the start instead.
+    """
     record, spread = history.writes[0].record, judge.stage.clock_spread
     for option, stored in (("after", record.begins or record.started), ("deadline", record.deadline)):
         if option in row.options and abs(stored - max(row.wall_time + row.options[option], record.started)) > spread:
             yield Violation("time", f"{option}= counts from send", f"{history.name} has {stored - row.wall_time:.3f} s")
 
 
-def find_waiting(judge):
+def find_unrelayed_rows(judge):
     """Return a candidate violation for each row that is still in the outbox table.
 
     Return none while a run refuses a message, because rows may be waiting for that message's retries.
     """
-    database = judge.stage.team_database
+    database = judge.stage.app_database
     if database is None or any(method != "add" for _, _, method in _failing_messages(judge)):
         return []
     waiting = database.rows("SELECT number, component FROM quorate_outbox")

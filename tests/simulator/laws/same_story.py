@@ -1,4 +1,7 @@
-"""A run asks for the same steps and ends in the same way as the reference model with the same order of outcomes."""
+"""Checks that a run asks for the same steps, and ends in the same way, as the reference model of ``model.py``.
+
+The model receives the outcomes in the order of the run's journal.
+"""
 
 import collections
 import math
@@ -10,10 +13,10 @@ LAW = "same story"
 
 
 def check(judge):
-    for segment in judge.segments():
+    for segment in judge.journal_segments():
         if (model := judge.model(segment)) is None:
             continue
-        if (difference := judge.difference(model)) is not None:
+        if (difference := judge.find_difference(model)) is not None:
             text = f"{segment.history.name}: {difference}"
             yield Violation(LAW, "the run follows the model", text)
             continue
@@ -38,7 +41,10 @@ def _check_patches(judge, model):
 
 
 def _check_signals_win(judge, model):
-    """A wait gets its signal if that was stored before the wait began, and before any enclosing timeout passed."""
+    """Check that a wait receives a signal that was stored in time, instead of timing out.
+
+    In time means before the wait began, and before any enclosing timeout passed.
+    """
     segment = model.segment
     outcomes = {entry.position: entry for entry in segment.outcomes()}
     for operation in model.operations:
@@ -47,7 +53,7 @@ def _check_signals_win(judge, model):
             continue
         if end.kind not in ("sleep", "signal") or end.stored_at < segment.since:
             continue
-        began = judge.began_at(model, operation)
+        began = judge.earliest_begin(model, operation)
         wait_stored_times = (
             write.at for write in segment.writes if write.at >= began and write.record.passed >= operation.position
         )
@@ -61,7 +67,7 @@ def _check_signals_win(judge, model):
 
 
 def _check_repair(judge, model):
-    """A resumed run does not fail again with an old failure, and does not retry a failure that its code handled."""
+    """Check that a resumed run neither fails again with an old failure, nor retries a failure that it handled."""
     segment, end = model.segment, model.segment.entries.get("end")
     later = next((other for other in segment.history.segments if other.since == segment.until), None)
     if later and later.repair and "from_step" not in later.repair and not later.record.is_repairing:
@@ -78,17 +84,20 @@ def _check_repair(judge, model):
 
 
 def _check_log(judge, model):
-    """A replay logs nothing. Only a crash, a move or a resume repeats the lines since the last outcome."""
+    """Check that a replay logs nothing, and that no log line is lost.
+
+    The lines since the last outcome may be logged again, but only after a crash, a move of the run or a ``resume()``.
+    """
     segment, stage = model.segment, judge.stage
     until = segment.entries["end"].stored_at + 1.0 if "end" in segment.entries else segment.until
     name, executions = (
         segment.history.name,
         [execution for execution in judge.witness.executions if execution.history is segment.history],
     )
-    lines = [line for line in judge.witness.lines if line[2] == name and segment.since <= line[0] < segment.until]
+    lines = [line for line in judge.witness.log_lines if line[2] == name and segment.since <= line[0] < segment.until]
     if any(process is stage.caller for _, process, _, _ in lines):
         yield Violation(LAW, "a replay is silent", f"a check of {name} has written to the log")
-    if stage.had_trouble(segment.since, until) or "stuck" in segment.history.statuses(segment.since, until):
+    if stage.had_fault(segment.since, until) or "stuck" in segment.history.statuses(segment.since, until):
         return
     counts, expected = (
         collections.Counter(text.partition(": ")[2] for *_, text in lines),
@@ -111,13 +120,16 @@ def _check_log(judge, model):
 
 
 def _check_calls(judge):
-    """A run makes only the calls that the model makes. The mark of each effect begins with the name of its run."""
+    """Check that a run makes only the calls that the model makes.
+
+    Each call stores a label, ``effect.mark``, that begins with the name of the calling run.
+    """
     for effect in judge.ledger.effects:
         segments = [
             segment for history in judge.ledger.histories_of(effect.mark.split()[0]) for segment in history.segments
         ]
         models = list(map(judge.model, segments))
-        is_known = models and all(model and judge.difference(model) is None for model in models)
+        is_known = models and all(model and judge.find_difference(model) is None for model in models)
         if is_known and not any(
             operation.arguments == (effect.mark,) for model in models for operation in model.operations
         ):
@@ -125,6 +137,7 @@ def _check_calls(judge):
 
 
 def _check_attributes(judge):
+    """Check that no attempt finds the workflow's attribute ``tenant`` cleared before ``run()`` has ended."""
     for attempt in judge.witness.attempts:
         has_ended = any(
             execution.history is attempt.history and execution.ended <= attempt.ended

@@ -1,7 +1,8 @@
-"""Repeated code starts no task twice, and two equal starts in one attempt create two tasks.
+"""Checks the starts of an ``@app.task`` without an id.
 
-All other laws treat a task as a workflow of one step. If a task is started without an id, its input names the step or
-run that started it.
+A retried step or a replayed run must not start its task a second time. But two equal starts in one attempt must create
+two tasks. The input of such a task names the step or run that started it. All other laws treat a task as a workflow of
+one step.
 """
 
 import collections
@@ -26,7 +27,8 @@ def check(judge):
             yield Violation(LAW, "each start of a step is a task", text)
     for input, started in ids.items():
         parent, is_of_run, _ = input.partition(" starts ")
-        # The parent starts the task again after a repair that forgets the start, and in each new run with its id.
+        # The parent starts the task again after a resume(from_step=...) that discards the start. So does each new run
+        # with the parent's id.
         if is_of_run and len(started) > sum(
             1 + sum("from_step" in (segment.repair or ()) for segment in history.segments)
             for history in judge.ledger.histories_of(parent)

@@ -1,4 +1,4 @@
-"""No timer, timeout or ``after=`` ends early, and time in a limit's queue does not count toward a later wait."""
+"""Checks that no timer, timeout or ``after=`` ends early, and that time in a limit's queue shortens no later wait."""
 
 import itertools
 import math
@@ -9,7 +9,7 @@ from simulator.witness import RETRY_AFTER_SECONDS
 
 LAW = "time"
 ADMISSION_SECONDS = 0.5
-"""The longest time from reading the clock for a run's admission to sending its commit, without faults."""
+"""The longest time, without faults, from reading the clock when a limit admits a run to sending that run's commit."""
 
 
 def check(judge):
@@ -19,12 +19,12 @@ def check(judge):
                 yield from _check_wait(judge, model, operation)
     yield from _check_delays(judge)
     yield from _check_retry_after(judge)
-    for name, _, wall_time in judge.witness.reminded:
+    for name, _, wall_time in judge.witness.delivered_reminders:
         if wall_time < judge.witness.reminders[name] - 1e-3:
             yield Violation(LAW, "a reminder is not early", f"the reminder {name} has come before its time")
     for request in judge.requests:
         is_early = request.ended - request.began < (request.options.get("timeout") or math.inf) - 0.05
-        had_no_faults = not judge.stage.had_trouble(request.began, request.ended)
+        had_no_faults = not judge.stage.had_fault(request.began, request.ended)
         if request.action == "result" and isinstance(request.error, RequestTimeout) and is_early and had_no_faults:
             yield Violation(LAW, "result() waits for its timeout", f"{request} has given up early")
 
@@ -32,7 +32,7 @@ def check(judge):
 def _check_wait(judge, model, operation):
     segment, entry, spread = model.segment, operation.entry, judge.stage.clock_spread
     name = segment.history.name
-    if entry.stored_at < segment.since:  # it was checked with the segment that stored it
+    if entry.stored_at < segment.since:  # an earlier journal segment stored this outcome, and it was checked there
         return
     if entry.ended < operation.since + operation.seconds - 1e-3 or entry.ended > entry.write.sent_at + spread:
         yield Violation(
@@ -48,7 +48,7 @@ def _check_wait(judge, model, operation):
     for before, admission in itertools.pairwise(segment.writes):
         if before.status == "queued" != admission.status and admission.at < entry.stored_at:
             waited = entry.ended - admission.sent_at
-            is_calm = not judge.stage.had_trouble(before.at, admission.at)
+            is_calm = not judge.stage.had_fault(before.at, admission.at)
             if is_calm and waited < operation.seconds - spread - ADMISSION_SECONDS:
                 text = f"{name}: {operation} has ended {waited:.3f} s after the run's admission"
                 yield Violation(LAW, "time in a queue does not count toward a later wait", text)
@@ -72,7 +72,7 @@ def _check_retry_after(judge):
     last = {}
     for attempt in judge.witness.attempts:
         before, last[attempt.step_id] = last.get(attempt.step_id), attempt
-        if before is None or before.how != "retry later" or judge.stage.had_trouble(before.began, attempt.began):
+        if before is None or before.how_ended != "retry later" or judge.stage.had_fault(before.began, attempt.began):
             continue
         is_early = attempt.began < before.ended + RETRY_AFTER_SECONDS - judge.stage.clock_spread
         is_same = attempt.history.segment_at(attempt.began) is attempt.history.segment_at(before.began)

@@ -1,6 +1,7 @@
-"""A step's SQL commits at most once, the step's outcome says whether it did, and no mark is left behind.
+"""Checks that a transactional step commits its SQL at most once, and that its outcome says whether it committed.
 
-What a canceled run does with the result of a committed step is checked against the reference model.
+In the end, the step's row in quorate_marks, which proves the commit, must be deleted. ``same_story.py`` checks what a
+canceled run does with the result of a committed step.
 """
 
 import collections
@@ -20,12 +21,12 @@ def check(judge):
     ]
     for step_id, count in collections.Counter(attempt.step_id for attempt in attempts).items():
         if count > 1:
-            shown = " and the ".join(str(attempt) for attempt in attempts if attempt.step_id == step_id)
-            yield Violation("once", "the SQL of a step commits at most once", f"the {shown} have committed")
+            description = " and the ".join(str(attempt) for attempt in attempts if attempt.step_id == step_id)
+            yield Violation("once", "the SQL of a step commits at most once", f"the {description} have committed")
     for attempt in attempts:
         yield from _check_commit(judge, attempt)
     committed_at = {attempt.token: attempt.transaction.committed_at for attempt in attempts}
-    for segment in judge.segments():
+    for segment in judge.journal_segments():
         for entry in segment.outcomes():
             is_result = entry.name in judge.program.transactional and entry.error is None
             if is_result and committed_at.get(entry.value.strip(), math.inf) > entry.stored_at:
@@ -35,7 +36,10 @@ def check(judge):
 
 
 def _check_commit(judge, attempt):
-    """A committed attempt has its result in the journal, unless an operator ended the run or discarded the step."""
+    """Check that a committed attempt's result is in the journal.
+
+    It may be missing if an operator has ended the run or discarded the step.
+    """
     segment = attempt.history.segment_at(attempt.began)
     outcomes = [
         entry
@@ -46,13 +50,14 @@ def _check_commit(judge, attempt):
     has_ended = end is not None and not (judge.was_ended_without_code(segment) and "operator" in end.error["message"])
     has_result = any(entry.error is None and entry.value.strip() == attempt.token for entry in outcomes)
     if not has_result and (outcomes or has_ended or segment.has_restarted):
-        shown = [entry.error["message"] if entry.error else entry.value[:40] for entry in outcomes]
-        yield Violation("truth", _OUTCOME_RULE, f"the {attempt} has committed, but the journal has {shown}")
+        description = [entry.error["message"] if entry.error else entry.value[:40] for entry in outcomes]
+        yield Violation("truth", _OUTCOME_RULE, f"the {attempt} has committed, but the journal has {description}")
     if has_ended and attempt.step == judge.program.task and end.error is not None:
         yield Violation("truth", _TASK_RULE, f"the {attempt} has committed, but its run has {end.write.status}")
 
 
-def find_marks(judge):
-    database = judge.stage.team_database
+def find_leftover_step_rows(judge):
+    """Return a violation for each row that is still in quorate_marks, the table that proves the commits of steps."""
+    database = judge.stage.app_database
     marks = [] if database is None else database.rows("SELECT workflow, run, entry FROM quorate_marks")
     return [Violation("nothing stays", "no mark stays", f"{name}/{id.decode()} has {key}") for name, id, key in marks]

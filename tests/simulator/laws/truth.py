@@ -1,7 +1,8 @@
-"""A result or an error correctly says whether a request took effect, or says that this is unknown.
+"""Checks that a result or an error correctly says whether a request took effect, or says that this is unknown.
 
 This file checks the requests of callers, and those that a run sends to its children. Each ``_rule_broken_by_*``
-function returns the rule that an answer breaks, or a false value. ``audit.py`` checks the rest of the law.
+function returns the rule that an answer breaks, or a false value. ``audit.py`` checks the rest of this law, *truth*:
+listings and health.
 """
 
 import math
@@ -22,7 +23,8 @@ from simulator.library import Declined
 
 LAW = "truth"
 ENDED = {"completed", "failed", "canceled"}
-_KINDS = {Declined: "declared", StepFailed: "StepFailed", WaitTimeout: "WaitTimeout", Canceled: "Canceled"}
+_ERROR_KINDS = {Declined: "declared", StepFailed: "StepFailed", WaitTimeout: "WaitTimeout", Canceled: "Canceled"}
+"""For each exception that a caller can get, the kind under which the journal stores that error."""
 
 
 def check(judge):
@@ -50,7 +52,7 @@ def check(judge):
 
 
 def _check_options(judge):
-    """A run's record has the group and deadline of its start. The other laws rely on the record for both."""
+    """Check that a run's record has the group and deadline of its start. The other laws read both from the record."""
     for history in judge.ledger.histories:
         record = history.writes[0].record
         stored = record.group, None if record.deadline is None else round(record.deadline - record.started, 3)
@@ -107,14 +109,14 @@ def _rule_broken_by_run_request(judge, request):
         return "a signal is not refused for the key of another"
     is_refusal = isinstance(error, (NotHappened, InvalidArgument)) or type(error) is CallFailed
     if is_refusal and request.action in ("start", "signal"):
-        is_stored = request.token in judge.ledger.durable and _has_unique_token(judge, request)
+        is_stored = request.token in judge.ledger.token_stored_at and _has_unique_token(judge, request)
         return is_stored and "NotHappened means that nothing is stored"
     if is_refusal or isinstance(error, Indeterminate) or request.action == "read":
         return None
     if is_start and not (histories := [history for history in histories if history.input == request.token]):
         return "a start that has returned is stored"
     if request.action in ("execute", "result"):
-        kind = next((name for cls, name in _KINDS.items() if isinstance(error, cls)), None)
+        kind = next((name for cls, name in _ERROR_KINDS.items() if isinstance(error, cls)), None)
         is_other_error = error is not None and kind is None
         has_outcome = is_other_error or _has_outcome(histories, request.result, kind, 0, request.ended)
         return not has_outcome and "a result is that of its run"
@@ -126,13 +128,14 @@ def _rule_broken_by_run_request(judge, request):
             for segment in history.segments[1:]:
                 former = history.segment_at(segment.since - 1e-9)
                 has_compensated = any(
-                    attempt.step in compensations and attempt.how != "canceled" for attempt in judge.attempts_in(former)
+                    attempt.step in compensations and attempt.how_ended != "canceled"
+                    for attempt in judge.attempts_in(former)
                 )
                 if (
                     has_compensated
                     and segment.repair
                     and segment.repair.get("from_step", 1) > 1
-                    and not judge.stage.had_trouble(former.since, segment.since)
+                    and not judge.stage.had_fault(former.since, segment.since)
                 ):
                     return "a run that has compensated can only begin again"
     if request.action == "signal" and not any(request.token in history.signals for history in histories):
@@ -143,7 +146,7 @@ def _rule_broken_by_run_request(judge, request):
 
 
 def _has_outcome(histories, value, kind, begin, end):
-    """Return whether one of the runs had this result or kind of error as its outcome between ``begin`` and ``end``."""
+    """Return whether a run had the result ``value``, or an error of ``kind``, between ``begin`` and ``end``."""
     return any(
         entry.stored_at <= end
         and (segment.until >= begin or segment is history.segments[-1])
@@ -164,11 +167,11 @@ def _rule_broken_by_step(judge, model, operation):
     ]
     if error is None:
         is_result = any(
-            attempt.token == operation.entry.value.strip() and attempt.how in ("succeed", "linger")
+            attempt.token == operation.entry.value.strip() and attempt.how_ended in ("succeed", "linger")
             for attempt in attempts
         )
         return not is_result and "the result of a step is that of an attempt"
-    if error["kind"] == "declared" or any(attempt.how == "give up" for attempt in attempts):
+    if error["kind"] == "declared" or any(attempt.how_ended == "give up" for attempt in attempts):
         return None
     unseen = judge.count_unseen_failures(operation.name, model.segment.history.since, operation.entry.stored_at)
     is_suspect = unseen or (attempts and _may_have_killed(judge, attempts[-1], operation.entry))
@@ -177,7 +180,7 @@ def _rule_broken_by_step(judge, model, operation):
     failed = [
         attempt
         for attempt in attempts
-        if attempt.how not in ("succeed", "linger", "canceled", "retry later", "pause the pool")
+        if attempt.how_ended not in ("succeed", "linger", "canceled", "retry later", "pause the pool")
         or judge.has_timed_out(attempt, math.inf)
         or _may_have_killed(judge, attempt, operation.entry)
     ]
@@ -186,7 +189,10 @@ def _rule_broken_by_step(judge, model, operation):
 
 
 def _count_unseen_timeouts(options, attempts, outcome):
-    """Return how many attempts may have timed out before their code began, while earlier items were retracted."""
+    """Return how many attempts may have timed out before their code began.
+
+    That can happen while Quorate retracts the output items of an earlier attempt.
+    """
     first = next((attempt for attempt in attempts if attempt.items), None)
     return 0 if first is None else max(outcome.stored_at - first.until, 0.0) // options.get("timeout", 600)
 
@@ -194,21 +200,23 @@ def _count_unseen_timeouts(options, attempts, outcome):
 def _may_have_killed(judge, attempt, outcome):
     """Return whether Quorate may blame an attempt for the loss of its worker.
 
-    It may not if another step that had already killed several workers caused the death.
+    Quorate must not blame it if the death was caused by another step that had already killed several workers.
     """
     process = attempt.process
     is_lost = attempt.session is None or attempt.session.is_forced or attempt.session.lost_at < process.died_at
     if attempt.has_session(outcome.stored_at) or (process.has_left and not is_lost):
         return False
-    if process.died_at > outcome.stored_at:  # the worker only lost its session, which others see as a death
+    if process.died_at > outcome.stored_at:  # the worker only lost its session, but to other workers it looks dead
         return len(judge.stage.workers) > 1
     if any(
         worker is not process and worker.started_at < process.died_at <= worker.died_at
         for worker in judge.stage.workers
     ):
-        return True  # a planned move may have cleared the real cause of suspicion
+        return True  # a planned move to another worker may have cleared the suspicion against the guilty step
     crashes = [
-        attempt for attempt in judge.witness.attempts if attempt.how == "crash" and attempt.began <= process.died_at
+        attempt
+        for attempt in judge.witness.attempts
+        if attempt.how_ended == "crash" and attempt.began <= process.died_at
     ]
     killer = next((attempt for attempt in crashes if attempt.process is process), None)
     return killer in (None, attempt) or sum(attempt.step_id == killer.step_id for attempt in crashes) < 3
@@ -217,7 +225,7 @@ def _may_have_killed(judge, attempt, outcome):
 def _rule_broken_by_child_request(judge, model, operation):
     if not operation.target or operation.target.startswith("Account/"):
         return None
-    entry, began = operation.entry, judge.began_at(model, operation)
+    entry, began = operation.entry, judge.earliest_begin(model, operation)
     histories = judge.ledger.histories_of(operation.target, began, entry.stored_at)
     was_absent = not any(history.since <= began and history.until >= entry.stored_at for history in histories)
     if operation.kind == "child":
@@ -248,9 +256,10 @@ def _rule_broken_by_child_result(judge, model, operation, histories, was_absent)
     if entry.kind != "child":
         return not was_absent and "a request for an open child does not fail"
     if operation.start is not None:
-        begin, end = judge.began_at(model, operation.start), operation.start.entry.stored_at
-        is_kept = segment.repair is not None and end >= segment.since  # a repeated start finds the old child
-        histories = judge.ledger.histories_of(operation.target, 0.0 if is_kept else begin, end)
+        begin, end = judge.earliest_begin(model, operation.start), operation.start.entry.stored_at
+        # After resume(), the repeated start finds the child that was started before.
+        may_reuse_child = segment.repair is not None and end >= segment.since
+        histories = judge.ledger.histories_of(operation.target, 0.0 if may_reuse_child else begin, end)
         histories = [history for history in histories if history.input == operation.start.arguments[0]]
     else:
         histories = judge.ledger.histories_of(operation.target, segment.entries["input"].stored_at, entry.stored_at)

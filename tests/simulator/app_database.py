@@ -1,12 +1,15 @@
-"""Simulates the application's own database: SQLite in memory, behind an async driver with delays and faults.
+"""Simulates the app's own SQL database: SQLite in memory, behind an async driver with delays and faults.
 
-A transaction sees what is committed, and its own writes. It keeps its writes as statements, and runs them again at its
+Transcripts call it "the team's database".
+
+A transaction sees the committed data and its own writes. It keeps its writes as statements, and runs them again at its
 commit. As in PostgreSQL, a row of the outbox gets its number at the insert, so numbers are not in the order of commits.
 A commit that has been sent reaches the server even if its sender dies. The server ends a transaction that is idle for
 too long, or whose process is dead.
 
 With the dialect "sqlite", the writing transactions of workers run one at a time. With "postgresql", they run
-concurrently at the level "read committed". The only locks are then those on the step marks that they insert or delete.
+concurrently at the level "read committed", and lock only the rows of quorate_marks that they insert or delete. Each
+such row proves that one step has committed.
 """
 
 import asyncio
@@ -21,16 +24,21 @@ from quorate.app.database.drivers import SqlConnection, SqlPool
 from quorate.app.model.context import current
 
 IDLE_SECONDS = 10.0
-"""The idle time after which "sqlite" ends a transaction. With "postgresql", each transaction sets its own timeout."""
+"""With the dialect "sqlite", the idle time after which the server ends a transaction that holds the lock.
+
+With "postgresql", each transaction sets its own timeout.
+"""
 LOCK_POLL_SECONDS = 0.05
 LATE_SECONDS = 3.0
 """How long after reporting an error a commit may still take effect, unless the story sets another delay."""
 FAILING_SHARE = 0.3
+"""The share of requests that fail before ``AppDatabase.flaky_until``."""
 COMMIT_FATES = {
     "unanswered": "takes effect, but its answer is lost",
     "lost": "is lost with its connection",
     "conflict": "fails to serialize",
 }
+"""The ways in which an SQL commit can go wrong, with their descriptions for the transcript."""
 _INSERT = "INSERT INTO quorate_outbox ("
 _DATABASE_LOCK = "the whole database"
 
@@ -41,7 +49,7 @@ class SqlError(ConnectionError):
         self.sqlstate = sqlstate
 
 
-class TeamDatabase:
+class AppDatabase:
     """The server. With ``reuses_numbers``, the numbers of deleted outbox rows are used again, as after a restore."""
 
     def __init__(self, world, latency, *, reuses_numbers=False, dialect="sqlite"):
@@ -50,18 +58,21 @@ class TeamDatabase:
         self.rng = world.rng("the team's database")
         self.sqlite = sqlite3.connect(":memory:", isolation_level=None)
         self.locks = {}
-        """The transaction that has last locked each mark, or the whole database."""
+        """For each lock, the transaction that took it last.
+
+        A lock's name is the step id of a row in quorate_marks, or ``_DATABASE_LOCK``.
+        """
         self.fates = {}
         """For each process, the fault for its next commit of a step, and the delay of that commit."""
         self.failures = []
         """The times at which requests have failed."""
         self.running = None
-        """The transaction whose statement SQLite executes."""
+        """The transaction whose statement SQLite is executing."""
         self.ids = itertools.count(1)
         self._reuses_numbers = reuses_numbers
         self._last_number = 0
-        self._numbered = {}
-        """The transaction that has drawn each number."""
+        self._transaction_by_number = {}
+        """For each number of an outbox row, the transaction that inserted the row."""
         for statement in (*tables.statements("sqlite"), "CREATE TABLE bookings (token text)"):
             self.sqlite.execute(statement)
         self.sqlite.create_function("txid_current", 0, lambda: self.running.id)
@@ -69,16 +80,20 @@ class TeamDatabase:
         self.sqlite.create_function("set_config", 3, lambda name, value, _: self.running.settings.update({name: value}))
 
     def rows(self, query, *parameters):
-        """Return committed rows, for a judge."""
+        """Run a query on the committed data, without delays or faults, and return its rows."""
         return self.sqlite.execute(query, parameters).fetchall()
 
     def draw_number(self, transaction):
         if self._reuses_numbers:
             stored = [number for (number,) in self.rows("SELECT number FROM quorate_outbox")]
-            pending = [number for number, transaction in self._numbered.items() if transaction.committed_at == math.inf]
+            pending = [
+                number
+                for number, transaction in self._transaction_by_number.items()
+                if transaction.committed_at == math.inf
+            ]
             self._last_number = max([0, *stored, *pending])
         self._last_number += 1
-        self._numbered[self._last_number] = transaction
+        self._transaction_by_number[self._last_number] = transaction
         return self._last_number
 
     def is_failing(self):
@@ -99,7 +114,8 @@ class Transaction(SqlConnection):
         """When the process stopped waiting for this transaction."""
         self.has_failed = self.has_conflict = False
         self.run_name = ""
-        """The run whose step has executed its code in this transaction."""
+        """The name of the run, such as ``A/r1``, whose step uses this transaction. Empty until the step's code begins.
+        """
         self._database, self._process, self._world = database, process, database.world
         self._writes, self._used_at, self._is_open = [], self._world.now, True
 
@@ -166,7 +182,8 @@ class Transaction(SqlConnection):
         elif text.startswith("DELETE FROM quorate_marks"):
             parameters = parameters[0], json.dumps(await self._lock_visible(json.loads(parameters[1])))
         result = self._run([*self._writes, (text, parameters)], "ROLLBACK")
-        if is_mark and "RETURNING" in text and not result:  # DO NOTHING locks nothing
+        # An insert that ON CONFLICT DO NOTHING has skipped holds no lock.
+        if is_mark and "RETURNING" in text and not result:
             del self._database.locks[parameters[1]]
         elif text.startswith(("INSERT", "UPDATE", "DELETE")):
             self._writes.append((text, parameters))
@@ -176,7 +193,10 @@ class Transaction(SqlConnection):
         return result
 
     async def _lock_visible(self, step_ids):
-        """Lock and return the marks that this transaction sees. Uncommitted inserts of others are skipped."""
+        """Lock the rows of quorate_marks for ``step_ids`` that this transaction can see, and return their step ids.
+
+        Rows that other transactions have inserted but not yet committed are skipped.
+        """
         stored = self._run([*self._writes, ("SELECT step FROM quorate_marks", ())], "ROLLBACK")
         visible = sorted(step_id for step_id in step_ids if (step_id,) in stored)
         for step_id in visible:
@@ -228,7 +248,7 @@ class Transaction(SqlConnection):
 
 
 class Pool(SqlPool):
-    """One worker's connection pool for the team's database."""
+    """One worker's connection pool for the app's own database."""
 
     is_async = True
 
