@@ -81,7 +81,9 @@ class Operation(Generic[T]):
         self._part_outcome = part_outcome
 
     def command(self, prefix: bytes, **head: Any) -> bytes:
-        """Return the operation as a command of its own. ``head`` has the fence, the session and ``owned``.
+        """Encode the operation as a standalone command, outside of any transaction.
+
+        ``head`` has the fields of the command's header: the fence, the session and ``owned``.
 
         :meta private:
         """
@@ -98,7 +100,7 @@ class Operation(Generic[T]):
         return self._outcome(result)
 
     def part(self, prefix: bytes) -> bytes:
-        """Return the operation as a part of a transaction.
+        """Encode the operation as a part of a transaction.
 
         :meta private:
         """
@@ -273,7 +275,7 @@ class Condition:
         self._operand = operand
 
     def encoded(self, prefix: bytes) -> bytes:
-        """Return the condition as the store reads it.
+        """Encode the condition for the store.
 
         :meta private:
         """

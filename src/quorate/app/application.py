@@ -131,7 +131,8 @@ class App:
     def _for_references(self) -> object:
         """Return the runtime for ``at()``.
 
-        An app with a database gets a stand-in if it is not running, for ``send``.
+        If the app is not running but has a database, return a stand-in, because ``Database.send`` needs references
+        even then.
         """
         try:
             return self.running.runtime
@@ -308,7 +309,8 @@ class App:
         * ``function``: the function. It runs at least once; a plain ``def`` runs in a thread.
         * ``name``: the name under which its runs are stored; by default that of the function.
         * ``retention``, ``slots``, ``where``: as in :meth:`workflow`.
-        * ``process``: run each attempt in a child process, which a timeout or a cancel kills. It cannot make calls.
+        * ``process``: run each attempt in a child process, which a timeout or a cancel kills. The function then cannot
+          call components.
         * ``options``: those of :func:`~quorate.app.step`. A ``limit`` is held for each attempt.
 
         Raises InvalidArgument for an invalid duration, and ConfigError for another mistake or a name that is taken.
@@ -530,9 +532,9 @@ class App:
         return decorate
 
     def schedules(self) -> Schedules:
-        """Declare that the app has schedules, which start tasks and workflows and are made at run time.
+        """Enable schedules, and return the object that creates them at run time. They start tasks and workflows.
 
-        Call this before the workers start, as at the top level of the module. Later calls return the same object.
+        Call this before the workers start, such as at the top level of the module. Later calls return the same object.
         Raises ConfigError if the app is running already, or has a component called ``schedules``.
         """
         if self._schedules is None:

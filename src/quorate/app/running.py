@@ -304,7 +304,7 @@ class Running:
             self._attributes[definition] = self.resources.for_component(definition.cls)
         runtime = host.environment.runtime
         self.monitor = monitor = HealthMonitor(host, self.watcher, lambda: count_stuck_runs(table, runtime))
-        monitor.limits = clients.loads
+        monitor.get_limit_loads = clients.loads
         monitor.add_rows = None if self.databases is None else self.databases.add_rows
         if self.app._schedules:
             monitor.find_held_up = functools.partial(find_held_up, definitions)
@@ -402,7 +402,7 @@ class Running:
         if self.deployment is not None:
             self.deployment.start(self.name)
             stack.push_async_callback(self.deployment.stop)
-        if self.app.databases:  # a worker of Quorate 0.4 would repeat a step whose transaction has committed
+        if self.app.databases:  # shut out workers of Quorate 0.4, which would repeat a committed step
             await guard.finalize()
         elif self.app.limits or self.app._schedules or any(program.outputs for program in programs):
             await guard.finalize(RUNS_FORMAT)

@@ -139,7 +139,7 @@ class ServiceSession:
 
     def limit(self, seconds: float | None) -> None:
         latest = math.inf if seconds is None else lease_clock() + seconds_of(seconds)
-        self._check_deadline()  # the previous limit may have passed already
+        self._check_deadline()  # the previous deadline may have passed already
         self._latest_deadline = latest
         self._check_deadline()
         if self.state == "open":

@@ -31,7 +31,10 @@ __all__ = [
 ]  # fmt: skip
 
 PROBLEMS_MAX: Final = 1000
-"""With more errors in one value, none is listed. pydantic formats all or none, and holds the GIL while it does."""
+"""If a value has more validation errors than this, the message lists none of them.
+
+pydantic can only format all errors at once, and holds the GIL while it does.
+"""
 
 _SCALARS: Final = frozenset({str, int, float, bool, bytes, type(None)})
 _IMMUTABLE: Final = (date, time, timedelta, Decimal, UUID, Enum)

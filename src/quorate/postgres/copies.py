@@ -1,4 +1,4 @@
-"""Recognizes tables that were copied without their rows. Unlike with a restore in progress, waiting would not help."""
+"""Recognizes tables that were copied without their rows. A restore in progress looks similar, but will end."""
 
 from __future__ import annotations
 

@@ -247,7 +247,7 @@ class Pool:
             while len(errors) < len(hosts):
                 if untried:
                     due = [untried.pop(0)]
-                else:  # retry the failed hosts while one is silent, because one of them may be promoted
+                else:  # while a host has not answered, retry the failed ones, because one may become the primary
                     due = [dsn for dsn in errors if not done and dsn not in attempts.values()]
                 attempts |= {asyncio.create_task(self._connect_to(dsn)): dsn for dsn in due}
                 done, _ = await asyncio.wait(attempts, timeout=NEXT_HOST_SECONDS, return_when=asyncio.FIRST_COMPLETED)
@@ -257,7 +257,7 @@ class Pool:
                         self._last_dsn = dsn
                         return attempt.result()
                     if _is_full(error) and dsn == self._last_dsn and (self._lent_count or self._suspects or self._idle):
-                        raise error  # our other connections show that this host is still the primary
+                        raise error  # this full host still serves our other connections, so try no other host
                     errors[dsn] = error
         finally:
             for attempt in attempts:

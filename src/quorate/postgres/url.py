@@ -197,7 +197,7 @@ def _read_options(query: str) -> dict[str, str]:
 
 def _refuse_option(name: str, value: str) -> None:
     """Raise ConfigError if an option cannot be honored, or if a message of the server could quote a password in it."""
-    # Ignore an app's own settings, such as app.token=.
+    # In `options`, a custom server setting such as app.token= does not count as a credential.
     visible = re.sub(r"\w+\.\w+=", "", value) if name == "options" else value
     if has_credential(name) or (name not in PASSWORDS and has_credential(visible)):
         raise ConfigError(
@@ -209,7 +209,10 @@ def _refuse_option(name: str, value: str) -> None:
 
 
 def _refuse_conflicts(match: re.Match[str], options: dict[str, str]) -> None:
-    """Raise ConfigError if the URL gives a part twice. libpq would use the option, and asyncpg the part before it."""
+    """Raise ConfigError if the URL gives a value both before the "?" and as an option.
+
+    libpq would use the option, but asyncpg would use the value before the "?".
+    """
     user, _, password = (match["user"] or "").removesuffix("@").partition(":")
     parts = {"user": user, "password": password, "dbname": (match["path"] or "")[1:]}
     parts["database"] = parts["dbname"]

@@ -97,7 +97,7 @@ def _all_jobs_wait_for_limits(running: Running, scheduler: JobScheduler) -> bool
 
 
 async def drain_outboxes(workers: Sequence[Running], deadline: float) -> None:
-    """Wait until the relays have taken all committed rows for which they have room."""
+    """Wait until each relay has turned all committed outbox rows into messages, as far as its limits allow."""
     for name, relay in [item for worker in workers if worker.databases for item in worker.databases.relays.items()]:
         try:
             await wait_for(relay.catch_up(), deadline - time.monotonic())

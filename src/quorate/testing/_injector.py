@@ -1,4 +1,4 @@
-"""One trial of :func:`quorate.testing.explore`: records the points that an app passes, and injects faults at them.
+"""Records the steps, calls, waits and messages (*points*) of one execution of a scenario, and injects faults at them.
 
 The injector hooks into runs through the ``Probe`` of their engine, and into message handlers through a middleware. The
 code at a point is paused until its fault has arrived, so the order of the two never depends on timing.
@@ -35,13 +35,16 @@ WAIT_KINDS: Final = ("sleep", "signal", "child")
 
 
 class Point(NamedTuple):
-    """A place where faults can be injected. Its name contains no id and no arguments, because those may be random."""
+    """A step, call, wait or message at which faults can be injected.
+
+    Its name contains no id and no arguments, because those may be random.
+    """
 
     name: str
     kind: str
     """The kind of its :class:`Step`, or "message"."""
     subject: str
-    """The words by which a trial's story refers to the point."""
+    """How a failure report describes the point, such as "the step charge() of ..."."""
     line: str = ""
     is_compensation: bool = False
     can_cancel: bool = False
@@ -62,7 +65,7 @@ class Point(NamedTuple):
 
 @final
 class Injector:
-    """The probe that all workers of a rig share. It injects each of ``faults`` once, in their order."""
+    """Injects each of ``faults`` once, in their order. It is the ``Engine.probe`` of every worker of a test rig."""
 
     def __init__(self, faults: Iterable[Fault]) -> None:
         self.pending: Final = list(faults)
@@ -80,9 +83,9 @@ class Injector:
         self._drivers: dict[Activation, Driver] = {}
         self._delays: dict[Activation, asyncio.Task[None]] = {}
         self._lost_attempts: dict[Hashable, Callable[[], asyncio.Task[None]]] = {}
-        """Functions that start the attempt of a lost worker.
+        """Functions that each run a step's attempt, as a worker would that is presumed dead but still running.
 
-        The key is the point for "overlap", and the run for "late".
+        The key is the step's point for the fault "overlap", and the run's name for the fault "late".
         """
 
     @contextlib.asynccontextmanager
@@ -109,7 +112,7 @@ class Injector:
 
     # Points
 
-    def _note(self, identity: Hashable, point: Point) -> Point:
+    def _register_point(self, identity: Hashable, point: Point) -> Point:
         """Return the point with this identity, and record it if it is new. A duplicate name gets a number."""
         if identity not in self.points:
             self._name_counts[point.name] += 1
@@ -117,7 +120,7 @@ class Injector:
             self.points[identity] = point._replace(name=f"{point.name}#{number}") if number > 1 else point
         return self.points[identity]
 
-    def _note_step(self, run: RunState, step: Step) -> Point:
+    def _register_step(self, run: RunState, step: Step) -> Point:
         if step.kind in ("call", "read"):
             method = step.name.rpartition(".")[2]  # the start of a child calls an internal method
             name, subject = f"{step.method.component}.{method}", f"the call {step.name}()"
@@ -131,17 +134,17 @@ class Injector:
         can_cancel = not (run.record.cancel or run.code is None or run.code.is_ending)
         name, subject = f"{run.program.name}.{name}", f"{subject} of {run.shown}"
         point = Point(name, step.kind, subject, step.line, step.is_compensation, can_cancel)
-        return self._note(_identify(run, step), point)
+        return self._register_point(_step_identity(run, step), point)
 
     def on_decision(self, activation: Activation, driver: Driver) -> None:
         """See :class:`Probe`."""
         self._drivers[activation], run = driver, driver.run
         for step in () if run.code is None else run.code.waits.values():
-            if _identify(run, step) not in self.points:
-                point = self._note_step(run, step)
+            if _step_identity(run, step) not in self.points:
+                point = self._register_step(run, step)
                 self.story.add(f"{point.subject} begins", point.line)
                 if (fault := self._take_fault(point)) is not None:
-                    self._delays[activation] = self._start(self._inject(fault, point, activation))
+                    self._delays[activation] = self._start_injection(self._inject(fault, point, activation))
         if run.record is not None and self._statuses.get(run.shown) != run.record.status:
             self._note_status(run)
 
@@ -159,7 +162,11 @@ class Injector:
                 self.canceled.add(run.id)
 
     def delay_turn(self, activation: Activation) -> asyncio.Future[Any] | None:
-        """See :class:`Probe`. A late attempt runs just before the end is stored, so the scenario cannot miss it."""
+        """See :class:`Probe`.
+
+        The delayed attempt of the fault "late" runs here, just before the run's end is stored. So a scenario that waits
+        for the run's result always sees that attempt's effect.
+        """
         run = self._drivers[activation].run
         ending = None if run.code is None else run.code.ending
         if ending is not None and not ending.is_restart and run.shown in self._lost_attempts:
@@ -169,19 +176,19 @@ class Injector:
     async def around(self, activation: Activation, step: Step, proceed: Proceed) -> Any:
         """See :class:`Probe`."""
         run = self._drivers[activation].run
-        point = self._note_step(run, step)
+        point = self._register_step(run, step)
         lost = self._lost_attempts.pop(point, None)
         overlapping = None if lost is None else lost()
         if step.is_compensation:
             self.problems.pop(run.shown, None)
         try:
-            return await self._pass_point(point, activation, proceed, step)
+            return await self._run_with_fault(point, activation, proceed, step)
         except Exception as error:
             if step.is_compensation and not isinstance(error, RetryAfter):
                 self.problems[run.shown] = f"{point.subject} at {point.line} keeps raising {describe_error(error)}"
             raise
         finally:
-            if overlapping is not None:  # wait for it, or this would become the fault "late"
+            if overlapping is not None:  # wait for the lost worker's attempt, or "overlap" would turn into "late"
                 await overlapping
 
     async def _around_message(self, call: CallInfo, proceed: Proceed) -> Any:
@@ -192,7 +199,7 @@ class Injector:
             return await proceed()
         identity = repr(activation), invocation.id.caller, invocation.extra.message
         point = Point(f"{call.component}.{call.method}", "message", f"the message {activation}.{call.method}()")
-        return await self._pass_point(self._note(identity, point), activation, proceed)
+        return await self._run_with_fault(self._register_point(identity, point), activation, proceed)
 
     def _find_activation(self, component: str, invocation: Any) -> Activation | None:
         """Return the instance that runs an invocation, or None if it belongs to another test of the same app."""
@@ -203,27 +210,27 @@ class Injector:
                 return activation
         return None
 
-    async def _pass_point(
+    async def _run_with_fault(
         self, point: Point, activation: Activation, proceed: Proceed, step: Step | None = None
     ) -> Any:
         """Run the code at a point, with its fault if it has one."""
         if (fault := self._take_fault(point)) is None:
-            return await self._run(point, proceed)
+            return await self._run_and_record(point, proceed)
         if fault.kind in ("overlap", "late"):
             owner = point if fault.kind == "overlap" else self._drivers[activation].run.shown
             self._lost_attempts[owner] = self._capture_attempt(point, proceed)
         if fault.moment == "before" or fault.kind in ("overlap", "late"):
             await self._apply_fault(fault, point, activation, step)
-            return await self._run(point, proceed)
+            return await self._run_and_record(point, proceed)
         try:
-            result = await self._run(point, proceed)
+            result = await self._run_and_record(point, proceed)
         except Exception:
             await self._apply_fault(fault, point, activation, step)
             raise
         await self._apply_fault(fault, point, activation, step)
         return result
 
-    async def _run(self, point: Point, proceed: Proceed, note: str = "") -> Any:
+    async def _run_and_record(self, point: Point, proceed: Proceed, note: str = "") -> Any:
         try:
             result = await proceed()
         except Exception as error:
@@ -239,8 +246,8 @@ class Injector:
         is_due = self.pending and self.pending[0] in point.faults() and not self.story.is_closed
         return self.pending.pop(0) if is_due else None
 
-    def _start(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        """Start a task in the context of the test. The rig does not settle until it has ended."""
+    def _start_injection(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        """Start an asyncio task with the test's context variables. ``rig.settle()`` waits until it has ended."""
         task = self._context.run(asyncio.create_task, work)
         self._injections.append(task)
         self._rig._faults.add(task)
@@ -248,12 +255,16 @@ class Injector:
         return task
 
     async def _apply_fault(self, fault: Fault, point: Point, activation: Activation, step: Step | None) -> None:
-        """Inject a fault from inside the code that it affects. Returns only if that code is to continue."""
+        """Inject a fault into the step, call or message handler that awaits this method.
+
+        Returns only if that code should continue after the fault. Otherwise it raises, or waits to be interrupted.
+        """
         if fault.kind == "error":
             self.story.add_fault(fault, point.subject, point.line)
             raise RetryAfter(0) if step is not None else Refused(Unreachable("explore() has injected this error"))
-        injection = self._start(self._inject(fault, point, activation))
-        # The step already has its outcome. Ignore its timeout, which could otherwise expire while a new worker starts.
+        injection = self._start_injection(self._inject(fault, point, activation))
+        # The step's code has finished. If the step's timeout cancels this wait while the new worker starts, ignore
+        # that.
         while step is not None and fault.kind in ("move", "deploy") and not injection.done():
             with contextlib.suppress(asyncio.CancelledError):
                 await asyncio.shield(injection)
@@ -271,7 +282,7 @@ class Injector:
         """Cause a fault, and return when it has reached the instance."""
         self.story.add_fault(fault, point.subject, point.line)
         rig, host = self._rig, self._rig._host_of(activation)
-        if host is None:  # a fault of the scenario's own has just ended the instance
+        if host is None:  # the scenario itself has just ended the instance, as with rig.crash()
             return
         if fault.kind == "cancel":
             self.canceled.add(self._drivers[activation].run.id)
@@ -279,20 +290,20 @@ class Injector:
                 await self._drivers[activation].inject(CancelRequest())
         elif fault.kind in ("move", "deploy"):
             workers = [worker for worker in rig.workers if fault.kind == "deploy" or worker.host is host]
-            moving = self._start(rig._replace_workers(workers))
+            moving = self._start_injection(rig._replace_workers(workers))
             await _wait_until(lambda: activation.ending is not None or moving.done())
         else:
             await crash_instance(host, activation)
 
     def _capture_attempt(self, point: Point, proceed: Proceed) -> Callable[[], asyncio.Task[None]]:
-        """Return a function that runs the current attempt's code later, as a lost worker would."""
+        """Return a function that runs the current attempt's code later, like a worker that is wrongly presumed dead."""
         context: Any = current.get()
         variables, transaction = contextvars.copy_context(), context.transaction
 
         async def run() -> None:
             context.transaction = transaction
             with contextlib.suppress(Exception):  # nobody waits for a lost worker's outcome
-                await self._run(point, proceed, " in the lost worker")
+                await self._run_and_record(point, proceed, " in the lost worker")
 
         def start() -> asyncio.Task[None]:
             self._attempts.append(variables.run(asyncio.create_task, run()))
@@ -301,7 +312,7 @@ class Injector:
         return start
 
 
-def _identify(run: RunState, step: Step) -> Hashable:
+def _step_identity(run: RunState, step: Step) -> Hashable:
     return run.shown, run.record.incarnation, run.record.generation, step.key
 
 

@@ -1,6 +1,7 @@
 """Fault testing for workflows: runs a scenario once for each fault at each point that it passes.
 
-This module chooses the trials and judges them. ``_injector.py`` injects the faults, and ``findings.py`` reports them.
+A *point* is a step, call, wait or message. A *trial* is one execution of the scenario. This module chooses the trials
+and judges them. ``_injector.py`` injects the faults, and ``findings.py`` reports the trials that fail.
 """
 
 from __future__ import annotations
@@ -32,17 +33,23 @@ PROGRESS_SECONDS: Final = 2.0
 """Progress is shown only after an exploration has run for this long."""
 
 Plan: TypeAlias = tuple[Fault, ...]
-"""The faults of one trial. Each fault but the last is there to reach the point of the next one."""
+"""The faults to inject in one execution of the scenario, in order.
+
+The last fault is the one under test. The others only lead the app to code that it would not reach otherwise.
+"""
 
 
 @final
 @dataclass(frozen=True)
 class Exploration:
-    """The numbers of ``points`` and ``trials``, and of the trials that were ``skipped``.
+    """The counts of a successful :func:`explore`.
 
-    A trial is skipped if ``max_trials`` leaves it out, or if its scenario did not reach its point. ``cut_short`` counts
-    the trials in which an injected cancel made the scenario raise Canceled or RunEnded, so that its later assertions
-    did not run.
+    ``points`` counts the steps, calls, waits and messages at which a fault can be injected. ``trials`` counts the
+    executions of the scenario with a fault.
+
+    ``skipped`` counts the trials that ``max_trials`` left out, and those in which the scenario never reached the
+    fault's point. ``cut_short`` counts the trials in which an injected cancel made the scenario raise Canceled or
+    RunEnded, so that its later assertions did not run.
     """
 
     points: int
@@ -53,6 +60,8 @@ class Exploration:
 
 @dataclass
 class _Trial:
+    """One execution of the scenario with the faults in ``plan``, and what the scenario returned or raised."""
+
     plan: Plan
     injector: Injector
     value: object = None
@@ -89,19 +98,22 @@ async def explore(
 ) -> Exploration:
     """Run a scenario without faults, and then once for each fault at each step, call, wait and message.
 
+    Each of these executions is a *trial*.
+
     * ``app``: the app under test.
     * ``scenario``: ``async def scenario(rig, ...)``, which asserts what must hold after any fault. Its further
-      parameters get the resources with their names.
+      parameters receive the resources of the same name from ``provide``.
     * ``provide``: returns fresh resources for each trial, or an async context manager that yields them.
     * ``faults``: any of "crash", "error", "overlap", "late", "cancel" and "move".
-    * ``before``: an earlier version of the app. Each point is then also a deployment from that version to ``app``.
-    * ``only``: the one trial to run, as a report names it.
+    * ``before``: an earlier version of the app. Further trials then start with that version, and deploy ``app`` at each
+      step, call, wait and message.
+    * ``only``: run a single trial, named as in a failure report: ``"crash after Checkout.charge"``.
     * ``timeout``: the time limit of the scenario in each trial, in real time.
     * ``max_trials``, ``seed``: run a random sample of the trials. The same seed takes the same sample.
-    * ``options``: those of :func:`run_app`.
+    * ``options``: passed on to :func:`run_app`.
 
-    Raises ExplorationFailed if the scenario raises, takes too long, leaves a run stuck, or returns another value than
-    without faults. Raises InvalidArgument for an invalid option.
+    Raises ExplorationFailed if the scenario raises, takes too long, leaves a run stuck, or returns a different value
+    than it does without faults. Raises InvalidArgument for an invalid option.
     """
     __tracebackhide__ = True  # pytest would print this function above the report
     kinds = {faults} if isinstance(faults, str) else set(faults)
@@ -124,15 +136,15 @@ async def explore(
             stack.callback(logging.getLogger("quorate.app").removeFilter, explorer.should_log)
         stack.callback(explorer.show_progress, "")
         result = await explorer.run(kinds, only, max_trials, seed)
-    if not explorer.failed:
+    if not explorer.failures:
         return result
-    explorer.failed.sort(key=lambda trial: len(trial.injector.story.events))
-    summary = f"{len(explorer.failed)} of {result.trials} trials at {result.points} points have failed"
+    explorer.failures.sort(key=lambda trial: len(trial.injector.story.events))
+    summary = f"{len(explorer.failures)} of {result.trials} trials at {result.points} points have failed"
     if not result.trials:
         summary = "the scenario fails without any fault"
     elif result.skipped and max_trials is not None:
         summary += f"; they are a sample of {result.trials + result.skipped}, with seed={seed}"
-    raise ExplorationFailed(summary, [trial.finding() for trial in explorer.failed]) from explorer.failed[0].error
+    raise ExplorationFailed(summary, [trial.finding() for trial in explorer.failures]) from explorer.failures[0].error
 
 
 @final
@@ -141,7 +153,7 @@ class _Explorer:
         self, app: App, before: App | None, scenario: Callable[..., Awaitable[object]],
         provide: Callable[[], Any] | None, timeout: float, options: dict[str, Any],
     ) -> None:  # fmt: skip
-        self.failed: Final[list[_Trial]] = []
+        self.failures: Final[list[_Trial]] = []
         self._app = app
         self._before = before
         self._scenario = scenario
@@ -149,25 +161,25 @@ class _Explorer:
         self._timeout = timeout
         self._options = options
         self._baselines: list[_Trial] = []
-        """The trials without faults: first that of the app, and then that of its earlier version, if any."""
+        """The executions without faults: one for the app, and then one for its earlier version, if there is one."""
         self._extra_points: set[str] = set()
         """The names of the points that are reached only after a fault."""
         self._started = time.monotonic()
 
     async def run(self, kinds: set[str], only: str | None, max_trials: int | None, seed: int) -> Exploration:
-        """Run the trials, and add those that fail to ``failed``."""
+        """Run the trials, and add those that fail to ``failures``."""
         self._baselines = [await self._run_baseline(app) for app in (self._app, self._before) if app is not None]
-        if self.failed:
+        if self.failures:
             return Exploration(0, 0)
-        plans = _plans(self._baselines[0].points, kinds) if only is None else [self._parse(only)]
+        plans = _single_fault_plans(self._baselines[0].points, kinds) if only is None else [self._parse(only)]
         if self._before is not None and only is None:
-            plans += _plans(self._baselines[1].points, {"deploy"})
+            plans += _single_fault_plans(self._baselines[1].points, {"deploy"})
         points, sample = len({plan[-1].point for plan in plans}), random.Random(seed)
         trials = missed = cut_short = 0
         postponed: list[tuple[Plan, list[Point]]] = []
         while plans and trials != max_trials:
             plan = plans.pop(0 if max_trials is None else sample.randrange(len(plans)))
-            self.show_progress(f"trial {trials + 1} of {trials + len(plans) + 1}, {len(self.failed)} failed")
+            self.show_progress(f"trial {trials + 1} of {trials + len(plans) + 1}, {len(self.failures)} failed")
             trial = await self._run_trial(plan, self._before if _is_deployment(plan) else self._app)
             if trial.error is None and trial.injector.pending:
                 if only is not None:
@@ -177,9 +189,11 @@ class _Explorer:
                 trials += 1
                 cut_short += trial.is_cut_short
                 if trial.error is not None:
-                    self.failed.append(trial)
+                    self.failures.append(trial)
                 elif only is None and not _is_deployment(plan):
-                    if trial.is_cut_short:  # prefer a later trial that reaches both these points and the assertions
+                    # The cancel skipped the scenario's assertions, so follow this trial up last: another may reach the
+                    # same points and also run the assertions.
+                    if trial.is_cut_short:
                         postponed.append((plan, trial.points))
                     else:
                         plans += self._follow_up_plans(plan, trial.points, kinds)
@@ -188,16 +202,17 @@ class _Explorer:
         return Exploration(points + len(self._extra_points), trials, len(plans) + missed, cut_short)
 
     def _follow_up_plans(self, plan: Plan, points: list[Point], kinds: set[str]) -> list[Plan]:
-        """Return the plans for the points that a passing trial is the first to reach.
+        """Return plans that extend ``plan`` by one fault, at each point that no earlier trial has covered.
 
-        Those points are compensations, and everything that follows a cancel, such as a clean-up or a compensation's
-        message. No further cancel is injected at them, so the search ends.
+        ``points`` are those that the trial of ``plan`` reached. Only compensations count, unless ``plan`` ends with a
+        cancel: then any new point does, such as a clean-up step or a compensation's message. The added fault is never a
+        cancel, so the search ends.
         """
         known = self._extra_points | {point.name for point in self._baselines[0].points}
         is_cancel = plan[-1].kind == "cancel"
         new = [point for point in points if (is_cancel or point.is_compensation) and point.name not in known]
         self._extra_points.update(point.name for point in new)
-        return [plan + follow_up for follow_up in _plans(new, kinds - {"cancel"})]
+        return [plan + follow_up for follow_up in _single_fault_plans(new, kinds - {"cancel"})]
 
     def _parse(self, only: str) -> Plan:
         parts = [part.split(maxsplit=2) for part in str(only).split(", ")]
@@ -217,14 +232,14 @@ class _Explorer:
                     f"random value decide what happens\n  first: returns {first.value!r} after {_point_names(first)}\n"
                     f"  second: returns {second.value!r} after {_point_names(second)}"
                 )
-        self.failed.extend(trial for trial in (first, second) if trial is not None and trial.error is not None)
+        self.failures.extend(trial for trial in (first, second) if trial is not None and trial.error is not None)
         return first
 
     async def _run_trial(self, plan: Plan, app: Any) -> _Trial:
         """Run the scenario with some faults, in workers that begin with ``app``."""
         trial, options = _Trial(plan, Injector(plan)), self._options
         if app is not self._app or any(fault.kind == "move" for fault in plan):
-            # A separate worker, so that the test's calls survive its replacement.
+            # Run the app in a separate worker, so that the test's calls survive when that worker is replaced.
             options = {**options, "workers": options.get("workers") or 1}
         async with contextlib.AsyncExitStack() as stack:
             resources = None if self._provide is None else self._provide()
@@ -269,8 +284,8 @@ class _Explorer:
                 trial.error = error
 
         tasks = [scenario_task := asyncio.create_task(run_scenario())]
-        # End the trial as soon as a run is stuck, unless runs also get stuck without faults: then the scenario resumes
-        # them.
+        # End the trial as soon as a run is stuck. The exception is a scenario in which runs get stuck even without
+        # faults, because that scenario is expected to resume them.
         if self._baselines and not any(baseline.injector.has_been_stuck.is_set() for baseline in self._baselines):
             tasks.append(asyncio.create_task(injector.has_been_stuck.wait()))  # type: ignore[arg-type]
         try:
@@ -301,7 +316,7 @@ class _Explorer:
                 terminal.write(f"\x1b7\x1b[K {text}\x1b8")
 
 
-def _plans(points: Iterable[Point], kinds: set[str]) -> list[Plan]:
+def _single_fault_plans(points: Iterable[Point], kinds: set[str]) -> list[Plan]:
     return [(fault,) for point in points for fault in point.faults() if fault.kind in kinds]
 
 

@@ -11,7 +11,7 @@ __all__ = ["ExplorationFailed", "Fault", "Finding", "Story", "describe_error"]
 
 EVENTS_BEFORE: Final = 4
 EVENTS_AFTER: Final = 12
-"""How many events a story shows before its first fault, and how many from its last fault on."""
+"""How many events a failure report shows before the first fault, and how many from the last fault on."""
 
 _FAULT_TEXTS: Final = {
     "crash before": "the worker dies before {} has had its effect",
@@ -48,7 +48,7 @@ _ADVICE: Final = {
 
 
 class Fault(NamedTuple):
-    """A fault, its moment ("before", "after" or "at"), and the name of its point."""
+    """A fault to inject: its kind, its moment ("before", "after" or "at"), and the step, call, wait or message."""
 
     kind: str
     moment: str
@@ -65,11 +65,12 @@ def describe_error(error: BaseException) -> str:
 
 @final
 class Story:
-    """The events of one trial, in order. Consecutive equal events are stored once, with their count."""
+    """The events of one execution of the scenario, in order. Consecutive equal events are stored once, with a count."""
 
     def __init__(self) -> None:
         self.events: Final[list[tuple[str, int]]] = []
         self.is_closed = False
+        """Whether the scenario has ended, so that further events are ignored."""
         self._fault_positions: list[int] = []
         """The positions of the faults among the events."""
 
@@ -102,13 +103,13 @@ class Story:
 @final
 @dataclass(frozen=True)
 class Finding:
-    """A trial that has failed.
+    """A failed trial, that is, one execution of the scenario that has gone wrong.
 
     * ``point``: where the fault was injected, such as "Checkout.charge". Empty if the trial had no fault.
     * ``fault``, ``moment``: such as "crash" and "after". Both are empty if the trial had no fault.
     * ``error``: what the scenario has raised, or an AssertionError that says what else went wrong.
     * ``only``: the value of ``only=`` that repeats the trial.
-    * ``story``: what has happened in it.
+    * ``story``: the numbered events of the trial and its result, as text.
     """
 
     point: str
@@ -121,7 +122,10 @@ class Finding:
 
 @final
 class ExplorationFailed(AssertionError):
-    """Trials of :func:`explore` have failed. ``findings`` has a :class:`Finding` for each, the shortest one first."""
+    """The scenario of :func:`explore` has failed.
+
+    ``findings`` has a :class:`Finding` for each failed trial, beginning with the one that has the fewest events.
+    """
 
     def __init__(self, summary: str, findings: Sequence[Finding]) -> None:
         self.findings: Final = list(findings)

@@ -34,7 +34,8 @@ class SyncRig:
     def call(self, call: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine on the app's loop, and return its result: ``rig.call(Checkout.at("o1").result())``.
 
-        Raises the errors of the ``call``, and ConfigError after the end of the block or inside the app's own loop.
+        Raises whatever ``call`` raises. Raises ConfigError if it is used after the ``with run_app_sync()`` block, or
+        from the app's own event loop.
         """
         if self._loop.is_closed() or asyncio._get_running_loop() is self._loop:
             call.close()
@@ -80,8 +81,8 @@ def _refuse_django_test_case(app: App) -> None:
 def run_app_sync(app: App, **options: Any) -> Iterator[SyncRig]:
     """Run an ``app`` with empty state, in a test that is not ``async``: ``with run_app_sync(app) as rig``.
 
-    ``options`` and errors are those of :func:`run_app`. Raises ConfigError in Django's ``TestCase``, which never
-    commits, if the app has a database of Django.
+    Takes the same ``options`` and raises the same errors as :func:`run_app`. If the app uses a database of Django, it
+    also raises ConfigError inside Django's ``TestCase``, because that class never commits.
     """
     _refuse_django_test_case(app)
     started: concurrent.futures.Future[SyncRig] = concurrent.futures.Future()

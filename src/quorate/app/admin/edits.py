@@ -1,4 +1,7 @@
-"""Restores the hidden parts of a stored value in an operator's edited copy, which has masks in their place. Pure."""
+"""Restores secrets and excluded fields in a value that an operator has edited. No I/O.
+
+The operator's copy shows a placeholder, the *mask*, in place of each of these hidden parts.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +32,7 @@ def keep_hidden(new: bytes, stored: bytes | None) -> bytes:
         return new if has_masks(stored) else _refuse_masks(new)
     try:
         return _restore_hidden(new, stored)
-    except (msgspec.DecodeError, UnicodeError, RecursionError):  # the stored value is damaged, and is being repaired
+    except (msgspec.DecodeError, UnicodeError, RecursionError):  # the operator is replacing a damaged value
         return _refuse_masks(new)
 
 
@@ -41,7 +44,7 @@ def _restore_hidden(new: bytes, stored: bytes | None) -> bytes:
     if marks.is_secret(stored):
         return marks.as_secret(_refuse_masks(new)) or new
     if marks.is_map(new) and marks.is_map(stored):
-        before = {_unmarked(key): (key, item) for key, item in marks.pairs_of(stored)}
+        before = {_without_hiding_flags(key): (key, item) for key, item in marks.pairs_of(stored)}
         return marks.with_pairs(
             [_restore_field(item, *before.get(key, (key, None))) for key, item in marks.pairs_of(new)]
         )
@@ -63,14 +66,16 @@ def _restore_field(new: bytes, key: bytes, stored: bytes | None) -> tuple[bytes,
 
 
 def _is_unchanged(new: bytes, stored: bytes) -> bool:
-    return new == _unmarked(conceal(stored, shows_names=True))
+    return new == _without_hiding_flags(conceal(stored, shows_names=True))
 
 
-def _unmarked(data: bytes) -> bytes:
+def _without_hiding_flags(data: bytes) -> bytes:
     if marks.is_map(data):
-        return marks.with_pairs([(_unmarked(key), _unmarked(item)) for key, item in marks.pairs_of(data)])
+        return marks.with_pairs(
+            [(_without_hiding_flags(key), _without_hiding_flags(item)) for key, item in marks.pairs_of(data)]
+        )
     if marks.is_array(data):
-        return marks.with_items(map(_unmarked, marks.items_of(data)))
+        return marks.with_items(map(_without_hiding_flags, marks.items_of(data)))
     return msgspec.msgpack.encode(msgspec.msgpack.decode(data))
 
 

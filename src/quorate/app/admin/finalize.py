@@ -31,7 +31,7 @@ async def finalize(admin: Admin, url: str) -> Finalized:
         elif is_database:
             raise record.other_store(admin.name)
         older = await FormatGuard(admin.name, admin.client, admin.watcher).finalize()
-        # Update the catalog here, because no worker may be running.
+        # Workers also update the catalog, but there may be none running, so do it here.
         if catalog is not None and (format := admin.table.finalized_format):
             await catalog.mark(record.cluster, MARKERS[format])
     return Finalized(older, None if admin.table.older_workers(ERASING_FORMAT) else await release_receipts(admin, url))

@@ -24,7 +24,10 @@ __all__ = ["CheckReport", "RunCheck", "RunGroup"]
 PAGE_KEYS: Final = 256
 IDS_MAX: Final = 5
 IGNORED_GROUPS_MAX: Final = 100
-"""A limit is needed because each group's reason names a stored field, and there may be any number of those."""
+"""The most groups of runs that a report lists for ignored stored values.
+
+Each group names a stored field, and there may be any number of those fields.
+"""
 
 Outcome: TypeAlias = Literal["becomes_stuck", "stays_stuck", "undeclared", "unchecked", "stuck_but_matches", "ignored"]
 
@@ -61,7 +64,9 @@ class CheckReport(msgspec.Struct):
 
 @final
 class RunCheck:
-    """One check of these workflows. Another thread may read ``open_runs`` and ``checker`` to follow it.
+    """Checks whether the code in ``programs`` can continue the stored runs.
+
+    Another thread may read ``open_runs`` and ``checker`` to show the progress.
 
     ``definitions`` are the app's components. Their types are used to decode the stored results of calls and children.
     """

@@ -68,7 +68,7 @@ class Resumption(msgspec.Struct, frozen=True):
 
 @dataclass(frozen=True)
 class Effects:
-    """What a repair of one run would do again, besides the steps that have failed."""
+    """What resuming one run would do again, besides the steps that have failed."""
 
     repeated: list[StepReport]
     resumed: list[str]
@@ -171,7 +171,7 @@ async def find_runs(admin: Admin, filter: RunFilter) -> list[WorkflowStatus]:
 async def read_effects(
     admin: Admin, workflow: str, ids: Sequence[str], from_step: int | None
 ) -> AsyncIterator[Effects]:
-    """Yield what a repair would do to each of these runs, except those that have been erased."""
+    """Yield what ``resume()`` would do to each of these runs. Erased runs are skipped."""
     control = control_runs(admin)
 
     async def read(id: str) -> Effects | None:

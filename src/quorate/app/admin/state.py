@@ -35,8 +35,11 @@ Document: TypeAlias = dict[str, Any]
 MAPS_MAX: Final = 100
 PAGE_MESSAGES: Final = 500
 MESSAGE_KINDS: Final[Sequence[Listed]] = ("failed", "message")
-_OWN_FIELDS: Final = ({"incarnation", "started"}, {"terms", "record"})
-"""Fields by which a run and a schedule are recognized. Without a worker, there is no other way to tell them."""
+_BUILT_IN_RECORD_FIELDS: Final = ({"incarnation", "started"}, {"terms", "record"})
+"""The field names that identify a stored value as the record of a run, or of a schedule.
+
+Without a worker, there is no other way to tell these records from a component's state.
+"""
 _OWN_MAPS: Final = ("journal", "outputs", "signals")
 
 
@@ -75,13 +78,13 @@ def is_own_record(value: bytes | msgspec.Raw) -> bool:
     """Return whether a key's value is the record of a run or a schedule, which holds the app's values as bytes."""
     with contextlib.suppress(msgspec.DecodeError, UnicodeError, RecursionError):
         names = msgspec.msgpack.decode(value, type=dict[str, msgspec.Raw]).keys()
-        return any(names >= fields for fields in _OWN_FIELDS)
+        return any(names >= fields for fields in _BUILT_IN_RECORD_FIELDS)
     return False
 
 
 @final
 class Inspector:
-    """Reads the state of an app. Hidden parts of values are masked, unless ``reveals`` is true."""
+    """Reads the state of an app. Secrets and excluded fields are masked, unless ``reveals`` is true."""
 
     def __init__(self, admin: Admin, reader: Reader, *, reveals: bool = False) -> None:
         self._reveals = reveals

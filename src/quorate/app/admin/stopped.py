@@ -63,7 +63,8 @@ class StoppedApp:
             table.put(row.key, row.value, row.create_revision, row.mod_revision, 0)
         app.components, app.format = table.declarations, max(table.format, FORMAT)
         for format, request in FINALIZE.items():
-            if await app._client.get(request) is not None:  # the app is stopped, so a request to finalize takes effect
+            # No older worker runs in a stopped app, so the requested format takes effect.
+            if await app._client.get(request) is not None:
                 app.format = max(app.format, format)
         receipts = await app._client.get(RECEIPTS)
         app.releases_receipts = receipts is not None and receipts.value == RELEASED

@@ -260,8 +260,8 @@ class Caller(BaseCaller):
     ) -> float:  # fmt: skip
         """Wait briefly for a new claim of the slot, and return the new deadline. Raises the last error at the deadline.
 
-        A default timeout restarts after each wait for a new owner. It is no longer than a worker's lease, so it would
-        otherwise expire before a dead worker is replaced.
+        A default timeout restarts after each wait for a new owner. The default is no longer than a worker's lease, so
+        without the restart, the call would time out before a dead worker is replaced.
         """
         restarts_timeout = type(reference.timeout) is DefaultTimeout and self._awaits_owner(reference, claim)
         now = time.monotonic()

@@ -16,7 +16,10 @@ __all__ = ["DetachedCaller"]
 
 @final
 class DetachedCaller:
-    """Replaces both the caller and the runtime. ``missing`` is the default for ``result(missing=)`` of its handles."""
+    """Stands in for the caller and the runtime of a reference that is made while the app is not running.
+
+    ``missing`` is the default for ``result(missing=)`` of the run handles that use this caller.
+    """
 
     def __init__(self, missing: Literal["raise", "wait"] = "raise") -> None:
         self.missing: Final = missing

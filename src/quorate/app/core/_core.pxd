@@ -3,7 +3,7 @@
 cimport cython
 from libc.stdint cimport int64_t, uint8_t
 
-# The slot index of each field of a run's structs, as in records.pxi. runs/records.pxi fills these tables.
+# Where each field of JournalEntry and RunRecord is in the struct's `slots` array. runs/records.pxi fills these tables.
 cdef uint8_t[32] ENTRY_AT "ENTRY_AT"
 cdef uint8_t[32] RECORD_AT "RECORD_AT"
 
@@ -53,7 +53,7 @@ cdef class Context(Steps):  # context.pxi
     cdef public object runtime  # set when the code starts
     cdef public object deadline  # a time, or None
     cdef public tuple chain  # the components that wait for this code, outermost first; a call to one would deadlock
-    cdef public object task  # None during the first step
+    cdef public object task  # the asyncio task; None until the code first suspends
     cdef public object call_id
     cdef public object barrier  # set if the code can see changes that are not durable yet; waits until they are
     cdef public object refusal  # why the code's writes are refused
@@ -65,7 +65,7 @@ cdef class Context(Steps):  # context.pxi
 cdef class StepContext(Context):  # context.pxi
     cdef public object program, run_id, attempt
     cdef public tuple step  # the incarnation, the key and the generation, from which the step's id is made on demand
-    cdef public object mistake  # a mistake in the step's code that leaves the run stuck, with its line
+    cdef public object mistake  # the text and line of an error in the step's code that leaves the run stuck
     cdef public object emit  # adds an encoded item to an output; None unless the workflow has outputs
     cdef public object starts  # counts the tasks that the step has started, by name and arguments; or None
     cdef public object transaction  # set if the step has transaction=
@@ -123,7 +123,7 @@ cdef class Step:  # runs/replay.pxi
     cdef public object decode  # decodes the outcome; None if `method` does that
     cdef public object headers, future, method, policy, reference, until
     cdef public double since
-    cdef public int64_t position  # how many outcomes the code had seen when it began the step
+    cdef public int64_t position  # how many outcomes run() had seen when it began the step
     cdef public bint is_abandoned, is_compensation
     cdef readonly tuple scalars  # its arguments, if ``digest_of_scalars`` gives their digest
     cdef bytes known_digest
@@ -146,11 +146,11 @@ cdef class BaseReplay:  # runs/replay.pxi
     cdef public list changed  # the keys of new and of abandoned steps
     cdef public list new_waits
     cdef public list held  # functions that write the code's log records, held until the last outcome is durable
-    cdef public list emitted  # the items that the machine has not taken yet, each with its last_emit, output and line
+    cdef public list emitted  # output items that the run has yet to store, each with its last_emit, output and line
     cdef public int64_t position
     cdef public bint is_canceled, is_ending, is_unloaded, _has_ended_tasks
     cdef public object fault
-    cdef public object warning  # a mistake that does no harm to the run
+    cdef public object warning  # a problem in the workflow's code that does not stop the run
     cdef public object must_not_complete  # None, or a function that returns whether a cancel is pending
     cdef public Ending ending
     cdef public object _patches, _timers, _cancellation, _settled, _restart  # each is None until the run needs it

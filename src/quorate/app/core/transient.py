@@ -1,4 +1,4 @@
-"""Which errors are worth a retry. Every loop that waits out an outage asks here."""
+"""Which errors are worth a retry. Every loop that retries during an outage uses ``is_transient``."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The team's own database: ``app.database(name)``.
+"""The user's own SQL database: ``app.database(name)``.
 
 ::
 
@@ -7,6 +7,6 @@
     rows.py      a row of the outbox, and the statements that write and read it
     lanes.py     chooses the rows that are relayed next, so that no receiver holds up another
     relay.py     the singleton that turns rows into messages, exactly once
-    marks.py     the transaction of a step, and the row by which it commits once
+    marks.py     the transaction of a step, and its row in quorate_marks, which keeps it from committing twice
     database.py  the public class, which turns the arguments of ``send`` into a row
 """

@@ -1,4 +1,4 @@
-"""``app.database(name)``: sends messages in the team's transactions, from any process, and declares the tables."""
+"""``app.database(name)``: sends messages in the user's transactions, from any process, and declares the tables."""
 
 from __future__ import annotations
 
@@ -34,14 +34,19 @@ P = ParamSpec("P")
 H = TypeVar("H", bound=WorkflowHandle[Any, Any])
 
 ARGUMENTS_BYTES_MAX: Final = 1_000_000
-"""A row's message must fit into one value of the app's store. The sender does not know that store's limit."""
+"""The size limit of a message's arguments.
+
+The relay later stores the message as one value in the app's store. The sender does not know that store's limit, so it
+applies this fixed one.
+"""
 _START_METHODS: Final = ("start", "start_with", "execute")
 _SENT_RUN_CALLER: Final = DetachedCaller(missing="wait")
+"""The caller of the handles that ``send`` returns. Their ``result()`` waits for a run that does not exist yet."""
 
 
 @final
 class Database:
-    """The team's own database, which :meth:`App.database` declares. Workers provide it as the resource ``name``."""
+    """Your own SQL database, which :meth:`App.database` declares. Workers provide it as the resource ``name``."""
 
     def __init__(self, app: Declarer, name: str, definitions: Mapping[str, Definition]) -> None:
         if not (isinstance(name, str) and re.fullmatch(r"[A-Za-z0-9_-]{1,64}", name)):
@@ -50,11 +55,12 @@ class Database:
         self.name: Final = name
         self.definition: Final = define_relay(app, name)
         self.own_pool: Callable[[], object] | None = None
-        """Returns the pool, if the database does not get it from a resource. Set for Django's databases."""
+        """A function that returns the pool, or None if workers provide the pool as a resource. Only Django sets it."""
         self._app = app
         self._owner = rows.owner_of(app.name, name)
         self._definitions = definitions
-        # Checking and encoding a message needs the state of a sender, so build one for the relay, without a store.
+        # The code that checks and encodes a message expects the state of a sending component. There is no such
+        # component here, so build an empty state for the relay, with no store behind it.
         slot = SimpleNamespace(storage=SimpleNamespace(store=None, window=None, clock=Clock()))
         self._sender: Any = BaseStateView(BaseKeyState(slot, None, name, EMPTY), self.definition)  # type: ignore
 

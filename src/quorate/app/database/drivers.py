@@ -1,8 +1,8 @@
 """One interface to the connections and pools of asyncpg, psycopg 3, SQLAlchemy 2 and Django.
 
 A driver is recognized by the names of its classes, so Quorate never imports a driver that the program does not use.
-Statements have ``?`` as their placeholder. None depends on session state, so they work through PgBouncer in transaction
-mode.
+Statements have ``?`` as their placeholder. No statement depends on session state, so all of them work through PgBouncer
+in transaction mode.
 
 A sequence of statements is written once, as a *script*: a generator that yields each statement with its parameters, and
 receives its rows. Sync and async connections both run scripts.
@@ -31,8 +31,12 @@ T = TypeVar("T")
 Dialect: TypeAlias = Literal["postgresql", "sqlite"]
 Rows: TypeAlias = Sequence[Sequence[Any]]
 Script: TypeAlias = Generator[tuple[Any, ...], Rows, T]
-"""Yields ``(text, *parameters)``. If a statement fails, its error goes to the script's caller, not into the script."""
+"""A generator that yields SQL statements as ``(text, *parameters)``, and is sent the rows of each.
 
+If a statement fails, the error is raised to the code that runs the generator, not inside the generator.
+"""
+
+# Two of PostgreSQL's SQLSTATE codes.
 MISSING_TABLE: Final = "42P01"
 NO_SAVEPOINT: Final = "3B001"
 ISOLATION_LEVELS: Final = ("read committed", "repeatable read", "serializable")
@@ -60,10 +64,10 @@ def sqlstate(error: BaseException) -> str:
 
 
 @functools.lru_cache(maxsize=256)
-def _in_style(text: str, paramstyle: str) -> str:
-    """Return a statement with the placeholders of a driver.
+def _with_placeholders(text: str, paramstyle: str) -> str:
+    """Replace each ``?`` in a statement with the placeholder of a driver's ``paramstyle``.
 
-    >>> _in_style("SELECT ? % ?", "numeric_dollar"), _in_style("SELECT ? % ?", "format")
+    >>> _with_placeholders("SELECT ? % ?", "numeric_dollar"), _with_placeholders("SELECT ? % ?", "format")
     ('SELECT $1 % $2', 'SELECT %s %% %s')
     """
     if paramstyle == "numeric_dollar":
@@ -102,7 +106,7 @@ class SqlConnection(abc.ABC):
 
     @abc.abstractmethod
     def execute(self, text: str, *parameters: Any) -> Any:
-        """Run a statement, and return its rows. The result of an async connection has to be awaited."""
+        """Run a statement, and return its rows. On an async connection, return an awaitable of the rows."""
 
     async def run(self, script: Script[T]) -> T:
         """Run a script on an async connection, and return its result."""
@@ -138,7 +142,7 @@ class _Asyncpg(SqlConnection):
             return True
 
     def execute(self, text: str, *parameters: Any) -> Any:
-        return self.raw.fetch(_in_style(text, "numeric_dollar"), *parameters)
+        return self.raw.fetch(_with_placeholders(text, "numeric_dollar"), *parameters)
 
 
 class _Psycopg(SqlConnection):
@@ -146,7 +150,7 @@ class _Psycopg(SqlConnection):
         import psycopg
 
         with psycopg.Cursor(self.raw, row_factory=psycopg.rows.tuple_row) as cursor:
-            cursor.execute(_in_style(text, "format"), parameters, prepare=False)
+            cursor.execute(_with_placeholders(text, "format"), parameters, prepare=False)
             return cursor.fetchall() if cursor.description else []
 
 
@@ -157,7 +161,7 @@ class _AsyncPsycopg(SqlConnection):
         import psycopg
 
         async with psycopg.AsyncCursor(self.raw, row_factory=psycopg.rows.tuple_row) as cursor:
-            await cursor.execute(_in_style(text, "format"), parameters, prepare=False)
+            await cursor.execute(_with_placeholders(text, "format"), parameters, prepare=False)
             return await cursor.fetchall() if cursor.description else []
 
 
@@ -174,7 +178,7 @@ class _Alchemy(SqlConnection):
     @staticmethod
     def _execute(raw: Any, text: str, parameters: tuple[Any, ...]) -> Any:
         connection = raw.connection() if hasattr(raw, "get_bind") else raw
-        result = connection.exec_driver_sql(_in_style(text, connection.dialect.paramstyle), parameters)
+        result = connection.exec_driver_sql(_with_placeholders(text, connection.dialect.paramstyle), parameters)
         return result.all() if result.returns_rows else []
 
 
@@ -197,7 +201,7 @@ class _Django(SqlConnection):
 
     def execute(self, text: str, *parameters: Any) -> Rows:
         with self.raw.cursor() as cursor:
-            cursor.execute(_in_style(text, "format"), parameters)
+            cursor.execute(_with_placeholders(text, "format"), parameters)
             return cursor.fetchall() if cursor.description else []
 
 
@@ -231,7 +235,10 @@ class SqlPool(abc.ABC):
         return self.transaction(writes=False)
 
     async def run(self, script: Script[T], context: Any, thread: Executor | None = None) -> T:
-        """Run a script in a ``context`` from :meth:`transaction` or :meth:`reading`. A sync pool needs a ``thread``."""
+        """Run a script on the connection that ``context`` yields, and return the script's result.
+
+        ``context`` comes from :meth:`transaction` or :meth:`reading`. A sync pool runs the script in ``thread``.
+        """
 
         def run_sync() -> T:
             with context as connection:
@@ -246,7 +253,10 @@ class SqlPool(abc.ABC):
         """Raise ConfigError if this pool cannot have several transactions open at a time, as a worker needs."""
 
     def as_request(self) -> contextlib.AbstractContextManager[None]:
-        """Return a context manager that checks and closes this thread's connection, as Django does around a request."""
+        """Return a context manager that, for Django, closes this thread's connection if it is broken or too old.
+
+        The check runs on entry and on exit, as it does around a web request. For other drivers, nothing happens.
+        """
         return contextlib.nullcontext()
 
     def release(self) -> None:  # noqa: B027
@@ -255,8 +265,9 @@ class SqlPool(abc.ABC):
     def _begin(self, isolation: str | None, writes: bool, is_open: Callable[[], bool] = bool) -> Script[None]:
         """Apply the options of a transaction that the driver has just started.
 
-        SQLite is always serializable, so it ignores ``isolation``. Its driver may delay ``BEGIN``; ``is_open`` returns
-        whether it has been sent.
+        SQLite is always serializable, so it ignores ``isolation``. To take SQLite's write lock now, the transaction is
+        restarted with ``BEGIN IMMEDIATE``. ``is_open()`` returns whether the driver has already sent its own ``BEGIN``,
+        which must be rolled back first.
         """
         if self.dialect == "sqlite":
             if writes and is_open():
@@ -336,7 +347,7 @@ class _AlchemyPool(SqlPool):
     def _session_on(self, raw: Any) -> Any:
         """Return a session that is bound to the connection ``raw`` instead of the engine.
 
-        The caller commits ``raw``.
+        Committing the session only flushes it, so the caller must also commit ``raw``.
         """
         binds = {key: raw if bind is self._engine else bind for key, bind in (self.raw.kw.get("binds") or {}).items()}
         return self.raw(bind=raw, binds=binds, join_transaction_mode="rollback_only")
@@ -371,7 +382,7 @@ class _AsyncAlchemyPool(_AlchemyPool):
 
 
 class _DjangoPool(SqlPool):
-    """The alias of a database in Django's settings. Each thread has a connection of its own."""
+    """A database of Django, whose alias in the settings is ``raw``. Each thread has a connection of its own."""
 
     def __init__(self, raw: str) -> None:
         super().__init__(raw)
@@ -448,7 +459,7 @@ def _library_of(value: object) -> str:
 
 
 @functools.lru_cache(maxsize=64)  # called for every send
-def _name_of(cls: type) -> str:
+def _driver_class_name(cls: type) -> str:
     """Return the name of the first supported class among a class and its bases, or else its own name."""
     names = [f"{base.__module__.partition('.')[0]}.{base.__name__}" for base in cls.__mro__]
     return next((name for name in names if name in CONNECTIONS or name in POOLS), names[0])
@@ -458,7 +469,7 @@ def connection_of(raw: Any) -> SqlConnection:
     """Wrap an open connection or session of the caller. Raises InvalidArgument for anything else."""
     if isinstance(raw, SqlConnection):
         return raw
-    name = _name_of(type(raw))  # type: ignore[arg-type]
+    name = _driver_class_name(type(raw))  # type: ignore[arg-type]
     if name in POOLS and not isinstance(raw, str):
         raise InvalidArgument(f"expected a connection, not a {name}: pass the connection that has your transaction")
     if name not in CONNECTIONS:
@@ -472,7 +483,7 @@ def pool_of(raw: Any, database: str) -> SqlPool:
     """Wrap the pool, engine, ``sessionmaker`` or Django alias for the database with this name. Raises ConfigError."""
     if isinstance(raw, SqlPool):
         return raw
-    name = _name_of(type(raw))  # type: ignore[arg-type]
+    name = _driver_class_name(type(raw))  # type: ignore[arg-type]
     try:
         if name in CONNECTIONS:
             raise InvalidArgument(f"expected a pool or an engine, not a {name}")

@@ -1,8 +1,9 @@
 """Chooses the rows to relay next, so that an absent, slow or outdated receiver delays only its own rows.
 
-The rows for one component are a *lane*. Lanes take turns, and a lane whose component has no worker is not read at all.
-Within a lane the oldest rows go first. If some of those have to wait, the lane is also *searched*: read in the order of
-its receivers, which skips all remaining rows of a blocked receiver in a single step.
+The outbox rows for one component are a *lane*, and a *receiver* is one key or daemon of that component. Lanes take
+turns, and a lane whose component has no worker is not read at all. Within a lane the oldest rows go first. If some of
+those rows have to wait, the lane is also *searched*: it is read sorted by receiver, so that the next query can skip all
+remaining rows of a blocked receiver.
 
 In both orders, a receiver's oldest row comes first. If a row has to wait, so do the later rows for its receiver.
 """
@@ -16,24 +17,25 @@ from typing import Final, final
 from quorate.app.database.drivers import Script
 from quorate.app.database.rows import OutboxRow, OutboxTable
 
-__all__ = ["Choice", "InFlight"]
+__all__ = ["InFlight", "RowSelection"]
 
 PAGE_ROWS: Final = 256
+"""How many rows of the outbox table one query reads."""
 SEARCH_PAGES: Final = 4
-"""How many pages of one lane a round reads in the order of the receivers."""
+"""How many extra pages the relay reads for one component in one poll, to find rows behind blocked receivers."""
 RECEIVERS_MAX: Final = 2000
 """How many receivers of one component may have messages that are relayed and not yet delivered."""
 RECEIVER_MESSAGES_MAX: Final = 128
 """How many relayed and undelivered messages one receiver may have."""
 COMPONENT_MESSAGES_MAX: Final = 4000
-"""While a component has this many undelivered messages, each of its receivers may have only one."""
+"""While a component has at least this many undelivered messages, each of its receivers may have only one."""
 OVERHEAD_BYTES: Final = 128
-"""The size of a stored message, not counting the columns of its row."""
+"""The bytes that a stored message is assumed to need in addition to its row's ``receiver`` and ``message``."""
 
 
 @final
 class InFlight:
-    """Counts the messages in the relay's outbox, by component and receiver."""
+    """Counts the messages that the relay has stored but not yet delivered, by component and receiver."""
 
     def __init__(self) -> None:
         self.receivers: dict[str, Counter[bytes]] = {}
@@ -70,11 +72,13 @@ class InFlight:
 
 
 @final
-class Choice:
-    """The rows that one round relays, which fit into one commit. With a sync driver, they are chosen in a thread.
+class RowSelection:
+    """Selects the rows that the relay turns into messages in its next commit.
+
+    With a sync driver, the selection runs in a thread.
 
     ``find_obstacle(component, row)`` returns why the row cannot be delivered, or an empty string if it can. With
-    ``row=None`` it answers for the whole component. ``positions`` comes from the previous round's choice.
+    ``row=None`` it answers for the whole component. ``positions`` is that attribute of the previous selection.
     """
 
     def __init__(
@@ -84,52 +88,54 @@ class Choice:
         self.rows: Final[dict[int, OutboxRow]] = {}
         """The chosen rows by their numbers, in the order in which they are sent."""
         self.positions = dict(positions)
-        """Maps each lane's component to the receiver at which its search continues, in the order of the lanes' turns.
+        """For each component with rows: the receiver at which the search for unblocked rows continues.
+
+        The components are read in the order of this dict.
         """
         self.obstacles: Final[dict[str, str]] = {}
         """For each component with blocked rows, the reason why they wait."""
-        self.is_searching = False
-        """Whether the search of some lane has stopped at ``SEARCH_PAGES``, with pages left to read."""
+        self.has_unfinished_search = False
+        """Whether the search for unblocked rows of some component stopped after ``SEARCH_PAGES``, with more to read."""
         self._table = table
         self._in_flight = in_flight
         self._find_obstacle = find_obstacle
         self._rows_max = rows_max
         self._bytes_left = bytes_max
-        self.is_complete = False
-        """Whether the round has no room for further rows."""
+        self.is_commit_full = False
+        """Whether the selection has reached ``rows_max`` or ``bytes_max``, so that a row had to be left out."""
 
-    def make(self) -> Script[None]:
-        """Read the lanes in turn until the round has no room for more rows."""
-        waiting = dict.fromkeys((yield from self._table.components()), b"")
-        earlier = {component: position for component, position in self.positions.items() if component in waiting}
-        self.positions = {component: b"" for component in waiting if component not in earlier} | earlier
+    def select(self) -> Script[None]:
+        """Fill ``rows`` from one component after another, until the commit is full."""
+        components = dict.fromkeys((yield from self._table.components()), b"")
+        previous = {component: position for component, position in self.positions.items() if component in components}
+        self.positions = {component: b"" for component in components if component not in previous} | previous
         for component in list(self.positions):
             if obstacle := self._find_obstacle(component, None):
                 self.obstacles[component] = obstacle
-            elif not (self.is_complete or self._in_flight.is_full(component)):
+            elif not (self.is_commit_full or self._in_flight.is_full(component)):
                 count = len(self.rows)
-                position = yield from self._read_lane(component, self.positions[component])
-                if len(self.rows) > count:  # move the lane to the end of the order
+                position = yield from self._read_component(component, self.positions[component])
+                if len(self.rows) > count:  # this component has had its turn, so move it to the end
                     del self.positions[component]
                 self.positions[component] = position
 
-    def _read_lane(self, component: str, position: bytes) -> Script[bytes]:
-        """Choose rows from one lane, and return the receiver at which its search continues in the next round."""
+    def _read_component(self, component: str, position: bytes) -> Script[bytes]:
+        """Select rows for one component, and return the receiver at which the next selection's search continues."""
         blocked_receivers: set[bytes] = set()
         page = yield from self._table.oldest(component, PAGE_ROWS)
-        if self._take(page, blocked_receivers) is not None or not blocked_receivers:
+        if self._select_rows(page, blocked_receivers) is not None or not blocked_receivers:
             return position
         for _ in range(SEARCH_PAGES if len(page) == PAGE_ROWS else 0):
             page = yield from self._table.by_receiver(component, position, PAGE_ROWS)
-            if (unread := self._take(page, blocked_receivers)) is not None:
+            if (unread := self._select_rows(page, blocked_receivers)) is not None:
                 return unread.receiver
             if len(page) < PAGE_ROWS:
                 return b""
             position = page[-1].receiver + b"\0"
-        self.is_searching |= len(page) == PAGE_ROWS
+        self.has_unfinished_search |= len(page) == PAGE_ROWS
         return position if len(page) == PAGE_ROWS else b""
 
-    def _take(self, page: list[OutboxRow], blocked_receivers: set[bytes]) -> OutboxRow | None:
+    def _select_rows(self, page: list[OutboxRow], blocked_receivers: set[bytes]) -> OutboxRow | None:
         """Choose the rows of a page that can be relayed now. Returns the first row that no longer fits, if any."""
         for row in page:
             if row.receiver in blocked_receivers or row.number in self.rows:
@@ -141,7 +147,7 @@ class Choice:
                 continue
             self._bytes_left -= row.size + len(row.receiver) + OVERHEAD_BYTES
             if len(self.rows) == self._rows_max or (self.rows and self._bytes_left < 0):
-                self.is_complete = True
+                self.is_commit_full = True
                 return row
             self.rows[row.number] = row
             self._in_flight.add(row.component, row.receiver, 1)

@@ -1,8 +1,8 @@
-"""The marks that make the SQL of a step commit once. ``workflows/attempts/transaction.py`` explains why that works.
+"""Makes the SQL of a step commit once, with a row in ``quorate_marks``: the step's *mark*.
 
-A mark is a row that the step's transaction inserts before the step's code runs, and updates with the result afterward.
-The worker removes the mark when the outcome is in the journal. :meth:`DatabaseMarks.sweep` removes the marks that a
-crash, a repair or an erasure has left behind.
+The step's transaction inserts the mark before the step's code runs, and stores the result in it afterward. The worker
+deletes the mark when the outcome is in the journal. :meth:`DatabaseMarks.sweep` deletes the marks that are left over
+after a crash, a ``resume()`` or the erasure of a run. ``workflows/attempts/transaction.py`` explains why this works.
 """
 
 from __future__ import annotations
@@ -31,15 +31,15 @@ __all__ = ["DatabaseMarks"]
 T = TypeVar("T")
 
 LOCK_WAIT_MS: Final = 200
-"""How long inserting a mark waits for another attempt's open transaction before it fails."""
+"""How long an insert into ``quorate_marks`` waits for another attempt's open transaction before it fails."""
 INTERNAL_TIMEOUT_SECONDS: Final = 30.0
 """The time limit of a transaction that runs no user code, and of a thread's wait for the journal."""
 WARN_SECONDS = 30.0
-"""A step whose conflicts go on for this long is logged with a warning."""
+"""A warning is logged if a step's transaction keeps failing with one of ``_CONFLICTS`` for this long."""
 REMOVAL_DELAY_SECONDS: Final = 0.05
-"""How long marks are collected before they are deleted together."""
+"""How long unneeded rows of ``quorate_marks`` are collected, so that one statement deletes them all."""
 BATCH_MAX: Final = 1000
-"""How many marks a sweep reads at a time."""
+"""How many rows of ``quorate_marks`` :meth:`DatabaseMarks.sweep` reads at a time."""
 _CONFLICTS: Final = ("40001", "40P01", "busy", "locked")
 """The errors that are retried: a serialization failure, a deadlock, and SQLite's errors for a second writer."""
 _LOCK_TIMEOUT: Final = "55P03"
@@ -53,6 +53,7 @@ _LIST: Final = "SELECT step, workflow, run, entry FROM quorate_marks WHERE app =
 _SET_TIMEOUTS: Final = f"""SELECT current_setting('lock_timeout'), set_config('lock_timeout', '{LOCK_WAIT_MS}', true),
     set_config('statement_timeout', ?, true), set_config('idle_in_transaction_session_timeout', ?, true),
     CASE current_setting('synchronous_commit') WHEN 'off' THEN set_config('synchronous_commit', 'local', true) END"""
+# The SQL condition that `step` is among the step ids in the parameter, which is a JSON array.
 _IS_LISTED: Final[dict[Dialect, str]] = {
     "postgresql": "step = ANY(ARRAY(SELECT json_array_elements_text(CAST(CAST(? AS text) AS json))))",
     "sqlite": "step IN (SELECT value FROM json_each(?))",
@@ -62,7 +63,11 @@ _log = logging.getLogger("quorate.app")
 
 
 class _Claim(NamedTuple):
-    """The outcome of inserting a mark: the id of our transaction, or the stored result if the mark already existed."""
+    """The outcome of inserting a step's row into ``quorate_marks``.
+
+    If the row is new, ``transaction`` is PostgreSQL's id of the inserting transaction. If an earlier attempt has
+    committed the row, ``result`` is the step's result.
+    """
 
     transaction: int = 0
     result: bytes | None = None
@@ -70,7 +75,7 @@ class _Claim(NamedTuple):
 
 @final
 class DatabaseMarks:
-    """The marks of an app in one database, for one worker.
+    """Runs one worker's steps in transactions of one database, and manages their rows in ``quorate_marks`` (marks).
 
     ``run_script`` runs a script in a transaction of the pool, with a time limit. ``start`` starts a background task of
     the worker.
@@ -88,10 +93,13 @@ class DatabaseMarks:
         self._write_lock: Any = asyncio.Lock() if pool.dialect == "sqlite" else contextlib.nullcontext()
         """SQLite allows one writer and makes the others poll, so this worker's writers wait here instead."""
         self._pool_limit: Any = self._write_lock
-        """Leaves the relay one connection. Steps wait here, because in the pool's queue they would delay the relay."""
+        """Limits the steps' transactions, so that one connection of the pool stays free for the outbox relay.
+
+        Steps wait here, because in the pool's own queue they would delay the relay.
+        """
         if pool.dialect == "postgresql" and pool.size is not None:
             self._pool_limit = asyncio.Semaphore(max(pool.size - 1, 1))
-        self._removable: list[str] = []
+        self._step_ids_to_remove: list[str] = []
         self._removal: asyncio.Task[None] | None = None
 
     def check_step(self, shown: str, is_async: bool) -> None:
@@ -134,7 +142,11 @@ class DatabaseMarks:
 
     @contextlib.asynccontextmanager
     async def _limit_pool_for_thread(self) -> AsyncIterator[None]:
-        """Hold ``_pool_limit``. A step that has to wait lends out its thread place, which earlier steps may need."""
+        """Hold ``_pool_limit`` for a step that runs in a thread.
+
+        The step already counts against the worker's limit on threads. While it waits here, it lets another function use
+        its share of that limit, because the steps that it waits for may need a thread to finish.
+        """
         context: Any = current.get()
         threads, place = context.runtime.threads, current_place.get()
         lending = asyncio.get_running_loop().call_soon(threads.lend, place)
@@ -157,7 +169,7 @@ class DatabaseMarks:
             with self._explaining_errors():
                 await connection.run(self._store(transaction.mark, claim, result))
             return result
-        raise self._ended_by_code()  # reached if the code raised psycopg.Rollback, which psycopg swallows
+        raise self._transaction_ended_error()  # reached if the code raised psycopg.Rollback, which psycopg swallows
 
     def _run_sync(
         self, transaction: StepTransaction, code: Callable[[Any], Any], loop: asyncio.AbstractEventLoop
@@ -175,12 +187,12 @@ class DatabaseMarks:
             with self._explaining_errors():
                 connection.run_sync(self._store(transaction.mark, claim, result))
             return result
-        raise self._ended_by_code()
+        raise self._transaction_ended_error()
 
     def _claim(self, mark: StepMark, seconds: float) -> Script[_Claim]:
-        """Insert a mark, or return the result of an existing one.
+        """Insert the step's row into ``quorate_marks``, or return the stored result if the row exists.
 
-        If another open transaction has inserted the same mark, the insert waits for that transaction to end.
+        If another open transaction has inserted the same row, the insert waits for that transaction to end.
         """
         if self._pool.dialect == "postgresql":
             limit_ms = "0" if math.isinf(seconds) else str(min(math.ceil(seconds * 1000) or 1, 2**31 - 1))
@@ -190,7 +202,7 @@ class DatabaseMarks:
                 return _Claim(rows[0][0])
         rows = yield "SELECT result FROM quorate_marks WHERE app = ? AND step = ?", self._app, mark.step
         if rows and rows[0][0] is None:
-            raise self._ended_by_code()
+            raise self._transaction_ended_error()
         if rows:
             return _Claim(result=bytes(rows[0][0]))
         if self._pool.dialect == "postgresql":
@@ -200,14 +212,14 @@ class DatabaseMarks:
         return _Claim()
 
     def _store(self, mark: StepMark, claim: _Claim, result: bytes) -> Script[None]:
-        """Store the result in a mark. Raises StepMistake if the step's code has ended the transaction."""
+        """Store the result in the step's row. Raises StepMistake if the step's code has committed or rolled back."""
         if self._pool.dialect == "sqlite":
             yield ("RELEASE quorate_step",)
             yield _UPDATE, result, self._app, mark.step
         elif not (yield _UPDATE_IN_TRANSACTION, result, self._app, mark.step, claim.transaction):
-            raise self._ended_by_code()
+            raise self._transaction_ended_error()
 
-    def _ended_by_code(self) -> StepMistake:
+    def _transaction_ended_error(self) -> StepMistake:
         return StepMistake(
             f"the step has ended its transaction in {self._database} by itself, so a part of its SQL may have "
             "happened: remove its commit or rollback, check the data, and resume the run with from_step="
@@ -223,10 +235,10 @@ class DatabaseMarks:
             if sqlstate(error) == _LOCK_TIMEOUT:
                 raise Obstacle(f"another attempt has an open transaction in {self._database}") from None
             if sqlstate(error) == NO_SAVEPOINT:
-                raise self._ended_by_code() from None
+                raise self._transaction_ended_error() from None
             raise
 
-    # Before a cancel or a last failure
+    # Checking whether a step has committed, before it is canceled or fails for good
 
     async def find_result(self, mark: StepMark) -> bytes | None:
         """See :class:`Marks`."""
@@ -259,8 +271,8 @@ class DatabaseMarks:
         yield text, self._app, json.dumps(step_ids)
 
     def remove(self, step_id: str) -> None:
-        """See :class:`Marks`. If the removal fails, :meth:`sweep` removes the mark later."""
-        self._removable.append(step_id)
+        """Delete a step's row from ``quorate_marks`` soon. If that fails, :meth:`sweep` deletes the row later."""
+        self._step_ids_to_remove.append(step_id)
         if self._removal is None or self._removal.done():
             self._removal = self._start(self._remove_all())
 
@@ -270,9 +282,9 @@ class DatabaseMarks:
             await asyncio.wait([self._removal], timeout=seconds)
 
     async def _remove_all(self) -> None:
-        while self._removable:
+        while self._step_ids_to_remove:
             await asyncio.sleep(REMOVAL_DELAY_SECONDS)
-            step_ids, self._removable = self._removable, []
+            step_ids, self._step_ids_to_remove = self._step_ids_to_remove, []
             try:
                 await self._write(self._delete(step_ids))
             except Exception as error:
@@ -280,11 +292,11 @@ class DatabaseMarks:
                     "%d marks stay in the database %s until the next sweep: %r", len(step_ids), self._database, error
                 )
 
-    async def sweep(self, is_needed: Callable[[StepMark], Awaitable[bool]], earlier: set[str]) -> set[str]:
-        """Remove the marks that their runs no longer need, and return the step ids of the remaining marks.
+    async def sweep(self, is_needed: Callable[[StepMark], Awaitable[bool]], previous_step_ids: set[str]) -> set[str]:
+        """Delete the rows of ``quorate_marks`` that their runs no longer need, and return the step ids of the rest.
 
-        Most marks are about to be removed anyway, so ``is_needed`` is called only for the marks in ``earlier``, which
-        is the result of the previous sweep.
+        ``previous_step_ids`` is the result of the previous sweep. ``is_needed`` is called only for those rows, because
+        most newer rows are about to be deleted by their own workers.
         """
 
         def read(after: str) -> Script[list[StepMark]]:
@@ -299,7 +311,7 @@ class DatabaseMarks:
             for mark in marks:
                 try:
                     if (
-                        mark.step in earlier
+                        mark.step in previous_step_ids
                         and mark.workflow not in unreachable_workflows
                         and not await is_needed(mark)
                     ):

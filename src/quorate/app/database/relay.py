@@ -1,8 +1,9 @@
 """The singleton that turns the rows of the outbox into ordinary messages, exactly once.
 
-Each round deletes the rows of the previous round, and reads the next rows. It then stores their messages and their ids
-in one commit of the singleton. Those ids are its whole state, and the next commit replaces them. So after any crash,
-each row in the table either has no message yet, or is listed in that state and is deleted before anything is read.
+The relay polls the table ``quorate_outbox`` in *rounds*. Each round deletes the rows of the previous round, and reads
+the next rows. It then stores their messages and the rows' ids in one commit of the singleton. Those ids are the
+singleton's whole state, and the next commit replaces them. So after any crash, each row in the table either has no
+message yet, or is listed in that state and is deleted before anything is read.
 
 A former owner of the singleton may still read and delete rows. That is safe: the store refuses its commit, and it
 deletes only rows whose messages are already stored.
@@ -26,7 +27,7 @@ from quorate.app.core.records.messages import StoredMessage, pair_name
 from quorate.app.core.records.slots import Declaration
 from quorate.app.database import tables
 from quorate.app.database.drivers import Script, SqlPool
-from quorate.app.database.lanes import PAGE_ROWS, Choice, InFlight
+from quorate.app.database.lanes import PAGE_ROWS, InFlight, RowSelection
 from quorate.app.database.marks import DatabaseMarks
 from quorate.app.database.rows import FORMAT, OutboxRow, OutboxTable, RowId, decode_message, owner_of
 from quorate.app.delivery.outbox import Outbox
@@ -50,6 +51,7 @@ __all__ = ["Databases", "define_relay", "is_callable"]
 T = TypeVar("T")
 
 PREFIX: Final = "outbox:"
+"""The name of a relay's component is this prefix plus the name of its database."""
 BUSY_SECONDS = 0.004
 IDLE_SECONDS = 0.1
 """The pause between two polls is a tenth of the time since a row was last relayed or delivered.
@@ -60,24 +62,29 @@ RETRY_SECONDS: Final = 0.1
 RETRY_SECONDS_MAX: Final = 5.0
 TIMEOUT_SECONDS: Final = 30.0
 SWEEP_SECONDS = 30.0
-"""The interval between two sweeps for marks that are no longer needed."""
-ASK_SECONDS: Final = 5.0
-"""The timeout for asking a run whether it still needs a mark."""
+"""The interval between two searches for rows of ``quorate_marks`` that are no longer needed."""
+NEEDS_MARK_TIMEOUT_SECONDS: Final = 5.0
+"""The timeout for asking a run whether it still needs a step's row in ``quorate_marks``."""
 STOP_SECONDS: Final = 1.0
+"""The time limit of each wait during a shutdown."""
 RECOUNT_SECONDS: Final = 1.0
 """The shortest time between two counts of the relay's undelivered messages."""
 RECOUNT_ENTRIES: Final = 100
-"""How many messages that count reads at a time."""
+"""How many undelivered messages the relay reads at a time when it counts them."""
 COMMIT_BYTES: Final = 1 << 20
-"""The most bytes of messages that one round commits."""
-SPARE_BYTES: Final = 512
-"""An upper bound on the size of a stored message, not counting the receiver and the message of its row."""
+"""The most bytes of messages that the relay stores in one commit."""
+OVERHEAD_BYTES_MAX: Final = 512
+"""The most bytes that a stored message needs in addition to its row's ``receiver`` and ``message``."""
 
 _log = logging.getLogger("quorate.app")
 
 
 def is_callable(definition: Definition, name: str) -> bool:
-    """Return whether a row may call this method. Methods that only Quorate itself calls are refused."""
+    """Return whether a row of the outbox may call this method.
+
+    The method must be idempotent. Methods that are hidden from middleware as Quorate's own are refused, except
+    ``resume``.
+    """
     extensions, method = definition.app.extensions, definition.methods.get(name)
     is_hidden = definition.extensions is not extensions or (definition.name, name) in extensions.hidden
     return method is not None and method.is_exactly_once and (not is_hidden or name == "resume")
@@ -110,7 +117,10 @@ class Databases:
         self._runtime = host.environment.runtime
 
     async def close(self) -> None:
-        """Finish removing marks, and stop the threads. Wait briefly for each thread to return its connection."""
+        """Finish pending deletions in ``quorate_marks``, and stop the threads.
+
+        Waits briefly for each thread to close its connection.
+        """
         for marks in self.marks.values():
             await marks.finish(STOP_SECONDS)
         for name, thread in self._threads.items():
@@ -119,7 +129,10 @@ class Databases:
             await asyncio.wait([released], timeout=STOP_SECONDS)
 
     async def run(self, name: str, script: Script[T], context: Any = None) -> T:
-        """Run a script in a context of the pool, by default in a transaction that only reads."""
+        """Run a script in the database ``name``, with a time limit.
+
+        ``context`` comes from the pool's ``transaction()`` or ``reading()``. The default is a transaction for reads.
+        """
         pool = self.pools[name]
         context = context or pool.transaction("read committed", writes=False)
         try:
@@ -129,7 +142,7 @@ class Databases:
             raise Unreachable(f"the database {name} has not answered within {TIMEOUT_SECONDS:g} s") from None
 
     async def add_rows(self, backlog: dict[str, Backlog]) -> None:
-        """Add the rows of each outbox table to the count of waiting messages of its relay in ``backlog``."""
+        """Count the rows of each outbox table, and add that number to its relay's waiting messages in ``backlog``."""
         for name, pool in self.pools.items():
             table = OutboxTable(owner_of(self.app, name), pool.dialect)
             try:
@@ -142,22 +155,28 @@ class Databases:
                 waiting.is_partial |= rows.is_partial
 
     async def needs_mark(self, mark: StepMark) -> bool:
-        """Ask a run whether it needs a mark. Marks of an unknown workflow are kept, because newer code may have it."""
+        """Ask a run whether it still needs a step's row in ``quorate_marks``.
+
+        Returns True for a workflow that this worker does not know, because a newer version of the app may declare it.
+        """
         definition = self._definitions.get(mark.workflow)
         if definition is None or not definition.is_workflow:
             return True
-        run = self._runtime.reference(definition, mark.run, definition.slot_of(mark.run), ASK_SECONDS)
+        run = self._runtime.reference(definition, mark.run, definition.slot_of(mark.run), NEEDS_MARK_TIMEOUT_SECONDS)
         return bool(await run.needs_mark(mark.key, mark.step))
 
     def address_of(self, row: OutboxRow) -> Address:
-        """Return the receiver of a row for a known component."""
+        """Return the address of a row's receiver. The row's component must be one that this worker knows."""
         definition = self._definitions[row.component]
         if definition.is_daemon:
             return Address(row.component, row.receiver.decode(errors="replace"), b"")
         return Address(row.component, definition.slot_of(row.receiver), row.receiver)
 
     def find_obstacle(self, component: str, row: OutboxRow | None) -> str:
-        """See :class:`Choice`. Any thread may call this."""
+        """Return why a row cannot be delivered now, or an empty string if it can. Any thread may call this.
+
+        With ``row=None``, the answer is for the whole component.
+        """
         definition = self._definitions.get(component)
         if definition is None or not (row is None or is_callable(definition, row.method)):
             name = component if row is None else f"{component}.{row.method}()"
@@ -168,7 +187,7 @@ class Databases:
             return f"row {row.number} has the format {row.format!r}: upgrade Quorate in all workers"
         if type(row.id) is not int:  # SQLite stores any type, and the relay could not delete this row
             return f"row {row.number} has the id {row.id!r}, which is not a number: delete it"
-        if row.size + len(row.receiver) + SPARE_BYTES > self._storage.store.value_max:
+        if row.size + len(row.receiver) + OVERHEAD_BYTES_MAX > self._storage.store.value_max:
             return f"row {row.number} has {row.size:,} bytes, which do not fit into the app's store: delete it"
         owner = self.outbox.find_owner(self.address_of(row), row.method)
         return owner.reason if isinstance(owner, Absent) else ""
@@ -181,13 +200,13 @@ class Databases:
 
 
 class Relay(Component[None]):
-    """Relays the rows of one database, and sweeps its marks."""
+    """Turns the outbox rows of one database into messages, and deletes its leftover rows in ``quorate_marks``."""
 
     databases: Databases
     _activation: Activation = None  # type: ignore[assignment]
 
     async def on_activate(self) -> None:
-        """Start the rounds."""
+        """Start polling the outbox table, and sweeping ``quorate_marks``."""
         activation, databases = self._activation, self.databases
         self._name = activation.owned.definition.name.removeprefix(PREFIX)
         self._key, self._pool = activation.state.key, databases.pools[self._name]
@@ -201,14 +220,14 @@ class Relay(Component[None]):
         self._last_activity_at = -math.inf
         self._waiters: list[asyncio.Future[None]] = []
         self.wake = asyncio.Event()
-        # The previous instance ended without on_deactivate().
+        # If the previous instance is still registered, it ended without on_deactivate(), so stop it now.
         if (former := databases.relays.get(self._name)) is not None:
             former._stop()
         databases.relays[self._name] = self
         databases.outbox.relays[PREFIX + self._name] = self._note_delivery
-        self._task = activation.environment.tasks.repeat(self._step, wake=self.wake)
+        self._task = activation.environment.tasks.repeat(self._poll, wake=self.wake)
         self._remaining_marks: set[str] = set()
-        """The step ids of the marks that remained after the last sweep."""
+        """The step ids of the rows that remained in ``quorate_marks`` after the last sweep."""
         self._sweeps = activation.environment.tasks.repeat(self._sweep, after=SWEEP_SECONDS)
 
     async def _sweep(self) -> float:
@@ -216,12 +235,12 @@ class Relay(Component[None]):
             self._remaining_marks = await self.databases.marks[self._name].sweep(
                 self.databases.needs_mark, self._remaining_marks
             )
-        except Exception as error:  # if the database is unreachable, the relay's rounds report that
+        except Exception as error:  # if the database is unreachable, _poll() reports that
             _log.info("cannot look for unneeded marks in the database %s: %r", self._name, error)
         return SWEEP_SECONDS
 
     async def on_deactivate(self, reason: str, deadline: float) -> None:
-        """Let the current round finish, because a driver that is interrupted may have to drop its connection."""
+        """Let the current poll finish, because a driver that is interrupted may have to drop its connection."""
         self.wake.set()
         await asyncio.wait([self._task], timeout=STOP_SECONDS)
         self._stop()
@@ -231,11 +250,11 @@ class Relay(Component[None]):
         self._sweeps.cancel()
         self._release_waiters(len(self._waiters))
         if self.databases.relays.get(self._name) is self:
-            self._show_obstacles({})
+            self._report_obstacles({})
             del self.databases.relays[self._name], self.databases.outbox.relays[PREFIX + self._name]
 
     async def health(self) -> None:
-        """Raise if at least two rounds in a row have failed. A single failure may be just a stale connection."""
+        """Raise if at least two polls in a row have failed. A single failure may be just a stale connection."""
         if self._failures > 1:
             raise Unreachable(f"cannot relay the rows of the database {self._name}: {self._error}")
 
@@ -248,7 +267,7 @@ class Relay(Component[None]):
         return msgspec.msgpack.decode(entries[0].value or b"", type=StoredMessage).arguments if entries else None
 
     async def catch_up(self) -> None:
-        """For tests: wait until a round that starts after this call has failed, or has found nothing to relay."""
+        """For tests: wait until a poll that starts after this call has failed, or has found nothing to relay."""
         if self.databases.relays.get(self._name) is self:
             self._waiters.append(waiter := asyncio.get_running_loop().create_future())
             self.wake.set()
@@ -265,14 +284,14 @@ class Relay(Component[None]):
         self._in_flight.add(receiver.component, place or receiver.key, -count)
         self._last_activity_at = time.monotonic()
 
-    async def _step(self) -> float:
-        """Do one round. Returns the pause before the next one."""
+    async def _poll(self) -> float:
+        """Relay one batch of rows, and return the pause before the next poll, in seconds."""
         began, waiters = time.monotonic(), len(self._waiters)
         if self._activation.ending is not None:
             self._stop()
             return math.inf
         try:
-            choice = await self._round()
+            selection = await self._round()
         except Exception as error:  # each driver has its own exception classes
             text = first_line(f"{type(error).__name__}: {error}", 400)
             if text != self._error and not isinstance(error, Moved):
@@ -282,16 +301,18 @@ class Relay(Component[None]):
             self._release_waiters(waiters)
             return backoff(self._failures, RETRY_SECONDS, RETRY_SECONDS_MAX)
         self._error, self._failures, now = "", 0, time.monotonic()
-        if choice is not None and choice.rows:
+        if selection is not None and selection.rows:
             self._last_activity_at = now
-            # Pause, so that deleting the rows does not compete with delivering them.
-            return 0.0 if choice.is_complete else BUSY_SECONDS
-        if choice is not None and choice.is_searching:  # spend at most a quarter of the time on searching
+            # Unless more rows are waiting, pause. The next poll deletes these rows, which would compete with delivering
+            # their messages.
+            return 0.0 if selection.is_commit_full else BUSY_SECONDS
+        # Spend at most a quarter of the time searching for rows behind blocked receivers.
+        if selection is not None and selection.has_unfinished_search:
             return 3 * (now - began)
         self._release_waiters(waiters)
         return min(max((now - self._last_activity_at) / 10, BUSY_SECONDS), IDLE_SECONDS)
 
-    async def _round(self) -> Choice | None:
+    async def _round(self) -> RowSelection | None:
         key, databases, store = self._key, self.databases, self._key.slot.storage.store
         await key.load()
         state = key.committed.value
@@ -300,68 +321,71 @@ class Relay(Component[None]):
             await databases.run(self._name, tables.warn_of_open_rights(self._pool.dialect, self._name))
             self._deleted = []
         undeleted = [] if relayed == self._deleted else relayed
-        if not (undeleted or self._positions):  # the table was empty
+        if not (undeleted or self._positions):  # the table was empty at the last poll
             has_rows = await databases.run(self._name, self._table.has_rows(), self._pool.reading())
             if not has_rows:
                 return None
         await self._recount()
-        choice = Choice(
+        selection = RowSelection(
             self._table, self._in_flight.copy(), databases.find_obstacle, self._positions,
             int(min(store.entries_max, PAGE_ROWS)), min(store.value_max / 4, COMMIT_BYTES),
         )  # fmt: skip
         transaction = self._pool.transaction("read committed", writes=bool(undeleted))
-        stored = await databases.run(self._name, self._read(undeleted, choice), transaction)
-        self._deleted, self._positions = relayed, choice.positions
-        self._show_obstacles(choice.obstacles)
+        stored = await databases.run(self._name, self._read(undeleted, selection), transaction)
+        self._deleted, self._positions = relayed, selection.positions
+        self._report_obstacles(selection.obstacles)
         if not stored.keys().isdisjoint(relayed):
             raise ConfigError(
                 "a deleted row of quorate_outbox is still there: remove the table's policies and triggers"
             )
-        if rows := [row for row in choice.rows.values() if row[:2] in stored]:
+        if rows := [row for row in selection.rows.values() if row[:2] in stored]:
             await self._commit(state, rows, stored)
-        return choice
+        return selection
 
-    def _read(self, undeleted: list[RowId], choice: Choice) -> Script[dict[RowId, bytes]]:
+    def _read(self, undeleted: list[RowId], selection: RowSelection) -> Script[dict[RowId, bytes]]:
         yield from self._table.configure()
         if undeleted:
             yield from self._table.delete(undeleted)
-        yield from choice.make()
+        yield from selection.select()
         # Read the deleted rows too, to check that they are gone. A policy or a trigger can prevent a deletion without
         # an error.
-        rows = [*undeleted, *choice.rows.values()]
+        rows = [*undeleted, *selection.rows.values()]
         return (yield from self._table.messages(rows)) if rows else {}
 
     async def _commit(self, state: object, rows: list[OutboxRow], stored: Mapping[RowId, bytes]) -> None:
-        """Store the messages of some rows. Raises Moved if the relay's ``state`` has changed since they were read."""
+        """Commit the messages of ``rows``, and the rows' ids as the relay's new state.
+
+        ``state`` is the relay's state from before the rows were read. Raises Moved if it has changed since.
+        """
         key, storage = self._key, self._key.slot.storage
         if not storage.formats.is_ready_for_messages:
             await storage.formats.prepare_message()
             await storage.formats.require("the outbox of a database")
-        while key.latest.is_erasing:  # an erase in progress would also delete the messages that we set aside
+        while key.latest.is_erasing:  # an erase in progress would also delete the "failed" entries added below
             await key.unbundle()
         if self._activation.ending is not None or not key.is_loaded or key.latest.value != state:
             raise Moved("another instance of the relay may have taken these rows")
         changes = Changes(schema=1, value=(msgspec.Raw(msgspec.msgpack.encode([row[:2] for row in rows])),))
-        set_aside = []
+        undecodable = []
         for row in rows:
             message = self._message_of(row, stored[row[:2]], storage.clock.now())
             if message.error:
                 pair = pair_name(key.address, message.component, message.key, message.place, row.id)
                 changes.add(Entry("failed", b"%b%016x" % (pair, 1), message.encode()))
-                set_aside.append(message)
+                undecodable.append(message)
             else:
                 changes.messages.append(message)
                 self._in_flight.add(row.component, row.receiver, 1)
         await key.submit(changes).wait()
         problems, definition = self._activation.environment.problems, self._activation.owned.definition
-        for message in set_aside:
+        for message in undecodable:
             problems.count("set aside", definition, key.shown, f"{message.component}.{message.method}", message.error)
 
     def _message_of(self, row: OutboxRow, data: bytes, now: float) -> StoredMessage:
         """Return the message of a row, with an error if it cannot be decoded.
 
-        Its send time is ``now``, not the row's. A receiver suspects an old message of having crashed an earlier worker,
-        and would run it as a trial.
+        The message's send time is ``now``, not the row's ``sent_at``. Otherwise the receiver could suspect the old
+        message of having crashed an earlier worker, and would take precautions; see ``delivery/poison.py``.
         """
         receiver = self.databases.address_of(row)
         place = receiver.slot if isinstance(receiver.slot, str) else ""
@@ -374,7 +398,10 @@ class Relay(Component[None]):
         return StoredMessage(*fields, arguments, now, headers, signature=signature)
 
     async def _recount(self) -> None:
-        """Recount the undelivered messages if the counts are wrong, as after a move, a failed commit or a repair."""
+        """Rebuild ``_in_flight`` from the stored messages if its total differs from the stored count.
+
+        That happens after the relay has moved, a commit has failed, or an operator has changed the messages.
+        """
         unsent = self._key.latest.unsent
         if unsent == self._in_flight.totals.total() or (
             unsent and time.monotonic() < self._counted_at + RECOUNT_SECONDS
@@ -388,7 +415,7 @@ class Relay(Component[None]):
             start = entries[-1].name + b"\0"
         self._in_flight, self._counted_at = in_flight, time.monotonic()
 
-    def _show_obstacles(self, obstacles: dict[str, str]) -> None:
+    def _report_obstacles(self, obstacles: dict[str, str]) -> None:
         """Let ``quorate app status`` say why rows wait."""
         problems, owned = self._activation.environment.problems, self._activation.owned
         for component in self._obstacles:
@@ -401,5 +428,5 @@ class Relay(Component[None]):
 
 
 def define_relay(app: Declarer, database: str) -> Definition:
-    """Return the hidden component of a database."""
+    """Return the definition of the internal singleton that relays the outbox of a database."""
     return Definition(app, type(PREFIX + database, (Relay,), {}), Declaration("singleton"), is_internal=True)

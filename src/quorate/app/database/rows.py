@@ -21,6 +21,7 @@ from quorate.app.health.status import WorkCount
 __all__ = ["FORMAT", "OutboxRow", "OutboxTable", "RowId", "decode_message", "first_message", "insert", "owner_of"]
 
 FORMAT: Final = 1
+"""The version of a row's layout, which is stored in the column ``format``."""
 COUNTED_MAX: Final = 100_000
 """Counting the rows of one component stops at this number."""
 
@@ -42,21 +43,22 @@ _SETTINGS: Final = """SELECT set_config('enable_seqscan', 'off', true), set_conf
     set_config('idle_in_transaction_session_timeout', '10s', true),
     set_config('synchronous_commit', replace(current_setting('synchronous_commit'), 'off', 'on'), true)"""
 
-_OF_APP: Final = f"FROM quorate_outbox WHERE {INDEXED} AND app = ?"
+_FROM_APP_ROWS: Final = f"FROM quorate_outbox WHERE {INDEXED} AND app = ?"
 
 # This query needs one index lookup for each component, however many rows the component has.
 _COMPONENTS: Final = f"""WITH RECURSIVE names (name) AS (
-    SELECT (SELECT component {_OF_APP} ORDER BY component LIMIT 1) UNION ALL
-    SELECT (SELECT component {_OF_APP} AND component > name ORDER BY component LIMIT 1) FROM names
+    SELECT (SELECT component {_FROM_APP_ROWS} ORDER BY component LIMIT 1) UNION ALL
+    SELECT (SELECT component {_FROM_APP_ROWS} AND component > name ORDER BY component LIMIT 1) FROM names
     WHERE name IS NOT NULL
 ) SELECT name FROM names WHERE name IS NOT NULL"""
 
-# BETWEEN replaces "=", with which PostgreSQL might scan the primary key through the rows of all other components.
+# Both parameters are the same component. With "=" instead of BETWEEN, PostgreSQL might scan the primary key, and so
+# pass over the rows of all other components. SQLite repeats its condition to take the same parameters.
 _BY_AGE: Final[dict[Dialect, str]] = {
-    "postgresql": f"{_OF_APP} AND component BETWEEN ? AND ? ORDER BY component, number",
-    "sqlite": f"{_OF_APP} AND component = ? AND component = ? ORDER BY number",
+    "postgresql": f"{_FROM_APP_ROWS} AND component BETWEEN ? AND ? ORDER BY component, number",
+    "sqlite": f"{_FROM_APP_ROWS} AND component = ? AND component = ? ORDER BY number",
 }
-_BY_RECEIVER: Final = f"{_OF_APP} AND component = ? AND receiver >= ? ORDER BY receiver, number"
+_BY_RECEIVER: Final = f"{_FROM_APP_ROWS} AND component = ? AND receiver >= ? ORDER BY receiver, number"
 _COLUMNS: Final = "number, id, component, receiver, method, format, length(message)"
 
 # A list of numbers is passed as one string, so that all drivers can pass it, and the statement's text is constant.
@@ -67,7 +69,10 @@ _IN_LIST: Final[dict[Dialect, str]] = {
 
 
 class OutboxRow(NamedTuple):
-    """A row without its message. ``size`` is the message's length, and ``receiver`` a key or a daemon's place."""
+    """A row of the outbox without its message.
+
+    ``size`` is the message's length. ``receiver`` is a key, or for a daemon the name of its node or worker.
+    """
 
     number: int
     id: int
@@ -96,19 +101,27 @@ def insert(app: str, message: StoredMessage) -> Script[None]:
 
 def first_message(app: str, component: str, key: bytes) -> Script[bytes | None]:
     """Return the arguments of the oldest row for a key, or None if the key has no row."""
-    rows = yield f"SELECT message {_OF_APP} AND component = ? AND receiver = ? ORDER BY number", app, component, key
+    rows = yield (
+        f"SELECT message {_FROM_APP_ROWS} AND component = ? AND receiver = ? ORDER BY number",
+        app,
+        component,
+        key,
+    )
     return decode_message(_as_bytes(rows[0][0]))[0] if rows else None
 
 
 class OutboxTable(NamedTuple):
-    """The rows of one relay. ``app`` is from :func:`owner_of`. Each method is a script."""
+    """The queries on one relay's rows of ``quorate_outbox``. ``app`` is from :func:`owner_of`.
+
+    Each method returns a ``Script``, which a connection has to run.
+    """
 
     app: str
     dialect: Dialect
 
     def has_rows(self) -> Script[bool]:
         """Return whether any row waits. This is the only statement of an idle relay."""
-        return bool((yield f"SELECT 1 {_OF_APP} ORDER BY component LIMIT 1", self.app))
+        return bool((yield f"SELECT 1 {_FROM_APP_ROWS} ORDER BY component LIMIT 1", self.app))
 
     def configure(self) -> Script[None]:
         """Apply ``_SETTINGS`` to the current transaction. Call this before the methods below."""
@@ -120,7 +133,7 @@ class OutboxTable(NamedTuple):
         return [row[0] for row in (yield _COMPONENTS, self.app, self.app)]
 
     def oldest(self, component: str, limit: int) -> Script[list[OutboxRow]]:
-        """Return the first rows for a component."""
+        """Return the oldest rows for a component."""
         rows = yield f"SELECT {_COLUMNS} {_BY_AGE[self.dialect]} LIMIT {limit}", self.app, component, component
         return list(map(_row_of, rows))
 

@@ -1,6 +1,6 @@
-"""Quorate's tables in the team's database. They are never created silently.
+"""Quorate's tables in the user's database. They are created only when the user asks for it.
 
-Their names have no schema, so the connection's ``search_path`` finds them, like the team's own tables.
+Their names have no schema, so the connection's ``search_path`` finds them, like the user's own tables.
 """
 
 from __future__ import annotations
@@ -34,8 +34,8 @@ INDEXES: Final = {
 INDEXED: Final = "format > 0"
 """The condition of the partial indexes, which is true for all rows.
 
-A lookup by number leaves it out, and so cannot use those indexes. Otherwise a plan that was made for an empty table
-might scan a whole index to find a number.
+It lets each query choose whether those indexes may be used. A lookup by ``number`` omits the condition, and so has to
+use the primary key. Otherwise a plan that was made for an empty table might scan a whole index to find a number.
 """
 
 # With an identity column, inserting needs no privilege on the sequence. The sequence has no cache, so a later row gets
@@ -51,7 +51,8 @@ _PUBLIC_ROLES: Final = (
 _REVOKE: Final = f"""DO $$ BEGIN
     EXECUTE 'REVOKE ALL ON %(fullname)s FROM ' || (SELECT string_agg(role, ', ') FROM {_PUBLIC_ROLES});
 END $$"""
-# A role that may insert rows can call any method of the app.
+# Lists the public roles that have rights on the tables. That matters because a role that may insert rows can send
+# messages to the app.
 _OPEN_RIGHTS: Final = f"""SELECT DISTINCT role FROM {_PUBLIC_ROLES}, unnest(ARRAY{[*COLUMNS]}) name
     WHERE has_any_column_privilege(role, to_regclass(name), 'SELECT, INSERT, UPDATE')
         OR has_table_privilege(role, to_regclass(name), 'DELETE, TRUNCATE')"""

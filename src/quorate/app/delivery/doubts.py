@@ -1,4 +1,4 @@
-"""Settles the commits whose outcome is unknown, without waiting for the next call of their keys.
+"""Finds out whether commits with an unknown outcome were stored, without waiting for the next call of their keys.
 
 Such a commit may still reach the store later, so a read that finds none of its messages or reminders proves nothing.
 Loading the key rewrites its head, which *fences* the commit: the store can no longer accept it. ``state/key.py`` then
@@ -31,7 +31,8 @@ _log = logging.getLogger("quorate.app")
 class Doubts:
     """One worker's keys that have a commit with an unknown outcome.
 
-    Each stays until it is fenced or its slot closes.
+    A key stays here until its slot closes, or until it is *fenced*: loaded again, so that the store can no longer
+    accept that commit.
     """
 
     def __init__(self, tasks: Tasks) -> None:
@@ -42,7 +43,7 @@ class Doubts:
         self._is_running = False
 
     def add(self, owned: OwnedSlot, key: bytes) -> None:
-        """Fence a key in the background."""
+        """Load a key in the background, so that its commit with an unknown outcome can no longer be stored."""
         self._waiting[owned, key] = None
         if not self._is_running:
             self._is_running, self.is_idle = True, False

@@ -145,7 +145,7 @@ class IncomingMessage(BaseIncomingMessage, Incoming):
     async def _explain_if_late_copy(self, key: KeyState) -> str:
         """Return why a message without a receipt is refused as a late copy, or an empty string if it may run.
 
-        A late copy comes from the sender's former owner, after the receipt has been released.
+        A late copy is a duplicate that the sender's former worker delivers after the receiver has deleted the receipt.
         """
         if self.extra.sender is None:
             if not key.slot.storage.formats.releases_receipts:

@@ -232,14 +232,14 @@ class Outbox(WorkKind):
             if not error._has_run or error._is_prevented:
                 return Prevented(error, None if error._has_run else owner)
         elif self._signals.must_wait(message.component, error, message.sent_at):
-            return Prevented(error)  # no owner is passed, so that the run's other messages are not blocked
+            return Prevented(error)  # omit the owner, so that the run's other messages are not blocked
         elif not isinstance(error, InvalidArgument):
             if changes:  # the receiver makes progress, and the message may only have arrived out of order
                 return Done(True)
             return Prevented(error, owner if is_transient(error) else None)
         policy = self._definitions[message.component].methods[message.method].retry or RETRY
         is_final = isinstance(error, InvalidArgument) and not isinstance(error, NoSuchRun)
-        # Set a relayed row aside at once, without retries.
+        # An invalid message from a database's outbox is not retried, so count this failure as its last attempt.
         if is_final and policy.attempts and state.address.component in self.relays:
             message = msgspec.structs.replace(message, failures=max(message.failures, policy.attempts - 1))
         failures = message.failures + 1

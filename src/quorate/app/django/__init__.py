@@ -1,4 +1,4 @@
-"""Quorate in a Django project: a backend for Django's tasks, and the project's database for an app of its own.
+"""Quorate in a Django project: a backend for Django's tasks, and access to Django's databases for your own apps.
 
 ::
 

@@ -20,9 +20,9 @@ class QuorateConfig(AppConfig):  # type: ignore[misc]
     label = "quorate"
 
     def ready(self) -> None:
-        """Register the system checks.
+        """Register Quorate's system checks, and Django's checks of task backends.
 
-        Django registers its checks of task backends only when its task API is imported.
+        Django registers the latter only when its task API is imported, so this method imports it.
         """
         checks.register(check_project)
         with contextlib.suppress(ImportError):  # if the settings have TASKS, check_project() reports the missing API

@@ -1,4 +1,4 @@
-"""The backend of Django's tasks. ``enqueue`` inserts a row into the outbox, and ``get_result`` finds its state."""
+"""The backend of Django's tasks. ``enqueue`` inserts a row into the outbox, and ``get_result`` looks the task up."""
 
 from __future__ import annotations
 
@@ -40,12 +40,15 @@ DEFAULTS: Final[dict[str, Any]] = {
     "name": "django", "database": "default", "modules": (), "concurrency": 16, "retry": 1, "timeout": 600.0,
     "retention": timedelta(days=7),
 }  # fmt: skip
-_QUEUE: Final = r"[A-Za-z0-9_-]{1,32}"
-_ID: Final = re.compile(rf"({_QUEUE})-[0-9a-f]{{30}}")
+_QUEUE_PATTERN: Final = r"[A-Za-z0-9_-]{1,32}"
+_ID_PATTERN: Final = re.compile(rf"({_QUEUE_PATTERN})-[0-9a-f]{{30}}")
 """A task's id begins with the name of its queue, and has fewer than 64 characters."""
 
 _apps: Final[dict[str, TaskApp]] = {}
-"""The apps by their settings. Django creates a backend for each thread; those share one app and one connection."""
+"""The apps by their backend's settings.
+
+Django creates a backend for each thread. Backends with equal settings share one app and one connection.
+"""
 
 
 class Backend(BaseTaskBackend):  # type: ignore[misc]
@@ -89,7 +92,8 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]
     def get_result(self, result_id: str) -> Any:
         """Return the ``TaskResult`` with a ``result_id``.
 
-        Raises Django's ``TaskResultDoesNotExist``, and Unreachable if the row is gone and no worker answers.
+        Raises Django's ``TaskResultDoesNotExist``, and Unreachable if the task is not in the outbox table and no
+        worker answers.
         """
         state = self._tasks.find_state(result_id)
         if state is None:
@@ -131,9 +135,9 @@ class TaskApp:
             retry = options["retry"] if isinstance(options["retry"], q.Retry) else q.Retry(attempts=options["retry"])
             runner = AttemptRunner(self.app, backend.alias, type(backend), self.find_task, retry)
             for queue in sorted(backend.queues, key=str) or ["default"]:
-                if not (isinstance(queue, str) and re.fullmatch(_QUEUE, queue)):
+                if not (isinstance(queue, str) and re.fullmatch(_QUEUE_PATTERN, queue)):
                     raise ConfigError(f"invalid queue {queue!r}: use 1 to 32 letters, digits, '-' and '_'")
-                name = f"queue-{queue}"  # also the label of the workers that take it
+                name = f"queue-{queue}"  # also the label that a worker needs to run this queue's tasks
                 declare = self.app.workflow(name=name, retention=options["retention"], where=[name])
                 self.queues[queue] = declare(define_queue(runner, options["timeout"], self.concurrency))
         except InvalidArgument as error:
@@ -149,13 +153,19 @@ class TaskApp:
             self._declared.update({task.module_path: task for task in members if issubclass(type(task), base.Task)})
 
     def find_task(self, path: str) -> Any:
-        """Return a declared task, or None. The path may come from a row, so it is never imported."""
+        """Return the declared task with this module path, or None.
+
+        The path may come from the database, so it is not trusted: only the modules in the settings are imported.
+        """
         if path not in self._declared:
             self.import_tasks()
         return self._declared.get(path)
 
     def send(self, enqueued: Enqueued) -> str:
-        """Insert the row of a task, and return its id. With an empty ``QUEUES``, all names share one queue."""
+        """Insert the outbox row of a task, and return the task's id.
+
+        If the setting ``QUEUES`` is empty, Django allows any queue name, and all tasks go to the queue "default".
+        """
         queue = enqueued.queue if enqueued.queue in self.queues else "default"
         definition, key = self.queues[queue].__quorate__, f"{queue}-{random_id(15)}".encode()
         # Build the handle directly. After a fork, at() would reopen the parent's connection, which fails without a
@@ -167,11 +177,11 @@ class TaskApp:
         return key.decode()
 
     def find_state(self, id: object) -> TaskState | None:
-        """Look for a task in the table, then in the relay, then in its run.
+        """Look for a task in the outbox table, then among the relay's undelivered messages, then among the runs.
 
         A task moves through them in that order, so the search cannot miss it.
         """
-        if not (isinstance(id, str) and (match := _ID.fullmatch(id)) and match[1] in self.queues):
+        if not (isinstance(id, str) and (match := _ID_PATTERN.fullmatch(id)) and match[1] in self.queues):
             return None
         workflow = self.queues[match[1]]
         script = first_message(owner_of(self.app.name, self.database.name), workflow.__quorate__.name, id.encode())
@@ -182,7 +192,7 @@ class TaskApp:
         return self._call(self._find_delivered(workflow, id))
 
     async def _find_delivered(self, workflow: type[q.Workflow[Enqueued, str]], id: str) -> TaskState | None:
-        with contextlib.suppress(q.NoSuchRun):  # most tasks already have a run, so try that first and spare the relay
+        with contextlib.suppress(q.NoSuchRun):  # most tasks already have a run, so try that before asking the relay
             return await _read_run(workflow.at(id))
         relay: Any = self.database.definition.cls
         if arguments := await relay.at().first_message(workflow.__quorate__.name, id.encode()):
@@ -194,7 +204,8 @@ class TaskApp:
     def _call(self, call: Coroutine[Any, Any, T]) -> T:
         """Run a call on this process's worker, or else on a client connection.
 
-        The call gets an empty context, so that it is not taken for a part of a step that may be running in this thread.
+        The call gets empty context variables. Otherwise, if a step is running in this thread, Quorate would treat the
+        call as made by that step.
         """
         context = contextvars.Context()
         for running in self.app._running:
@@ -210,12 +221,12 @@ def _undelivered_state(workflow: Any, id: str, arguments: bytes) -> TaskState:
 
 
 async def _read_run(run: q.WorkflowHandle[Enqueued, str]) -> TaskState:
-    journal, under_way = await read_journal(run)
+    journal, running_steps = await read_journal(run)
     record, program = journal.record, run._program
     attempts = await read_attempts(run)  # read after the journal, because attempts are stored before the outcome
     state = TaskState(run.id, program.decode(journal.entries[INPUT].value, Enqueued, "the input"), attempts=attempts)
     if record.ended is None:
-        entries = [*(journal.entries | under_way).values(), *(() if under_way else record.waits)]
+        entries = [*(journal.entries | running_steps).values(), *(() if running_steps else record.waits)]
         is_waiting = any(not entry.position and (entry.until is not None or entry.kind == "sleep") for entry in entries)
         return state._replace(
             status="RUNNING" if attempts and record.status == "running" and not is_waiting else "READY"

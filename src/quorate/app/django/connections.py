@@ -1,4 +1,4 @@
-"""Uses a database from Django's settings as an app's database, and as the place where workers keep their state."""
+"""Uses a database from Django's settings for an app's transactions, and to store the state of its workers."""
 
 from __future__ import annotations
 
@@ -21,7 +21,8 @@ from quorate.errors import ConfigError
 __all__ = ["database", "dialect_of", "manage_connections", "node_directory", "url"]
 
 _PARAMETERS: Final = {"NAME": "dbname", "USER": "user", "PASSWORD": "password", "HOST": "host", "PORT": "port"}
-_ONLY_FOR_DJANGO: Final = (
+"""Maps the keys of an entry in ``DATABASES`` to the parameters of a PostgreSQL URL."""
+_DJANGO_ONLY_OPTIONS: Final = (
     "autocommit", "context", "cursor_factory", "isolation_level", "pool", "prepare_threshold", "row_factory",
     "server_side_binding",
 )  # fmt: skip
@@ -30,8 +31,9 @@ _ONLY_FOR_DJANGO: Final = (
 def database(app: App, alias: str = "default") -> Database:
     """Declare a database of Django's settings for an ``app``: ``shop = quorate.app.django.database(app)``.
 
-    This is :meth:`~quorate.app.App.database` under the name ``alias``, and needs no resource. Around each plain
-    function of the app, Django's connections are checked and closed as around a request.
+    This calls :meth:`~quorate.app.App.database` with the name ``alias``, and workers need not provide a resource for
+    it. Before and after each plain ``def`` of the app, Django's broken or expired connections are closed, as they are
+    for a web request.
 
     Raises ConfigError if the app has a database of that name.
     """
@@ -42,7 +44,7 @@ def database(app: App, alias: str = "default") -> Database:
 
 
 def manage_connections(app: App) -> None:
-    """Check and close Django's connections around each plain function of an app. Repeating this does nothing."""
+    """Close Django's broken or expired connections around each plain ``def`` of an app. A second call does nothing."""
     if _as_request not in app.extensions._thread_middleware:
         app.thread_middleware(_as_request)
 
@@ -62,7 +64,10 @@ def dialect_of(alias: str) -> Dialect:
 
 
 def _usable_alias(alias: str) -> str:
-    """Return the alias, but refuse in-memory SQLite, where a write fails at once while a worker's thread reads."""
+    """Return the alias, or raise ConfigError if it names an in-memory SQLite database.
+
+    In such a database, a write fails at once if a worker's thread is reading at that moment.
+    """
     if dialect_of(alias) == "sqlite" and connections[alias].is_in_memory_db():
         raise ConfigError(
             f"a worker cannot share the database {alias}, which is in memory: use a file. For tests, set "
@@ -76,7 +81,10 @@ def _configured_url() -> str | None:
 
 
 def node_directory(alias: str) -> str | None:
-    """Return the directory of the node that workers embed, or None if they need none. Raises ConfigError."""
+    """Return the data directory of the Quorate node that runs inside a worker, or None if no such node is needed.
+
+    It is needed only with SQLite and without QUORATE_URL. Raises ConfigError for an unknown or unsupported database.
+    """
     if _configured_url() or dialect_of(alias) != "sqlite":
         return None
     name = str(connections[alias].settings_dict["NAME"])
@@ -89,7 +97,7 @@ def url(alias: str = "default") -> str:
 
     This is QUORATE_URL, from the settings or else the environment. If that is not set, the URL depends on the database
     ``alias``. For PostgreSQL it is the database's own URL, including the password. For SQLite it is the socket of the
-    node beside the database file.
+    Quorate node whose data directory is next to the database file.
 
     Raises ConfigError for an unknown alias, another kind of database, or a path that does not suit a socket.
     """
@@ -106,6 +114,6 @@ def url(alias: str = "default") -> str:
     entry = connections[alias].settings_dict
     options = {name: entry[key] for key, name in _PARAMETERS.items() if entry[key]}
     for name, value in entry["OPTIONS"].items():
-        if name not in _ONLY_FOR_DJANGO and value is not None:
+        if name not in _DJANGO_ONLY_OPTIONS and value is not None:
             options.setdefault("role" if name == "assume_role" else name, value)
     return f"postgresql://?{urlencode(options)}"

@@ -1,4 +1,4 @@
-"""A model of the outbox, only so that Django's ``flush`` empties it, as after a ``TransactionTestCase``."""
+"""A model of the outbox table. It exists only so that Django's ``flush`` empties the table between tests."""
 
 from __future__ import annotations
 

@@ -44,10 +44,10 @@ def find_own_app() -> App | None:
 
 
 def check_project(**kwargs: Any) -> list[Any]:
-    """Return the mistakes that would keep a worker from starting, or make transactions fail while a worker writes."""
+    """Check for settings that would keep a worker from starting, or make transactions fail while a worker writes."""
     try:
         own_app = find_own_app()
-        # Django reports the errors of the other backends.
+        # Skip the backends that have errors, because Django's own check reports those.
         backends = [backend for backend in find_backends() if not backend.check()]
         app_aliases = [(backend.app, backend._tasks.database.name) for backend in backends]
         app_aliases += [] if own_app is None else [(own_app, "default")]

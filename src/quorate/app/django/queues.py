@@ -31,8 +31,9 @@ from quorate.errors import QuorateError
 __all__ = ["VERSION", "AttemptRecord", "AttemptRunner", "Enqueued", "TaskState", "define_queue", "read_attempts"]
 
 VERSION: Final = 1
+"""The version of the layout of :class:`Enqueued`."""
 TRACEBACK_BYTES_MAX: Final = 32_000
-"""Of a longer traceback, only the end is kept."""
+"""A longer traceback is cut to its last bytes."""
 
 
 class Enqueued(msgspec.Struct, frozen=True):
@@ -60,7 +61,8 @@ class AttemptRecord(msgspec.Struct, frozen=True, omit_defaults=True):
 class TaskState(NamedTuple):
     """Everything known about a task's run.
 
-    ``value`` is JSON, and ``errors`` has the errors that no attempt recorded.
+    ``value`` is the task's result as JSON. ``errors`` has the class path and text of each error that is not already in
+    ``attempts``.
     """
 
     id: str
@@ -106,7 +108,7 @@ async def read_attempts(run: q.WorkflowHandle[Enqueued, str]) -> list[AttemptRec
     while True:
         page = await run.caller.call(run, page_method(run.definition.name), ("attempts", after, 0.0), {})
         for item in page.items:
-            if not isinstance(item, tuple):  # a tuple marks a retry; the records before it remain valid
+            if not isinstance(item, tuple):  # a tuple only says that a retry began; earlier records remain valid
                 attempt = run._program.decode(item, AttemptRecord, "an attempt")
                 attempts[attempt.number] = attempt
         if page.is_last or not page.items:
@@ -130,7 +132,7 @@ class AttemptRunner(NamedTuple):
         assert context is not None, "this is a step"
         deadline, threads = context.deadline or 0.0, context.runtime.threads
         worker = next((running.name for running in self.app._running if running.runtime.threads is threads), "")
-        state = TaskState(workflow.id, enqueued, "RUNNING", q.wait(_begin(workflow, worker)))
+        state = TaskState(workflow.id, enqueued, "RUNNING", q.wait(_record_attempt_start(workflow, worker)))
         result = state.to_result(task, self.alias)
         signals.task_started.send_robust(self.sender, task_result=result)
         try:
@@ -158,15 +160,15 @@ class AttemptRunner(NamedTuple):
         signals.task_finished.send_robust(self.sender, task_result=result)
 
 
-async def _begin(workflow: Any, worker: str) -> list[AttemptRecord]:
+async def _record_attempt_start(workflow: Any, worker: str) -> list[AttemptRecord]:
     """Record the start of an attempt, and return all attempts."""
     try:
-        earlier = await read_attempts(workflow.at(workflow.id))
+        earlier_attempts = await read_attempts(workflow.at(workflow.id))
     except QuorateError:  # the task has not run, so this must not use up an attempt
         raise q.RetryAfter(1.0) from None
-    attempt = AttemptRecord(len(earlier) + 1, worker, q.now().timestamp())
+    attempt = AttemptRecord(len(earlier_attempts) + 1, worker, q.now().timestamp())
     await workflow.attempts.emit(attempt)
-    return [*earlier, attempt]
+    return [*earlier_attempts, attempt]
 
 
 async def _as_async_request(code: Coroutine[Any, Any, Any], seconds: float) -> Any:
@@ -198,7 +200,8 @@ def define_queue(runner: AttemptRunner, timeout: Any, concurrency: int) -> type[
         attempts = q.Output(AttemptRecord)
 
         async def run(self, enqueued: Enqueued) -> str:
-            # Web apps are often deployed before workers. These errors leave the run stuck until a worker has the task.
+            # Web apps are often deployed before workers, so this worker may be too old for the task. Raising here
+            # leaves the run stuck, not failed, until a newer worker takes it.
             if enqueued.version != VERSION:
                 raise LookupError(f"the task is stored in version {enqueued.version}: upgrade Quorate in all workers")
             if runner.find_task(enqueued.task) is None:

@@ -111,7 +111,7 @@ class HealthMonitor:
         self.recent_failures: Callable[[], tuple[dict[str, RecentCalls], ...]] = lambda: ({}, {})
         self.find_deadlocks: Callable[[], Awaitable[dict[str, str]]] | None = None
         self.find_held_up: Callable[[Mapping[str, WorkCount | str]], Awaitable[dict[str, str]]] | None = None
-        self.limits: Callable[[], dict[str, LimitLoad]] = dict
+        self.get_limit_loads: Callable[[], dict[str, LimitLoad]] = dict
         """A worker with workflows, limits or schedules replaces the four attributes above; see :class:`Report`."""
         self.add_rows: Callable[[dict[str, Backlog]], Awaitable[None]] | None = None
         """Set if the app has a database. It adds the rows of the outbox to a backlog."""
@@ -190,7 +190,7 @@ class HealthMonitor:
             filling=None if self.growth is None else self.growth.filling,
             steps=steps,
             runs=runs,
-            limits=self.limits(),
+            limits=self.get_limit_loads(),
             overdue_threads={thread.component: f"{thread.subject}: {thread.describe()}" for thread in overdue},
         )
 

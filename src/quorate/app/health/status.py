@@ -59,7 +59,7 @@ class Backlog(msgspec.Struct):
     deadlock: str = ""
     """For a limit: why some of its queued runs can never begin."""
     held_up: str = ""
-    """For a workflow: the schedules that its stuck runs hold up."""
+    """For a workflow: a text that names the schedules that are blocked by its stuck runs."""
 
     def piles(self) -> dict[str, WorkCount]:
         """Return the piles that are known, by kind."""
@@ -164,9 +164,10 @@ class Health(NamedTuple):
 
 
 def _describe_unowned(table: Table, component: str, slots: int) -> str:
-    """Describe unowned slots.
+    """Return the text that reports a component's slots without an owner.
 
-    A worker of an earlier release hosts a limit that its code lacks only if the limit existed when that worker started.
+    If no worker can host a limit, the text advises a restart. A worker of an earlier release picks up the limits that
+    its own code does not declare only when it starts.
     """
     text = f"{component} has {_count(slots, 'slot')} without an owner"
     is_orphan = component.startswith("limit:") and table.workers and not table.candidates(component)

@@ -28,7 +28,7 @@ _KINDS: Final = {
     **dict.fromkeys(("cast", "message", "broadcast"), SpanKind.CONSUMER),
 }
 ORIGINS_MAX: Final = 1024
-"""How many parsed sets of headers are cached. A run looks up its set for each step and each commit."""
+"""How many parsed sets of headers are cached. A run looks up its headers for each step and each commit."""
 
 
 @final
@@ -61,7 +61,7 @@ def _cached_origin(propagator_id: int, headers: tuple[tuple[str, str], ...]) -> 
 _received: Final[ContextVar[Mapping[str, str] | None]] = ContextVar("quorate.app received", default=None)
 """The headers that the running invocation has received."""
 _origin: Final[ContextVar[_Origin | None]] = ContextVar("quorate.app origin", default=None)
-"""The origin that was attached last. Another context may have been attached since."""
+"""The trace context that ``_attach`` last made current. Other code may have attached another one since."""
 
 
 @final

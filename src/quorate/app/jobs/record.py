@@ -242,7 +242,7 @@ def _room(record: Record, policy: JobPolicy) -> int:
 def _plan_due_times(record: Record, job: str, schedule: Schedule, policy: JobPolicy, now: float, since: float) -> None:
     past = itertools.takewhile(lambda due: due <= now, schedule.after(record.after))
     dues = list(itertools.islice(past, _room(record, policy)))
-    # Check first that more are due, because latest() is slow.
+    # The slow latest() is called only if more times are due than fit into `dues`.
     if dues and policy.missed != "all" and next(past, None) is not None:
         dues = [schedule.latest(now) or dues[0]]
     known = record.ids()  # due times come again after a clock was set back

@@ -33,7 +33,10 @@ class Finalizer:
         self._format_in_store = 0
         self._known_format = table.finalized_format if table.declarations else NEWEST_FORMAT
         self._known_older: list[str] = []
-        """The last finalized format and older workers that were logged. A new app counts as logged already."""
+        """The finalized format and the older workers as of the last update, so that only changes are logged.
+
+        A new app starts at the newest format, so nothing is logged for it.
+        """
         watcher.listen(self._notice)
 
     def _notice(self) -> None:

@@ -63,7 +63,7 @@ SESSION_KEYS_MAX: Final = 100_000
 NAMES_MAX: Final = 1000
 """How many workers of one node can get a numbered name."""
 NEW_APP_FORMAT: Final = NEWEST_FORMAT
-"""The format for which a new app is finalized. Tests lower it to get an app as an earlier release creates it."""
+"""The storage format that a new app may use from its start. Tests lower it to imitate an earlier release."""
 
 AskToTakeOver: TypeAlias = Callable[[str, HandOver], Awaitable[Sequence[int]]]
 """See :meth:`Caller.hand_over`."""
@@ -306,7 +306,7 @@ class Membership:
                 self._start(self._write_plan(plan))
             placer.releasing.update(decisions.releases)
             for at in range(0, len(decisions.releases), at_once):
-                # A variable holding the slots would keep their keys in memory.
+                # Keep only the ids in a variable. The slots themselves would keep their keys in memory.
                 slot_ids = decisions.releases[at : at + at_once]
                 self._start(self._release(session, placer, [host.owned[slot_id] for slot_id in slot_ids]))
             timeout = None if decisions.wake_at is None else max(decisions.wake_at - time.monotonic(), 0.001)

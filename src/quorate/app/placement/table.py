@@ -66,7 +66,10 @@ DRAINS: Final = "live/drains/"
 CERTIFICATES: Final = "live/certificates/"
 IMPORTED: Final = "live/imported"
 FINALIZE: Final = {RUNS_FORMAT: "live/finalize", NEWEST_FORMAT: "live/finalize-5"}
-"""The row that requests each format. Each has its own row, because commands of Quorate 0.4 overwrite the first one."""
+"""The row that requests each format.
+
+Format 5 has a row of its own, because commands of Quorate 0.4 overwrite ``live/finalize``.
+"""
 RECEIPTS: Final = "live/receipts"
 NEW_APP: Final = b"new"
 RELEASED: Final = b"released"
@@ -112,7 +115,11 @@ class Worker(msgspec.Struct, frozen=True, omit_defaults=True):
     dedicated: bool = False
 
     def restrict(self, offer: Offer, *, is_internal: bool) -> Offer:
-        """Return an offer as this worker announces it. A dedicated worker is a standby for Quorate's own components."""
+        """Return the offer that this worker announces for a component.
+
+        A dedicated worker takes no component that lacks a ``where``. The exception is Quorate's own components
+        (``is_internal``), which it takes while no other worker can.
+        """
         if not self.dedicated or offer.where:
             return offer
         return msgspec.structs.replace(offer, where=NOT_DEDICATED, is_standby=is_internal)
@@ -220,8 +227,8 @@ class Table:
     def finalized_format(self) -> int:
         """The highest requested format that has taken effect, or 0.
 
-        It has taken effect if no older worker runs, and the markers keep one from starting with any of these
-        components.
+        A format has taken effect if no older worker runs, and each component's declaration has the format's marker,
+        which keeps older workers from starting.
         """
         requested = [format for format in FINALIZE if format <= self.requested_format]
         return max(
@@ -235,7 +242,10 @@ class Table:
 
     @property
     def rolls_back_to(self) -> str | None:
-        """The earlier release to which the app can roll back, or None. One marked component is enough to prevent it."""
+        """The earlier release to which the app can roll back, or None.
+
+        A single declaration with the marker of a newer format prevents the rollback.
+        """
         format = max(self.format, self.finalized_format, ERASING_FORMAT)
         return None if format == NEWEST_FORMAT else RELEASES[format]
 
@@ -366,6 +376,7 @@ class Table:
             and (offer := worker.offers.get(component)) is not None
         ]
         workers = [worker for worker, offer in offers if not offer.where or set(offer.where) <= set(worker.labels)]
-        # Earlier releases do not know standbys. That causes no conflict, because only a candidate writes a plan.
+        # Workers of earlier releases ignore is_standby, so they see no candidate here. Their plans cannot conflict with
+        # ours, because only a candidate writes a plan.
         workers = workers or [worker for worker, offer in offers if offer.is_standby]
         return sorted(workers, key=lambda worker: (worker.joined, worker.name))

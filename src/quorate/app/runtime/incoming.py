@@ -145,7 +145,7 @@ class Stream(Incoming):
                     self._credits -= 1
                     self.send(Reply(self.call.id, data))
         except QuorateError as error:
-            # A read-only request's refusal is passed on too.
+            # Also re-raise the AccessDenied that a read-only request gets when it tries to write.
             if state.refusal is None or type(error) is type(self.refusal) is AccessDenied:
                 raise
             raise Refused(Indeterminate(str(error))) from None  # a write that it has waited for was dropped

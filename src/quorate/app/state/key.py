@@ -76,10 +76,10 @@ class Formats(Protocol):
 
     @property
     def has_newest_forms(self) -> bool:
-        """Whether the app may store what only this release can read."""
+        """Whether the app may store data in the newest format, which earlier releases cannot read."""
 
     async def require_newest_forms(self, feature: str) -> None:
-        """Return if the app may store what only this release can read, and otherwise raise Unsupported."""
+        """Raise Unsupported unless the app may store data in the newest format."""
 
     async def require_finalized(self, feature: str) -> None:
         """Return if the app is finalized, and otherwise raise Unsupported with the command that finalizes it."""
@@ -295,7 +295,7 @@ class KeyState(BaseKeyState):
         return await self.slot.storage.read(self.slot.storage.store.scan(self.address, kind, start, end, limit))
 
     async def messages_of(self, pair: bytes, limit: int) -> list[Entry]:
-        """Return the first committed messages of a pair."""
+        """Return the first committed messages from this key to one receiver. ``pair`` is from ``pair_name``."""
         if self.is_loaded and (entries := self._cached_messages(pair)) is not None:
             return entries[:limit]
         return await self.scan("message", pair, prefix_end(pair), limit)

@@ -153,7 +153,7 @@ class StatementChannel:
         try:
             rows = await self.database.fetch(_ATTACH, self.url.schema, self.revision, is_urgent=True)
         except NotReady as error:
-            if self.head is None:  # only at the start; a running client has seen rows, so it waits for them
+            if self.head is None:  # check only at the start; a client that has seen rows waits for their restore
                 await refuse_empty_copy(self.database, TABLES)
             raise Unreachable(str(error)) from None
         except ConfigError as error:

@@ -7,8 +7,9 @@ run of the server. The last renewal was sent before the client first saw its cou
 A client measures its own leases with ``lease_clock``, which includes the time for which its machine sleeps. It measures
 its waits for other clients' leases without that time.
 
-A program that only tries a lock would exit before that. So it stays if a holder is *overdue*: by the server's time of
-day, its last renewal is more than a lease ago. If that clock is wrong, the program only waits for the next renewal.
+A program that only tries a lock would exit before it has watched a dead holder's session for a whole lease. So it keeps
+waiting if the holder is *overdue*: by the server's time of day, the holder's last renewal is more than a lease ago. If
+that clock is wrong, the program only waits for the next renewal.
 
 Only the thread of the client's loop uses this file, except where a method says otherwise.
 """

@@ -486,7 +486,8 @@ BEGIN
 END $$;
 """
 
-# Version 1 of the routines left Neon's branch id out of `place`. Add it here, so that the change begins no new era.
+# The column `place` identifies the server. Version 1 of the routines left Neon's branch id out of it. Add the id here,
+# or the changed value would look like a move to another server, and begin a new era.
 _KEEP_PLACE: Final = """
 UPDATE {schema}.quorate_kv_head SET place = {schema}.quorate_kv_place()
 WHERE version = 1 AND {schema}.quorate_kv_place() = place || '/' || current_setting('neon.timeline_id', true);

@@ -35,7 +35,10 @@ RUNNING: Final = b"quorate.running"
 ERASURE: Final = b"~"
 """The beginning of the reminder of an ended run. Its time follows, so that the names are in the order of time."""
 BLOCKED: Final = "blocked: "
-"""The prefix of the failure text of an attempt that could not insert or read its step's mark. Shown in the status."""
+"""Begins the failure text of an attempt that could not insert or read its step's row in ``quorate_marks``.
+
+The status shows that text.
+"""
 
 Status: TypeAlias = Literal["queued", "running", "stuck", "completed", "failed", "canceled"]
 Kind: TypeAlias = Literal["input", "step", "call", "read", "sleep", "signal", "child", "cancel", "end"]
@@ -111,7 +114,10 @@ class JournalEntry(msgspec.Struct, omit_defaults=True, gc=False):
     resumed: float = 0.0
     """When a repair has forgotten all that followed this outcome or input. The code goes on from that time."""
     saved_as: str = ""
-    """The saved entry from which this outcome was copied, without an attempt; see ``workflows/journal/kept.py``."""
+    """Set if the step did not run, but reused an outcome from before a ``resume()``: the name of that saved entry.
+
+    See ``workflows/journal/kept.py``.
+    """
     mark: tuple[str, str] | None = None
     """The database in which an attempt has begun a transaction, and the step's id; see ``attempts/transaction.py``."""
 
@@ -214,15 +220,18 @@ class RunRecord(RunHead, frozen=True, omit_defaults=True, kw_only=True):
     waits_for_clean_up: bool = False
     """Whether the run, when it ends, waits for its tasks to clean up. Otherwise it ends as in Quorate 0.4."""
     is_cancel_by_deadline: bool = False
-    """Whether ``cancel`` was set only by the deadline. If so, a repair with a new deadline withdraws the cancel."""
+    """Whether ``cancel`` was set only by the deadline. If so, ``resume()`` with a new deadline clears it."""
     left_limit_at: int | None = None
     """How many outcomes the run had when ``leave_limit()`` returned its permit."""
     creator: tuple[str, int, int] | None = None
     """Identifies the start that created a child run: the parent's incarnation, the start's number, and ``renewals``."""
     has_replaced: bool = False
-    """Whether this run has replaced an unerased run with the same id, because its repaired parent started it again."""
+    """Whether this run has replaced a stored run with the same id, because its resumed parent started it again."""
     renewals: int = 0
-    """How many repairs have discarded starts of children. This number is part of each later subscription's name."""
+    """How many times ``resume()`` has discarded starts of children.
+
+    This number is part of the name under which the run later subscribes to a child's outcome.
+    """
     earlier: int = 0
     """How many outcomes of children the run has saved across its restarts; see ``workflows/journal/earlier.py``."""
 

@@ -75,7 +75,9 @@ def calls_of_messages(
         ))
         if message.failures:  # it will probably fail again, so sending the others would be wasted
             break
-        if method.tolerates_duplicates:  # send it alone, because it leaves no receipt by which the next one is ordered
+        # This message leaves no receipt, which the receiver would need to keep the next message in order. So send it
+        # alone.
+        if method.tolerates_duplicates:
             break
         after = sequence_of(entry.name)
     for number, extra in enumerate(reversed(inherited), 1):

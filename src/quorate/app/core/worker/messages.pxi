@@ -19,7 +19,7 @@ cdef class BaseIncomingMessage(BaseInvocation):
     cdef public int _turn_holders  # no other suspect runs until this one is answered, and its code has ended
     cdef public bint _has_trial
     cdef readonly object _poison
-    cdef public int64_t _releases  # the key's count of released receipts at the time the receipt was read
+    cdef public int64_t _releases  # how many receipts the key had released when this message's receipt was read
     cdef bint needs_no_receipt
 
     _check_receipt = _skip = _add_sweep = _end_trial = _before_answer = abstract

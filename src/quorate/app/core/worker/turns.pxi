@@ -136,7 +136,7 @@ cdef class BaseActivation:
             loading.cancel()
 
     def begin_own_turn(self):
-        """Block calls until :meth:`end_own_turn`, like a call that waits for its commit.
+        """Keep calls from starting until :meth:`end_own_turn`, just as an uncommitted call would.
 
         Returns False if the key is busy.
         """

@@ -38,7 +38,7 @@ from quorate.postgres.database import Database
 __all__ = ["PostgresStore"]
 
 LANES: Final = 2
-"""The number of concurrent commit groups."""
+"""How many batchers (*lanes*) send groups of commits at the same time."""
 COMMIT_BYTES_MAX: Final = 64 << 20
 PAGE_BYTES: Final = 2 << 20
 _FIRST_BYTES: Final = f"""
@@ -80,7 +80,7 @@ class PostgresStore:
             Batcher(functools.partial(self._commit_group, f"commit {lane}")) for lane in range(LANES)
         ]
         self._last_commits: dict[Slot, tuple[Batcher[Commit, int], asyncio.Future[int]]] = {}
-        """The lane and the result of each slot's latest commit."""
+        """The batcher and the result of each slot's latest commit."""
 
     async def close(self) -> None:
         """Fail all requests that have no result yet."""
@@ -245,10 +245,14 @@ class PostgresStore:
         return refusal
 
     def _lane_of(self, slot: Slot) -> Batcher[Commit, int]:
-        """Return the lane for a commit. Under light load, two lanes cut latency. Under heavy load, one costs less."""
+        """Return the batcher for a commit.
+
+        Under light load, using two batchers cuts latency. Under heavy load, using one is cheaper.
+        """
         last = self._last_commits.get(slot)
         if last is not None and not last[1].done():
-            # Keep the slot in one lane. Overlapping shared locks of two lanes could starve the slot's next owner.
+            # Keep the slot in one batcher. The shared locks of two batchers could overlap forever, and so starve the
+            # slot's next owner.
             return last[0]
         return self._lanes[0 if self._lanes[0].is_gathering else hash(slot) % LANES]
 

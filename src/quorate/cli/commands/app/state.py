@@ -187,7 +187,7 @@ def set_state(
 
     If JSON is -, the value is read from standard input. State declares no type, so put a Decimal in double quotes. The
     owner of KEY lets running calls finish, stores the value, and starts a new instance. To keep what calls write
-    meanwhile, pass the output of `state get` to --if-value. A mask in JSON keeps the stored part.
+    meanwhile, pass the output of `state get` to --if-value. A secret left masked in JSON keeps its stored value.
 
     Exit codes: 0 the value is stored; 1 the condition does not hold, or the command has failed.
     """
