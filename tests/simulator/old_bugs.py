@@ -34,7 +34,7 @@ _MAP_TAKES_NEXT_ITEM = Edit(
     MAPPING, "in self._pending:\n            if self._must_stop(task):", "in self._pending:\n            if False:"
 )
 _MAP_STOPS = "if self._must_stop(task):\n                    raise asyncio.CancelledError from error"
-_SETTLING_SHARES_NO_COMMIT = Edit(ADVANCING, "run.code is None or run.steps_done != run.position", "False")
+_SETTLING_SHARES_NO_COMMIT = Edit(ADVANCING, "run.replay is None or run.steps_done != run.position", "False")
 _IS_REFUSAL = "if not is_transient(error):"
 
 CANCELS = (
@@ -80,8 +80,8 @@ CANCELS = (
         (
             Edit(
                 HAPPENINGS,
-                "if code.fault is None or code.can_cancel_bug():",
-                'if code.fault is None or entry.kind == "cancel":',
+                "if replay.fault is None or replay.can_cancel_bug():",
+                'if replay.fault is None or entry.kind == "cancel":',
             ),
         ),
     ),
@@ -365,7 +365,7 @@ REPAIRS = (
             Edit(
                 HAPPENINGS,
                 "        run.steps = OpenSteps()",
-                "        kept, run.steps = run.steps.kept, OpenSteps(); run.steps.kept = kept",
+                "        old, run.steps = run.steps.reusable_outcomes, OpenSteps(); run.steps.reusable_outcomes = old",
             ),
         ),
         WORKFLOW_TESTS + "test_repair.py::test_run_that_restarts_after_a_repair_starts_its_child_again",
@@ -427,8 +427,8 @@ OUTPUTS = (
         (
             Edit(
                 ADVANCING,
-                "is None:\n        _store_items(run, code)\n    elif",
-                "is None or code.emitted and code.can_cancel_bug():\n        _store_items(run, code)\n    elif",
+                "is None:\n        _store_items(run, replay)\n    elif",
+                "is None or replay.emitted and replay.can_cancel_bug():\n        _store_items(run, replay)\n    elif",
             ),
         ),
         WORKFLOW_TESTS + "test_outputs.py::test_item_that_a_bug_causes_does_not_replace_the_right_one",
@@ -512,8 +512,8 @@ REQUESTS = (
         (
             Edit(
                 COMMITS,
-                "math.inf, (), NO_PROBLEMS",
-                "math.inf, (), NO_PROBLEMS if run.code and run.code.ending else None",
+                "math.inf, (), NO_FAILING_STEPS",
+                "math.inf, (), NO_FAILING_STEPS if run.replay and run.replay.ending else None",
             ),
         ),
         WORKFLOW_TESTS + "test_interruptions.py::test_run_that_an_operator_ends_leaves_no_problem",

@@ -128,7 +128,7 @@ class Injector:
             subject = "a sleep" if step.kind == "sleep" else f"the wait for {step.name}"
         if step.is_compensation:
             subject = f"the compensation {step.name}()"
-        can_cancel = not (run.record.cancel or run.code is None or run.code.is_ending)
+        can_cancel = not (run.record.cancel or run.replay is None or run.replay.is_ending)
         name, subject = f"{run.program.name}.{name}", f"{subject} of {run.shown}"
         point = Point(name, step.kind, subject, step.line, step.is_compensation, can_cancel)
         return self._note(_identify(run, step), point)
@@ -136,7 +136,7 @@ class Injector:
     def on_decision(self, activation: Activation, driver: Driver) -> None:
         """See :class:`Probe`."""
         self._drivers[activation], run = driver, driver.run
-        for step in () if run.code is None else run.code.waits.values():
+        for step in () if run.replay is None else run.replay.waits.values():
             if _identify(run, step) not in self.points:
                 point = self._note_step(run, step)
                 self.story.add(f"{point.subject} begins", point.line)
@@ -161,7 +161,7 @@ class Injector:
     def delay_turn(self, activation: Activation) -> asyncio.Future[Any] | None:
         """See :class:`Probe`. A late attempt runs just before the end is stored, so the scenario cannot miss it."""
         run = self._drivers[activation].run
-        ending = None if run.code is None else run.code.ending
+        ending = None if run.replay is None else run.replay.ending
         if ending is not None and not ending.is_restart and run.shown in self._lost_attempts:
             return self._lost_attempts.pop(run.shown)()
         return self._delays.pop(activation, None)
@@ -261,7 +261,7 @@ class Injector:
         if fault.kind == "cancel":
             assert step is not None, "only a run is canceled"
             run = self._drivers[activation].run
-            await _wait_until(lambda: run.code is None or run.code.is_canceled or run.code.is_ending)
+            await _wait_until(lambda: run.replay is None or run.replay.is_canceled or run.replay.is_ending)
             if not step.is_abandoned:  # the workflow has shielded the step from the cancel
                 return
         if fault.kind not in ("move", "deploy"):

@@ -110,9 +110,9 @@ class Story:
         if isinstance(action, actions.StartAttempt):
             self.attempts[action.step.key] = action.step
         elif isinstance(action, actions.CollectAttempt):
-            self.attempts[action.key] = self.run.code.steps[action.key]
+            self.attempts[action.key] = self.run.replay.steps[action.key]
         elif isinstance(action, actions.Unload):
-            action.code.unload()
+            action.replay.unload()
         return None
 
     # The story

@@ -107,7 +107,7 @@ async def test_run_that_knows_a_patch_keeps_it_between_two_outcomes_of_one_commi
         return answers[-1]
 
     def hold_patch(self):
-        if held or not self.run.code.has_new_patches():
+        if held or not self.run.replay.has_new_patches():
             return take_turn(self)
         self._wants_turn = False
         return held.append(self)

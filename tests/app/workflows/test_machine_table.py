@@ -109,7 +109,7 @@ async def observe(status, request):
     event = REQUESTS[request]
     if isinstance(event, events.Resume) and (status == "failed" or (status == "stuck" and event.from_step)):
         event = events.Resume(event.from_step, 1)  # the component finds the position of a repair in the journal
-    before, code = story.run.record, story.run.code
+    before, code = story.run.record, story.run.replay
     try:
         decision = step(story.run, event, story.now)
     except QuorateError as error:

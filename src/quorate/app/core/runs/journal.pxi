@@ -1,13 +1,14 @@
-# Encodes the journal entries that are stored in a key's head. workflows/journal/short_journal.py describes the forms
-# and decodes them.
+# Encodes the journal entries that are stored in a key's head, its main row. workflows/journal/short_journal.py
+# describes the forms and decodes them.
 
 cdef Py_ssize_t ENTRY_FIELDS = len(JournalEntry.__struct_fields__)
+# The values that the short form of a step assumes for the fields that it omits. `...` stands for any value.
 cdef JournalEntry USUAL_STEP = JournalEntry("step", ..., ..., ..., ..., ..., position=..., ended=..., value=..., attempts=1)
 
 
 @cython.nonecheck(True)
 cpdef pack_entry(str name, JournalEntry entry, RunRecord record):
-    """Return the stored form of an input, an end, or an outcome."""
+    """Return the stored form of a journal entry: the run's input, the run's end, or a step's outcome."""
     if (name != INPUT_NAME and name != END_NAME) or entry.error is not None or entry.resumed:
         return RAW(ENCODE((name, entry)))
     is_in_record = entry.started == (record.started if name == INPUT_NAME else record.ended)

@@ -67,7 +67,8 @@ if sys.version_info < (3, 12):  # in these versions, current_task() is a slow Py
     CURRENT_TASK = asyncio.tasks._current_tasks.get
 cdef object GET_FRAME = sys._getframe, RUNNING_LOOP_KEY = sys.intern("__asyncio_running_event_loop__")
 
-CALLBACKS_MAX = 200_000  # between two outcomes; without a limit, polling with asyncio.sleep(0) would block the worker
+# The most callbacks between two outcomes. Without a limit, polling with asyncio.sleep(0) would block the worker.
+CALLBACKS_MAX = 200_000
 cdef str KEEPS_YIELDING = "run() keeps yielding without a step: wait for a step, a signal or self.sleep() instead"
 
 
@@ -119,7 +120,7 @@ cdef class BaseRunLoop:
             ENTER_TASK(self.outer, task)
 
     cpdef drain(self):
-        """Run callbacks until all tasks wait."""
+        """Run callbacks until all asyncio tasks of this loop wait."""
         cdef bint is_entered = self.outer_frame is not None
         ready = self._ready
         if not is_entered:
@@ -174,18 +175,20 @@ cdef class BaseRunLoop:
         return FUTURE(loop=self)
 
     def create_task(self, coroutine, **options):
-        """Start a task in this loop."""
+        """Start an asyncio task in this loop."""
         if self.tasks:
             task = self._create_other_task(coroutine, options)
         else:
-            # The task of run() is never in a set with other tasks, so it can be a plain asyncio.Task, which is faster.
+            # This is the first task, that of run() itself. Other tasks need a reproducible hash, so that sets of them
+            # have the same order in each replay. This one is never in such a set, so it can be a plain asyncio.Task,
+            # which is faster.
             task = asyncio.Task(coroutine, loop=self, **options)
         self.tasks[task] = None
         task.add_done_callback(self._remove_task)
         return task
 
     cpdef close(self):
-        """Drop the loop's references to the run. Call this when all tasks have ended."""
+        """Drop the loop's references to the run. Call this when all of its asyncio tasks have ended."""
         self.refuse, self._start_timer, self.failed = str, None, []
 
     def get_debug(self):

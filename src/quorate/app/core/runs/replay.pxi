@@ -23,7 +23,7 @@ cdef bint are_scalars(tuple arguments) except -1:
 
 @cython.final
 cdef class Step:
-    """A step, call or wait that the code of a run awaits. ``key`` identifies it in the journal."""
+    """A step, call or wait that ``run()`` awaits. ``key`` identifies it in the journal."""
 
     def __init__(self, str kind, str name, str line, decode):
         self.describe(kind, name, line, decode)
@@ -36,7 +36,11 @@ cdef class Step:
 
     @property
     def digest(self):
-        """The digest of the arguments. It is computed lazily for scalars, because a replay compares those directly."""
+        """The digest of the arguments.
+
+        If all arguments are scalars, the digest is computed on first use, because a replay usually compares the encoded
+        arguments instead.
+        """
         if self.known_digest is None:
             self.known_digest = digest_of_scalars(self.scalars)
         return self.known_digest
@@ -57,7 +61,7 @@ cdef class Ending:
 
 @cython.nonecheck(True)
 cdef class BaseReplay:
-    """One execution of ``run``, and its steps."""
+    """One execution of a workflow's ``run()``, and its steps. It replays the journal, and then executes new steps."""
 
     line = refuse = can_cancel_bug = _run = _prepare = _await = _may_begin = _deliver_any = _check_tasks = abstract
     _refuse_outcome = _refuse_call = _start_timer = _load_patches = _unload_tasks = abstract
@@ -145,16 +149,19 @@ cdef class BaseReplay:
             self.changed.append(step.key)
         return step.future
 
-    # Called by the machine
+    # Called by the run's state machine
 
     def begin(self, JournalEntry input not None):
-        """Run the code until it first waits."""
+        """Execute ``run()`` until it first waits."""
         self.loop.now = max(<double>(input.resumed or input.started), <double>self._record.admitted)
         BaseReplay._start_main(self, self._run(input.value))
         BaseReplay._drain(self)
 
     cpdef _start_main(self, coroutine):
-        """Create the task of ``run``. Of the caller's context variables, it inherits only the decimal context."""
+        """Create the asyncio task of ``run()``.
+
+        Of the caller's context variables, the task inherits only the context of the ``decimal`` module.
+        """
         variables, decimals, extensions = PyContext_New(), GET_DECIMALS().copy(), self.program.extensions
         PyContext_Enter(variables)
         try:
@@ -169,7 +176,7 @@ cdef class BaseReplay:
             PyContext_Exit(variables)
 
     def unload(self):
-        """End the tasks without side effects. Returns a fault if they cannot be ended."""
+        """End the asyncio tasks of ``run()`` without side effects. Returns a ``Fault`` if they cannot be ended."""
         self.is_unloaded = self.loop.is_quiet = True
         if (self.loop.tasks or self.loop.watchers) and (fault := self._unload_tasks()) is not None:
             return fault
@@ -182,9 +189,9 @@ cdef class BaseReplay:
         return self._patches is not None and self._patches.has_changed
 
     def deliver(self, str key, JournalEntry entry not None):
-        """Deliver an outcome, and run the code until it waits again.
+        """Deliver an outcome, and execute ``run()`` until it waits again.
 
-        The remaining outcomes must be delivered even after the code has hit a bug.
+        Even after ``run()`` has hit a bug, the caller must deliver the remaining outcomes.
         """
         self.deliver_one(key, entry)
 
@@ -220,7 +227,8 @@ cdef class BaseReplay:
     def _deliver_many(self, list outcomes not None, Py_ssize_t start, Py_ssize_t count):
         """Deliver up to ``count`` outcomes from ``start`` on, and return the index of the next one.
 
-        Stops early after a fault, and before an outcome whose value has not been read from the store.
+        Stops early if ``fault`` is set, which makes the run stuck, or if the next outcome's value has not been read
+        from the store yet.
         """
         cdef Py_ssize_t end = min(start + count, len(outcomes))
         cdef JournalEntry entry

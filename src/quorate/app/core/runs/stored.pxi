@@ -5,11 +5,13 @@ cdef enum:
     RUN_OVERHEAD_BYTES = 64 << 10  # reserved in a commit for everything but its largest value
     SHORT_ENTRY_BYTES_MAX = 1024
 
-SHORT_JOURNAL_BYTES_MAX = 2048  # every commit rewrites the whole head, so entries beyond this size go into rows
-OTHER_ENTRIES = 6  # rows reserved in each commit: a wait, its signal, two reminders and two index rows
+# Every commit rewrites the key's whole head (its main row), so journal entries beyond this size get their own rows.
+SHORT_JOURNAL_BYTES_MAX = 2048
+# Rows reserved in each commit besides the results of steps: a wait, its signal, two reminders and two index rows.
+OTHER_ENTRIES = 6
 
 cdef str JOURNAL_MAP = JOURNAL
-# runs that end in the same second share the name
+# Cached, because runs that are to be erased in the same second share the name of their erasure reminder.
 cdef object ERASURE_NAME = functools.lru_cache(maxsize=16)(erasure_name)
 
 
@@ -17,6 +19,7 @@ cdef inline Entry reminder(object name, object due):
     return Entry("reminder", name, None if due is None else b"", due)
 
 
+# Whether the run has work to do, so that the next owner of its slot must load it.
 cdef inline bint needs_owner(RunRecord record) except -1:
     return record is not None and not record.is_waiting and record.ended is None
 
@@ -32,7 +35,7 @@ cdef inline object due_time(RunRecord record):
 
 
 cdef bint leaves_result_row() except -1:
-    """Return whether the running call keeps its result in a row, as one with an ``idempotency_key`` does."""
+    """Return whether the current call stores its result in a row of its own, as with an ``idempotency_key``."""
     cdef Context context = current_context()
     if context is None or context.call_id is None:
         return False
@@ -51,7 +54,7 @@ cdef inline BaseKeyState key_of(BaseStoredRun stored):
 
 @cython.nonecheck(True)
 cdef class BaseStoredRun:
-    """A run as stored in the state of its key. The methods that add to changes require ``is_prepared()``."""
+    """A run as stored in the state of its key. Call the ``add`` methods only if ``is_prepared()`` is true."""
 
     def __init__(self, BaseStateView state not None, retention, clock):
         store = state.key.store
@@ -59,7 +62,7 @@ cdef class BaseStoredRun:
         self.state, self.retention, self._clock, self._last_line = state, retention, clock, ""
         self.value_max = max(largest - RUN_OVERHEAD_BYTES, largest // 2)
         self.entries_max = max(store.entries_max - OTHER_ENTRIES, 1)
-        # A custom store may have a small limit on the size of a head.
+        # A custom store may have a small limit on the size of a head, the main row of a key.
         self.head_bytes_max = min(<Py_ssize_t>SHORT_JOURNAL_BYTES_MAX, largest // 8)
 
     cpdef bint is_prepared(self) except -1:
@@ -100,10 +103,11 @@ cdef class BaseStoredRun:
     # The journal
 
     cpdef add(self, to, str name, JournalEntry entry, bint has_scalars=False):
-        """Add an entry to the changes ``to``: in the head if it is final and fits, and otherwise as a row.
+        """Add a journal entry to ``to``, the ``Changes`` of a commit.
 
-        Once a journal has a row, every later entry except the end gets a row too, because it may replace an existing
-        row. While a transaction is open, only that transaction may change the head.
+        The input, an outcome or the end goes into the head, the key's main row, if it fits. Any other entry gets a row
+        of its own. Once a journal has such a row, every later entry except the end gets a row too, because it may
+        replace an existing row. While a transaction is open, only that transaction may change the head.
         """
         cdef Changes changes = <Changes?>to
         cdef BaseKeyState key = key_of(self)

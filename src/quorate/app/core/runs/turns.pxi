@@ -1,4 +1,4 @@
-# Helpers that let a run avoid creating a task or an invocation unless something has to wait.
+# Helpers that let a run avoid creating an asyncio task or an invocation unless something has to wait.
 
 
 @cython.final
@@ -15,7 +15,7 @@ cdef class Background(BaseInvocation):
 def start_eagerly(Starter starter not None, coroutine):
     """Run a coroutine eagerly until it first waits, as the worker does with a call.
 
-    Returns its task, or None if it has already ended. Call this only outside of any task.
+    Returns its asyncio task, or None if the coroutine has already ended. Call this only outside of any asyncio task.
     """
     cdef Background background = Background.__new__(Background)
     background.awaiting = coroutine
@@ -23,6 +23,6 @@ def start_eagerly(Starter starter not None, coroutine):
 
 
 def divert_answer(BaseInvocation invocation not None, function):
-    """Redirect the answer of an incoming call to ``function``. Returns the function that sends it to the caller."""
+    """Redirect the answer of an incoming call to ``function``. Returns the original function, which sends it."""
     send, invocation.send, invocation.endpoint = invocation.send, function, None
     return send

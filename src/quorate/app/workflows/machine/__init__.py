@@ -1,17 +1,19 @@
-"""A run as a state machine: ``step(run, event, now)`` returns a commit, actions, and what the run holds.
+"""A run as a state machine: ``step(run, event, now)`` returns a commit, actions, and the run's resources.
 
-Nothing in this package awaits, reads a clock or touches the store. The *shell*, ``operations/driver.py``, does that.
-In these modules, "the code" is the loaded execution of the workflow's ``run()`` method.
+Nothing in this package awaits, reads a clock or touches the store. The driver, ``operations/driver.py``, does all that.
+A run is *loaded* while an execution of the workflow's ``run()`` method, a ``Replay`` object, is in memory. The *key's
+turn* is the time in which one caller has exclusive access to the run. A *repair* is a ``resume()`` that removes
+outcomes from the journal, so that their steps run again.
 
 ::
 
     run.py         the phases with their diagram, and the state of a run
     events.py      the machine's inputs;  decision.py: its outputs
     requests.py    the decision for each request in each phase: start, signal, cancel, resume, ...
-    happenings.py  the same for each happening: an attempt ends, a commit is durable, a slot closes, ...
+    happenings.py  the decision for each other event: an attempt ends, a commit is durable, a slot closes, ...
     advancing.py   what a run does next on its own, in each phase
     commits.py     the commits with which a run makes progress, waits, becomes stuck, restarts or ends
-    repairing.py   the commits of a repair;  repair.py: which outcomes it forgets
-    steps.py       the states of a step;  waits.py: the sleeps, signals and children that the code awaits
+    repairing.py   the commits of a repair;  repair.py: which outcomes a repair removes
+    steps.py       the states of a step;  waits.py: the sleeps, signals and children that run() awaits
     machine.py     step()
 """

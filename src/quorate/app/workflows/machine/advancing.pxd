@@ -8,7 +8,7 @@ cdef object StartAttempt
 
 cpdef advance(RunState run)
 cdef _run(RunState run)
-cdef _start_attempts(RunState run, BaseReplay code)
-cdef _store_or_wait(RunState run, BaseReplay code)
-cdef bint _may_deliver_early(RunState run, OpenStep open)
-cdef _deliver_early(RunState run, BaseReplay code, OpenStep open)
+cdef _start_attempts(RunState run, BaseReplay replay)
+cdef _store_or_wait(RunState run, BaseReplay replay)
+cdef bint _may_deliver_early(RunState run, OpenStep open_step)
+cdef _deliver_early(RunState run, BaseReplay replay, OpenStep open_step)

@@ -43,10 +43,10 @@ def advance(run: RunState) -> None:
 
 
 def waits_of(run: RunState) -> Waits:
-    """Return the waits of the loaded code, and create their index on first use."""
+    """Return the index of the sleeps, signals and children that ``run()`` awaits, and create it on first use."""
     if run.waits is None:
-        assert run.code is not None, "the run is loaded"
-        run.waits = Waits(run.code, run.shown)
+        assert run.replay is not None, "the run is loaded"
+        run.waits = Waits(run.replay, run.shown)
     return run.waits
 
 
@@ -56,81 +56,92 @@ def leave(run: RunState, error: BaseException | None = None, *, is_retried: bool
     If the run has work left, its reminder is delivered, which loads it again.
     """
     record = run.record
-    is_parked = run.phase == "resting" and run.steps.queued
-    is_at_rest = record.is_waiting or record.status != "running" or is_parked
+    awaits_permits = run.phase == "resting" and run.steps.queued
+    is_at_rest = record.is_waiting or record.status != "running" or awaits_permits
     if (error is not None or not is_at_rest) and not is_retried:
         run.actions.append(DeliverReminder(error))
     run.phase = "closed" if run.phase == "closing" else phase_of(record)
-    run.permits = frozenset(open.key for open in run.steps.in_state("queued")) if is_parked else ()
+    run.permits = frozenset(open_step.key for open_step in run.steps.in_state("queued")) if awaits_permits else ()
     run.steps, run.alarm = OpenSteps(), inf
     run.unload()
 
 
-# Phases in which the code runs
+# Phases in which run() executes
 
 
 def _resume(run: RunState) -> None:
-    """Ask for a commit before any attempt starts, so that no step is repeated while the store refuses writes."""
-    code = run.code
-    assert code is not None, "the run is loaded"
-    if code.emitted and code.fault is None:
-        _store_items(run, code)
+    """Ask for a commit before any attempt starts.
+
+    If the store refuses writes, that commit fails first. So no step is executed again and again in vain.
+    """
+    replay = run.replay
+    assert replay is not None, "the run is loaded"
+    if replay.emitted and replay.fault is None:
+        _store_items(run, replay)
     else:
         run.wait_for(ASK_FOR_TURN)
 
 
-def _store_items(run: RunState, code: Replay) -> None:
-    """Store the items that ``run`` has emitted. This is safe because the code has seen only durable outcomes.
+def _store_items(run: RunState, replay: Replay) -> None:
+    """Store the output items that ``run()`` itself has emitted. They depend only on durable outcomes.
 
-    Callers skip this if the code has hit a bug, because the corrected code may emit other items.
+    Callers skip this if ``run()`` has hit a bug, because the fixed workflow may emit other items.
     """
-    items, code.emitted = code.emitted, []
+    items, replay.emitted = replay.emitted, []
     run.wait_for(StoreItems(items))
 
 
 def _run(run: RunState) -> None:
-    code, steps = run.code, run.steps
-    assert code is not None, "the run is loaded"
-    if code.emitted and code.fault is None:
-        _store_items(run, code)
-    elif code.fault is not None or code.has_new_patches():
+    replay, steps = run.replay, run.steps
+    assert replay is not None, "the run is loaded"
+    if replay.emitted and replay.fault is None:
+        _store_items(run, replay)
+    elif replay.fault is not None or replay.has_new_patches():
         run.wait_for(ASK_FOR_TURN)
-    elif run.world.replays_always and run.position > run.loaded_position and not (steps.running or steps.finished):
+    elif (
+        run.surroundings.replays_always and run.position > run.loaded_position and not (steps.running or steps.finished)
+    ):
         run.load()
-    elif code.ending is not None or is_cancel_due(run, code) or must_leave_limit(run, code):
+    elif replay.ending is not None or is_cancel_due(run, replay) or must_leave_limit(run, replay):
         run.wait_for(ASK_FOR_TURN)
     else:
-        if code.changed or steps.paused:
-            steps.find_due(code, run.now, run.actions)
-        if steps.due and not run.world.is_stopping:
-            _start_attempts(run, code)
-        _store_or_wait(run, code)
+        if replay.changed or steps.paused:
+            steps.find_due(replay, run.now, run.actions)
+        if steps.due and not run.surroundings.is_stopping:
+            _start_attempts(run, replay)
+        _store_or_wait(run, replay)
 
 
-def _start_attempts(run: RunState, code: Replay) -> None:
+def _start_attempts(run: RunState, replay: Replay) -> None:
     steps = run.steps
-    open: OpenStep
-    for open in steps.due:
-        step = open.step
+    open_step: OpenStep
+    for open_step in steps.due:
+        step = open_step.step
         assert step is not None, "only the code makes a step due"
-        if steps.kept:
-            _reuse_outcome(run, open, step)
-        open.state = "running"
-        run.actions.append(StartAttempt(step, code, open.entry, open.is_inherited))
+        if steps.reusable_outcomes:
+            _reuse_outcome(run, open_step, step)
+        open_step.state = "running"
+        run.actions.append(StartAttempt(step, replay, open_step.entry, open_step.is_inherited))
     steps.running += len(steps.due)
     steps.due = []
 
 
-def _reuse_outcome(run: RunState, open: OpenStep, step: Step) -> None:
-    """Copy an outcome that a repair has kept, if any, into the step's entry. The attempt then runs no code."""
-    entry = open.entry = open.entry or JournalEntry(step.kind, step.name, run.now, generation=run.record.generation)
+def _reuse_outcome(run: RunState, open_step: OpenStep, step: Step) -> None:
+    """If the step has a reusable outcome from before a ``resume()``, copy that outcome into the step's entry.
+
+    The attempt then returns the outcome without executing the step.
+    """
+    entry = open_step.entry = open_step.entry or JournalEntry(
+        step.kind, step.name, run.now, generation=run.record.generation
+    )
     entry.digest = step.digest
-    reuse(run.steps.kept, step, entry)
+    reuse(run.steps.reusable_outcomes, step, entry)
 
 
-def _store_or_wait(run: RunState, code: Replay) -> None:
+def _store_or_wait(run: RunState, replay: Replay) -> None:
+    """Store the results of finished steps and ended waits. If there are none, set the alarm or let the run wait."""
     steps = run.steps
-    waits = waits_of(run) if code.waits or code.new_waits else None
+    waits = waits_of(run) if replay.waits or replay.new_waits else None
     finished = steps.finished
     if (waits is not None and waits.has_event(run.record, run.now)) or not steps.has_work():
         run.wait_for(ASK_FOR_TURN)
@@ -139,30 +150,33 @@ def _store_or_wait(run: RunState, code: Replay) -> None:
             run.alarm = min(inf if waits is None else waits.next_time, steps.next_time)
     elif len(finished) > 1 or finished[0].entry.ended is None:
         run.wait_for(ASK_FOR_TURN)
-    elif waits is None and len(code.steps) == 1 and _may_deliver_early(run, finished[0]):
-        _deliver_early(run, code, finished[0])
+    elif waits is None and len(replay.steps) == 1 and _may_deliver_early(run, finished[0]):
+        _deliver_early(run, replay, finished[0])
     else:
         store_results(run)
 
 
-def _may_deliver_early(run: RunState, open: OpenStep) -> bool:
-    """Return whether the code may get a step's outcome before that outcome is durable.
+def _may_deliver_early(run: RunState, open_step: OpenStep) -> bool:
+    """Return whether ``run()`` may receive a step's outcome before that outcome is durable.
 
-    If the code then kills the worker, the next owner inherits the step. An inherited step's outcome is stored first.
+    If ``run()`` then kills the worker, the outcome is lost, and the next owner repeats the step with ``is_inherited``
+    set. The outcome of such a step is always stored first, so that the step is not repeated after every crash.
     """
-    return not (open.is_inherited or open.runner is not None or run.program.outputs or run.world.replays_always)
+    return not (
+        open_step.is_inherited or open_step.runner is not None or run.program.outputs or run.surroundings.replays_always
+    )
 
 
-def _deliver_early(run: RunState, code: Replay, open: OpenStep) -> None:
+def _deliver_early(run: RunState, replay: Replay, open_step: OpenStep) -> None:
     """Deliver the only open step's outcome before it is committed, so that the run's end can share that commit.
 
     This has no visible effect yet: no attempt starts while the run awaits a commit, and log records are held back.
     """
-    entry = open.entry
+    entry = open_step.entry
     set_position(run, entry)
-    code.held = []
-    code.deliver(open.key, entry)
-    ending = code.ending
+    replay.held = []
+    replay.deliver(open_step.key, entry)
+    ending = replay.ending
     has_room = (
         ending is not None and run.entries_max > ENTRIES_TO_END_RUN and entry.size + ending.size < run.value_max // 4
     )
@@ -173,29 +187,30 @@ def _deliver_early(run: RunState, code: Replay, open: OpenStep) -> None:
 
 
 def _rest(run: RunState) -> None:
-    code = run.code
-    assert code is not None, "the run is loaded"
+    """Keep a waiting run loaded until ``rests_until``, and then unload it."""
+    replay = run.replay
+    assert replay is not None, "the run is loaded"
     if run.steps.has_work():  # a step has received its permit in the meantime
         run.phase = "resuming"
         _resume(run)
     elif run.now < run.rests_until:
         run.alarm = run.rests_until
-    elif (fault := code.unload()) is None:
-        if code.warning is not None:
-            run.actions.append(Warn(code.warning))
-        run.code = run.waits = None
+    elif (fault := replay.unload()) is None:
+        if replay.warning is not None:
+            run.actions.append(Warn(replay.warning))
+        run.replay = run.waits = None
         leave(run)
     else:
-        code.fault, run.phase = fault, "resuming"
+        replay.fault, run.phase = fault, "resuming"
         _resume(run)
 
 
-# Phases in which no code runs
+# Phases in which run() does not execute
 
 
 def is_code_behind(run: RunState) -> bool:
-    """Return whether the code has yet to act on the last stored outcome, or has failed to do so."""
-    return run.code is None or run.steps_done != run.position
+    """Return whether ``run()`` has not processed the last stored outcome, whether not yet or because of a fault."""
+    return run.replay is None or run.steps_done != run.position
 
 
 def _settle(run: RunState) -> None:
@@ -212,13 +227,13 @@ def _settle(run: RunState) -> None:
 
 
 def _close(run: RunState) -> None:
-    """Store or hand over the attempts of a run whose key is being deactivated.
+    """Store the results of a deactivating run's attempts, or hand the attempts over to the next owner.
 
-    A pending cancel is stored before their outcomes. Otherwise it would come too late, because the next owner replays
-    all stored outcomes before it looks for a cancel in the record.
+    A pending cancel is stored before the outcomes of those attempts. Otherwise it would come too late, because the next
+    owner replays all stored outcomes before it looks for a cancel in the record.
     """
-    steps, code = run.steps, run.code
-    if steps.finished and code is not None and code.fault is None and is_cancel_due(run, code):
+    steps, replay = run.steps, run.replay
+    if steps.finished and replay is not None and replay.fault is None and is_cancel_due(run, replay):
         run.wait_for(ASK_FOR_TURN)
         return
     if steps.running and not steps.finished:

@@ -1,7 +1,8 @@
 """Builds the commits with which a run makes progress, waits, becomes stuck, restarts or ends.
 
-Only the machine assigns positions to outcomes. A commit that changes the record is made in the key's turn, so it never
-overlaps a signal or a cancel. A commit that holds only the results of attempts needs no turn.
+Only the machine assigns positions to outcomes. A commit that changes the record is made in the key's turn, that is,
+with exclusive access to the run, so it never overlaps a signal or a cancel. A commit that holds only the results of
+attempts needs no turn.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from quorate.app.workflows.journal.earlier import keep_earlier_outcomes
 from quorate.app.workflows.journal.records import STEPS_MAX, Parent, identity_of
 from quorate.app.workflows.machine.decision import CountEnd, DropAttempts, ForgetAttempt, LogStuck, Warn
 from quorate.app.workflows.machine.events import Turn
-from quorate.app.workflows.machine.run import NO_PROBLEMS, RunState
+from quorate.app.workflows.machine.run import NO_FAILING_STEPS, RunState
 from quorate.app.workflows.machine.steps import OpenStep, OpenSteps
 from quorate.app.workflows.machine.waits import entry_of
 from quorate.app.workflows.replay.replay import Fault, Replay
@@ -61,32 +62,37 @@ _LONG_JOURNAL: Final = (
 )
 
 
-def is_cancel_due(run: RunState, code: Replay) -> bool:
+def is_cancel_due(run: RunState, replay: Replay) -> bool:
     """Return whether a pending cancel must become the run's next outcome."""
-    return run.has_pending_cancel(run.now) and not code.is_ending
+    return run.has_pending_cancel(run.now) and not replay.is_ending
 
 
-def commit_turn(run: RunState, code: Replay, turn: Turn) -> None:
-    """Use the key's turn to store the code's current state: stuck, running, waiting, restarting or ended."""
-    ending = code.ending
+def commit_turn(run: RunState, replay: Replay, turn: Turn) -> None:
+    """Store the state that ``run()`` has reached: stuck, running, waiting, restarting or ended.
+
+    The caller must have the key's turn, that is, exclusive access to the run.
+    """
+    ending = replay.ending
     if ending is not None and ending.size > run.value_max:
         reason = f"the result, error or new input has over {run.value_max:,} bytes: store the data elsewhere"
-        code.refuse(reason, run.program.first_line)
-    if code.fault is not None and not (is_cancel_due(run, code) and run.world.is_finalized and code.can_cancel_bug()):
-        become_stuck(run, code.fault)
+        replay.refuse(reason, run.program.first_line)
+    if replay.fault is not None and not (
+        is_cancel_due(run, replay) and run.surroundings.is_finalized and replay.can_cancel_bug()
+    ):
+        become_stuck(run, replay.fault)
         return
-    if code.has_new_patches():
-        run.change(**code.take_patches())
-    if code.left_limit_at is not None and must_leave_limit(run, code):
+    if replay.has_new_patches():
+        run.change(**replay.take_patches())
+    if replay.left_limit_at is not None and must_leave_limit(run, replay):
         leave_limit(run)
-        run.change(left_limit_at=code.left_limit_at)
+        run.change(left_limit_at=replay.left_limit_at)
     if ending is None:
-        _store_events(run, code, turn.rows)
-        _store_progress(run, code, turn.queued)
+        _store_events(run, replay, turn.rows)
+        _store_progress(run, replay, turn.queued)
     elif ending.is_restart:
         _restart(run, ending.value, turn.rows)
     else:
-        _end_by_code(run, code, ending, turn.rows)
+        _end_by_code(run, replay, ending, turn.rows)
 
 
 # Outcomes
@@ -110,56 +116,59 @@ def _add_outcome(run: RunState, key: str, entry: JournalEntry, has_scalars: bool
 def store_results(run: RunState, is_code_behind: bool = False) -> None:
     """Add the results of as many finished steps as fit into the commit.
 
-    ``is_code_behind`` says that the code has not received all earlier outcomes.
+    ``is_code_behind`` says that ``run()`` has not received all earlier outcomes.
     """
     commit: RunCommit = run.write()
     finished, entries = run.steps.finished, commit.entries
     size = sum([entry.size for _, entry, _ in entries]) if entries else 0
     while finished and (not run.storing or len(entries) < run.entries_max):
-        open: OpenStep = finished[0]
-        entry, step = open.entry, open.step
+        open_step: OpenStep = finished[0]
+        entry, step = open_step.entry, open_step.step
         if size or len(finished) > 1:
             size += entry.size
             if entries and size > run.value_max:
                 break
-        open.state = "storing"
+        open_step.state = "storing"
         run.storing.append(finished.pop(0))
         if entry.ended is None:
-            entries.append((open.key, entry, False))
+            entries.append((open_step.key, entry, False))
         else:
             entry.shares_commit = is_code_behind or bool(run.outcomes)
-            _add_outcome(run, open.key, entry, step is not None and step.scalars is not None and open.runner is None)
+            _add_outcome(
+                run, open_step.key, entry, step is not None and step.scalars is not None and open_step.runner is None
+            )
 
 
 def pending_cancel_fields(run: RunState) -> dict[str, Any]:
     """Return the record's fields that make a cancel pending again.
 
-    If only the deadline caused the cancel, and a repair has set a new deadline, the fields withdraw the cancel instead.
+    If only the deadline caused the cancel, and ``resume()`` has set a new deadline, the fields withdraw the cancel
+    instead.
     """
     record = run.record
     is_obsolete = record.is_cancel_by_deadline and record.deadline is not None and run.now < record.deadline
     return {"cancel": "", "is_cancel_by_deadline": False} if is_obsolete else {"cancel": "requested"}
 
 
-def store_cancel(run: RunState, code: Replay, *, is_code_behind: bool = False) -> None:
+def store_cancel(run: RunState, replay: Replay, *, is_code_behind: bool = False) -> None:
     """Add the cancel as the next outcome."""
     if not run.record.cancel:  # the deadline caused this cancel, so its reminder must not cancel the run again
         run.change(is_cancel_by_deadline=True).reminders += ((DEADLINE, None),)
     run.change(cancel="raised")
-    entry = code.cancel_entry(run.now, cancels_tasks=run.world.is_finalized)
+    entry = replay.cancel_entry(run.now, cancels_tasks=run.surroundings.is_finalized)
     entry.shares_commit = is_code_behind
     _add_outcome(run, "cancel", entry)
 
 
-def _store_events(run: RunState, code: Replay, rows: ReadRows) -> None:
-    """Add a due cancel, or else the waits that have ended, and then the results of attempts.
+def _store_events(run: RunState, replay: Replay, rows: ReadRows) -> None:
+    """Add outcomes to the commit: first a pending cancel or else the ended waits, and then the results of attempts.
 
-    The results come last, because one of them could make the code abandon a wait that has already ended.
+    The results come last, because one of them could make ``run()`` abandon a wait that has already ended.
     """
-    if is_cancel_due(run, code):
-        store_cancel(run, code)
+    if is_cancel_due(run, replay):
+        store_cancel(run, replay)
     elif run.waits is not None:
-        size_max, count_max = run.value_max // 2, run.entries_max // 2 if run.world.is_finalized else 1
+        size_max, count_max = run.value_max // 2, run.entries_max // 2 if run.surroundings.is_finalized else 1
         outcomes, signal = run.waits.take_events(run.record, rows, run.now, count_max, size_max)
         for key, entry in outcomes:
             _add_outcome(run, key, entry)
@@ -179,30 +188,32 @@ def _remove_signal(run: RunState, name: str) -> None:
 # Making progress, and waiting
 
 
-def _warning_of(run: RunState, code: Replay) -> Fault:
-    """Return the warning that an open run's status shows about a harmless mistake, or ``_NO_WARNING``."""
-    if code.warning is not None or run.record.has_ignored_cancel:
-        return code.warning or _IGNORED_CANCEL
-    is_long = code.ending is None and run.position >= STEPS_MAX // 2
+def _warning_of(run: RunState, replay: Replay) -> Fault:
+    """Return the warning for an open run's status, about a flaw that does not stop the run, or ``_NO_WARNING``."""
+    if replay.warning is not None or run.record.has_ignored_cancel:
+        return replay.warning or _IGNORED_CANCEL
+    is_long = replay.ending is None and run.position >= STEPS_MAX // 2
     return Fault(_LONG_JOURNAL, run.program.first_line) if is_long else _NO_WARNING
 
 
-def _store_progress(run: RunState, code: Replay, queued: Sequence[JournalEntry]) -> None:
+def _store_progress(run: RunState, replay: Replay, queued: Sequence[JournalEntry]) -> None:
     """Record whether the run has work to do or waits. Only a waiting run stores the time of its next event."""
-    steps, note = run.steps, _warning_of(run, code)
+    steps, note = run.steps, _warning_of(run, replay)
     if note.reason:
         run.actions.append(Warn(note))
-    for open in run.storing:
-        if open.entry.ended is None:
-            steps.pause(open, open.entry)
-    steps.find_due(code, run.now, run.actions)
+    for open_step in run.storing:
+        if open_step.entry.ended is None:
+            steps.pause(open_step, open_step.entry)
+    steps.find_due(replay, run.now, run.actions)
     is_waiting = not (run.outcomes or steps.has_work())
     fields: dict[str, Any] = {
         "status": "running", "is_waiting": False, "waits": (), "timer": None, "reason": note.reason, "line": note.line,
     }  # fmt: skip
     if is_waiting:
-        fields |= _describe_waits(run, code, queued)
-    # Drop the known patches that the newly loaded code lacks: it may start a step of the old branch without a commit.
+        fields |= _describe_waits(run, replay, queued)
+    # known_patches lists the patches that every version of the workflow that executed this run has had. After a load,
+    # remove those that this version lacks. Do it now, because this version may start a step of the unpatched branch
+    # before the record is written again.
     if run.phase != "running":
         fields["known_patches"] = tuple(name for name in run.record.known_patches if name in run.program.patches)
     is_changed = run.commit is not None and run.commit.record is not None
@@ -211,21 +222,23 @@ def _store_progress(run: RunState, code: Replay, queued: Sequence[JournalEntry])
     run.phase = "resting" if is_waiting else "running"
     if is_waiting:
         run.rests_until = run.now + _seconds_to_linger(run)
-        if steps.queued and run.record.timer is not None:  # no reminder is set for this timer
+        # The record of a run with queued steps does not say that it waits, so no reminder is set for its timer.
+        if steps.queued and run.record.timer is not None:
             run.rests_until = min(run.rests_until, run.record.timer)
 
 
 def _seconds_to_linger(run: RunState) -> float:
-    if run.world.replays_always:
+    if run.surroundings.replays_always:
         return -math.inf
     if run.position >= LINGER_STEPS:
         return LINGER_SECONDS
     return CHILD_LINGER_SECONDS if any(wait.kind == "child" for wait in run.record.waits) else -math.inf
 
 
-def _describe_waits(run: RunState, code: Replay, queued: Sequence[JournalEntry]) -> dict[str, Any]:
+def _describe_waits(run: RunState, replay: Replay, queued: Sequence[JournalEntry]) -> dict[str, Any]:
+    """Return the fields to change in the record of a run that begins to wait."""
     steps = run.steps
-    shown = itertools.chain(queued, steps.paused.values(), map(entry_of, code.waits.values()))
+    shown = itertools.chain(queued, steps.paused.values(), map(entry_of, replay.waits.values()))
     timer = min(math.inf if run.waits is None else run.waits.next_time, steps.next_time)
     return {
         "is_waiting": not steps.queued,  # with queued steps, the next owner must load the run to request their permits
@@ -233,24 +246,27 @@ def _describe_waits(run: RunState, code: Replay, queued: Sequence[JournalEntry])
         "timer": None if timer == math.inf else timer,
         "passed": run.position,
         "has_paused_call": any(entry.kind == "call" for entry in steps.paused.values()),
-        "app_version": run.world.app_version,
+        "app_version": run.surroundings.app_version,
     }
 
 
 def become_stuck(run: RunState, fault: Fault) -> None:
-    """Store why the run cannot go on, and stop its steps. Their results are still stored."""
+    """Store why the run cannot go on, and stop its steps. Results that still arrive are stored."""
     record, steps = run.record, run.steps
     run.actions.append(LogStuck(fault))
     commit = run.change(
         status="stuck", reason=fault.reason, line=fault.line, is_waiting=False, steps=run.position, epoch=run.epoch,
         timer=None, waits=(), stuck_at=record.stuck_at if record.status == "stuck" else run.now,
     )  # fmt: skip
-    for open in steps.finished:  # a repair must see that a compensation has run, even one without an outcome
-        if open.entry.is_compensation and open.entry.ended is None:
-            commit.entries.append((open.key, open.entry, False))
+    # Store a compensation's entry even if it has no outcome yet: resume() must see that the compensation has run.
+    for open_step in steps.finished:
+        if open_step.entry.is_compensation and open_step.entry.ended is None:
+            commit.entries.append((open_step.key, open_step.entry, False))
     # Calls and attempts in other workers are not stopped, because they would continue there anyway.
     run.actions += [
-        steps.stop(open) for open in steps.in_state("running") if open.runner is None and open.kind != "call"
+        steps.stop(open_step)
+        for open_step in steps.in_state("running")
+        if open_step.runner is None and open_step.kind != "call"
     ]
     run.phase, run.permits = "settling", ()
     run.unload()
@@ -260,16 +276,16 @@ def become_stuck(run: RunState, fault: Fault) -> None:
 
 
 def _restart(run: RunState, input: bytes, rows: ReadRows) -> None:
-    """Begin a new incarnation with an empty journal."""
+    """Carry out ``restart()``: begin the run again, with a new incarnation id and an empty journal."""
     record, entry = run.record, JournalEntry("input", INPUT, run.now, value=input)
     commit = run.change(
-        incarnation=run.world.new_id(8) + identity_of(record.incarnation),
+        incarnation=run.surroundings.new_id(8) + identity_of(record.incarnation),
         earlier=keep_earlier_outcomes(run.write(), record.earlier, rows.children), status="running",
         is_waiting=False, steps=0, passed=-1, patches=(),
         known_patches=run.program.patches, cancel="requested" if record.cancel == "requested" else "", timer=None,
         waits=(), reason="", line="", patch_marks={}, generation=0, repairs=(), left_limit_at=None,
         has_ignored_cancel=record.has_ignored_cancel or record.cancel == "raised",
-        waits_for_clean_up=run.world.has_newest_forms,
+        waits_for_clean_up=run.surroundings.has_newest_forms,
     )  # fmt: skip
     commit.clears_journal = True
     commit.entries.append((INPUT, entry, False))
@@ -277,18 +293,20 @@ def _restart(run: RunState, input: bytes, rows: ReadRows) -> None:
         run.actions.append(Warn(_IGNORED_CANCEL))
     run.unload()
     run.is_past_deadline = False  # a run that caught its cancel and restarted is not canceled a second time
-    if (record.admitted or record.left_limit_at is not None) and run.world.has_newest_forms and must_queue(run):
+    if (record.admitted or record.left_limit_at is not None) and run.surroundings.has_newest_forms and must_queue(run):
         enqueue(run, run.now)
     else:
         run.phase, run.outcomes = "starting", [(INPUT, entry)]
 
 
-def _end_by_code(run: RunState, code: Replay, ending: Ending, rows: ReadRows) -> None:
-    if run.steps.finished:  # this outcome was delivered early, and is not stored yet
+def _end_by_code(run: RunState, replay: Replay, ending: Ending, rows: ReadRows) -> None:
+    """End a run whose ``run()`` has returned or raised."""
+    # run() has received the last step's outcome ahead of its commit, so that outcome must still be stored.
+    if run.steps.finished:
         store_results(run)
     error, record = ending.error, run.record
     has_survived_cancel = error is None and (record.cancel == "raised" or record.has_ignored_cancel)
-    note = _warning_of(run, code) if has_survived_cancel else None
+    note = _warning_of(run, replay) if has_survived_cancel else None
     end(run, ending.value, error, rows.parents or run.first_parent, note)
     has_failed = error is not None and error.kind != "declared" and run.phase == "failed"
     run.actions.append(CountEnd(error.message if error is not None and has_failed else ""))
@@ -303,7 +321,8 @@ def end(
 ) -> None:
     """Store the run's outcome, and release everything that the run holds.
 
-    If some waiting parents are not notified by this commit, the run's timer is due at once, to notify them.
+    This commit may not notify all waiting parents. The run's timer is then set to now, so that its reminder notifies
+    the rest. ``note`` is a warning for the run's status.
     """
     commit: RunCommit = run.write()
     record, now = run.record, run.now
@@ -321,18 +340,19 @@ def end(
     reason, line, _ = note or _NO_WARNING
     run.change(
         status=status, ended=now, reason=reason if error is None else error.message[:500], line=line, waits=(),
-        is_waiting=False, parents=waiting, steps=run.position if run.code is not None else record.steps,
+        is_waiting=False, parents=waiting, steps=run.position if run.replay is not None else record.steps,
         timer=now if waiting else now + run.program.retention if record.version == 1 else None,
     )  # fmt: skip
     run.phase = "failed" if status == "failed" else "ended"
-    run.alarm, run.permits, run.problems = math.inf, (), NO_PROBLEMS
+    run.alarm, run.permits, run.failing_steps = math.inf, (), NO_FAILING_STEPS
     if run.steps.running or run.steps.finished:
-        runners = [open.runner for open in run.steps.in_state("running", "stopping", "finished")]
+        runners = [open_step.runner for open_step in run.steps.in_state("running", "stopping", "finished")]
         run.actions += [ForgetAttempt(runner) for runner in runners if runner is not None]
         drop_steps(run)
     if not isinstance(run.awaits, RunCommit):
         run.awaits = None
-    if run.code is not None and not (run.code.held and run.storing):  # held log records need their commit first
+    # If log records of run() are held back until a commit is durable, the run is unloaded only after that commit.
+    if run.replay is not None and not (run.replay.held and run.storing):
         run.unload()
 
 
@@ -379,24 +399,27 @@ def send_to_limit(run: RunState, method: str, *arguments: object) -> None:
 
 
 def must_queue(run: RunState) -> bool:
-    """Return whether a run must queue for its limit after a restart or a repair. A pending cancel exempts it."""
-    is_exempt = run.record.cancel == "requested" and run.world.has_newest_forms
+    """Return whether a run must queue for its limit again after ``restart()`` or ``resume()``.
+
+    A run with a pending cancel need not queue.
+    """
+    is_exempt = run.record.cancel == "requested" and run.surroundings.has_newest_forms
     return run.program.limit is not None and not run.record.limit and not is_exempt
 
 
 def enqueue(run: RunState, since: float) -> None:
-    """Ask the workflow's limit for a permit. A queued run has no timer, so nothing loads its code."""
+    """Ask the workflow's limit for a permit. A queued run has no timer, so nothing loads it."""
     assert run.program.limit is not None, "the workflow has a limit"
     run.phase = "queued"
     run.change(
-        is_queued=True, is_waiting=True, limit=run.program.limit.name, token=run.world.new_id(4), queued_at=since
+        is_queued=True, is_waiting=True, limit=run.program.limit.name, token=run.surroundings.new_id(4), queued_at=since
     )
     send_to_limit(run, "enqueue", run.record.group, run.record.priority, since)
 
 
-def must_leave_limit(run: RunState, code: Replay) -> bool:
-    """Return whether the code has called ``leave_limit()``, and the run still has its permit."""
-    return code.left_limit_at is not None and bool(run.record.limit) and run.world.has_newest_forms
+def must_leave_limit(run: RunState, replay: Replay) -> bool:
+    """Return whether ``run()`` has called ``leave_limit()``, and the run still has its permit."""
+    return replay.left_limit_at is not None and bool(run.record.limit) and run.surroundings.has_newest_forms
 
 
 def leave_limit(run: RunState) -> None:

@@ -7,7 +7,7 @@ from quorate.app.workflows.journal.commit cimport RunCommit
 cdef class Holdings:
     cdef readonly bint is_active, is_busy
     cdef readonly double alarm
-    cdef readonly object permits, problems
+    cdef readonly object permits, failing_steps
 
 
 @cython.final

@@ -1,4 +1,4 @@
-"""The machine's output for an event: a commit, actions and holdings. The shell carries them out unchanged."""
+"""The machine's output for an event: a commit, actions and resources. The driver carries them out unchanged."""
 
 from __future__ import annotations
 
@@ -42,34 +42,36 @@ __all__ = [
 
 
 class Action(msgspec.Struct, eq=False, gc=False):
-    """Something for the shell to do at once.
+    """Something for the driver (``operations/driver.py``) to do at once.
 
-    An action that starts an attempt, stores an item or writes a log record depends only on durable outcomes.
+    An action that starts an attempt, stores an output item or writes a log record depends only on durable outcomes.
     """
 
 
 class Holdings:
-    """The resources that a run holds in its worker. The shell releases those that the run no longer holds.
+    """The resources that a run holds in its worker. The driver releases any that the run no longer holds.
 
-    Reminders are not listed here, because they are stored. They are derived from the record in the same way.
+    Reminders are not listed here, because they are in the store. Whenever the run's record is written, the reminders
+    that depend on it are updated to match.
     """
 
-    __slots__ = ("alarm", "is_active", "is_busy", "permits", "problems")
+    __slots__ = ("alarm", "failing_steps", "is_active", "is_busy", "permits")
 
     def __init__(
         self, is_active: bool, is_busy: bool, alarm: float, permits: Container[str] | None,
-        problems: Mapping[str, FailingStep] | None,
+        failing_steps: Mapping[str, FailingStep] | None,
     ) -> None:  # fmt: skip
         self.is_active: Final = is_active
-        """Whether the run keeps its key in memory."""
+        """Whether the run's key must stay activated, that is, in the worker's memory."""
         self.is_busy: Final = is_busy
         """Whether the run has work to do. Tests and a stopping worker wait until no run is busy."""
         self.alarm: Final = alarm
         """The time at which the run needs a ``Tick``; infinity means never."""
         self.permits: Final = permits
-        """The keys of the steps that may keep waiting for permits, even if the run is inactive. None: no change."""
-        self.problems: Final = problems
-        """The run's failing steps, by name. None: no change."""
+        """The keys of the steps that may keep waiting for permits, even if ``is_active`` is false. None means that
+        these keys have not changed."""
+        self.failing_steps: Final = failing_steps
+        """The run's steps that have failed and will be retried, by name. None means that they have not changed."""
 
 
 class Decision:
@@ -83,22 +85,28 @@ class Decision:
         self.holds: Final = holds
 
 
-# Actions that the shell answers with an event
+# Actions that the driver answers with an event
 
 
 class ScheduleTick(Action):
-    """Send a ``Tick`` soon, from outside of any task."""
+    """Send a ``Tick`` soon, from outside of any asyncio task."""
 
 
 class AskForTurn(Action):
-    """Send a ``Turn`` event once no request is running or uncommitted. It carries the rows of ``wanted_rows()``."""
+    """Ask for the key's turn, that is, for exclusive access to the run.
+
+    The driver sends a ``Turn`` event once no request is running or uncommitted. The event carries the rows that
+    ``wanted_rows()`` names.
+    """
 
 
 class LoadCode(Action):
-    """Read and replay the journal in a turn of the key, and send ``Loaded``. Logging is muted up to position ``seen``.
+    """Read and replay the journal in a turn of the key, and send ``Loaded``.
 
-    With ``is_in_request``, use the turn of the reminder that is being delivered. If the code kills the worker, that
-    reminder's trial then detects it.
+    ``run()`` has already been executed up to the position ``seen``, so its logging is muted up to there.
+
+    With ``is_in_request``, the replay is part of the delivery of the current reminder. If ``run()`` kills the worker,
+    the crash is then blamed on that reminder; see ``delivery/poison.py``.
     """
 
     seen: int = -1
@@ -106,17 +114,21 @@ class LoadCode(Action):
 
 
 class ReadJournal(Action):
-    """Read the journal for a repair, and send ``JournalRead``."""
+    """Read the journal, so that ``resume()`` can plan its changes to it, and send ``JournalRead``."""
 
 
 class StoreItems(Action):
-    """Store the items that ``run`` has emitted, and send ``ItemsStored``."""
+    """Store the output items that ``run()`` itself has emitted, and send ``ItemsStored``."""
 
     items: list[RunItem]
 
 
 class RetractItems(Action):
-    """Retract the items of steps not in ``kept``, and those of ``run`` from ``position`` on. Send ``ItemsStored``."""
+    """Retract the output items that a ``resume()`` has made invalid, and send ``ItemsStored``.
+
+    These are the items of all steps whose keys are not in ``kept``, and the items that ``run()`` itself emitted from
+    ``position`` on.
+    """
 
     position: int
     kept: Container[str]
@@ -125,17 +137,22 @@ class RetractItems(Action):
 class StartAttempt(Action):
     """Start an attempt, or send ``PermitsChanged`` if the step has to wait for a permit.
 
-    ``entry`` records the earlier attempts. If it already has an outcome, kept by a repair, the attempt runs no code.
+    ``entry`` records the earlier attempts. It may already hold an outcome from before a ``resume()``. The attempt then
+    returns that outcome without executing the step. ``is_inherited`` says that the step may have been running when a
+    worker died.
     """
 
     step: Step
-    code: Replay
+    replay: Replay
     entry: JournalEntry | None
     is_inherited: bool
 
 
 class CollectAttempt(Action):
-    """Wait for the result of an attempt that is still running in a former owner of the run."""
+    """Wait for the result of an attempt that is still running in a former owner of the run.
+
+    With ``is_abandoned``, the step is no longer awaited, so the attempt is canceled.
+    """
 
     key: str
     entry: JournalEntry
@@ -143,9 +160,9 @@ class CollectAttempt(Action):
 
 
 class Detach(Action):
-    """Let the executing attempts continue here while the run moves, and send ``Detached``.
+    """Let the executing attempts continue in this worker while the run moves to another, and send ``Detached``.
 
-    Does nothing unless the next owner would wait for their results.
+    Does nothing unless the slot is moving and the next owner is able to fetch the results from this worker.
     """
 
 
@@ -153,7 +170,7 @@ class Detach(Action):
 
 
 class AbandonAttempt(Action):
-    """Cancel an attempt, because the code no longer awaits its step. The step still gets an outcome."""
+    """Cancel an attempt, because ``run()`` no longer awaits its step. The step still gets an outcome."""
 
     key: str
 
@@ -169,32 +186,35 @@ class DropAttempts(Action):
 
 
 class ForgetAttempt(Action):
-    """Tell the worker of a detached attempt that its result is not needed any more."""
+    """Tell a former owner of the run, which went on executing an attempt, that the result is no longer needed."""
 
     runner: AttemptToken
 
 
 class RemoveMark(Action):
-    """Remove a transactional step's mark from a database, because the result in that mark is now in the journal."""
+    """Delete a transactional step's row from ``quorate_steps``, because the row's result is now in the journal."""
 
     database: str
     step_id: str
 
 
 class Unload(Action):
-    """End the code's tasks as soon as no attempt uses the workflow's instance."""
+    """End the asyncio tasks of ``run()`` as soon as no attempt uses the workflow's instance."""
 
-    code: Replay
+    replay: Replay
 
 
 class ReleaseLogs(Action):
-    """Write the log records that were held back until the outcome before them became durable."""
+    """Write the log records that ``run()`` made after it received an outcome that was not durable yet, but now is."""
 
     lines: list[Callable[[], object]]
 
 
 class DeliverReminder(Action):
-    """Have the run's reminder delivered, so that the run is loaded for its remaining work. Back off after ``error``."""
+    """Have the run's reminder delivered, so that the run is loaded for its remaining work.
+
+    ``error`` is the error that unloaded the run, if any. The driver may then delay the delivery.
+    """
 
     error: BaseException | None
 
@@ -206,13 +226,13 @@ class LogStuck(Action):
 
 
 class Warn(Action):
-    """Log a harmless mistake, once for each source line."""
+    """Log a warning about a flaw in the workflow's code that does not stop the run, once for each source line."""
 
     mistake: Fault
 
 
 class CountEnd(Action):
-    """Count a run that its own code has ended, for the worker's health.
+    """Count a run whose ``run()`` has returned or raised, for the worker's health report.
 
     ``failure`` is the message of the undeclared error that ended the run, or empty.
     """

@@ -1,6 +1,7 @@
 """The events that the machine handles.
 
-A *request* arrives in the key's turn, and may be refused. A *happening* reports a fact, and cannot be refused.
+A *request* arrives in the key's turn, that is, with exclusive access to the run, and may be refused. A *happening*
+reports a fact, and cannot be refused.
 """
 
 from __future__ import annotations
@@ -50,14 +51,17 @@ class RunEvent(msgspec.Struct, eq=False, gc=False):
 
 
 class Request(RunEvent):
-    """An event that is decided in the key's turn. Its commit becomes part of the call that delivered it."""
+    """An event that may be refused. Its commit becomes part of the call that delivered it.
+
+    That call has the key's turn, so nothing else changes the run's record in the meantime.
+    """
 
 
 # Requests
 
 
 class Start(Request):
-    """A call of ``start()`` or ``execute()``. ``input`` is encoded, and ``parent`` is the run that made the call."""
+    """A call of ``start()`` or ``execute()``. ``input`` is encoded, and ``parent`` is the calling run, if any."""
 
     input: bytes
     digest: bytes
@@ -92,17 +96,19 @@ class Admit(Request):
 
     token: str
     must_confirm: bool
+    """Whether the limit expects a "confirm" message from the run."""
     limit: str = ""
-    """The name of the limit, if the message includes its sender."""
+    """The name of the limit that granted the permit, or empty if the message does not say."""
     input: JournalEntry | None = None
     """The run's input. Set only if the run has never begun, so that it can start without a replay."""
 
 
 class Resume(Request):
-    """A call of ``resume()``. ``position`` is the first position to forget, or 0 if there is nothing to repair.
+    """A call of ``resume()``.
 
-    For a waiting run, ``position`` is set only if this worker's code does not match the journal. ``deadline`` is in
-    seconds from now.
+    The outcomes from ``position`` on are to be removed from the journal. If it is 0, the journal stays as it is. For a
+    waiting run, ``position`` is set only if this worker's code does not match the journal. ``deadline`` is in seconds
+    from now.
     """
 
     from_step: int | None
@@ -122,17 +128,21 @@ class Follow(Request):
 
 
 class ReturnOutcome(Request):
-    """A parent asks for the outcome of an erased run that had this id. It is sent back its own copy, ``outcome``."""
+    """A parent asks again for the outcome of a child that had this id, but has been erased.
+
+    ``outcome`` is the copy that the parent included in its request. That copy is sent back to the parent.
+    """
 
     parent: Parent
     outcome: JournalEntry
 
 
 class ChildEnded(Request):
-    """A child sends its outcome to a ``subscription`` that this run made in ``incarnation``.
+    """A child sends its outcome to this run, which has subscribed to it.
 
-    If the subscription has fewer renewals than ``forgotten_before``, a repair has forgotten it, and the outcome is
-    dropped.
+    ``incarnation`` is the id that this run had at that time; each ``restart()`` changes it. The name ``subscription``
+    includes a count, the record's ``renewals`` at that time. If that count is below ``forgotten_before``, a
+    ``resume()`` has since discarded the subscription, and the outcome is dropped.
     """
 
     incarnation: str
@@ -156,7 +166,7 @@ class Tick(RunEvent):
 
 
 class Turn(RunEvent):
-    """The run now has the key's turn that it asked for.
+    """The run now has the key's turn, the exclusive access that it requested with ``AskForTurn``.
 
     ``queued`` lists steps that wait for permits, so that the record can show them to operators.
     """
@@ -172,9 +182,9 @@ class Committed(RunEvent):
 
 
 class ItemsStored(RunEvent):
-    """A ``StoreItems`` or ``RetractItems`` has ended.
+    """A ``StoreItems`` or ``RetractItems`` action has ended.
 
-    ``excess`` is the source line of the first item over the limit.
+    If the run has emitted too many output items, ``excess`` is the source line that emitted the first one too many.
     """
 
     action: object
@@ -182,15 +192,15 @@ class ItemsStored(RunEvent):
 
 
 class Loaded(RunEvent):
-    """The journal has been read, and ``code`` has replayed it."""
+    """The journal has been read, and a new execution of ``run()`` has replayed it."""
 
     action: object
-    code: Replay
+    replay: Replay
     entries: dict[str, JournalEntry]
 
 
 class JournalRead(RunEvent):
-    """The journal has been read for a repair."""
+    """The journal has been read, so that ``resume()`` can plan its changes to it."""
 
     action: object
     entries: dict[str, JournalEntry]
@@ -231,9 +241,10 @@ class PermitsChanged(RunEvent):
 
 
 class Close(RunEvent):
-    """The key is being deactivated. ``executing`` has the keys of the steps whose code is running in this worker.
+    """The run's key is being deactivated.
 
-    ``hands_over`` says that the slot is moving, and that its next owner would wait for the results of those steps.
+    ``executing`` has the journal keys of the steps whose methods are running in this worker. ``hands_over`` says that
+    the slot is moving, and that its next owner is able to fetch the results of those steps from this worker.
     """
 
     executing: Container[str]
@@ -241,9 +252,9 @@ class Close(RunEvent):
 
 
 class Detached(RunEvent):
-    """Attempts now continue here without their run.
+    """The run is moving to another worker, and these attempts now continue in this worker without it.
 
-    Their entries hold the tokens by which the next owner finds them.
+    Their entries hold the tokens by which the next owner finds the attempts.
     """
 
     entries: dict[str, JournalEntry]

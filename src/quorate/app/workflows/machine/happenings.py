@@ -1,7 +1,7 @@
-"""How a run handles each happening (see ``events.py``) in each phase. It then advances as ``advancing.py`` says.
+"""How a run handles, in each phase, the events that report a fact and cannot be refused (*happenings*).
 
-An event that reports the end of a commit or an action refers to it. The event is ignored unless the run still awaits
-that commit or action.
+After such an event, the run advances as ``advancing.py`` says. An event that reports the end of a commit or an action
+carries that commit or action, and is ignored unless the run still awaits it.
 """
 
 from __future__ import annotations
@@ -70,10 +70,10 @@ def _advance_on_tick(run: RunState, event: Tick) -> None:
 @on(Turn, *LOADED)
 def _use_turn(run: RunState, event: Turn) -> None:
     if run.awaits is ASK_FOR_TURN:
-        assert run.code is not None, "the run is loaded"
-        if run.code.waits or run.code.new_waits:
+        assert run.replay is not None, "the run is loaded"
+        if run.replay.waits or run.replay.new_waits:
             waits_of(run)
-        commit_turn(run, run.code, event)
+        commit_turn(run, run.replay, event)
         _end_turn(run)
 
 
@@ -87,14 +87,14 @@ def _use_turn_for_repair(run: RunState, event: Turn) -> None:
 @on(Turn, "closing")
 def _use_turn_for_cancel(run: RunState, event: Turn) -> None:
     if run.awaits is ASK_FOR_TURN:
-        if run.code is not None and is_cancel_due(run, run.code):
-            store_cancel(run, run.code, is_code_behind=is_code_behind(run))
+        if run.replay is not None and is_cancel_due(run, run.replay):
+            store_cancel(run, run.replay, is_code_behind=is_code_behind(run))
         _end_turn(run)
 
 
 @on(Turn, *_IDLE, "starting", "loading", "settling", "reopening")
 def _skip_turn(run: RunState, event: Turn) -> None:
-    """Give the turn back unused: an earlier request has changed the phase, and the run no longer needs the turn."""
+    """Give the key's turn back unused: a request has changed the phase since the run asked for the turn."""
     if run.awaits is ASK_FOR_TURN:
         _end_turn(run)
 
@@ -113,47 +113,49 @@ def _act_on_commit(run: RunState, event: Committed) -> None:
     """Act on a commit that has become durable. Every effect of an outcome begins here."""
     if run.awaits is not event.commit:
         return
-    stored, outcomes, code = run.storing, run.outcomes, run.code
+    stored, outcomes, replay = run.storing, run.outcomes, run.replay
     run.awaits, run.storing, run.outcomes = None, [], []
-    open: OpenStep
-    for open in stored:
-        if open.state == "storing":
-            run.steps.by_key.pop(open.key, None)
-        if open.runner is not None:
-            run.actions.append(ForgetAttempt(open.runner))
-            open.runner = None
-        if open.entry.mark is not None and open.entry.position and open.entry.error is None:
-            run.actions.append(RemoveMark(*open.entry.mark))
+    open_step: OpenStep
+    for open_step in stored:
+        if open_step.state == "storing":
+            run.steps.by_key.pop(open_step.key, None)
+        if open_step.runner is not None:
+            run.actions.append(ForgetAttempt(open_step.runner))
+            open_step.runner = None
+        if open_step.entry.mark is not None and open_step.entry.position and open_step.entry.error is None:
+            run.actions.append(RemoveMark(*open_step.entry.mark))
     if run.phase == "starting":
-        _begin_code(run, outcomes[0][1])
-    elif code is not None and code.held is not None:  # the outcome was delivered before its commit
-        if code.held:
-            run.actions.append(ReleaseLogs(code.held))
-        code.held = None
+        _begin_replay(run, outcomes[0][1])
+    elif replay is not None and replay.held is not None:
+        # run() received the outcome before it was durable, and its log records have been held back since then.
+        if replay.held:
+            run.actions.append(ReleaseLogs(replay.held))
+        replay.held = None
         if run.phase in TERMINAL:
             run.unload()
-    elif code is not None and run.phase == "running":
+    elif replay is not None and run.phase == "running":
         for key, entry in outcomes:
-            if code.fault is None or code.can_cancel_bug():
-                code.deliver(key, entry)
+            if replay.fault is None or replay.can_cancel_bug():
+                replay.deliver(key, entry)
     advance(run)
 
 
-def _begin_code(run: RunState, input: JournalEntry) -> None:
+def _begin_replay(run: RunState, input: JournalEntry) -> None:
+    """Execute ``run()`` from the top until it first waits. The journal holds only the input."""
     run.phase, run.position, run.loaded_position = "running", 0, 0
-    if run.steps.by_key or run.steps.kept:
+    if run.steps.by_key or run.steps.reusable_outcomes:
         run.steps = OpenSteps()
-    code = run.code = run.new_code()
-    run.permits = code.steps
-    code.begin(input)
+    replay = run.replay = run.new_code()
+    run.permits = replay.steps
+    replay.begin(input)
 
 
 @on(ItemsStored, *ACTIVE, *_IDLE)
 def _advance_after_items(run: RunState, event: ItemsStored) -> None:
     if run.awaits is event.action:
         run.awaits = None
-        if event.excess and run.code is not None:
-            run.code.refuse(TOO_MANY_ITEMS, event.excess)
+        if event.excess and run.replay is not None:
+            run.replay.refuse(TOO_MANY_ITEMS, event.excess)
         advance(run)
 
 
@@ -162,10 +164,11 @@ def _abort(run: RunState, event: Abort) -> None:
     """Drop the run's state in memory, because it may now differ from the store. The run will be loaded again."""
     if run.phase in _IDLE and run.awaits is None:
         return
-    # Release the detached attempts whose hand-over may not be stored. The next owner repeats their steps.
-    for open in run.steps.in_state("finished", "storing"):
-        if open.entry.runner is not None and (open.state == "finished" or event.error is not None):
-            run.actions.append(ForgetAttempt(open.entry.runner))
+    # An attempt may continue in a worker that no longer owns the run, and its entry tells the next owner where. If that
+    # entry may not have been stored, tell the worker to drop the result. The next owner repeats the step.
+    for open_step in run.steps.in_state("finished", "storing"):
+        if open_step.entry.runner is not None and (open_step.state == "finished" or event.error is not None):
+            run.actions.append(ForgetAttempt(open_step.entry.runner))
     drop_steps(run)
     run.awaits, run.storing, run.outcomes, run.permits = None, [], [], ()
     leave(run, event.error, is_retried=event.is_retried)
@@ -175,45 +178,48 @@ def _abort(run: RunState, event: Abort) -> None:
 
 
 @on(Loaded, *_IDLE, *_active_except("loading"))
-def _discard_code(run: RunState, event: Loaded) -> None:
-    run.actions.append(Unload(event.code))
+def _discard_replay(run: RunState, event: Loaded) -> None:
+    run.actions.append(Unload(event.replay))
 
 
 @on(Loaded, "loading")
-def _adopt_code(run: RunState, event: Loaded) -> None:
+def _adopt_replay(run: RunState, event: Loaded) -> None:
     if run.awaits is not event.action:
-        _discard_code(run, event)
+        _discard_replay(run, event)
         return
-    code, entries = event.code, event.entries
-    run.awaits, run.code = None, code
+    replay, entries = event.replay, event.entries
+    run.awaits, run.replay = None, replay
     run.phase = "retrying" if run.record.status == "stuck" else "resuming"
     run.position = run.loaded_position = max(entry.position for entry in entries.values())
-    _restore_steps(run, code, entries)
+    _restore_steps(run, replay, entries)
     for name, entry in entries.items():
         if name.startswith(CHILD):
             waits_of(run).add_child(name[len(CHILD) :], entry)
-    run.permits = code.steps
-    # Rebuild the problems from the stored entries. This drops any failure whose commit was lost.
-    run.problems = {entry.name: _problem_of(entry) for entry in run.steps.paused.values() if entry.failures}
+    run.permits = replay.steps
+    # Rebuild the list of failing steps from the stored entries. This drops any failure whose commit was lost.
+    run.failing_steps = {
+        entry.name: _describe_failing_step(entry) for entry in run.steps.paused.values() if entry.failures
+    }
     run.actions.append(SCHEDULE_TICK)
 
 
-def _restore_steps(run: RunState, code: Replay, entries: dict[str, JournalEntry]) -> None:
+def _restore_steps(run: RunState, replay: Replay, entries: dict[str, JournalEntry]) -> None:
+    """Rebuild the open steps after a replay, from the journal and from the steps that ``run()`` now awaits."""
     steps = run.steps
-    steps.kept = find_kept(entries)
+    steps.reusable_outcomes = find_kept(entries)
     for key, entry in entries.items():
         if entry.runner is not None:
-            if key not in code.steps:
-                code.refuse(f"the code does not reach {entry.name} at {entry.line}, which is running", entry.line)
-            run.actions.append(steps.collect(key, code.steps.get(key), entry, False))
-    for key, step in code.steps.items():
+            if key not in replay.steps:
+                replay.refuse(f"the code does not reach {entry.name} at {entry.line}, which is running", entry.line)
+            run.actions.append(steps.track_remote_attempt(key, replay.steps.get(key), entry, False))
+    for key, step in replay.steps.items():
         if key not in steps.by_key:
-            open = steps.by_key[key] = OpenStep(key, "due", step)
-            open.is_inherited = run.is_inherited
+            open_step = steps.by_key[key] = OpenStep(key, "due", step)
+            open_step.is_inherited = run.is_inherited
             if key in entries and not entries[key].position:
-                steps.pause(open, entries[key])
+                steps.pause(open_step, entries[key])
             else:
-                steps.due.append(open)
+                steps.due.append(open_step)
 
 
 ignore(JournalRead, *_IDLE, *_active_except("repairing"))
@@ -241,30 +247,32 @@ def _note_results(run: RunState, event: AttemptsEnded) -> None:
     advance(run)
 
 
-def _note_result(run: RunState, open: OpenStep, result: AttemptResult) -> None:
+def _note_result(run: RunState, open_step: OpenStep, result: AttemptResult) -> None:
     steps, entry, fault = run.steps, result.entry, result.fault
-    if fault is not None and run.code is not None:
-        run.code.refuse(fault.reason, fault.line)
+    if fault is not None and run.replay is not None:
+        run.replay.refuse(fault.reason, fault.line)
     if result.has_result:
-        steps.finish(open, entry)
+        steps.finish(open_step, entry)
         if entry.failures:
-            _list_problem(run, entry)
+            _update_failing_steps(run, entry)
         return
     steps.running -= 1
-    if fault is None and open.state == "running":  # its worker is gone or stopping, so try the step again
-        open.is_inherited, open.runner = result.is_inherited, None
-        steps.pause(open, entry)
+    if fault is None and open_step.state == "running":  # its worker is gone or stopping, so try the step again
+        open_step.is_inherited, open_step.runner = result.is_inherited, None
+        steps.pause(open_step, entry)
     else:
-        del steps.by_key[open.key]
+        del steps.by_key[open_step.key]
 
 
-def _list_problem(run: RunState, entry: JournalEntry) -> None:
-    """List a failing step among the worker's problems, or remove it once it has an outcome."""
-    problems = {name: problem for name, problem in (run.problems or {}).items() if name != entry.name}
-    run.problems = problems if entry.ended is not None else problems | {entry.name: _problem_of(entry)}
+def _update_failing_steps(run: RunState, entry: JournalEntry) -> None:
+    """Add a step that has failed to the run's failing steps, or remove it from them once it has an outcome."""
+    failing_steps = {name: step for name, step in (run.failing_steps or {}).items() if name != entry.name}
+    run.failing_steps = (
+        failing_steps if entry.ended is not None else failing_steps | {entry.name: _describe_failing_step(entry)}
+    )
 
 
-def _problem_of(entry: JournalEntry) -> FailingStep:
+def _describe_failing_step(entry: JournalEntry) -> FailingStep:
     return FailingStep(entry.failures[-1].text, entry.attempts + entry.prevented, entry.until)
 
 
@@ -275,8 +283,8 @@ def _note_permits(run: RunState, event: PermitsChanged) -> None:
     for key in event.queued:
         steps.queue(steps.by_key[key])
     for key in event.granted:
-        if (open := steps.by_key.get(key)) is not None and open.state == "queued":
-            steps.make_due(open)
+        if (open_step := steps.by_key.get(key)) is not None and open_step.state == "queued":
+            steps.make_due(open_step)
     advance(run)
 
 
@@ -291,19 +299,21 @@ ignore(CloseOverdue, *_IDLE, *_active_except("closing"))
 def _begin_to_close(run: RunState, event: Close) -> None:
     """Stop the attempts that need not finish before the key is deactivated.
 
-    Executing steps continue. Calls continue too, except in a hand-over, where the next owner sends them again at once.
+    A step whose method is already executing continues. A call to a component continues too, unless the run is being
+    handed over to its next owner, which sends the call again at once.
     """
     run.phase, run.permits = "closing", ()
     if run.awaits is ASK_FOR_TURN or isinstance(run.awaits, (LoadCode, ReadJournal)):
         run.awaits = None
-    for open in run.steps.in_state("running"):
-        if open.key not in event.executing and (event.hands_over or open.kind == "step"):
-            run.actions.append(run.steps.stop(open))
+    for open_step in run.steps.in_state("running"):
+        if open_step.key not in event.executing and (event.hands_over or open_step.kind == "step"):
+            run.actions.append(run.steps.stop(open_step))
     advance(run)
 
 
 @on(Detached, "closing")
 def _store_tokens(run: RunState, event: Detached) -> None:
+    """Have the entries stored that tell the next owner where to find the attempts that continue in this worker."""
     for key, entry in event.entries.items():
         run.steps.finish(run.steps.by_key[key], entry)
     advance(run)
@@ -311,4 +321,4 @@ def _store_tokens(run: RunState, event: Detached) -> None:
 
 @on(CloseOverdue, "closing")
 def _stop_attempts(run: RunState, event: CloseOverdue) -> None:
-    run.actions += [run.steps.stop(open) for open in run.steps.in_state("running")]
+    run.actions += [run.steps.stop(open_step) for open_step in run.steps.in_state("running")]

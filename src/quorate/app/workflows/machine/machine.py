@@ -14,6 +14,7 @@ from quorate.app.workflows.machine.run import ACTIVE, DECISIONS, RunState
 __all__ = ["holdings_of", "step", "wanted_rows"]
 
 PARENTS_PER_READ: Final = 100
+"""The most rows of waiting parent runs that an ended run reads at a time, to send them its outcome."""
 _ACTIVE: Final = frozenset(ACTIVE)
 
 
@@ -25,30 +26,32 @@ def step(run: RunState, event: RunEvent, now: float) -> Decision:
 
 
 def holdings_of(run: RunState) -> Holdings:
-    """Return the run's holdings. The same object is returned until they change."""
+    """Return the resources that the run needs in its worker. The same object is returned until they change."""
     is_active = run.awaits is not None or run.phase in _ACTIVE
     is_busy = is_active and (run.awaits is not None or run.phase != "resting")
     held = run.holdings
     if (
         held is None
         or (held.is_active != is_active or held.is_busy != is_busy or held.alarm != run.alarm)
-        or (held.permits is not run.permits or held.problems is not run.problems)
+        or (held.permits is not run.permits or held.failing_steps is not run.failing_steps)
     ):
-        held = run.holdings = Holdings(is_active, is_busy, run.alarm, run.permits, run.problems)
+        held = run.holdings = Holdings(is_active, is_busy, run.alarm, run.permits, run.failing_steps)
     return held
 
 
 def wanted_rows(run: RunState) -> WantedRows | None:
     """Return the rows that must be read for the next ``Turn`` or ``Remind`` event, if any."""
-    record, code = run.record, run.code
+    record, replay = run.record, run.replay
     if record.ended is not None:
         return WantedRows(parents=PARENTS_PER_READ, outcome=True) if record.parents else None
-    if code is None or run.phase == "closing":
+    if replay is None or run.phase == "closing":
         return None
-    if code.ending is not None and code.ending.is_restart:
+    if replay.ending is not None and replay.ending.is_restart:
         return (
-            WantedRows(children_bytes=max(run.value_max - code.ending.size, 0)) if run.world.has_newest_forms else None
+            WantedRows(children_bytes=max(run.value_max - replay.ending.size, 0))
+            if run.surroundings.has_newest_forms
+            else None
         )
-    if code.ending is not None:
+    if replay.ending is not None:
         return WantedRows(parents=1) if record.parents and not run.first_parent else None
-    return waits_of(run).wanted_rows(record) if code.waits else None
+    return waits_of(run).wanted_rows(record) if replay.waits else None

@@ -1,8 +1,8 @@
-"""Plans how a repair, which ``resume()`` requests, changes a run's journal.
+"""Plans a *repair*: the changes that ``resume()`` makes to a run's journal, so that steps run again.
 
 ``resume()`` only notes the repair in the record, because a journal may be too long for one commit. The plan then
-forgets outcomes from the last to the first, so that the next owner can plan again after a crash at any point.
-``repairing.py`` turns the plan into commits.
+*forgets* outcomes, that is, removes them from the journal. It goes from the last to the first, so that the next owner
+can plan again after a crash at any point. ``repairing.py`` turns the plan into commits.
 """
 
 from __future__ import annotations
@@ -37,18 +37,19 @@ __all__ = [
 Entries: TypeAlias = Mapping[str, JournalEntry]
 
 DISPLACED_STEPS_MAX: Final = 20
-"""The most steps in ``Retries.displaced`` that a plain ``resume()`` runs again. This applies only until the app is
-finalized for Quorate 0.5, which saves their outcomes instead."""
+"""The most steps that ``resume()`` without ``from_step`` executes again although their outcomes are still valid, only
+because the resumed run reaches them later or under another key (``Retries.displaced``). Once the app's upgrade to
+Quorate 0.5 is finalized, such outcomes are reused instead, and this limit does not apply."""
 
 
 @dataclass
 class RepairBatch:
-    """One commit of a repair."""
+    """One of the commits with which ``resume()`` changes a journal."""
 
     entries: dict[str, JournalEntry | None] = field(default_factory=dict)
     """The entries to write, by name. None deletes the entry."""
     unread: list[JournalEntry] = field(default_factory=list)
-    """The forgotten outcomes of waits for signals, newest first. Each signal goes back to the front of its queue."""
+    """The removed outcomes of waits for signals, newest first. Each signal goes back to the front of its queue."""
     rejoins: list[Rejoin] = field(default_factory=list)
     """The requests to send to children for their current outcomes."""
     fields: dict[str, Any] = field(default_factory=dict)
@@ -56,14 +57,15 @@ class RepairBatch:
 
 
 class RepairPlan(NamedTuple):
-    """The writes of a repair: first ``batches`` in order, then the retraction of output items, then a final commit."""
+    """The writes of a ``resume()``: ``batches`` in order, then the retraction of output items, then a final commit."""
 
     batches: list[RepairBatch]
     items_from: int
+    """The output items that ``run()`` itself emitted are retracted from this position on."""
     kept: frozenset[str]
-    """The repair retracts the items that ``run`` emitted from ``items_from`` on, and those of steps not in ``kept``."""
+    """The keys of the steps whose output items stay. The items of all other steps are retracted."""
     last: str
-    """The key of the last outcome that the repair leaves in place, or of the input if there is none."""
+    """The key of the last outcome that stays in the journal, or of the input if there is none."""
 
 
 def check_deadline(shown: str, record: RunRecord, now: float) -> None:
@@ -76,10 +78,10 @@ def check_deadline(shown: str, record: RunRecord, now: float) -> None:
 
 
 def find_repair_position(shown: str, entries: Entries, from_step: int | None, *, has_newest_forms: bool) -> int:
-    """Return the position from which a repair forgets outcomes. Raises InvalidArgument if no repair is possible.
+    """Return the position from which ``resume()`` removes outcomes from the journal.
 
-    Without ``from_step``, this is the position of the failure that ended the run. The plan may move it to an earlier
-    failure.
+    Without ``from_step``, this is the position of the failure that ended the run. :func:`plan_repair` may move it to an
+    earlier failure. Raises InvalidArgument if the run cannot be resumed in this way.
     """
     outcomes = _outcomes(entries)
     if from_step != 1 and any(entry.is_compensation for entry in entries.values()):
@@ -122,7 +124,11 @@ def find_forgotten(
     *,
     has_newest_forms: bool,
 ) -> Retries:
-    """Return which entries of a journal a repair reopens, forgets or displaces, and which children it rejoins."""
+    """Return what ``resume()`` does with a journal's entries.
+
+    The result names the entries to attempt again, to remove, and to reuse at another position. It also names the
+    children to ask again for their outcomes.
+    """
     if from_step is not None:
         forgotten = {
             key
@@ -135,8 +141,9 @@ def find_forgotten(
         return retries
     if retries is not None and len(retries.displaced) <= DISPLACED_STEPS_MAX:
         return retries._replace(forgotten=retries.forgotten | retries.displaced.keys(), displaced={})
-    # There is no telling which steps are safe to repeat. Reopen only the failed and canceled ones, even though the run
-    # may then become stuck.
+    # The workflow's code does not match the journal, or too many valid steps would run again. So it is not known which
+    # steps are safe to repeat. Attempt only the failed and canceled steps again, even though the run may then become
+    # stuck.
     reopened = {
         key
         for key, entry in entries.items()
@@ -147,12 +154,13 @@ def find_forgotten(
 
 
 def find_repeated_starts(entries: Entries, forgotten: set[str], from_step: int | None) -> list[str]:
-    """Return the keys of the calls that start children, and that a repair makes again.
+    """Return the keys of the ``start()`` calls of children that the run makes again after ``resume()``.
 
-    This applies only once the app is finalized for Quorate 0.5.
+    Use this only once the app's upgrade to Quorate 0.5 is finalized.
     """
     starts = [key for key in sorted(forgotten) if is_subscription(entries[key]) and ".start@" in key]
-    if from_step is not None:  # add the starts that an earlier repair kept, and the code has not reached since
+    # Add the starts whose results an earlier resume() stored for reuse, and that run() has not reached since then.
+    if from_step is not None:
         kept = (name[len(KEPT) :] for name, entry in entries.items() if name.startswith(KEPT) and entry.value)
         starts += [key for key in kept if ".start@" in key and key not in entries]
     return starts
@@ -162,7 +170,7 @@ def plan_repair(
     record: RunRecord, entries: Entries, create_trial: Callable[[], TrialReplay], *, has_newest_forms: bool,
     entries_max: int, value_max: int,
 ) -> RepairPlan:  # fmt: skip
-    """Return the writes for a run's latest repair. The run must have no attempt under way.
+    """Return the writes for a run's latest ``resume()``. The run must have no attempt under way.
 
     ``entries_max`` and ``value_max`` limit the size of each commit.
     """
@@ -181,12 +189,14 @@ def plan_repair(
         }
     if repair.from_step is None or not has_newest_forms:
         children = retries.children
-    else:  # rejoin the children that are not started again: they may have been repaired since they failed
+    else:
+        # Ask the children that are not started again for their outcomes: a failed child may have been resumed since.
         children = {name[len(CHILD) :] for name in entries if name.startswith(CHILD)} - set(starts)
     renewals = first.fields.get("renewals", record.renewals)
     parts = [
         first,
-        # Delete the used saved outcomes before the entries that mark them as used, or a replay would reuse them.
+        # An earlier resume() may have saved outcomes for reuse. Only the entry of the step that reused one shows that
+        # it is used up. So delete the used outcomes before those entries, or a replay would reuse them again.
         *(RepairBatch({name: None}) for name in sorted(_find_used_saved_outcomes(entries))),
         *_plan_rejoins(entries, children, resumes=repair.from_step is None),
         *(_forget_start(key, entries, renewals) for key in starts if key not in entries),
@@ -199,7 +209,8 @@ def plan_repair(
     ]
     staying = [key for key, _ in _outcomes(entries) if key not in changed]
     last = staying[-1] if staying else INPUT
-    items_from = min(position, entries[last].position + 1)  # an earlier repair may have left a gap
+    # An earlier resume() may have left a gap in the positions, between the last remaining outcome and `position`.
+    items_from = min(position, entries[last].position + 1)
     return RepairPlan(
         _merge_batches(parts, entries_max, value_max), items_from, frozenset((*staying, *retries.displaced)), last
     )
@@ -210,6 +221,7 @@ def _outcomes(entries: Entries) -> list[tuple[str, JournalEntry]]:
 
 
 def _find_used_saved_outcomes(entries: Entries) -> set[str]:
+    """Return the names of the outcomes that an earlier ``resume()`` saved for reuse, and that a step has reused."""
     return {name for name in entries if name.startswith(SAVED)} - set(find_unused_outcomes(entries))
 
 
@@ -222,13 +234,18 @@ def _plan_rejoins(entries: Entries, children: set[str], *, resumes: bool) -> Ite
 
 
 def _forget_start(key: str, entries: Entries, renewals: int) -> RepairBatch:
-    """Forget a child's start and its outcome. The mark that is left drops an outcome that is still on its way."""
+    """Remove a child's ``start()`` call and the child's outcome from the journal.
+
+    An outcome of that child may still be on its way. So a placeholder entry is left, which makes the run drop outcomes
+    that are sent to the old subscription.
+    """
     call = entries.get(key) or entries[KEPT + key]
-    mark = JournalEntry("child", call.name, call.started, generation=renewals)
-    return RepairBatch({key: None, CHILD + key: None, KEPT + key: mark})
+    placeholder = JournalEntry("child", call.name, call.started, generation=renewals)
+    return RepairBatch({key: None, CHILD + key: None, KEPT + key: placeholder})
 
 
 def _plan_entry_change(key: str, entry: JournalEntry, retries: Retries, record: RunRecord) -> RepairBatch:
+    """Return the writes that take one entry out of its position in the journal."""
     batch, step = RepairBatch({key: None}), retries.displaced.get(key)
     if key in retries.reopened:
         # A step keeps its id. A call gets a new id, because its receiver has recorded the old id as skipped.
@@ -238,8 +255,8 @@ def _plan_entry_change(key: str, entry: JournalEntry, retries: Retries, record: 
                 failures=entry.failures, shape=entry.shape, generation=entry.generation,
             )  # fmt: skip
     elif is_subscription(entry) and entry.value and (step is None or is_workflow(step.reference)):
-        # Keep the call's result, so that it is not sent again: the child may have been erased since. The child's
-        # outcome is in the journal under CHILD + key, or will arrive there.
+        # This call subscribed to a child. Store its result for reuse, so that the call is not sent again: the child may
+        # have been erased since. The child's outcome is in the journal under CHILD + key, or will arrive there.
         kept = JournalEntry("child", entry.name, entry.started, digest=entry.digest, value=entry.value)
         kept.shape = entry.shape if has_varying(entry.shape) else b""
         batch.entries[KEPT + key] = kept

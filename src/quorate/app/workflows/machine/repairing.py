@@ -1,6 +1,6 @@
-"""Carries out a repair, which ``resume()`` has only noted in the record.
+"""Carries out a *repair*: the changes to a run's journal that ``resume()`` has only noted in the record.
 
-The run first ends the attempts that are still running in other workers. It then forgets outcomes from the last to the
+The run first ends the attempts that are still running in other workers. It then removes outcomes from the last to the
 first, so that the next owner can start over after a crash at any point. ``repair.py`` chooses the outcomes.
 """
 
@@ -18,13 +18,13 @@ from quorate.app.workflows.journal.records import Parent
 from quorate.app.workflows.machine.commits import enqueue, must_queue, pending_cancel_fields, store_results
 from quorate.app.workflows.machine.decision import Action, ReadJournal, RetractItems
 from quorate.app.workflows.machine.repair import RepairBatch, plan_repair
-from quorate.app.workflows.machine.run import ASK_FOR_TURN, NO_PROBLEMS, RunState
+from quorate.app.workflows.machine.run import ASK_FOR_TURN, NO_FAILING_STEPS, RunState
 
 __all__ = ["advance_repair", "commit_next", "plan"]
 
 
 def advance_repair(run: RunState) -> None:
-    """Take the next step of the repair."""
+    """Do the next part of a ``resume()``: let attempts end, read the journal, change it, or load the run."""
     if run.steps.finished:
         store_results(run)
     elif run.steps.running:
@@ -41,7 +41,7 @@ def advance_repair(run: RunState) -> None:
 
 
 def commit_next(run: RunState) -> None:
-    """Make the next commit of the plan, in the key's turn."""
+    """Make the next commit that ``resume()`` has planned. The caller must have the key's turn."""
     assert run.repair, "the run has asked for the turn"
     change = run.repair.popleft()
     assert not isinstance(change, Action), "it would not have asked"
@@ -49,12 +49,12 @@ def commit_next(run: RunState) -> None:
 
 
 def plan(run: RunState, entries: Mapping[str, JournalEntry]) -> None:
-    """Plan the repair's commits. If attempts are running in other workers, cancel those first, and plan later."""
+    """Plan the commits of a ``resume()``. If attempts are running in other workers, cancel them, and plan later."""
     steps, repair = run.steps, run.record.repairs[-1]
     run.position = max(entry.position for entry in entries.values())
     for key, entry in entries.items():
         if entry.runner is not None and key not in steps.paused:
-            run.actions.append(steps.collect(key, None, entry, True))
+            run.actions.append(steps.track_remote_attempt(key, None, entry, True))
     if steps.running:
         return
     left_at = run.record.left_limit_at
@@ -62,8 +62,8 @@ def plan(run: RunState, entries: Mapping[str, JournalEntry]) -> None:
         run.repair = deque([_requeue_for_limit])
         return
     batches, items_from, kept, last = plan_repair(
-        run.record, entries, lambda: run.world.new_trial(run.program, run.id, run.record),
-        has_newest_forms=run.world.has_newest_forms, entries_max=run.entries_max, value_max=run.value_max,
+        run.record, entries, lambda: run.surroundings.new_trial(run.program, run.id, run.record),
+        has_newest_forms=run.surroundings.has_newest_forms, entries_max=run.entries_max, value_max=run.value_max,
     )  # fmt: skip
     run.repair = deque(functools.partial(_apply_batch, batch) for batch in batches)
     if run.program.outputs:
@@ -72,7 +72,10 @@ def plan(run: RunState, entries: Mapping[str, JournalEntry]) -> None:
 
 
 def _requeue_for_limit(run: RunState) -> None:
-    """Undo ``leave_limit()``, which the repair forgets. The repair is planned again once the run is admitted."""
+    """Undo ``leave_limit()``, because the run resumes from a point before that call.
+
+    The changes to the journal are planned again once the limit has admitted the run.
+    """
     run.change(left_limit_at=None)
     run.repair = None
     if must_queue(run):
@@ -100,16 +103,16 @@ def _unread_signal(run: RunState, outcome: JournalEntry) -> None:
 
 
 def _finish(last: str, entry: JournalEntry, run: RunState) -> None:
-    """End the repair, and forget the patches that came after the forgotten outcomes.
+    """Make the last commit of a ``resume()``, which also drops the ``patched()`` calls after the resume point.
 
-    ``last`` is the name of ``entry``, the last entry that stays in the journal.
+    ``entry`` is the last entry that stays in the journal, and ``last`` is its key.
     """
     record, repair = run.record, run.record.repairs[-1]
     marks, seen = record.patch_marks, repair.position - 1
     if repair.from_step is not None:
         marks = {name: mark for name, mark in marks.items() if mark.position < seen}
-        # Move the code's clock forward, so that a wait that timed out does not time out again at once. Time spent in a
-        # limit's queue must not count toward the new wait either.
+        # Move the clock of run() forward, so that a wait that timed out does not time out again at once. Time spent in
+        # a limit's queue must not count toward the new wait either.
         has_queued = bool(record.limit) and record.queued_at >= repair.at
         resumed = run.now if has_queued else repair.at
         run.write().replaced += ((last, msgspec.structs.replace(entry, resumed=resumed)),)
@@ -118,4 +121,4 @@ def _finish(last: str, entry: JournalEntry, run: RunState) -> None:
         patches=tuple(name for name in record.patches if name in marks or name not in record.patch_marks),
         known_patches=record.known_patches if repair.from_step is None else run.program.patches,
     )  # fmt: skip
-    run.problems = NO_PROBLEMS
+    run.failing_steps = NO_FAILING_STEPS

@@ -1,7 +1,8 @@
 """How a run handles each request in each phase. ``run.py`` explains the phases.
 
-A request is decided in the key's turn. To refuse it, a handler raises an exception before changing anything. A request
-starts no attempt and runs no code: it changes the record, and the run acts on that once the commit is durable.
+A request is decided in the key's turn, that is, with exclusive access to the run. To refuse it, a handler raises an
+exception before changing anything. A request starts no attempt and does not execute ``run()``: it changes the record,
+and the run acts on that change once the commit is durable.
 """
 
 from __future__ import annotations
@@ -58,12 +59,18 @@ from quorate.errors import InvalidArgument, Moved, NoSuchRun, Overloaded, RunEnd
 __all__ = ["check_parents_notified", "has_many_parents", "refuse_absent", "refuse_ended", "would_replace_run"]
 
 UNREAD_SIGNALS_MAX: Final = 1000
+"""The most unread signals of one name that a run stores."""
 PARENTS_MAX: Final = 10_000
+"""The most parent runs that may wait for the outcome of one run."""
 REPAIRS_KEPT: Final = 20
+"""How many of the latest ``resume()`` calls a run's record lists."""
 
 
 def _wake(run: RunState) -> None:
-    """Let an open run act on a change. A stuck run does so only when it is resumed, and a queued run when it begins."""
+    """Let an open run act on a change, such as a new signal.
+
+    A stuck run acts on the change only when it is resumed, and a queued run only when it begins.
+    """
     if run.phase == "asleep":
         run.load()
     elif run.phase == "resting":
@@ -124,18 +131,20 @@ ignore(Start, *QUEUED, "asleep", *WORKING, *STUCK)  # the run keeps its first in
 
 
 def would_replace_run(record: RunRecord, parent: Parent | None) -> bool:
-    """Return whether a parent's start replaces a failed or canceled run with a new one.
+    """Return whether a parent's ``start()`` replaces this failed or canceled run with a new run of the same id.
 
-    It does if a repair of the parent has forgotten the start that created the existing run.
+    That is the case if the same parent created this run, and a ``resume()`` of the parent has since removed that
+    earlier ``start()`` from the parent's journal.
     """
     if parent is None or record.creator is None or record.status not in ("failed", "canceled"):
         return False
-    incarnation, number, renewals = _creator_of(parent)
+    incarnation, number, renewals = _identify_start(parent)
     first_incarnation, first_number, first_renewals = record.creator
     return incarnation == first_incarnation and number <= first_number and renewals > first_renewals
 
 
-def _creator_of(parent: Parent) -> tuple[str, int, int]:
+def _identify_start(parent: Parent) -> tuple[str, int, int]:
+    """Identify a ``start()`` call by the parent's incarnation, the call's number and the parent's ``renewals``."""
     key, renewals = split_subscription(parent.step)
     return parent.incarnation, int(key.rpartition("#")[2]), renewals
 
@@ -162,17 +171,17 @@ def _replace_ended_run(run: RunState, event: Start) -> None:
 @on(Start, "absent")
 def _start(run: RunState, event: Start) -> None:
     _check_size(run, event.input, "the input")
-    world, program, now = run.world, run.program, run.now
+    surroundings, program, now = run.surroundings, run.program, run.now
     run.record = RunRecord(
-        world.new_id(12), version=VERSION if world.is_finalized else 1, status="running", started=now,
+        surroundings.new_id(12), version=VERSION if surroundings.is_finalized else 1, status="running", started=now,
         digest=event.digest, epoch=run.epoch, headers=event.headers, known_patches=program.patches, shape=event.shape,
-        waits_for_clean_up=world.has_newest_forms,
+        waits_for_clean_up=surroundings.has_newest_forms,
     )  # fmt: skip
     input = JournalEntry("input", INPUT, now, value=event.input)
     run.phase, run.is_past_deadline = "starting", False
     run.commit = RunCommit(record=run.record, entries=[(INPUT, input, False)])
-    if event.parent is not None and world.has_newest_forms:
-        run.change(creator=_creator_of(event.parent))
+    if event.parent is not None and surroundings.has_newest_forms:
+        run.change(creator=_identify_start(event.parent))
     if event.options is not None or program.limit is not None:
         _apply_options(run, event.options or StartOptions())
     if run.phase == "starting":
@@ -220,9 +229,10 @@ def _forget_delay(run: RunState, event: DelayEnded) -> None:
 
 @on(Admit, "absent", "delayed", "asleep", *WORKING, *STUCK, *TERMINAL)
 def _return_stray_permit(run: RunState, event: Admit) -> None:
-    """Give back a permit for a request that the run has withdrawn.
+    """Give back a permit that the run no longer wants.
 
-    The run has already told the limit that it left, but a late duplicate of its request may have queued it again.
+    The run has already withdrawn its request for the permit. But a late duplicate of that request may have put the run
+    into the limit's queue again.
     """
     is_stray = run.phase == "absent" or run.record.token != event.token
     if is_stray and event.limit:
@@ -252,7 +262,8 @@ def _admit(run: RunState, event: Admit) -> None:
 
 
 def _begin(run: RunState) -> None:
-    # A resumed run keeps its admission time, because its code has already seen that time (or the start time).
+    # run() sees `admitted` as its first time, or the start time if that is 0. A resumed run has already seen that time,
+    # so it must not change.
     run.change(is_queued=False, admitted=run.record.admitted if run.record.repairs else run.now)
     run.phase = "asleep"
     _wake(run)
@@ -265,15 +276,17 @@ ignore(CancelRequest, *TERMINAL)
 
 @on(CancelRequest, *QUEUED)
 def _cancel_queued(run: RunState, event: CancelRequest | DeadlinePassed) -> None:
-    """Cancel a queued run. If it has never begun, it ends at once, without running any code.
+    """Cancel a queued run. If it has never begun, it ends at once, without executing ``run()``.
 
-    A run that is queued again after a repair or a restart may have something to undo. It leaves the queue without a
-    permit, and receives the cancel like a running run. Until the app is finalized for Quorate 0.5, such a run also ends
-    at once.
+    A run that is queued again after ``resume()`` or ``restart()`` may have something to undo. It leaves the queue
+    without a permit, and receives the cancel like a running run. This requires that the app's upgrade to Quorate 0.5 is
+    finalized. Before that, such a run ends at once too.
     """
     has_begun = run.record.admitted or run.record.repairs
-    if has_begun and run.world.has_newest_forms:
-        if not run.record.cancel:  # a run that has caught a cancel must not bypass its limit through a second one
+    if has_begun and run.surroundings.has_newest_forms:
+        # Only the first cancel lets the run skip the queue. Otherwise a run that catches cancels could bypass its
+        # limit.
+        if not run.record.cancel:
             leave_limit(run)
             _begin(run)
         _request_cancel(run, event)
@@ -285,10 +298,10 @@ def _cancel_queued(run: RunState, event: CancelRequest | DeadlinePassed) -> None
 
 @on(CancelRequest, "asleep", *WORKING, *STUCK)
 def _request_cancel(run: RunState, event: CancelRequest | DeadlinePassed) -> None:
-    """Store the cancel request, once. It becomes the run's next outcome, which raises ``q.Canceled`` in its code.
+    """Store the cancel request, once. It becomes the run's next outcome, which raises ``q.Canceled`` in ``run()``.
 
     A stuck run stays stuck, and gets that outcome when it is resumed or when a new owner retries it. The request is in
-    the record, so it also reaches the next owner if the run moves before its code has received the cancel.
+    the record, so it also reaches the next owner if the run moves before ``run()`` has received the cancel.
     """
     if not run.record.cancel:
         run.change(cancel="requested", is_cancel_by_deadline=isinstance(event, DeadlinePassed))
@@ -325,7 +338,7 @@ def _terminate(run: RunState, event: Terminate) -> None:
 
 @on(SignalRequest, *QUEUED, "asleep", *WORKING, *STUCK)
 def _signal(run: RunState, event: SignalRequest) -> None:
-    _keep_signal(run, event)
+    _store_signal(run, event)
     _wake(run)
 
 
@@ -335,7 +348,7 @@ def _signal_failed_run(run: RunState, event: SignalRequest) -> None:
     if not event.is_message:
         refuse_ended(run)
     try:
-        _keep_signal(run, event)
+        _store_signal(run, event)
     except Overloaded:
         run.actions.append(
             CountDropped(f"its run has failed, and has {UNREAD_SIGNALS_MAX:,} unread signals {event.name}")
@@ -349,7 +362,7 @@ def _signal_ended_run(run: RunState, event: SignalRequest) -> None:
     run.actions.append(CountDropped(f"the signal {event.name} has arrived after the end of its run"))
 
 
-def _keep_signal(run: RunState, event: SignalRequest) -> None:
+def _store_signal(run: RunState, event: SignalRequest) -> None:
     program, name, signals = run.program, event.name, run.record.signals
     if name not in program.signals:
         raise InvalidArgument(f"unknown signal {name!r}: {program.name} has {', '.join(program.signals) or 'none'}")
@@ -368,9 +381,10 @@ def _keep_signal(run: RunState, event: SignalRequest) -> None:
 
 
 def has_many_parents(record: RunRecord) -> bool:
-    """Return whether half of ``PARENTS_MAX`` parents already wait for an open run.
+    """Return whether the run is open, and at least half of ``PARENTS_MAX`` parents already wait for it.
 
-    Further starts then do not subscribe, which leaves room for the parents that really ask for the result.
+    A further parent that calls ``start()`` is then not subscribed to the outcome in advance. That leaves room for the
+    parents that ask for the result.
     """
     return record.ended is None and record.parents >= PARENTS_MAX // 2
 
@@ -401,12 +415,14 @@ ignore(ChildEnded, "absent", "ended")
 
 
 @on(ChildEnded, *QUEUED, "asleep", *WORKING, *STUCK, "failed")
-def _keep_outcome_of_child(run: RunState, event: ChildEnded) -> None:
+def _store_outcome_of_child(run: RunState, event: ChildEnded) -> None:
     """Store a child's outcome. A failed run stores it too: it may be resumed, and the child sends it only once."""
     record = run.record
     if event.incarnation != record.incarnation:
+        # The subscription is from before a restart(), or from an erased run with this id. In the first case, store the
+        # outcome outside the journal, in case the run asks for it after the child has been erased.
         has_restarted = identity_of(event.incarnation) == identity_of(record.incarnation)
-        if has_restarted and run.world.has_newest_forms:
+        if has_restarted and run.surroundings.has_newest_forms:
             run.change(earlier=keep_earlier_outcomes(run.write(), record.earlier, {event.subscription: event.outcome}))
         return
     key, renewals = split_subscription(event.subscription)
@@ -415,7 +431,7 @@ def _keep_outcome_of_child(run: RunState, event: ChildEnded) -> None:
     run.write().entries.append((CHILD + key, event.outcome, False))
     if run.phase != "failed":
         _wake(run)
-    if run.code is not None:
+    if run.replay is not None:
         waits_of(run).add_child(key, event.outcome)
 
 
@@ -426,10 +442,12 @@ ignore(Remind, "absent", *QUEUED)
 
 @on(Remind, "asleep", "stuck")
 def _load_for_reminder(run: RunState, event: Remind) -> None:
-    """Load the run. A stuck run is retried once by each owner, because that owner may have corrected code."""
+    """Load the run. A stuck run is retried once by each owner, because that worker may have a fixed workflow."""
     if run.phase == "asleep" or run.record.epoch != run.epoch:
         if event.is_store_failing:
-            run.change()  # a trial write: if it fails too, the reminder backs off without a wasted replay
+            # Test the store by rewriting the unchanged record. If that fails too, the reminder is retried later, and no
+            # replay has been wasted.
+            run.change()
         run.load(is_in_request=True)
 
 
@@ -442,7 +460,11 @@ def _look_for_due_timers(run: RunState, event: Remind) -> None:
 
 @on(Remind, *TERMINAL)
 def _clean_up(run: RunState, event: Remind) -> None:
-    """Send the outcome to the remaining parents. Then, if the journal has version 1, erase the run when that is due."""
+    """Send an ended run's outcome to the parents that still wait for it.
+
+    Once no parent is left, erase the run when its retention has passed. That applies only to a record of version 1;
+    ``journal/retention.py`` erases the others.
+    """
     erase_at = erasure_time(run)
     if run.record.parents:
         assert event.rows.outcome is not None, "the run has wanted it"
@@ -464,7 +486,7 @@ def _refuse_resume(run: RunState, event: Resume) -> None:
 
 @on(Resume, "asleep")
 def _repair_waiting_run(run: RunState, event: Resume) -> None:
-    """Repair a waiting run whose journal does not match the code, before it wakes and becomes stuck."""
+    """Remove the outcomes that no longer match the workflow's code, before the waiting run wakes and becomes stuck."""
     if not event.position:
         _refuse_resume(run, event)
     _begin_repair(run, event)
@@ -482,7 +504,9 @@ def _resume_stuck(run: RunState, event: Resume) -> None:
         run.phase = "asleep"
     elif run.phase == "retrying" and event.from_step is None:
         run.phase = "resuming"
-    else:  # reload once the local attempts have ended; the reload collects the attempts in other workers
+    else:
+        # Load the run again once its attempts in this worker have ended. Stop waiting for its attempts in other
+        # workers: they keep running, and the run waits for them again after the load.
         run.phase = "reopening"
         run.unload()
         run.actions += [run.steps.stop(step) for step in run.steps.in_state("running") if step.runner is not None]
@@ -505,7 +529,10 @@ def _resume_failed(run: RunState, event: Resume) -> None:
 
 
 def _move_deadline(run: RunState, event: Resume) -> None:
-    """Apply ``resume(deadline=)``, unless the run is open and past its deadline. That run is still canceled."""
+    """Apply ``resume(deadline=)``.
+
+    An open run that is already past its deadline does not get the new one, and so is canceled all the same.
+    """
     record = run.record
     if event.deadline is not None and (
         record.ended is not None or record.deadline is None or run.now < record.deadline
@@ -514,7 +541,7 @@ def _move_deadline(run: RunState, event: Resume) -> None:
 
 
 def _begin_repair(run: RunState, event: Resume) -> None:
-    """Note the repair in the record, which also stops the retention period.
+    """Note in the record that ``resume()`` must change the journal. This also stops the retention period.
 
     The journal is changed later, because it may be too long for one commit.
     """
@@ -522,7 +549,8 @@ def _begin_repair(run: RunState, event: Resume) -> None:
     _move_deadline(run, event)
     record, position = run.record, event.position
     marks = record.patch_marks
-    if event.from_step is None:  # drop the patches in the failure's handlers, which the code will no longer reach
+    # Drop the patched() calls that run() first made while it handled the failure, because it will no longer reach them.
+    if event.from_step is None:
         marks = {name: mark for name, mark in marks.items() if mark.position < position}
     commit = run.change(
         repairs=_append_repair(run, event.from_step, position), is_repairing=True, generation=record.generation + 1,
@@ -533,4 +561,5 @@ def _begin_repair(run: RunState, event: Resume) -> None:
 
 
 def _append_repair(run: RunState, from_step: int | None, position: int) -> tuple[Repair, ...]:
+    """Return the record's list of recent ``resume()`` calls, with this call added."""
     return (*run.record.repairs[1 - REPAIRS_KEPT :], Repair(run.now, run.record.status, from_step, position))

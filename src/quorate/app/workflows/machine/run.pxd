@@ -8,13 +8,13 @@ from quorate.app.workflows.machine.steps cimport OpenStep, OpenSteps
 
 @cython.final
 cdef class RunState:
-    cdef readonly object world, program, id, shown, epoch, entries_max
+    cdef readonly object surroundings, program, id, shown, epoch, entries_max
     cdef readonly Py_ssize_t value_max
     cdef public str phase
     cdef public RunRecord record
-    cdef public BaseReplay code
+    cdef public BaseReplay replay
     cdef public RunCommit commit
-    cdef public object awaits, waits, repair, permits, problems
+    cdef public object awaits, waits, repair, permits, failing_steps
     cdef public OpenSteps steps
     cdef public Py_ssize_t position, loaded_position
     cdef public Holdings holdings

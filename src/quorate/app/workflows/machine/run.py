@@ -1,6 +1,6 @@
 """The phases of a run in one worker, and its state.
 
-While the run's code is not loaded, its record determines the phase::
+A run is loaded while an execution of its ``run()`` method is in memory. Otherwise its record determines the phase::
 
     absent ──▶ delayed ──▶ queued ──▶ asleep ──▶ ended        (completed or canceled)
                              ▲          ▲  ├───▶ failed ──┐
@@ -17,17 +17,18 @@ A run that has work to do passes through the following phases, and then returns 
                              └──▶ stuck                    any of them ──▶ closing ──▶ closed
 
 * delayed: the run waits for the time set by ``after=``. queued: it waits for a permit from its limit.
-* asleep: the run is open, but not loaded. Either it waits, or its owner has not received its reminder yet.
+* asleep: the run is open, but not loaded. Either it waits, or the reminder that loads it has not been delivered yet.
 * starting: the run's start or restart is not durable yet.
 * repairing: the run ends its attempts in other workers, and changes its journal as the last ``resume()`` asked.
 * loading: the journal is being read and replayed.
-* resuming: the code is loaded, but no attempt starts until a commit has recorded that the run has work to do.
+* resuming: the run is loaded, but no attempt starts until a commit has recorded that the run has work to do.
 * retrying: like resuming, but for a stuck run, which each new owner retries once.
-* running: the run starts the steps that the code awaits, stores their outcomes, and delivers them to the code.
+* running: the run starts the steps that ``run()`` awaits, stores their outcomes, and delivers them to ``run()``.
 * resting: the record says that the run waits. If its journal is long, the run stays in memory for a while.
 * settling: the run is stuck, and waits for its attempts to end.
 * reopening: the run waits for its attempts or its last commit to end, as after ``resume()``, and is then loaded again.
-* closing: the key is being deactivated, as in a move. Attempts are stored or handed over, and no code runs.
+* closing: the run's key is being deactivated, as when its slot moves. ``run()`` does not continue. The results of
+  attempts are stored, or the attempts are handed over to the next owner.
 * closed: the run writes nothing more.
 """
 
@@ -59,7 +60,7 @@ __all__ = [
     "CLOSING",
     "DECISIONS",
     "LOADED",
-    "NO_PROBLEMS",
+    "NO_FAILING_STEPS",
     "QUEUED",
     "SCHEDULE_TICK",
     "STUCK",
@@ -87,12 +88,13 @@ TERMINAL: Final[Phases] = ("failed", "ended")
 CLOSING: Final[Phases] = ("closing", "closed")
 """Each phase except "absent" and "asleep" is in exactly one of the five groups above."""
 LOADED: Final[Phases] = ("resuming", "retrying", "running", "resting")
+"""The phases in which an execution of ``run()`` is in memory and may continue."""
 ACTIVE: Final[Phases] = (*WORKING, "settling", "retrying", "closing")
-"""The phases in which the run keeps its key in memory."""
+"""The phases in which the run's key must stay activated, that is, in the worker's memory."""
 
 ASK_FOR_TURN: Final = AskForTurn()
 SCHEDULE_TICK: Final = ScheduleTick()
-NO_PROBLEMS: Final[Mapping[str, FailingStep]] = MappingProxyType({})
+NO_FAILING_STEPS: Final[Mapping[str, FailingStep]] = MappingProxyType({})
 
 _replace: Final = msgspec.structs.replace
 
@@ -123,7 +125,7 @@ def _do_nothing(run: RunState, event: RunEvent) -> None:
 
 
 def phase_of(record: RunRecord | None) -> Phase:
-    """Return the phase of a run whose code is not in memory."""
+    """Return the phase of a run that is not loaded, which depends only on its record."""
     if record is None:
         return "absent"
     if record.ended is not None:
@@ -138,11 +140,11 @@ class Surroundings(Protocol):
 
     @property
     def is_finalized(self) -> bool:
-        """Whether the app is finalized, so that runs may store data that Quorate 0.3 does not understand."""
+        """Whether runs may store data that Quorate 0.3 cannot read. Finalizing an app's upgrade allows that."""
 
     @property
     def has_newest_forms(self) -> bool:
-        """Whether the app is finalized for Quorate 0.5, so that runs may store data that 0.4 does not understand."""
+        """Whether runs may store data that Quorate 0.4 cannot read. Finalizing the upgrade to 0.5 allows that."""
 
     @property
     def is_stopping(self) -> bool:
@@ -159,36 +161,37 @@ class Surroundings(Protocol):
         """Return ``size`` random bytes, as text."""
 
     def new_code(self, program: Program, id: str, record: RunRecord) -> Replay:
-        """Return a new execution of ``run`` that has not started yet."""
+        """Return a new execution of ``run()`` that has not started yet."""
 
     def new_trial(self, program: Program, id: str, record: RunRecord) -> TrialReplay:
-        """Return a trial execution of ``run``, which finds out what a repair has to forget."""
+        """Return an execution of ``run()`` that has no effects, to find the outcomes that ``resume()`` must remove."""
 
 
 class RunState:
-    """The state of one run under one owner.
+    """The state of one run in the worker that owns it.
 
-    ``world`` answers questions about the worker and the app. ``shown`` is the run's name in messages. ``code`` is the
-    execution of ``run()`` while it is loaded. ``value_max`` is the largest size of a value in bytes, and
-    ``entries_max`` the most journal entries in one commit.
+    ``value_max`` is the largest size of a value in bytes, and ``entries_max`` the most journal entries in one commit.
     """
 
     __slots__ = (
-        "actions", "alarm", "awaits", "code", "commit", "entries_max", "epoch", "first_parent", "holdings", "id",
-        "is_inherited", "is_past_deadline", "loaded_position", "now", "outcomes", "permits", "phase", "position",
-        "problems", "program", "record", "repair", "rests_until", "shown", "steps", "storing", "value_max", "waits",
-        "world",
+        "actions", "alarm", "awaits", "commit", "entries_max", "epoch", "failing_steps", "first_parent", "holdings",
+        "id", "is_inherited", "is_past_deadline", "loaded_position", "now", "outcomes", "permits", "phase", "position",
+        "program", "record", "repair", "replay", "rests_until", "shown", "steps", "storing", "surroundings",
+        "value_max", "waits",
     )  # fmt: skip
 
     def __init__(
-        self, world: Surroundings, program: Program, id: str, shown: str, record: RunRecord | None, epoch: int,
+        self, surroundings: Surroundings, program: Program, id: str, shown: str, record: RunRecord | None, epoch: int,
         value_max: int, entries_max: int,
     ) -> None:  # fmt: skip
-        self.world = world
+        self.surroundings = surroundings
         self.program = program
         self.id = id
         self.shown = shown
+        """The run's name in error messages and logs."""
         self.epoch = epoch
+        """The number of this worker's ownership of the slot. If the record has another epoch, a former owner was the
+        last to execute the run."""
         self.value_max = value_max
         self.entries_max = entries_max
 
@@ -198,32 +201,37 @@ class RunState:
         self.awaits: RunCommit | Action | None = None
         """The commit or action that the run is waiting for. Until it ends, the run handles events but does not
         advance."""
-        self.code: Replay | None = None
+        self.replay: Replay | None = None
+        """The execution of ``run()``, or None while the run is not loaded. After replaying the journal, the same object
+        goes on to execute new steps."""
         self.waits: Waits | None = None
-        """The index of the waits of ``code``. None until the code first waits."""
+        """The index of the sleeps, signals and children that ``run()`` awaits. None until it first awaits one."""
         self.steps = OpenSteps()
         self.position = self.loaded_position = 0
-        """The position of the last outcome that was put into a commit, and of the last one that the load replayed."""
+        """Positions in the journal: of the last outcome that was put into a commit, and of the last outcome that was
+        replayed when the run was loaded."""
         self.storing: list[OpenStep] = []
+        """The steps whose journal entries are in the commit that the run awaits."""
         self.outcomes: list[tuple[str, JournalEntry]] = []
-        """``storing`` has the steps whose entries are in the awaited commit. ``outcomes`` are delivered to the code
-        once that commit is durable."""
+        """The outcomes in that commit, with their keys. ``run()`` receives them once the commit is durable."""
         self.repair: deque[Callable[[RunState], None] | Action] | None = None
-        """The remaining commits and actions of a planned repair."""
+        """The remaining commits and actions with which ``resume()`` changes the journal. None until they are
+        planned."""
         self.is_inherited = False
         """Whether the steps that are being loaded may have been running when a worker died."""
         self.is_past_deadline = False
         """Whether the run's deadline has passed. It stays true if the clock goes back."""
         self.rests_until = 0.0
-        """When a resting run is unloaded."""
+        """The time at which the run is unloaded, if it is still in the phase "resting"."""
         self.first_parent: tuple[tuple[str, Parent], ...] = ()
-        """The row of the first waiting parent, if this machine wrote it. Ending the run then needs no read."""
+        """The stored row of the first parent run that waits for this run, if this object wrote that row. The run can
+        then notify that parent at its end without a read."""
 
-        # See Holdings.
+        # The resources that the run needs in its worker. The class Holdings describes each field.
         self.holdings: Holdings | None = None
         self.alarm = math.inf
         self.permits: Container[str] | None = () if record is None else None
-        self.problems: Mapping[str, FailingStep] | None = NO_PROBLEMS if record is None else None
+        self.failing_steps: Mapping[str, FailingStep] | None = NO_FAILING_STEPS if record is None else None
 
         # The decision in progress.
         self.now = 0.0
@@ -236,8 +244,8 @@ class RunState:
     @property
     def steps_done(self) -> int:
         """The number of outcomes so far."""
-        code = self.code
-        return self.record.steps if code is None else code.position - (code.held is not None)
+        replay = self.replay
+        return self.record.steps if replay is None else replay.position - (replay.held is not None)
 
     def write(self) -> RunCommit:
         """Return the commit of the current decision, and create it on first use."""
@@ -246,18 +254,21 @@ class RunState:
         return self.commit
 
     def change(self, **fields: Any) -> RunCommit:
-        """Change fields of the record in the current decision's commit. This requires the key's turn."""
+        """Change fields of the record in the current decision's commit.
+
+        This requires the key's turn, that is, exclusive access to the run.
+        """
         commit: RunCommit = self.write()
         commit.record = self.record = _replace(self.record, **fields)
         return commit
 
     def wait_for(self, action: Action) -> None:
-        """Ask the shell to perform an action, and do not advance until the shell has answered."""
+        """Ask the driver to perform an action, and do not advance until the driver has answered."""
         self.awaits = action
         self.actions.append(action)
 
     def has_pending_cancel(self, now: float) -> bool:
-        """Return whether a cancel request or a passed deadline has not reached the code yet."""
+        """Return whether the run was canceled or is past its deadline, and that cancel is not in the journal yet."""
         record = self.record
         if record.cancel:
             return record.cancel == "requested"
@@ -266,23 +277,28 @@ class RunState:
         return self.is_past_deadline
 
     def new_code(self) -> Replay:
-        """Return a new execution of ``run`` that has not started yet."""
-        code = self.world.new_code(self.program, self.id, self.record)
-        # A cancel that arrives after this load needs no such check: the key's turn orders it with the run's end.
+        """Return a new execution of ``run()`` that has not started yet."""
+        replay = self.surroundings.new_code(self.program, self.id, self.record)
+        # Only a cancel that is already in the record, or a deadline, must keep run() from completing. A later cancel
+        # request needs no check: like the run's end, it is decided in the key's turn, so one of the two comes first.
         if self.record.cancel or self.record.deadline is not None:
-            code.must_not_complete = self._must_not_complete
-        return code
+            replay.must_not_complete = self._must_not_complete
+        return replay
 
     def _must_not_complete(self) -> bool:
-        return self.world.is_finalized and self.has_pending_cancel(self.now)
+        return self.surroundings.is_finalized and self.has_pending_cancel(self.now)
 
     def load(self, *, is_in_request: bool = False) -> None:
-        """Begin to load the run. Call this before clearing ``is_waiting`` in the record, which it reads."""
+        """Begin to load the run.
+
+        This method reads ``is_waiting`` from the record, so call it before clearing that field.
+        """
         if self.awaits is not None:  # act on the awaited commit first, and load afterward
             self.phase = "reopening"
             return
-        record, seen = self.record, -1 if self.code is None else self.code.position
-        # If the record has waits, the run was idle after its last attempt began, so no attempt has killed a worker.
+        record, seen = self.record, -1 if self.replay is None else self.replay.position
+        # If another worker owned the run last, one of the run's steps may have killed that worker. That is ruled out if
+        # the record shows the run as waiting, because the run then became idle after its last attempt began.
         self.is_inherited = record.epoch != self.epoch and not (record.is_waiting or record.waits)
         self.steps = OpenSteps()
         self.unload()
@@ -294,7 +310,7 @@ class RunState:
             self.wait_for(LoadCode(seen, is_in_request))
 
     def unload(self) -> None:
-        """Drop the code, if it is in memory."""
-        if self.code is not None:
-            self.actions.append(Unload(self.code))
-            self.code = self.waits = None
+        """Drop the execution of ``run()``, if there is one in memory."""
+        if self.replay is not None:
+            self.actions.append(Unload(self.replay))
+            self.replay = self.waits = None

@@ -14,12 +14,12 @@ cdef class OpenStep:
 
 @cython.final
 cdef class OpenSteps:
-    cdef public dict by_key, paused, kept
+    cdef public dict by_key, paused, reusable_outcomes
     cdef public list due, finished
     cdef public Py_ssize_t queued, running
     cdef public bint expects_grant
     cdef list _pauses
 
     cpdef bint has_work(self)
-    cpdef find_due(self, BaseReplay code, double now, list actions)
-    cpdef finish(self, OpenStep open, JournalEntry entry)
+    cpdef find_due(self, BaseReplay replay, double now, list actions)
+    cpdef finish(self, OpenStep open_step, JournalEntry entry)

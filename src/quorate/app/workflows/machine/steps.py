@@ -5,13 +5,13 @@
               ┌──▶ queued ──┐
               │             ▼
     begun ──▶ due ◀─────────┘
-              ▲ └──▶ running ──▶ finished ──▶ storing ──▶ its outcome goes to the code
+              ▲ └──▶ running ──▶ finished ──▶ storing ──▶ its outcome goes to run()
               │       │   │         ▲            │
               │       │   └──▶ stopping ──▶ gone │
               └── paused ◀───────────────────────┘
 
 * due: the step needs an attempt. queued: it waits for a permit. paused: it waits for the time of its next attempt.
-* running: an attempt is under way, here or in a former owner of the run.
+* running: an attempt is under way, in this worker or in a former owner of the run.
 * stopping: the attempt is being interrupted, and its result is not needed.
 * finished: the attempt has a result, which is either an outcome or the time of a retry.
 * storing: that result is in a commit that is not durable yet.
@@ -35,7 +35,7 @@ StepState: TypeAlias = Literal["due", "queued", "running", "stopping", "finished
 
 
 class OpenStep:
-    """A step without a durable outcome. ``step`` is None if the loaded code has not begun this step."""
+    """A step without a durable outcome. ``step`` is None if the current execution of ``run()`` has not begun it."""
 
     __slots__ = ("entry", "is_inherited", "key", "runner", "state", "step")
 
@@ -48,7 +48,8 @@ class OpenStep:
         self.is_inherited = False
         """Whether it may have been running when a worker died."""
         self.runner: AttemptToken | None = None
-        """The former owner of the run that executes the attempt. It keeps the result until the result is stored."""
+        """If a former owner of the run executes the attempt, the token that locates it. That worker keeps the result
+        until this worker has stored it."""
 
     @property
     def kind(self) -> str:
@@ -59,7 +60,17 @@ class OpenStep:
 class OpenSteps:
     """The open steps of one run. ``by_key`` has them all; the other attributes index or count them by state."""
 
-    __slots__ = ("_pauses", "by_key", "due", "expects_grant", "finished", "kept", "paused", "queued", "running")
+    __slots__ = (
+        "_pauses",
+        "by_key",
+        "due",
+        "expects_grant",
+        "finished",
+        "paused",
+        "queued",
+        "reusable_outcomes",
+        "running",
+    )
 
     def __init__(self) -> None:
         self.by_key: dict[str, OpenStep] = {}
@@ -69,9 +80,10 @@ class OpenSteps:
         self.queued = self.running = 0
         """The number of queued steps, and the number of running or stopping steps."""
         self.expects_grant = False
-        self.kept: dict[Any, list[JournalEntry]] = {}
-        """The outcomes that a repair has kept, to be reused when the code reaches their steps; see
-        ``journal/kept.py``."""
+        """Whether a queued step may be granted its permit soon."""
+        self.reusable_outcomes: dict[Any, list[JournalEntry]] = {}
+        """Outcomes that ``resume()`` took out of their positions in the journal, but that are still valid. When
+        ``run()`` reaches such a step again, the outcome is reused; see ``journal/kept.py``."""
         self._pauses: list[tuple[float, str]] = []
         """A heap of (end of the pause, key of the step)."""
 
@@ -85,76 +97,79 @@ class OpenSteps:
 
     # Becoming due
 
-    def find_due(self, code: Replay, now: float, actions: list[Action]) -> None:
-        """Register the steps that the code has begun or abandoned, and make steps due whose pause has ended."""
-        keys, code.changed = code.changed, []
+    def find_due(self, replay: Replay, now: float, actions: list[Action]) -> None:
+        """Register the steps that ``run()`` has begun or abandoned. If a step's pause has ended, make that step due."""
+        keys, replay.changed = replay.changed, []
         for key in keys:
-            if (step := code.steps.get(key)) is None:
+            if (step := replay.steps.get(key)) is None:
                 continue
             if key not in self.by_key:
-                self.by_key[key] = open = OpenStep(key, "due", step)
-                self.due.append(open)
+                self.by_key[key] = open_step = OpenStep(key, "due", step)
+                self.due.append(open_step)
             elif step.is_abandoned:
                 self._abandon(self.by_key[key], actions)
         while self._pauses and self.next_time <= now:
             self.make_due(self.by_key[heapq.heappop(self._pauses)[1]])
 
-    def _abandon(self, open: OpenStep, actions: list[Action]) -> None:
-        """End a step that the code no longer awaits.
+    def _abandon(self, open_step: OpenStep, actions: list[Action]) -> None:
+        """End a step that ``run()`` no longer awaits.
 
-        A step that is not running needs one more attempt, which runs none of its code and only produces its outcome.
+        A step that is not running needs one more attempt, which does not execute the step and only produces its
+        outcome.
         """
-        if open.state == "running":
-            actions.append(AbandonAttempt(open.key))
-        elif open.state == "queued" or (open.state == "paused" and open.entry.error is None):
-            self.make_due(open)  # a pause before a retry ends now; one before a call is marked as skipped does not
+        if open_step.state == "running":
+            actions.append(AbandonAttempt(open_step.key))
+        elif open_step.state == "queued" or (open_step.state == "paused" and open_step.entry.error is None):
+            # A pause before a retry ends now. But a paused entry with an error is a call that has failed for good, and
+            # whose receiver must still be told to skip it. That pause continues.
+            self.make_due(open_step)
 
-    def make_due(self, open: OpenStep) -> None:
+    def make_due(self, open_step: OpenStep) -> None:
         """Make a queued or paused step due for an attempt."""
-        if open.state == "queued":
+        if open_step.state == "queued":
             self.queued -= 1
-        self.paused.pop(open.key, None)
-        open.state = "due"
-        self.due.append(open)
+        self.paused.pop(open_step.key, None)
+        open_step.state = "due"
+        self.due.append(open_step)
 
-    def queue(self, open: OpenStep) -> None:
+    def queue(self, open_step: OpenStep) -> None:
         """Move a step from running back to queued, because it has to wait for a permit."""
-        open.state = "queued"
+        open_step.state = "queued"
         self.running -= 1
         self.queued += 1
 
     # Attempts
 
-    def collect(self, key: str, step: Step | None, entry: JournalEntry, is_abandoned: bool) -> Action:
+    def track_remote_attempt(self, key: str, step: Step | None, entry: JournalEntry, is_abandoned: bool) -> Action:
         """Register an attempt that runs in a former owner of the run, and return the action that waits for it."""
-        open = self.by_key[key] = OpenStep(key, "running", step)
-        open.entry, open.runner = entry, entry.runner
+        open_step = self.by_key[key] = OpenStep(key, "running", step)
+        open_step.entry, open_step.runner = entry, entry.runner
         self.running += 1
         return CollectAttempt(key, entry, is_abandoned)
 
-    def stop(self, open: OpenStep) -> Action:
+    def stop(self, open_step: OpenStep) -> Action:
         """Mark a running attempt as stopping, and return the action that interrupts it."""
-        open.state = "stopping"
-        return StopAttempt(open.key)
+        open_step.state = "stopping"
+        return StopAttempt(open_step.key)
 
-    def finish(self, open: OpenStep, entry: JournalEntry) -> None:
+    def finish(self, open_step: OpenStep, entry: JournalEntry) -> None:
         """Keep the result of an attempt until it is added to a commit."""
-        open.state, open.entry = "finished", entry
+        open_step.state, open_step.entry = "finished", entry
         self.running -= 1
-        self.finished.append(open)
+        self.finished.append(open_step)
 
     # Pauses
 
-    def pause(self, open: OpenStep, entry: JournalEntry) -> None:
+    def pause(self, open_step: OpenStep, entry: JournalEntry) -> None:
         """Pause a step until its next attempt is due, at ``entry.until``."""
-        open.state, open.entry, self.paused[open.key] = "paused", entry, entry
-        heapq.heappush(self._pauses, (entry.until or 0.0, open.key))
-        if open.step is not None and open.step.is_abandoned:
-            self._abandon(open, [])
+        open_step.state, open_step.entry, self.paused[open_step.key] = "paused", entry, entry
+        heapq.heappush(self._pauses, (entry.until or 0.0, open_step.key))
+        if open_step.step is not None and open_step.step.is_abandoned:
+            self._abandon(open_step, [])
 
     @property
     def next_time(self) -> float:
-        """When the next pause ends."""
+        """The time at which the next pause ends, or infinity if no step is paused."""
         while self._pauses and (
             (entry := self.paused.get(self._pauses[0][1])) is None or (entry.until or 0.0) != self._pauses[0][0]
         ):

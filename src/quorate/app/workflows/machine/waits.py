@@ -28,24 +28,33 @@ def entry_of(step: Step) -> JournalEntry:
 
 
 def _is_value_omitted(arrival: JournalEntry | None) -> bool:
+    """Return whether this is a child's outcome whose large value was dropped from memory, and must be read again."""
     return arrival is not None and not arrival.value and arrival.error is None
 
 
 @final
 class Waits:
-    """Orders and indexes ``code.waits``. A wait that the code has abandoned is dropped when it reaches the front."""
+    """Orders and indexes the sleeps, signals and children that ``run()`` awaits.
 
-    def __init__(self, code: Replay, shown: str) -> None:
-        self._code = code
+    A wait that ``run()`` has abandoned stays in the index until it comes first, and is dropped then.
+    """
+
+    def __init__(self, replay: Replay, shown: str) -> None:
+        self._replay = replay
         self._shown = shown
         self._ends: list[tuple[float, int, Step, JournalEntry | None]] = []
         """A heap of (time, order, wait, outcome). The outcome is one that a child has sent, or None for a timeout."""
         self._order = itertools.count()
         self._waits_by_source: dict[str, deque[Step]] = {}
+        """The waits for each signal name, and for each child by the key of the call that subscribed to the child."""
         self._children: dict[str, JournalEntry] = {}
+        """The outcomes that children have sent, by the key of the subscribing call."""
 
     def add_child(self, source: str, outcome: JournalEntry) -> None:
-        """Register a child's stored outcome. A large value is omitted, and read again when the wait for it ends."""
+        """Register the stored outcome of the child that the call with the key ``source`` subscribed to.
+
+        A large value is not kept in memory. It is read from the store again when a wait for the child ends.
+        """
         if len(outcome.value) > LARGE_BYTES:
             outcome = msgspec.structs.replace(outcome, value=b"")
         self._children[source] = outcome
@@ -53,11 +62,12 @@ class Waits:
             self._add_arrival(step, outcome)
 
     def _add_arrival(self, step: Step, outcome: JournalEntry) -> None:
-        if step.until is None or outcome.started <= step.until:  # a later outcome is left for another wait
+        # An outcome that arrived after this wait's timeout is left for another wait.
+        if step.until is None or outcome.started <= step.until:
             heapq.heappush(self._ends, (outcome.started, next(self._order), step, outcome))
 
     def _update(self) -> None:
-        new, self._code.new_waits = self._code.new_waits, []
+        new, self._replay.new_waits = self._replay.new_waits, []
         for step in filter(self._is_open, new):
             if step.kind == "child" and step.source in self._children:
                 self._add_arrival(step, self._children[step.source])
@@ -67,10 +77,10 @@ class Waits:
                 heapq.heappush(self._ends, (step.until, next(self._order), step, None))
 
     def _is_open(self, step: Step) -> bool:
-        return self._code.waits.get(step.key) is step
+        return self._replay.waits.get(step.key) is step
 
     def _peek_next_end(self) -> tuple[float, int, Step, JournalEntry | None] | None:
-        if self._code.new_waits:
+        if self._replay.new_waits:
             self._update()
         while self._ends and not self._is_open(self._ends[0][2]):
             heapq.heappop(self._ends)
@@ -113,26 +123,31 @@ class Waits:
         signaled = self._signaled_waits(record)
         for step in signaled:
             signal = rows.signals[step.source]
-            if step.position > record.passed:  # on first reaching a wait, any stored signal beats the timeout
+            # If run() has reached this wait only since the run last waited, a stored signal wins even if the timeout
+            # has passed.
+            if step.position > record.passed:
                 events.append(((min(signal.started, step.since), signal.started), step, signal))
-            elif step.until is None or signal.started <= step.until:  # a later signal is left for another wait
+            # Otherwise, a signal that arrived after the timeout is left for another wait.
+            elif step.until is None or signal.started <= step.until:
                 events.append(((signal.started, signal.started), step, signal))
         if not events:
             return [], ""
         (ended, _), step, arrival = min(events, key=lambda event: event[0])
         outcomes = [(step.key, self._outcome(step, arrival, now))]
         if count_max > 1 and not signaled:
-            # After this outcome, the code may wait for a stored signal or child outcome, which must beat any later
-            # timeout. In that case, take only the timeouts that are no later than this outcome.
+            # After this outcome, run() may wait for a signal or a child's outcome that is already stored, and that must
+            # be delivered before any later timeout. So if any is stored, add only the timeouts that are no later than
+            # this outcome.
             until = min(ended, now) if record.signals or self._children else now
             outcomes += self._take_more(step, until, now, count_max, size_max - outcomes[0][1].size)
         return outcomes, step.source if arrival is not None and step.kind == "signal" else ""
 
     def _take_more(self, first: Step, until: float, now: float, count_max: int, room: int) -> Outcomes:
-        """Return the outcomes of further sleeps and waits for children that have ended, as many as fit into the commit.
+        """Return more outcomes for the commit that ends the wait ``first``, as many as fit.
 
-        An earlier outcome may make the code abandon one of these waits, which loses nothing. Waits for signals are
-        excluded, because an abandoned one would lose the signal that it has consumed.
+        Only two kinds of ended wait are taken: sleeps, and waits for children. An earlier outcome in the commit may
+        make ``run()`` abandon such a wait, which loses nothing. A wait for a signal is never taken, because abandoning
+        it would lose the signal that it has consumed.
         """
         taken: dict[str, JournalEntry | None] = {first.key: None}
         while (end := self._peek_next_end()) is not None and len(taken) < count_max:

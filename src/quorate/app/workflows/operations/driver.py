@@ -256,8 +256,8 @@ class Driver:
                 engine.parking.release(activation.owned, activation.key, holds.permits)
             if self._attempts is not None:
                 self._attempts.keep_permits(holds.permits)
-        if holds.problems is not held.problems and holds.problems is not None:
-            engine.environment.problems.set_steps(activation.owned, activation.key, holds.problems)
+        if holds.failing_steps is not held.failing_steps and holds.failing_steps is not None:
+            engine.environment.problems.set_steps(activation.owned, activation.key, holds.failing_steps)
         if not holds.is_active and self._attempts is not None and self._hold is not None:
             if self._attempts.permits is not None:
                 self._attempts.park_permits(holds.permits or ())
@@ -279,7 +279,7 @@ class Driver:
 
     def _on_alarm(self) -> None:
         held = self._held
-        self._alarm, self._held = None, Holdings(held.is_active, True, math.inf, held.permits, held.problems)
+        self._alarm, self._held = None, Holdings(held.is_active, True, math.inf, held.permits, held.failing_steps)
         self._engine.busy[self] = None
         self._send(_TICK)
 
@@ -357,7 +357,7 @@ class Driver:
         self._activation.end_own_turn()
 
     def _turn(self, rows: ReadRows) -> events.Turn:
-        attempts, code = self._attempts, self.run.code
+        attempts, code = self._attempts, self.run.replay
         if attempts is None or code is None or not attempts.permits:
             return events.Turn(rows)
         queued = itertools.islice(attempts.queued_entries(code.steps), WAITS_SHOWN)
@@ -441,7 +441,7 @@ class Driver:
             if code.warning is not None:
                 self._warn(code.warning)
 
-        code = action.code
+        code = action.replay
         if self._attempts is None:
             unload()
         else:
@@ -465,9 +465,9 @@ class Driver:
 
     def _start_attempt(self, action: actions.StartAttempt) -> None:
         if self.stored.outputs is not None:
-            self.stored.outputs.prune_marks(action.code.steps)
+            self.stored.outputs.prune_marks(action.replay.steps)
         assert self._attempts is not None, "the run is active"
-        self._attempts.start(action.step, action.code.instance, action.entry, action.is_inherited)
+        self._attempts.start(action.step, action.replay.instance, action.entry, action.is_inherited)
 
     def _interrupt(self, action: actions.AbandonAttempt | actions.StopAttempt) -> None:
         if (attempt := self._running.by_key.get(action.key)) is not None:  # otherwise the attempt has just ended
@@ -543,7 +543,7 @@ class Driver:
 
     def open_entries(self) -> Iterator[tuple[str, JournalEntry]]:
         """Yield the attempts and the waits that are under way."""
-        attempts, code = self._attempts, self.run.code
+        attempts, code = self._attempts, self.run.replay
         if attempts is not None:
             yield from ((key, attempt.entry) for key, attempt in attempts.by_key.items())
         if attempts is not None and code is not None:
