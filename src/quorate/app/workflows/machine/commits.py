@@ -52,7 +52,7 @@ LINGER_SECONDS: Final = 10.0
 """A waiting run with at least ``LINGER_STEPS`` outcomes stays loaded this long, so that frequent signals do not each
 cause a replay."""
 CHILD_LINGER_SECONDS: Final = 1.0
-"""How long a run with fewer outcomes stays loaded while it waits for a child. Many children end within this time."""
+"""How long a run below ``LINGER_STEPS`` outcomes stays loaded while it waits for a child. Many children end sooner."""
 WAITS_SHOWN: Final = 5
 """How many of a run's waits its record lists for operators."""
 _NO_WARNING: Final = Fault("", "")
@@ -262,7 +262,7 @@ def become_stuck(run: RunState, fault: Fault) -> None:
     for open_step in steps.finished:
         if open_step.entry.is_compensation and open_step.entry.ended is None:
             commit.entries.append((open_step.key, open_step.entry, False))
-    # Calls and attempts in other workers are not stopped, because they would continue there anyway.
+    # Do not stop calls to components, or attempts in other workers: both would continue remotely anyway.
     run.actions += [
         steps.stop(open_step)
         for open_step in steps.in_state("running")
@@ -321,7 +321,7 @@ def end(
 ) -> None:
     """Store the run's outcome, and release everything that the run holds.
 
-    This commit may not notify all waiting parents. The run's timer is then set to now, so that its reminder notifies
+    If this commit cannot notify all waiting parents, the timer is set to now, so that its reminder notifies
     the rest. ``note`` is a warning for the run's status.
     """
     commit: RunCommit = run.write()

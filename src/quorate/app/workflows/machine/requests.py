@@ -442,7 +442,7 @@ ignore(Remind, "absent", *QUEUED)
 
 @on(Remind, "asleep", "stuck")
 def _load_for_reminder(run: RunState, event: Remind) -> None:
-    """Load the run. A stuck run is retried once by each owner, because that worker may have a fixed workflow."""
+    """Load the run. A stuck run is retried once by each owner, because that worker may have the bug fix."""
     if run.phase == "asleep" or run.record.epoch != run.epoch:
         if event.is_store_failing:
             # Test the store by rewriting the unchanged record. If that fails too, the reminder is retried later, and no
