@@ -192,7 +192,7 @@ class ForgetAttempt(Action):
 
 
 class RemoveMark(Action):
-    """Delete a transactional step's row from ``quorate_steps``, because the row's result is now in the journal."""
+    """Delete a transactional step's row from ``quorate_marks``, because the row's result is now in the journal."""
 
     database: str
     step_id: str

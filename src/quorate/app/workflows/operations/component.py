@@ -388,7 +388,7 @@ class Runs(Component[str]):
 
     @read
     async def needs_mark(self, key: str, step_id: str) -> bool:
-        """Return whether a transactional step still needs its row in ``quorate_steps``, which proves that it committed.
+        """Return whether a transactional step still needs its row in ``quorate_marks``, which proves that it committed.
 
         The row is needed as long as the step may be attempted again. Once the answer is False, it stays False.
         """

@@ -511,7 +511,7 @@ class Driver:
             self._events.insert(0, events.Detached(entries))
 
     def _remove_step_row(self, action: actions.RemoveMark) -> None:
-        """Delete a transactional step's row in ``quorate_steps``, because its result is now in the journal."""
+        """Delete a transactional step's row in ``quorate_marks``, because its result is now in the journal."""
         if (marks := self._engine.marks.get(action.database)) is not None:
             marks.remove(action.step_id)
 
