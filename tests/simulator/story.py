@@ -25,7 +25,6 @@ SETTINGS = {
     "is_observed": False,  # whether the app has middleware and metrics
     "knobs": {},  # overrides for constants of Quorate, so that a small story reaches rare paths
 }
-VERSIONS = (1, 2, 3)
 
 
 def _arguments(positional, options):

@@ -125,11 +125,6 @@ class Process:
             for function in self.on_death:
                 function(is_noticed)
 
-    def heal(self):
-        now = self.world.now
-        self.cut_off_until, self.isolated_until = min(self.cut_off_until, now), min(self.isolated_until, now)
-        self.slow_until = 0.0
-
     def spawn(self, coroutine):
         return contextvars.Context().run(self.loop.create_task, coroutine)
 
