@@ -87,66 +87,72 @@ class Caller:
 
     def __init__(self, stage, request):
         self._stage, self._request = stage, request
-        self._names = stage.globals_of(request.process.version)
+        self._globals = stage.globals_of(request.process.version)
 
-    def _class(self, run):
-        return self._names[run.partition("/")[0]]
+    def _class_of(self, run):
+        return self._globals[run.partition("/")[0]]
 
-    def _at(self, run):
-        options = {} if isinstance(self._class(run), q.Task) else {"idempotency_key": None}
-        return self._class(run).at(run.partition("/")[2], timeout=5.0, **options)
+    def _handle_of(self, run):
+        options = {} if isinstance(self._class_of(run), q.Task) else {"idempotency_key": None}
+        return self._class_of(run).at(run.partition("/")[2], timeout=5.0, **options)
 
-    def _task(self, run, **options):
+    def _task_handle(self, run, **options):
         """If ``run`` names a task, return its handle with the start ``options`` applied. Return None for a workflow."""
-        is_task = isinstance(self._class(run), q.Task)
-        return with_options(self._class(run), run.partition("/")[2], options, timeout=5.0)[0] if is_task else None
+        is_task = isinstance(self._class_of(run), q.Task)
+        return with_options(self._class_of(run), run.partition("/")[2], options, timeout=5.0)[0] if is_task else None
 
-    def _order(self, run, input):
-        """Return the ``Order`` that is the input of a start. Starts with the same number ``input`` get equal orders."""
+    def _make_input(self, run, input):
+        """Return the ``Order`` with which to start a run. ``input`` is a number; equal numbers make equal orders."""
         if run.endswith(f"/{SHARED_ID}"):
             self._request.token = SHARED_INPUT
         elif input is not None:
             self._request.token = f"[input.{input}]"
-        return self._names["Order"](token=self._request.token)
+        return self._globals["Order"](token=self._request.token)
 
     # Runs
 
     async def start(self, run, input=None, group=None, priority=None, after=None, deadline=None):
-        if task := self._task(run, group=group, priority=priority, after=after, deadline=deadline):
-            await task.start(self._order(run, input))
+        if task := self._task_handle(run, group=group, priority=priority, after=after, deadline=deadline):
+            await task.start(self._make_input(run, input))
             return
-        await self._at(run).start(
-            self._order(run, input), group=group, priority=priority, after=after, deadline=deadline
+        await self._handle_of(run).start(
+            self._make_input(run, input), group=group, priority=priority, after=after, deadline=deadline
         )
 
     async def execute(self, run, input=None, timeout=None, group=None, priority=None, after=None, deadline=None):
-        if task := self._task(run, group=group, priority=priority, after=after, deadline=deadline):
-            return await task.execute(self._order(run, input))
-        return await self._at(run).execute(
-            self._order(run, input), timeout=timeout, group=group, priority=priority, after=after, deadline=deadline
+        if task := self._task_handle(run, group=group, priority=priority, after=after, deadline=deadline):
+            return await task.execute(self._make_input(run, input))
+        return await self._handle_of(run).execute(
+            self._make_input(run, input),
+            timeout=timeout,
+            group=group,
+            priority=priority,
+            after=after,
+            deadline=deadline,
         )
 
     async def result(self, run, timeout=None):
-        return await self._at(run).result(timeout=timeout)
+        return await self._handle_of(run).result(timeout=timeout)
 
     async def signal(self, run, name="go", key=None):
         if key is not None:
             self._request.token = f"[{name}.{key}]"
-        signal = getattr(self._class(run), name)
-        await self._at(run).signal(signal, self._request.token, idempotency_key=key and f"key {key}")
+        signal = getattr(self._class_of(run), name)
+        await self._handle_of(run).signal(signal, self._request.token, idempotency_key=key and f"key {key}")
 
     async def cancel(self, run):
-        await self._at(run).cancel()
+        await self._handle_of(run).cancel()
 
     async def resume(self, run, from_step=None, deadline=None):
-        await self._at(run).resume(from_step=from_step, deadline=deadline)
+        await self._handle_of(run).resume(from_step=from_step, deadline=deadline)
 
     async def status(self, run):
-        return (await self._at(run).status()).status
+        return (await self._handle_of(run).status()).status
 
     async def read(self, run, after=None, pace=0.0):
-        if hasattr(self._class(run), "progress"):
-            async for number, item in self._at(run).events(self._class(run).progress, after=after):
+        """Read a run's output ``progress``, and sleep ``pace`` seconds per item. Return whether it has that output."""
+        if hasattr(self._class_of(run), "progress"):
+            async for number, item in self._handle_of(run).events(self._class_of(run).progress, after=after):
                 item = item.numbers if isinstance(item, q.Retried) else item
                 self._request.items.append((self._stage.world.now, number, item))
                 self._stage.world.note(f"reads item {number} of {run}: {item!r:.60}")
@@ -156,22 +162,23 @@ class Caller:
         return False
 
     async def list_runs(self, workflow, status=None, group=None):
-        runs = self._names["app"].runs(self._names[workflow], status=status, group=group)
+        runs = self._globals["app"].runs(self._globals[workflow], status=status, group=group)
         return sorted([(run.id, run.status) async for run in runs])
 
     async def schedule(self, **options):
-        return await schedules.request(self._names, **options) if "schedules" in self._names else None
+        return await schedules.request(self._globals, **options) if "schedules" in self._globals else None
 
     # Operators
 
     async def end(self, run):
+        """End a run by force, as an operator does."""
         await control_runs(self._stage.admin).end(*run.split("/", 1))
 
     async def check(self, run):
         """Replay a run against this process's code, as ``quorate app runs check`` does."""
         journal = await control_runs(self._stage.admin).journal(*run.split("/", 1))
         with contextlib.suppress(AssertionError):  # this version of the program may not match the journal
-            await quorate.testing.replay(self._class(run), journal)
+            await quorate.testing.replay(self._class_of(run), journal)
 
     async def erase(self, run):
         component, key = run.split("/", 1)
@@ -193,35 +200,35 @@ class Caller:
 
     async def look_at_limit(self, limit):
         """Return the names of a limit's holders, and the number of its queued runs."""
-        declared_limit = self._names.get(limit)
+        declared_limit = self._globals.get(limit)
         status = await (declared_limit.status() if declared_limit else read_limit(self._stage.admin, limit))
         return [holder.name for holder in status.holders], status.queued_runs
 
     async def pause_limit(self, limit, seconds=2.0):
-        if self._names.get(limit):
-            await self._names[limit].pause(seconds)
+        if self._globals.get(limit):
+            await self._globals[limit].pause(seconds)
             return True
         return False
 
     async def resume_limit(self, limit):
-        if self._names.get(limit):
-            await self._names[limit].resume()
+        if self._globals.get(limit):
+            await self._globals[limit].resume()
 
     # Components
 
     def _account(self, account, key=None):
-        if account == "Bank" and "Bank" in self._names:
-            return self._names["Bank"].at(idempotency_key=key)
-        if account == "Branch" and "Branch" in self._names:
-            return self._names["Branch"].at(worker=self._stage.workers[-1].name, timeout=5.0)
-        return self._names["Account"].at(account, timeout=5.0, idempotency_key=key)
+        if account == "Bank" and "Bank" in self._globals:
+            return self._globals["Bank"].at(idempotency_key=key)
+        if account == "Branch" and "Branch" in self._globals:
+            return self._globals["Branch"].at(worker=self._stage.workers[-1].name, timeout=5.0)
+        return self._globals["Account"].at(account, timeout=5.0, idempotency_key=key)
 
     async def call(self, account="a", method="add", key=None, arguments=()):
-        """Call a method of a component in ``accounts.py``, and pass the request's unique token as ``mark``.
+        """Call a method of a component in ``accounts.py``, and pass the request's token as its first argument.
 
-        Calls of ``add`` with the same ``key`` have the same idempotency key and the same ``mark``.
+        The token is unique, except that calls of ``add`` with the same ``key`` share a token and an idempotency key.
         """
-        if "Account" not in self._names:
+        if "Account" not in self._globals:
             return None
         if key is not None and method == "add" and account != "Branch":
             self._request.token, arguments = f"[{account.lower()}.{key}]", ()
@@ -230,10 +237,10 @@ class Caller:
 
     async def send(self, run, how="start", account="a", group=None, priority=None, after=None, deadline=None):
         """Have a component send a start, a signal or a cancel to a run."""
-        if "Account" in self._names:
+        if "Account" in self._globals:
             options = {"group": group, "priority": priority, "after": after, "deadline": deadline}
             options = {name: value for name, value in options.items() if value is not None}
-            token = self._order(run, None).token if how == "start" else self._request.token
+            token = self._make_input(run, None).token if how == "start" else self._request.token
             self._request.value = token if token == SHARED_INPUT else token.replace("k", "m")
             self._request.token = mark = self._stage.witness.token("k")
             return await self._account(account).send_to_run(mark, how, *run.split("/", 1), self._request.value, options)
@@ -245,18 +252,20 @@ class Caller:
         """Write outbox rows in one transaction of the app's own SQL database; see ``outbox.transact``."""
         if self._stage.app_database is not None:
             options = accounts, plan, starts, signals, after, deadline, pause, commits
-            await outbox.transact(self._stage, self._names, self._request, *options)
+            await outbox.transact(self._stage, self._globals, self._request, *options)
 
     async def look(self, account="a"):
         """Read the token of the newest write to an account."""
-        return await self._account(account).newest() if "Account" in self._names else None
+        return await self._account(account).newest() if "Account" in self._globals else None
 
     async def follow(self, account="a", seconds=3.0):
+        """Read an account's stream for ``seconds``."""
+
         async def receive():
             async for token in self._account(account).follow():
                 self._stage.witness.record_exposed(f"a value of the stream of {account}", token)
 
-        if "Account" in self._names:
+        if "Account" in self._globals:
             with contextlib.suppress(asyncio.TimeoutError):
                 await asyncio.wait_for(receive(), seconds)
 
@@ -266,9 +275,9 @@ class Caller:
         They are the number of writes to each account according to the index, the number of accounts in the index, all
         keys, and the items of each nonempty map.
         """
-        if "Account" not in self._names:
+        if "Account" not in self._globals:
             return None
-        cls, app = self._names["Account"], self._names["app"]
+        cls, app = self._globals["Account"], self._globals["app"]
         matches = cls.by_size.find(since=0, before=1000, reverse=False, limit=100, cursor=None)
         sizes = {key: len(effects) async for key, effects in matches}
         keys = [key async for key in app.keys(cls, prefix="")]

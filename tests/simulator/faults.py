@@ -37,9 +37,10 @@ class Faults:
         """The process in which the current event's cue, such as a commit, occurred. None if the event has no cue."""
         self.all_ended_at = 0.0
         """The time at which all faults injected so far will have ended."""
-        self._deployments = 0
+        self._deployment_number = 0
 
     def _choose_worker(self, number):
+        """Return the live worker with this number, or a stopping one for "stopping". None prefers ``cued_process``."""
         workers = self._stage.live_workers()
         if number == "stopping":
             return next(
@@ -59,6 +60,7 @@ class Faults:
     # Planned changes
 
     def join(self):
+        """Start one more worker."""
         self._stage.start_worker()
 
     def stop(self, worker=None, down=None):
@@ -69,6 +71,8 @@ class Faults:
             self._world.after(down or 0.0, self._stage.start_missing_worker)
 
     def drain(self, worker=None, seconds=3.0):
+        """Move all slots away from a worker, and undo that after ``seconds``."""
+
         async def set_drained(undo):
             try:
                 await operations.drain(admin.client, admin.table, process.name, undo=undo)
@@ -114,17 +118,17 @@ class Faults:
         """Replace the workers of other versions one at a time. With ``is_canary``, only add one new worker."""
         self._world.note(f"version {version} is deployed{' to a canary' * is_canary}")
         self._stage.version = version
-        self._deployments += 1
+        self._deployment_number += 1
         if is_canary:
             self._stage.start_worker()
         else:
-            self._replace_next_worker(self._deployments, gap)
+            self._replace_next_worker(self._deployment_number, gap)
 
     def _replace_next_worker(self, deployment, gap):
         stage = self._stage
         new = [worker for worker in stage.live_workers() if worker.version == stage.version]
         old = [worker for worker in stage.live_workers() if worker not in new]
-        if deployment != self._deployments or not old:
+        if deployment != self._deployment_number or not old:
             return
         if all(worker.is_serving for worker in new):
             if len(new) + len(old) <= stage.story.workers or not new:
@@ -135,8 +139,8 @@ class Faults:
         self._world.after(gap, self._replace_next_worker, deployment, gap)
 
     def finish_deployment(self):
-        self._deployments += 1
-        self._replace_next_worker(self._deployments, 0.5)
+        self._deployment_number += 1
+        self._replace_next_worker(self._deployment_number, 0.5)
 
     # Processes
 
@@ -148,12 +152,14 @@ class Faults:
             process.kill(is_noticed=is_noticed)
 
     def pause(self, worker=None, seconds=1.0):
+        """Freeze a worker's whole process, as SIGSTOP does."""
         if process := self._choose_worker(worker):
             process.paused_until = max(
                 process.paused_until, self._record_fault(f"is paused for {seconds} s", process, seconds)
             )
 
     def block(self, worker=None, seconds=1.0):
+        """Block only a worker's event loop."""
         if process := self._choose_worker(worker):
             until = self._record_fault(f"has its event loop blocked for {seconds} s", process, seconds)
             process.blocked_until = max(process.blocked_until, until)
@@ -180,23 +186,27 @@ class Faults:
     # The network
 
     def cut_off(self, worker=None, seconds=1.0):
+        """Cut a worker off from the cluster."""
         if process := self._choose_worker(worker):
             until = self._record_fault(f"is cut off from the cluster for {seconds} s", process, seconds)
             process.cut_off_until = max(process.cut_off_until, until)
 
     def isolate(self, worker=None, seconds=1.0):
+        """Cut a worker off from the other workers and from the caller."""
         if process := self._choose_worker(worker):
             self._stage.note_fault("network", None, seconds + RECOVERY_SECONDS)
             until = self._record_fault(f"reaches no other process for {seconds} s", process, seconds)
             process.isolated_until = max(process.isolated_until, until)
 
     def reset(self, worker=None):
+        """Reset a worker's connections, and drop the frames in flight."""
         if process := self._choose_worker(worker):
             self._stage.note_fault("network", None, RECOVERY_SECONDS)
             self._record_fault("loses its connections, and the frames in them", process, 0.0)
             self._stage.network.reset(process)
 
     def lag(self, worker=None, seconds=3.0, most=0.5):
+        """For ``seconds``, delay each of a worker's frames by up to ``most`` seconds."""
         if process := self._choose_worker(worker):
             self._stage.note_fault("network", None, seconds + most + RECOVERY_SECONDS)
             process.delay = most
@@ -205,11 +215,11 @@ class Faults:
     # The store
 
     def spoil(self, fate="unanswered", seconds=1.0):
-        """Inject a fault from ``FATES`` into the commit that this event has waited for with ``cue="commit"``."""
+        """Inject a fault from ``FATES`` into a commit to the store. The event picks it with ``cue="commit"``."""
         if self.cued_process is not None:
             self._stage.fate = Fate(fate, seconds)
             self._record_fault(f"sends a commit that {FATES[fate]} ({seconds} s)", self.cued_process, seconds)
-            if fate != "refused":  # the commit's locks and its session delay other commits
+            if fate != "refused":  # the pending commit holds locks and its session, which delays other commits
                 self._stage.note_fault("store", None, seconds + RECOVERY_SECONDS)
 
     def fill_store(self, seconds=2.0):

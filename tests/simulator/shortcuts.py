@@ -1,4 +1,4 @@
-"""Caches the analysis of types that a worker does at its start, which would otherwise take half of a story's time.
+"""Caches the analysis of types that a worker does at its start, which would take half of each simulation's time.
 
 The caches do not change what a worker does. The parent process fills them, and its child processes inherit them.
 """

@@ -294,7 +294,7 @@ class Running:
                 {} if self.databases is None else self.databases.marks,
             )
             if process_programs:
-                self.engine.threads.update(dict.fromkeys(process_programs, processes))
+                self.engine.step_pools.update(dict.fromkeys(process_programs, processes))
             self.engine.app_version = options.worker.version
             self.resources.add({Engine: self.engine})
             if self.on_engine is not None:

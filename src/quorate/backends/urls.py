@@ -37,7 +37,7 @@ SERVICES: Final = {"zookeeper": 2181, "consul": 8500, "etcd": 2379}
 """The schemes with their default ports."""
 OPTIONS: Final = ("timeout", "label", "namespace", "tls", "ca", "cert", "key", "check_version")
 """The options of all services. ``tls``, ``check_version``: yes or no. ``ca``, ``cert``, ``key``: paths of files."""
-OWN_OPTIONS: Final = {"zookeeper": ("sasl", "acl"), "consul": ("catalog", "server_name"), "etcd": ()}
+SERVICE_OPTIONS: Final = {"zookeeper": ("sasl", "acl"), "consul": ("catalog", "server_name"), "etcd": ()}
 """The options that only one service has."""
 TLS_OPTIONS: Final = ("ca", "cert", "key", "server_name")
 """Each of these options turns TLS on."""
@@ -48,17 +48,17 @@ _log = logging.getLogger("quorate.backends")
 
 @dataclass(frozen=True, repr=False)
 class ServiceUrl:
-    """A parsed URL."""
+    """The parsed URL of ZooKeeper, Consul, etcd or PostgreSQL."""
 
     scheme: str
     hosts: tuple[tuple[str, int], ...]
     namespace: str = ""
     """The prefix of every key. It is empty or ends with a slash."""
-    user: str | None = None  # for Consul, it may be the token
+    user: str | None = None  # for Consul, this may hold the access token
     password: str | None = None
     options: Mapping[str, str] = field(default_factory=dict)
     database: DatabaseUrl | None = None
-    """For PostgreSQL, which has its credentials and most of its options here."""
+    """Set only for PostgreSQL. It then holds the credentials and most of the options."""
 
     def __repr__(self) -> str:
         return f"ServiceUrl({self.shown!r})"
@@ -89,7 +89,7 @@ class ServiceUrl:
         return text and text.lower()
 
     def switch(self, name: str, default: bool) -> bool:
-        """Return an option that is yes or no."""
+        """Return the value of a yes-or-no option, or ``default`` if the URL lacks it."""
         text = self.options.get(name)
         return default if text is None else parse_switch(name, text, self.shown)
 
@@ -165,7 +165,7 @@ def _parse(text: str, where: str) -> ServiceUrl:
         )
     user, colon, password = credentials.partition(":")
     addresses = _hosts(hosts, SERVICES[scheme], where, form)
-    options = parse_options(query, (*OPTIONS, *OWN_OPTIONS[scheme]), where)
+    options = parse_options(query, (*OPTIONS, *SERVICE_OPTIONS[scheme]), where)
     namespace = _namespace(scheme, unquote(path, errors="replace"), options.get("namespace", ""), where)
     return ServiceUrl(
         scheme, addresses, namespace, unquote(user) if at else None, unquote(password) if colon else None, options

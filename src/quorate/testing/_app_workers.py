@@ -44,7 +44,8 @@ async def empty_store(store: str | StateStore | None) -> AsyncIterator[str | Sta
     # A repeated option overrides the earlier one.
     url += f"{'&' if '?' in url else '?'}schema=quorate_test_{secrets.token_hex(8)}"
     with contextlib.closing(Database(parse_url(url))) as database:
-        await database.fetch("SELECT 1")  # otherwise the failure to drop the schema would hide that of the start
+        # Fail here if the database is unreachable. Otherwise the error of DROP SCHEMA could hide the original error.
+        await database.fetch("SELECT 1")
         try:
             yield url
         finally:
@@ -97,7 +98,7 @@ def _all_jobs_wait_for_limits(running: Running, scheduler: JobScheduler) -> bool
 
 
 async def drain_outboxes(workers: Sequence[Running], deadline: float) -> None:
-    """Wait until each relay has turned all committed outbox rows into messages, as far as its limits allow."""
+    """Wait until all committed outbox rows have become messages, except those that a relay's limits hold back."""
     for name, relay in [item for worker in workers if worker.databases for item in worker.databases.relays.items()]:
         try:
             await wait_for(relay.catch_up(), deadline - time.monotonic())
@@ -106,7 +107,10 @@ async def drain_outboxes(workers: Sequence[Running], deadline: float) -> None:
 
 
 async def flush_connections(callers: Sequence[Running]) -> None:
-    """Wait until the workers have received all that was sent to them. A ping does not overtake earlier casts."""
+    """Wait until the workers have received all that was sent to them.
+
+    This pings each connection. The answer proves that all earlier frames have arrived.
+    """
     deadline, answers = asyncio.get_running_loop().time() + PING_SECONDS, []
     for caller in (caller for caller in callers if caller._is_entered):
         for peer in caller.caller._peers._peers.values():

@@ -184,8 +184,8 @@ def test_journal_of_quorate_0_3_matches_a_changed_type(order_type, stored, cents
     child = msgspec.structs.replace(entry, arguments=stored and msgspec.msgpack.encode((None, stored)))
     record = RunRecord("", version=1, status="running", started=0.0, digest=INPUT_DIGEST, epoch=1)
     differences = [
-        program.difference(book, data, digest, entry, shape),
-        program.difference(follow, msgspec.msgpack.encode((None, data)), digest, child, shape),
+        program.arguments_difference(book, data, digest, entry, shape),
+        program.arguments_difference(follow, msgspec.msgpack.encode((None, data)), digest, child, shape),
         program.input_difference(order, record, stored[1:] or None),
     ]
     assert [difference is None for difference in differences] == [cents == 5] * 3

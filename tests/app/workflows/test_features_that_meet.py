@@ -129,7 +129,7 @@ async def test_replay_holds_few_large_results_of_children(world):
     run = await world.run(script)
     await world.rig.clock.advance(60)  # it is unloaded
     engine = world.rig.running.engine
-    engine.budget.left = 2 * size
+    engine.reading_budget.left = 2 * size
     tracemalloc.start()
     try:
         await run.signal(world.Flow.go, None)

@@ -430,7 +430,7 @@ async def test_replay_of_large_results_stays_within_the_budget(world, small):
         return "x" * 400_000
 
     world.scripts["large"], engine = large, world.rig.running.engine
-    engine.budget.left = budget = reading.PAGE_BYTES
+    engine.reading_budget.left = budget = reading.PAGE_BYTES
     run = await world.run(script)
     await world.rig.crash(run)
     tracemalloc.start()
@@ -440,7 +440,7 @@ async def test_replay_of_large_results_stays_within_the_budget(world, small):
         assert tracemalloc.get_traced_memory()[1] < 20_000_000
     finally:
         tracemalloc.stop()
-    assert engine.budget.left == budget
+    assert engine.reading_budget.left == budget
 
 
 @pytest.mark.parametrize("rows", [8, 9, 13, 14, 18])

@@ -184,14 +184,14 @@ def _rule_broken_by_step(judge, model, operation):
         or judge.has_timed_out(attempt, math.inf)
         or _may_have_killed(judge, attempt, operation.entry)
     ]
-    count = len(failed) + _count_unseen_timeouts(options, attempts, operation.entry) + unseen
+    count = len(failed) + _count_timeouts_before_code(options, attempts, operation.entry) + unseen
     return count < options.get("attempts", 10) and "StepFailed means that the attempts are used up"
 
 
-def _count_unseen_timeouts(options, attempts, outcome):
+def _count_timeouts_before_code(options, attempts, outcome):
     """Return how many attempts may have timed out before their code began.
 
-    That can happen while Quorate retracts the output items of an earlier attempt.
+    Before a retry runs its code, Quorate retracts the output items of earlier attempts. That counts toward the timeout.
     """
     first = next((attempt for attempt in attempts if attempt.items), None)
     return 0 if first is None else max(outcome.stored_at - first.until, 0.0) // options.get("timeout", 600)
@@ -212,7 +212,7 @@ def _may_have_killed(judge, attempt, outcome):
         worker is not process and worker.started_at < process.died_at <= worker.died_at
         for worker in judge.stage.workers
     ):
-        return True  # a planned move to another worker may have cleared the suspicion against the guilty step
+        return True  # a planned move to another worker may have made Quorate forget which step was the killer
     crashes = [
         attempt
         for attempt in judge.witness.attempts

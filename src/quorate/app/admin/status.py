@@ -96,7 +96,7 @@ async def read_health(admin: Admin, seconds: float, history: History | None = No
         "backlog": None if verdict.backlog is None else [
             {"component": component, "kind": kind, **msgspec.structs.asdict(pile)}
             for component, piles in verdict.backlog.items()
-            for kind, pile in piles.piles().items()
+            for kind, pile in piles.counts_by_kind().items()
             if pile.count or pile.is_partial
         ],
         "running": sorted(running, key=lambda call: -call["seconds"])[:RUNNING_MAX] if reports else None,

@@ -1,4 +1,4 @@
-"""References that are made while the app does not run in this process. Each call looks for the running app."""
+"""References that are created before the app runs in this process. Each call looks up the app running by then."""
 
 from __future__ import annotations
 
@@ -43,6 +43,7 @@ class DetachedCaller:
 
 
 def _attach(reference: Reference) -> Reference:
+    """Return a copy of the reference that is bound to the running app."""
     definition = reference.definition
     attached: Reference = definition.runtime().reference(
         definition, reference.key, reference.slot, reference.timeout, reference.idempotency_key

@@ -7,7 +7,7 @@ incarnation, which hides all other rows:
 rows                    hidden, because                              deleted by
 ======================= ============================================ ==========================================
 items                   their generation is below the incarnation    :func:`sweep_erased`
-results                 their incarnation is lower                   the same, except for a mark that expires
+results                 their incarnation is lower                   the same; an empty result stays until due
 reminders, set aside    ``is_erasing`` is set                        ``KeyState.unbundle``, before any new one
 ======================= ============================================ ==========================================
 
@@ -32,7 +32,7 @@ __all__ = ["erase_result", "sweep_erased"]
 
 
 async def sweep_erased(state: KeyState) -> bool:
-    """Sweep the items and results of earlier incarnations. Returns False if this has to be repeated."""
+    """Delete the map items and call results from before the key was erased. Return False if this must be repeated."""
     await state.unbundle()
     await state.load()
     incarnation, failures = state.committed.incarnation, state.failures
@@ -50,7 +50,7 @@ async def sweep_erased(state: KeyState) -> bool:
 
 
 def erase_result(entry: Entry, incarnation: int) -> Entry | None:
-    """Return the entry that erases a result older than ``incarnation``, or None if the entry needs no change."""
+    """Return the write that erases a call result from before ``incarnation``, or None if no write is needed."""
     if entry.name.startswith(TRIAL):
         return Entry("result", entry.name, None)
     result = msgspec.msgpack.decode(entry.value or b"", type=Result)

@@ -57,7 +57,7 @@ class Database:
         self.own_pool: Callable[[], object] | None = None
         """A function that returns the pool, or None if workers provide the pool as a resource. Only Django sets it."""
         self._app = app
-        self._owner = rows.owner_of(app.name, name)
+        self._owner = rows.app_column_value(app.name, name)
         self._definitions = definitions
         # The code that checks and encodes a message expects the state of a sending component. There is no such
         # component here, so build an empty state for the relay, with no store behind it.

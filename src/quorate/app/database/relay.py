@@ -29,7 +29,7 @@ from quorate.app.database import tables
 from quorate.app.database.drivers import Script, SqlPool
 from quorate.app.database.lanes import PAGE_ROWS, InFlight, RowSelection
 from quorate.app.database.marks import DatabaseMarks
-from quorate.app.database.rows import FORMAT, OutboxRow, OutboxTable, RowId, decode_message, owner_of
+from quorate.app.database.rows import FORMAT, OutboxRow, OutboxTable, RowId, app_column_value, decode_message
 from quorate.app.delivery.outbox import Outbox
 from quorate.app.delivery.work import Absent
 from quorate.app.health.status import Backlog
@@ -144,7 +144,7 @@ class Databases:
     async def add_rows(self, backlog: dict[str, Backlog]) -> None:
         """Count the rows of each outbox table, and add that number to its relay's waiting messages in ``backlog``."""
         for name, pool in self.pools.items():
-            table = OutboxTable(owner_of(self.app, name), pool.dialect)
+            table = OutboxTable(app_column_value(self.app, name), pool.dialect)
             try:
                 rows = await self.run(name, table.measure(self._storage.clock.now()))
                 waiting = backlog[PREFIX + name].waiting
@@ -210,7 +210,7 @@ class Relay(Component[None]):
         activation, databases = self._activation, self.databases
         self._name = activation.owned.definition.name.removeprefix(PREFIX)
         self._key, self._pool = activation.state.key, databases.pools[self._name]
-        self._table = OutboxTable(owner_of(databases.app, self._name), self._pool.dialect)
+        self._table = OutboxTable(app_column_value(databases.app, self._name), self._pool.dialect)
         self._in_flight, self._counted_at = InFlight(), -math.inf
         self._deleted: list[RowId] | None = None
         """The relayed rows that are known to be deleted from the table. None before the first round."""

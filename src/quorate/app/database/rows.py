@@ -18,7 +18,16 @@ from quorate.app.database.drivers import Dialect, Script
 from quorate.app.database.tables import INDEXED
 from quorate.app.health.status import WorkCount
 
-__all__ = ["FORMAT", "OutboxRow", "OutboxTable", "RowId", "decode_message", "first_message", "insert", "owner_of"]
+__all__ = [
+    "FORMAT",
+    "OutboxRow",
+    "OutboxTable",
+    "RowId",
+    "app_column_value",
+    "decode_message",
+    "first_message",
+    "insert",
+]
 
 FORMAT: Final = 1
 """The version of a row's layout, which is stored in the column ``format``."""
@@ -37,7 +46,7 @@ _INSERT: Final = """INSERT INTO quorate_outbox (id, app, component, receiver, me
 # The planner settings force the use of indexes, because a plan made for an empty table may still be in use when the
 # table has millions of rows. The timeouts release the locks of a relay whose process is paused. Commits are
 # synchronous, because if a crash of the server undid a deletion, those rows would be delivered again.
-_SETTINGS: Final = """SELECT set_config('enable_seqscan', 'off', true), set_config('enable_bitmapscan', 'off', true),
+_SET_OPTIONS: Final = """SELECT set_config('enable_seqscan', 'off', true), set_config('enable_bitmapscan', 'off', true),
     set_config('enable_sort', 'off', true), set_config('enable_incremental_sort', 'off', true),
     set_config('jit', 'off', true), set_config('statement_timeout', '20s', true),
     set_config('idle_in_transaction_session_timeout', '10s', true),
@@ -46,14 +55,14 @@ _SETTINGS: Final = """SELECT set_config('enable_seqscan', 'off', true), set_conf
 _FROM_APP_ROWS: Final = f"FROM quorate_outbox WHERE {INDEXED} AND app = ?"
 
 # This query needs one index lookup for each component, however many rows the component has.
-_COMPONENTS: Final = f"""WITH RECURSIVE names (name) AS (
+_SELECT_COMPONENTS: Final = f"""WITH RECURSIVE names (name) AS (
     SELECT (SELECT component {_FROM_APP_ROWS} ORDER BY component LIMIT 1) UNION ALL
     SELECT (SELECT component {_FROM_APP_ROWS} AND component > name ORDER BY component LIMIT 1) FROM names
     WHERE name IS NOT NULL
 ) SELECT name FROM names WHERE name IS NOT NULL"""
 
 # Both parameters are the same component. With "=" instead of BETWEEN, PostgreSQL might scan the primary key, and so
-# pass over the rows of all other components. SQLite repeats its condition to take the same parameters.
+# pass over the rows of all other components. The SQLite query repeats its condition, so that it too takes both.
 _BY_AGE: Final[dict[Dialect, str]] = {
     "postgresql": f"{_FROM_APP_ROWS} AND component BETWEEN ? AND ? ORDER BY component, number",
     "sqlite": f"{_FROM_APP_ROWS} AND component = ? AND component = ? ORDER BY number",
@@ -83,7 +92,7 @@ class OutboxRow(NamedTuple):
     size: int
 
 
-def owner_of(app: str, database: str) -> str:
+def app_column_value(app: str, database: str) -> str:
     """Return the value of the column ``app``.
 
     It includes the database's name, because two declared databases may share a table, and each row must have only one
@@ -93,7 +102,7 @@ def owner_of(app: str, database: str) -> str:
 
 
 def insert(app: str, message: StoredMessage) -> Script[None]:
-    """Add the row for a message. ``app`` is from :func:`owner_of`."""
+    """Add the row for a message. ``app`` is from :func:`app_column_value`."""
     receiver = message.place.encode() or message.key
     data = msgspec.msgpack.encode((message.arguments, message.headers, message.signature))
     yield _INSERT, random_bits(63), app, message.component, receiver, message.method, message.sent_at, FORMAT, data
@@ -111,7 +120,7 @@ def first_message(app: str, component: str, key: bytes) -> Script[bytes | None]:
 
 
 class OutboxTable(NamedTuple):
-    """The queries on one relay's rows of ``quorate_outbox``. ``app`` is from :func:`owner_of`.
+    """The queries on one relay's rows of ``quorate_outbox``. ``app`` is from :func:`app_column_value`.
 
     Each method returns a ``Script``, which a connection has to run.
     """
@@ -120,17 +129,17 @@ class OutboxTable(NamedTuple):
     dialect: Dialect
 
     def has_rows(self) -> Script[bool]:
-        """Return whether any row waits. This is the only statement of an idle relay."""
+        """Return whether the outbox has any row for this relay. An idle relay runs only this query."""
         return bool((yield f"SELECT 1 {_FROM_APP_ROWS} ORDER BY component LIMIT 1", self.app))
 
     def configure(self) -> Script[None]:
-        """Apply ``_SETTINGS`` to the current transaction. Call this before the methods below."""
+        """Apply ``_SET_OPTIONS`` to the current transaction. Call this before the methods below."""
         if self.dialect == "postgresql":
-            yield (_SETTINGS,)
+            yield (_SET_OPTIONS,)
 
     def components(self) -> Script[list[str]]:
         """Return the components for which rows wait."""
-        return [row[0] for row in (yield _COMPONENTS, self.app, self.app)]
+        return [row[0] for row in (yield _SELECT_COMPONENTS, self.app, self.app)]
 
     def oldest(self, component: str, limit: int) -> Script[list[OutboxRow]]:
         """Return the oldest rows for a component."""
@@ -138,12 +147,12 @@ class OutboxTable(NamedTuple):
         return list(map(_row_of, rows))
 
     def by_receiver(self, component: str, start: bytes, limit: int) -> Script[list[OutboxRow]]:
-        """Return rows for a component, sorted by their receivers from ``start`` on."""
+        """Return a component's rows whose receiver is ``start`` or greater, sorted by receiver."""
         rows = yield f"SELECT {_COLUMNS} {_BY_RECEIVER} LIMIT {limit}", self.app, component, start
         return list(map(_row_of, rows))
 
     def messages(self, rows: Sequence[Sequence[object]]) -> Script[dict[RowId, bytes]]:
-        """Return the messages of all rows in the table that have the same number as one of ``rows``."""
+        """Return the column ``message`` of ``rows``, by number and id. The query matches only the numbers."""
         numbers = ",".join([str(row[0]) for row in rows])
         stored = yield f"SELECT number, id, message FROM quorate_outbox WHERE number {_IN_LIST[self.dialect]}", numbers
         return {(number, id): _as_bytes(message) for number, id, message in stored}

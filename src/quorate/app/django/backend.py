@@ -23,7 +23,7 @@ from quorate.app.core.durations import CALL_TIMEOUT
 from quorate.app.core.entropy import random_id
 from quorate.app.core.records.runs import END, INPUT
 from quorate.app.database.drivers import connection_of
-from quorate.app.database.rows import first_message, owner_of
+from quorate.app.database.rows import app_column_value, first_message
 from quorate.app.database.tables import explaining_missing_tables
 from quorate.app.django.connections import database, dialect_of, url
 from quorate.app.django.queues import VERSION, AttemptRunner, Enqueued, TaskState, define_queue, read_attempts
@@ -184,7 +184,9 @@ class TaskApp:
         if not (isinstance(id, str) and (match := _ID_PATTERN.fullmatch(id)) and match[1] in self.queues):
             return None
         workflow = self.queues[match[1]]
-        script = first_message(owner_of(self.app.name, self.database.name), workflow.__quorate__.name, id.encode())
+        script = first_message(
+            app_column_value(self.app.name, self.database.name), workflow.__quorate__.name, id.encode()
+        )
         with explaining_missing_tables(self.database.name):
             arguments = connection_of(connections[self.database.name]).run_sync(script)
         if arguments is not None:

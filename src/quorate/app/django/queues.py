@@ -139,7 +139,7 @@ class AttemptRunner(NamedTuple):
             context_argument = [base.TaskContext(task_result=result)] if task.takes_context else []
             value = task.func(*context_argument, *result.args, **result.kwargs)
             if inspect.iscoroutine(value):
-                value = q.wait(_as_async_request(value, deadline - time.monotonic()))
+                value = q.wait(_run_async_task(value, deadline - time.monotonic()))
             if time.monotonic() >= deadline:
                 raise TimeoutError("the task has taken longer than its timeout")
             encoded = json.dumps(normalize_json(value))
@@ -150,12 +150,12 @@ class AttemptRunner(NamedTuple):
             q.wait(workflow.attempts.emit(failed))
             is_last = self.retry.attempts is not None and q.attempt() >= self.retry.attempts
             if isinstance(error, q.GiveUp) or (is_last and not is_prevention(error)):
-                self._finish(task, state._replace(status="FAILED", attempts=[*state.attempts[:-1], failed]))
+                self._send_task_finished(task, state._replace(status="FAILED", attempts=[*state.attempts[:-1], failed]))
             raise
-        self._finish(task, state._replace(status="SUCCESSFUL", value=encoded))
+        self._send_task_finished(task, state._replace(status="SUCCESSFUL", value=encoded))
         return encoded
 
-    def _finish(self, task: Any, state: TaskState) -> None:
+    def _send_task_finished(self, task: Any, state: TaskState) -> None:
         result = state._replace(finished_at=q.now().timestamp()).to_result(task, self.alias)
         signals.task_finished.send_robust(self.sender, task_result=result)
 
@@ -171,7 +171,7 @@ async def _record_attempt_start(workflow: Any, worker: str) -> list[AttemptRecor
     return [*earlier_attempts, attempt]
 
 
-async def _as_async_request(code: Coroutine[Any, Any, Any], seconds: float) -> Any:
+async def _run_async_task(code: Coroutine[Any, Any, Any], seconds: float) -> Any:
     """Run the code of an async task. As under ASGI, its queries get a thread and a connection of their own."""
 
     async def run() -> Any:

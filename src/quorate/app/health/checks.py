@@ -30,7 +30,7 @@ _log = logging.getLogger("quorate.app")
 
 @final
 class KeyChecks:
-    """Asks the active keys of one worker whose components define ``health()``."""
+    """Calls ``health()`` on each instance in this worker whose component defines that method."""
 
     def __init__(self, host: Host) -> None:
         self._host = host
@@ -38,19 +38,19 @@ class KeyChecks:
         self._problems = host.environment.problems
         self._failing: dict[Activation, None] = {}
 
-    def _active(self) -> list[Activation]:
+    def _activations_to_check(self) -> list[Activation]:
         slots = [owned for owned in self._host.owned.values() if owned.definition.cls.health is not Component.health]
         return [activation for owned in slots for activation in owned.activations.values()]
 
     async def ask_all(self) -> dict[str, str]:
         """Return the error of each key whose ``health()`` raises now."""
-        asked = [activation for activation in self._active() if activation.is_open]
+        asked = [activation for activation in self._activations_to_check() if activation.is_open]
         errors = await asyncio.gather(*(self._run(one, one.component.health) for one in asked))
         return {repr(one): describe_error(error) for one, error in zip(asked, errors, strict=True) if error is not None}
 
     async def update_problems(self) -> float:
-        """Show in ``quorate app status`` which keys raise in ``health()``. Returns when to repeat that."""
-        pending = list(self._failing | dict.fromkeys(self._active()))
+        """Show in ``quorate app status`` which keys raise in ``health()``. Return the seconds until the next check."""
+        pending = list(self._failing | dict.fromkeys(self._activations_to_check()))
         while pending:
             await asyncio.gather(*map(self._check, pending[-BATCH_KEYS:]), asyncio.sleep(BATCH_SECONDS))
             del pending[-BATCH_KEYS:]
@@ -64,13 +64,13 @@ class KeyChecks:
                 await component.health()
             except Exception as error:
                 if activation not in self._failing:
-                    raise  # its traceback is logged once
+                    raise  # only the first failure is raised, so that its traceback is logged once
                 self._problems.add(activation.owned, activation.key, "health", f"{type(error).__name__}: {error}")
             else:
-                self._forget(activation)
+                self._clear_problem(activation)
 
         if not activation.is_open:
-            self._forget(activation)
+            self._clear_problem(activation)
         elif error := await self._run(activation, ask):
             self._failing[activation] = None
             self._problems.add(activation.owned, activation.key, "health", error)
@@ -78,7 +78,7 @@ class KeyChecks:
     async def _run(self, activation: Activation, check: Callable[[], Awaitable[None]]) -> CallFailed | None:
         return await run_standalone(self._runtime, None, f"{activation}: health()", check, HEALTH_SECONDS)
 
-    def _forget(self, activation: Activation) -> None:
+    def _clear_problem(self, activation: Activation) -> None:
         if activation in self._failing:
             del self._failing[activation]
             self._problems.remove(activation.owned, activation.key, "health")
@@ -99,7 +99,7 @@ class ReachabilityProbe:
         self._suspect: Worker | None = None
 
     async def probe(self, own_name: str) -> float:
-        """Try the next worker. Returns when to repeat that."""
+        """Try to reach the next worker. Return the seconds until the next check."""
         is_encrypted = self._peers.encryption is not None
         workers = [worker for worker in self._table.workers.values() if worker.encrypted == is_encrypted]
         if neighbor := min(workers, key=lambda worker: (worker.name <= own_name, worker.name), default=None):
@@ -116,9 +116,10 @@ class ReachabilityProbe:
 
 
 def warn_undeclared(app: str, table: Table, known: set[str]) -> float:
-    """Warn about each stored component that no worker declares, and add it to ``known``. Returns when to repeat that.
+    """Warn about each stored component that no worker declares, and add it to ``known``.
 
-    In a rolling upgrade this becomes true only when the last old worker has left.
+    Return the seconds until the next check. In a rolling upgrade, the warning comes only after the last old worker has
+    left.
     """
     for name in sorted(table.declarations.keys() - known):
         if not any(name in worker.offers for worker in table.workers.values()):

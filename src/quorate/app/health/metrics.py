@@ -202,7 +202,7 @@ def _collect_health(sources: list[Source]) -> Iterator[Any]:
         for component, calls in snapshot.report.calls.items():
             failing.add_metric((app, component), calls.failed / (calls.total or 1))
         for component, piles in (snapshot.verdict.backlog or {}).items():
-            for kind, pile in piles.piles().items():
+            for kind, pile in piles.counts_by_kind().items():
                 backlog.add_metric((app, component, kind), pile.count)
                 ages.add_metric((app, component, kind), pile.age)
         for labels, count in _count_foretold(one.report for one in snapshots if one is not None).items():

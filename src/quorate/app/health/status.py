@@ -40,7 +40,7 @@ _STATUS_OF: Final = {
 
 
 class WorkCount(msgspec.Struct, omit_defaults=True):
-    """Stored work of one kind. If it ``is_partial``, its count and its age are lower bounds."""
+    """A count of stored messages, reminders or runs. With ``is_partial``, ``count`` and ``age`` are lower bounds."""
 
     count: int = 0
     age: float = 0.0
@@ -49,7 +49,11 @@ class WorkCount(msgspec.Struct, omit_defaults=True):
 
 
 class Backlog(msgspec.Struct):
-    """The messages that one component has sent and that wait or were set aside, and its overdue reminders."""
+    """The unfinished work of one component.
+
+    ``waiting`` counts the messages that it has sent and that await delivery. ``set_aside`` counts those that Quorate
+    has stopped trying to deliver. ``overdue`` counts its overdue reminders.
+    """
 
     waiting: WorkCount
     set_aside: WorkCount
@@ -59,15 +63,15 @@ class Backlog(msgspec.Struct):
     deadlock: str = ""
     """For a limit: why some of its queued runs can never begin."""
     held_up: str = ""
-    """For a workflow: a text that names the schedules that are blocked by its stuck runs."""
+    """For a workflow: a message that says which schedules its stuck runs block."""
 
-    def piles(self) -> dict[str, WorkCount]:
-        """Return the piles that are known, by kind."""
+    def counts_by_kind(self) -> dict[str, WorkCount]:
+        """Return the fields that hold a ``WorkCount``, by field name."""
         return {kind: pile for kind, pile in msgspec.structs.asdict(self).items() if isinstance(pile, WorkCount)}
 
 
 class RunningCall(msgspec.Struct):
-    """An invocation whose code is running, and the number of those that wait for its key."""
+    """A call whose code is running. ``waiting`` is the number of calls that are queued for the same key."""
 
     subject: str
     method: str
@@ -91,7 +95,7 @@ class Forecast(msgspec.Struct, frozen=True, omit_defaults=True):
     is_partial: bool = False
     """Whether some runs have not been checked, so that the counts are lower bounds."""
     obstacle: str = ""
-    """Why the worker does not check them."""
+    """Why the worker does not check the runs, or "" if it does."""
 
 
 class Filling(msgspec.Struct, frozen=True):
@@ -139,7 +143,7 @@ class Report(msgspec.Struct, omit_defaults=True):
     limits: dict[str, LimitLoad] = {}
     """The limits that this worker owns."""
     overdue_threads: dict[str, str] = {}
-    """By component: its oldest thread that has outlived its time limit."""
+    """By component: a description of the oldest thread that is still running after its time limit."""
 
 
 class Reason(NamedTuple):
@@ -166,8 +170,8 @@ class Health(NamedTuple):
 def _describe_unowned(table: Table, component: str, slots: int) -> str:
     """Return the text that reports a component's slots without an owner.
 
-    If no worker can host a limit, the text advises a restart. A worker of an earlier release picks up the limits that
-    its own code does not declare only when it starts.
+    If the component is a limit that no worker can host, the text advises restarting a worker. The reason is that a
+    worker of an earlier release looks for undeclared limits only when it starts.
     """
     text = f"{component} has {_count(slots, 'slot')} without an owner"
     is_orphan = component.startswith("limit:") and table.workers and not table.candidates(component)

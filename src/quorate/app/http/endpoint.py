@@ -30,7 +30,7 @@ from quorate.app.http.events import (
 from quorate.app.http.operations import Operation, RunPage, RunStatus
 from quorate.app.http.parsing import ParsedRequest, RequestParser
 from quorate.app.http.problems import HttpProblem, invalid, problem_of, unavailable
-from quorate.app.http.results import json_encoder, references_for
+from quorate.app.http.results import json_encoder, wrap_at_to_conceal
 from quorate.app.limits.records import check_group
 from quorate.app.model.allow import Allow, HttpCall
 from quorate.app.model.context import READ_ONLY, headers
@@ -74,7 +74,7 @@ class RouteHandler:
         self._timeout = timeout
         self._streams = streams
         self._extensions = operation.definition.extensions
-        self._at = references_for(operation, (operation.program or operation.definition).cls.at)
+        self._at = wrap_at_to_conceal(operation, (operation.program or operation.definition).cls.at)
         self._encode = json_encoder(operation.result, self._extensions.codec)
         self._answer: Callable[[ParsedRequest, Allow], Awaitable[Response]] = getattr(self, f"_{operation.action}")
 

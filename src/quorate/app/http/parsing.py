@@ -35,15 +35,17 @@ Fields: TypeAlias = dict[str, list[str]]
 """The headers or the query of a request. A name may be repeated."""
 
 DEPTH_MAX: Final = 64
+"""The deepest nesting that JSON in a request may have."""
 INLINE_BYTES_MAX: Final = 4096
 """A longer body or query is parsed in a thread, and not in the event loop."""
 WAITING_BODIES_MAX: Final = 128
+"""How many long requests may wait for the thread that parses them."""
 WAIT_SECONDS_MAX: Final = 300
 QUERY_FIELDS_MAX: Final = 1000
 EXPONENT_MAX: Final = 1000
 """The largest exponent of a ``Decimal``. Rounding or printing 1e999999999 would block a worker."""
 IDEMPOTENCY_KEY: Final = re.compile(r'^(?:"((?:[ !#-\[\]-~]|\\["\\]){1,255})"|([!#-~][ -~]{0,254}))$')
-"""A string of RFC 8941, or printable ASCII that does not begin with a quote."""
+"""Matches the header's value: a quoted string as in RFC 8941, or printable ASCII that does not begin with a quote."""
 _HEADERS: Final = {
     name.lower().encode(): name
     for name in (
@@ -66,7 +68,7 @@ class ParsedRequest(NamedTuple):
     wait: int
     after: int | None
     may_only_read: bool
-    """True if a link or an image on another site has opened a stream, perhaps with the user's cookies.
+    """True if this request opens a stream from a link or an image on another site, perhaps with the user's cookies.
 
     Such a request must not change anything.
     """
@@ -115,7 +117,9 @@ class RequestParser:
         self._operation = operation
         self._limits = limits
         self._key_name = operation.key_name
-        self._is_text = {parameter.name: is_text(parameter.annotation, schemas) for parameter in parameters}
+        self._is_text_by_parameter = {
+            parameter.name: is_text(parameter.annotation, schemas) for parameter in parameters
+        }
         self._is_key_text = is_text(definition.key_type, schemas)
 
     async def parse(self, request: Request) -> ParsedRequest:
@@ -130,7 +134,7 @@ class RequestParser:
         if is_safe := scope["method"] in ("GET", "HEAD"):
             read, source = self._arguments_from_query, scope["query_string"]
         else:
-            read, source = self._arguments_from_body, await self._body(request, headers)
+            read, source = self._arguments_from_body, await self._read_body(request, headers)
         arguments = read(source) if len(source) <= INLINE_BYTES_MAX else await self._limits.read_in_turn(read, source)
         call = HttpCall(operation.definition.name, key, operation.name, MappingProxyType(arguments))
         wait, after = 0, None
@@ -158,7 +162,7 @@ class RequestParser:
             if definition.key_type is not str:
                 if len(key) > INLINE_BYTES_MAX:
                     raise invalid(name, f"the key has {len(key):,} characters: use a shorter one")
-                value = _from_text(key, self._is_key_text, name)
+                value = _parse_url_value(key, self._is_key_text, name)
                 key = read_value(value, definition.key_type, self._operation.codec, name=name)
                 _check_numbers(key, name)
             size = len(definition.encode_key(key))
@@ -168,7 +172,7 @@ class RequestParser:
             raise invalid(name, f"invalid id of {size} bytes: use 1 to {ID_BYTES_MAX}")
         return key
 
-    async def _body(self, request: Request, headers: Fields) -> bytes:
+    async def _read_body(self, request: Request, headers: Fields) -> bytes:
         # This prevents CSRF: a page on another site can send this content type only if the web app's CORS rules allow
         # it.
         types = headers.get("Content-Type", ())
@@ -195,21 +199,25 @@ class RequestParser:
         if len(body) > self._limits.values and _count_values(body) > self._limits.values:
             raise HttpProblem("TooLarge", f"a body may have at most {self._limits.values:,} values")
         if self._operation.takes_value:
-            [name] = self._is_text
-            return self._convert({name: _parse(body or b"null", name)})
-        return self._convert(_parse(body, "") if body else {})
+            [name] = self._is_text_by_parameter
+            return self._convert({name: _parse_json_field(body or b"null", name)})
+        return self._convert(_parse_json_field(body, "") if body else {})
 
     def _arguments_from_query(self, text: bytes, /) -> dict[str, Any]:
         """Return the arguments in a query. Other parameters are ignored, because they may be meant for the web app."""
         query = _parse_query(text)
         texts = {
-            name: value for name in self._is_text if (value := _single_value(query.get(name, ()), name)) is not None
+            name: value
+            for name in self._is_text_by_parameter
+            if (value := _single_value(query.get(name, ()), name)) is not None
         }
-        return self._convert({name: _from_text(value, self._is_text[name], name) for name, value in texts.items()})
+        return self._convert(
+            {name: _parse_url_value(value, self._is_text_by_parameter[name], name) for name, value in texts.items()}
+        )
 
     def _convert(self, values: Any) -> dict[str, Any]:
         try:
-            arguments = dict(zip(self._is_text, read_arguments(self._operation, values), strict=True))
+            arguments = dict(zip(self._is_text_by_parameter, read_arguments(self._operation, values), strict=True))
         except InvalidField as error:
             raise _problem_of_invalid_value(error.field, error) from None
         for name in values:
@@ -257,11 +265,11 @@ def _parse_number(texts: Sequence[str], name: str, highest: int) -> int | None:
     return None if text is None else int(text)
 
 
-def _from_text(text: str, is_text: bool, field: str) -> Any:
-    return text if is_text else _parse(text.encode(), field)
+def _parse_url_value(text: str, is_text: bool, field: str) -> Any:
+    return text if is_text else _parse_json_field(text.encode(), field)
 
 
-def _parse(text: bytes, field: str) -> Any:
+def _parse_json_field(text: bytes, field: str) -> Any:
     if b"\0" in text:  # the parser would read it as UTF-16, for which _depth() is wrong
         raise invalid(field, "invalid JSON: expected UTF-8")
     if len(text) > DEPTH_MAX and text.count(b"[") + text.count(b"{") > DEPTH_MAX and _depth(text) > DEPTH_MAX:
@@ -277,7 +285,7 @@ def _parse(text: bytes, field: str) -> Any:
 
 
 def _problem_of_invalid_value(field: str, error: BaseException) -> HttpProblem:
-    """Return the problem for a value that fails validation. If a validator has a bug, its error is only logged."""
+    """Return the HTTP error for an invalid value. If a validator has a bug, log its error, and do not show it."""
     link: BaseException | None = error
     while link is not None:
         # A ValueError caused by another kind of exception is the codec's wrapper for a bug in a validator.

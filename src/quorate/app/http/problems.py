@@ -52,16 +52,16 @@ TYPES: Final = {
     "Indeterminate": (504, "The request may or may not have taken effect"),
 }
 """The status and the title of each type of problem that is not a declared error."""
-_TEXT_IS_SHOWN: Final = (NoSuchRun, RunEnded, InvalidArgument)
-_TEXT_IS_HIDDEN: Final = (Canceled, WaitTimeout)
-"""The text of these errors is the reason why a run ended, which may name other runs."""
-_TEMPORARY: Final = (Overloaded, NotHappened, Indeterminate)
+_ERRORS_WITH_SHOWN_TEXT: Final = (NoSuchRun, RunEnded, InvalidArgument)
+_ERRORS_WITH_HIDDEN_TEXT: Final = (Canceled, WaitTimeout)
+"""The client does not get the text of these errors. It says why a run ended, and may name other runs."""
+_TEMPORARY_ERRORS: Final = (Overloaded, NotHappened, Indeterminate)
 LOG_PAUSE_SECONDS: Final = 1.0
 """The shortest time between two log lines about an overload or outage with the same class of error."""
 
 _log = logging.getLogger("quorate.app")
 _quiet_until: Final[dict[type, float]] = {}
-"""For each class of error, the time at which it may be logged again. An outage would log it for every request."""
+"""For each class of error, the time at which it may be logged again. Otherwise every request would log an outage."""
 
 
 @final
@@ -91,7 +91,7 @@ class HttpProblem(Exception):
 
 
 def invalid(field: str, detail: str) -> HttpProblem:
-    """Return the problem of an invalid argument, parameter or header."""
+    """Return the HTTP error for an invalid argument, parameter or header."""
     return HttpProblem("InvalidArgument", detail, field=_shortened(field))
 
 
@@ -126,10 +126,10 @@ def problem_of(error: Exception, extensions: Extensions) -> HttpProblem:
         return problem
     if isinstance(error, Compacted) and error.first_available is not None:
         return HttpProblem("Compacted", str(error), after=error.first_available - 1)
-    for cls in (*_TEXT_IS_SHOWN, *_TEXT_IS_HIDDEN):
+    for cls in (*_ERRORS_WITH_SHOWN_TEXT, *_ERRORS_WITH_HIDDEN_TEXT):
         if isinstance(error, cls):
-            return HttpProblem(cls.__name__, str(error) if cls in _TEXT_IS_SHOWN else "")
-    for temporary in _TEMPORARY:
+            return HttpProblem(cls.__name__, str(error) if cls in _ERRORS_WITH_SHOWN_TEXT else "")
+    for temporary in _TEMPORARY_ERRORS:
         if isinstance(error, temporary):
             return unavailable(temporary.__name__, error)
     if isinstance(error, CallFailed):

@@ -23,7 +23,7 @@ from quorate.app.values.hidden import MASK, conceal, is_open, mark, needs_concea
 from quorate.app.workflows.handle import WorkflowHandle
 from quorate.mapping import models
 
-__all__ = ["adapter_for", "is_open", "json_encoder", "references_for", "remove_excluded", "shown_attributes"]
+__all__ = ["adapter_for", "is_open", "json_encoder", "remove_excluded", "shown_attributes", "wrap_at_to_conceal"]
 
 _cached_adapter: Callable[[Any], pydantic.TypeAdapter[Any]] = functools.lru_cache(maxsize=1024)(pydantic.TypeAdapter)
 
@@ -36,7 +36,7 @@ class _ConcealingHandle(WorkflowHandle[Any, Any]):
         return super()._decode(conceal(data, type), type, role)
 
 
-def references_for(operation: Operation, at: Callable[..., Any]) -> Callable[..., Any]:
+def wrap_at_to_conceal(operation: Operation, at: Callable[..., Any]) -> Callable[..., Any]:
     """Wrap a class's ``at()``, so that its references mask secrets and drop excluded fields in results and events.
 
     This must happen before decoding, because an untyped part is decoded as plain data, in which secrets cannot be

@@ -1,4 +1,6 @@
-"""The permits of a step that has both ``concurrency=`` and a limit. A ticket gets both at once, or holds neither.
+"""The permits of a step that has both ``concurrency=`` and a limit.
+
+A *ticket* is one request for permits. It gets both permits at once, or holds neither.
 
 ::
 
@@ -37,23 +39,26 @@ the grant was only slow, the worker may get one grant more than it can use."""
 
 @final
 class JointClient(PermitClient):
-    """Grants a permit of a limit together with one of ``concurrency`` permits of this worker."""
+    """Grants two permits together: one of a shared limit, and one of the ``concurrency`` permits of this worker."""
 
     def __init__(self, concurrency: int, remote: RemoteClient) -> None:
         super().__init__()
         self._concurrency = concurrency
         self._remote = remote
         self._backlog = WaitQueue(Bounds(per_group=min(concurrency, remote.bounds.per_group or concurrency)))
-        """Chooses the next ticket to pass on to the limit. This queue counts a ticket that was passed on as a holder.
-        So its ``per_group`` keeps a group from passing on more tickets of one priority than could start."""
+        """The local queue that chooses the next ticket to pass on to the limit.
+
+        It counts each ticket that was passed on as a holder. Its ``per_group`` therefore bounds how many tickets of
+        one group and priority wait at the limit.
+        """
         self._backlog_entries: dict[int, Waiter] = {}
         """The backlog's entry for each waiting ticket. In this dict and the next three, the key is the ticket's number.
         """
-        self._asked: dict[int, Ticket] = {}
+        self._pending_requests: dict[int, Ticket] = {}
         """The requests to the limit that have not been granted yet."""
-        self._held: dict[int, Ticket] = {}
+        self._granted_requests: dict[int, Ticket] = {}
         """The requests to the limit that have been granted. Each also takes one permit of ``concurrency=``."""
-        self._expected_until: dict[int, float] = {}
+        self._grant_expected_until: dict[int, float] = {}
         """For each ticket whose grant may be in flight, the time until which the grant is expected."""
         self._missed_grants = 0
         """How many expected grants have failed to arrive since the last grant."""
@@ -67,7 +72,7 @@ class JointClient(PermitClient):
 
     @property
     def _free_permits(self) -> int:
-        return self._concurrency - len(self._held)
+        return self._concurrency - len(self._granted_requests)
 
     @property
     def is_busy(self) -> bool:
@@ -85,7 +90,7 @@ class JointClient(PermitClient):
 
     def note_start(self, waiter: Waiter) -> None:
         """Report the start of a ticket's work to the limit."""
-        self._held[waiter.number].start()
+        self._granted_requests[waiter.number].start()
 
     def note_release(self, waiter: Waiter) -> None:
         """Remove a ticket from the backlog, and release its request or permit at the limit."""
@@ -93,12 +98,12 @@ class JointClient(PermitClient):
         self._ask_soon()  # before the release, so that one update carries both the release and the next request
         if number in self._backlog_entries:
             self._leave_backlog(number)
-        if (ticket := self._held.pop(number, None) or self._asked.pop(number, None)) is not None:
+        if (ticket := self._granted_requests.pop(number, None) or self._pending_requests.pop(number, None)) is not None:
             ticket.release()
 
     def _leave_backlog(self, number: int) -> None:
         self._backlog.remove(self._backlog_entries.pop(number))
-        self._expected_until.pop(number, None)
+        self._grant_expected_until.pop(number, None)
 
     def _ask_soon(self) -> None:
         if self._scheduled_ask is not None:
@@ -110,33 +115,35 @@ class JointClient(PermitClient):
         if not self._free_permits:
             return
         now = time.monotonic()
-        for number in [number for number, until in self._expected_until.items() if until <= now]:
-            del self._expected_until[number]
+        for number in [number for number, until in self._grant_expected_until.items() if until <= now]:
+            del self._grant_expected_until[number]
             self._missed_grants += 1
-        # Send as many new requests as have gone unanswered. The total then doubles with each call, so it takes only ten
-        # calls to get past a thousand groups that have reached per_group.
+        # An unanswered request may be for a group that has reached per_group, so try further tickets. Send as many new
+        # requests as have gone unanswered. The total then doubles each time, and ten calls get past 1,000 such groups.
         wanted = max(self._free_permits, self._missed_grants)
-        for entry in self._backlog.grant(wanted - len(self._expected_until), now):
+        for entry in self._backlog.grant(wanted - len(self._grant_expected_until), now):
             waiter, notify = self.tickets[entry.number].waiter, functools.partial(self._on_limit_notice, entry.number)
             ticket = self._remote.ask(waiter.name, waiter.group, waiter.priority, waiter.since, notify)
-            self._asked[entry.number] = ticket
-            self._expected_until[entry.number] = now + EXPECTED_GRANT_SECONDS
-        if self._expected_until and self._backlog.lanes:
-            seconds = max(next(iter(self._expected_until.values())) - now, 0.001)
+            self._pending_requests[entry.number] = ticket
+            self._grant_expected_until[entry.number] = now + EXPECTED_GRANT_SECONDS
+        if self._grant_expected_until and self._backlog.lanes:
+            seconds = max(next(iter(self._grant_expected_until.values())) - now, 0.001)
             self._scheduled_ask = asyncio.get_running_loop().call_later(seconds, self._ask_next)
 
     def _on_limit_notice(self, number: int) -> None:
         """Handle the limit's notice that the ticket ``number`` is granted, or soon will be."""
         ticket = self.tickets[number]
-        if number not in self._asked:  # an advance notice that has arrived after the ticket was granted or withdrawn
+        if (
+            number not in self._pending_requests
+        ):  # an advance notice that has arrived after the ticket was granted or withdrawn
             return
-        if not self._asked[number].is_granted:
+        if not self._pending_requests[number].is_granted:
             if self._free_permits:
                 ticket.notify()
         elif not self._free_permits:
-            self._withdraw_asked()
+            self._withdraw_requests()
         else:
-            self._held[number], self._missed_grants = self._asked.pop(number), 0
+            self._granted_requests[number], self._missed_grants = self._pending_requests.pop(number), 0
             self._leave_backlog(number)
             self._ask_soon()
             ticket.waiter.state = GRANTED
@@ -145,13 +152,15 @@ class JointClient(PermitClient):
                 if (upcoming := self.tickets.get(entry.number)) is not None:
                     upcoming.notify()
 
-    def _withdraw_asked(self) -> None:
+    def _withdraw_requests(self) -> None:
         """Move all tickets that wait at the limit back to the backlog, because this worker has no free permit.
 
         Otherwise the limit would keep granting permits that this worker cannot use.
         """
-        while self._asked:
-            number, ticket = self._asked.popitem()  # in reverse order, so that the first ticket ends up in front
+        while self._pending_requests:
+            number, ticket = (
+                self._pending_requests.popitem()
+            )  # in reverse order, so that the first ticket ends up in front
             ticket.release()
             self._backlog_entries[number] = self._backlog.put_back(self._backlog_entries[number])
-        self._expected_until.clear()
+        self._grant_expected_until.clear()

@@ -1,4 +1,4 @@
-"""The arguments of an HTTP router, and what its ``authorize`` receives and returns. None of it needs FastAPI."""
+"""The types for an HTTP router's ``expose`` list and ``authorize`` callback. This module does not need FastAPI."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ RequestName: TypeAlias = Literal["start", "status", "result", "cancel", "resume"
 @final
 @dataclass(frozen=True, slots=True)
 class RunRequest:
-    """The result of :func:`request`."""
+    """One kind of request to a workflow, such as "status", that a router exposes. :func:`request` creates it."""
 
     workflow: object
     name: RequestName

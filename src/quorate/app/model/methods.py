@@ -459,7 +459,7 @@ class Method(BaseMethod):
 
     def shape(self, arguments: tuple[Any, ...], named: dict[str, Any], is_nested: bool = False) -> bytes:
         """Return what it takes to compare arguments after their types have changed; empty if they have no records."""
-        if not (self._may_have_records or self.codec.varying):
+        if not (self._may_have_records or self.codec.unstable_classes):
             return b""
         # The caller of a nested call goes on with its own generated values, so the receiver must have had the same.
         return self._shapes.of(self._bind(arguments, named), keeps_generated=is_nested)

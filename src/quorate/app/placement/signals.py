@@ -1,7 +1,8 @@
-"""Lets a signal wait for a newer worker. During a deployment, its run may be on a worker that does not know it yet.
+"""Decides whether a refused signal should be sent again later.
 
-The sender makes this decision, so it also works if the receiver runs Quorate 0.4. That release refuses an unknown
-signal with a plain InvalidArgument, so for all releases the refusal is recognized by its text.
+During a deployment, a run may be on an old worker whose code does not declare a new signal yet. The signal then waits
+for a newer worker. The sender decides this, so that it also works if the receiver runs Quorate 0.4. That release
+refuses an unknown signal with a plain InvalidArgument, so the sender recognizes a refusal by its text.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ def refused_signal(error: QuorateError) -> str | None:
 class DeclaredSignals:
     """The signals that any worker has declared recently.
 
-    The worker that delivers a message may not know them itself.
+    They are read from the list of workers, because the worker that delivers a signal may not declare it itself.
     """
 
     def __init__(self, watcher: TableWatcher, clock: Clock) -> None:
@@ -44,8 +45,8 @@ class DeclaredSignals:
         self._clock = clock
         self._watched_since = clock.now()
         self._worker_changes = -1
-        self._live: list[tuple[str, str]] = []
-        self._left_at: dict[tuple[str, str], float] = {}
+        self._declared_now: list[tuple[str, str]] = []
+        self._last_declared_at: dict[tuple[str, str], float] = {}
         """When each signal, by workflow and name, was last declared.
 
         Expired entries are dropped when the workers change.
@@ -57,10 +58,14 @@ class DeclaredSignals:
         if self._worker_changes == self._table.worker_changes:
             return
         self._worker_changes, now = self._table.worker_changes, self._clock.now()
-        recent = {signal: left_at for signal, left_at in self._left_at.items() if now < left_at + GRACE_SECONDS}
-        self._left_at = recent | dict.fromkeys(self._live, now)
+        recent = {
+            signal: left_at for signal, left_at in self._last_declared_at.items() if now < left_at + GRACE_SECONDS
+        }
+        self._last_declared_at = recent | dict.fromkeys(self._declared_now, now)
         offers = (item for worker in self._table.workers.values() for item in worker.offers.items())
-        self._live = list(dict.fromkeys((workflow, name) for workflow, offer in offers for name in offer.signals))
+        self._declared_now = list(
+            dict.fromkeys((workflow, name) for workflow, offer in offers for name in offer.signals)
+        )
 
     def must_wait(self, workflow: str, error: QuorateError, sent_at: float) -> bool:
         """Return whether ``error`` is the refusal of a signal that a newer worker may still accept."""
@@ -69,5 +74,5 @@ class DeclaredSignals:
         # If the message is older than this worker, a worker that declares the signal may have left just before this one
         # started.
         unwatched_until = self._watched_since if sent_at < self._watched_since else -math.inf
-        left_at = self._left_at.get((workflow, name), unwatched_until)
-        return (workflow, name) in self._live or self._clock.now() < left_at + GRACE_SECONDS
+        left_at = self._last_declared_at.get((workflow, name), unwatched_until)
+        return (workflow, name) in self._declared_now or self._clock.now() < left_at + GRACE_SECONDS

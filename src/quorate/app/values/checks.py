@@ -32,24 +32,24 @@ __all__ = ["DECODING_ERRORS", "Checks"]
 
 DECODING_ERRORS: Final = (msgspec.DecodeError, TypeError, NameError)
 """The errors raised for invalid data, and for a type that has no decoder."""
-_BUILT_IN: Final = (dict, list, tuple, set, frozenset)
+_BUILT_IN_CONTAINERS: Final = (dict, list, tuple, set, frozenset)
 
 
-def _with_structs(annotation: Any, enclosing_classes: tuple[Any, ...] = ()) -> Any:
+def _replace_dataclasses(annotation: Any, enclosing_classes: tuple[Any, ...] = ()) -> Any:
     """Return the annotation with each plain dataclass replaced by an equivalent struct, which decodes much faster."""
     origin, arguments = get_origin(annotation), get_args(annotation)
     if origin in (Union, types.UnionType):
-        return Union[tuple(_with_structs(member, enclosing_classes) for member in arguments)]  # noqa: UP007
+        return Union[tuple(_replace_dataclasses(member, enclosing_classes) for member in arguments)]  # noqa: UP007
     if origin in (list, tuple) and arguments:
-        return origin[tuple(_with_structs(item, enclosing_classes) for item in arguments)]
+        return origin[tuple(_replace_dataclasses(item, enclosing_classes) for item in arguments)]
     if origin is dict and arguments:
-        return origin[arguments[0], _with_structs(arguments[1], enclosing_classes)]
+        return origin[arguments[0], _replace_dataclasses(arguments[1], enclosing_classes)]
     is_plain = origin is None and dataclasses.is_dataclass(annotation) and not hasattr(annotation, "__post_init__")
     if not is_plain or annotation in enclosing_classes or hasattr(annotation, "__orig_bases__"):
         return annotation
     hints = get_type_hints(annotation, include_extras=True)
     fields: list[Any] = [
-        (field.name, _with_structs(hints[field.name], (*enclosing_classes, annotation)))
+        (field.name, _replace_dataclasses(hints[field.name], (*enclosing_classes, annotation)))
         + (() if field.default is field.default_factory is dataclasses.MISSING else (None,))
         for field in dataclasses.fields(annotation)
     ]
@@ -65,14 +65,14 @@ class _RoundTripChecker:
         self._annotation = annotation
         self._decode = (decoder or codec.decoder(annotation)).decode
         self._may_change = may_change(annotation)
-        self._is_exact = not self._may_change and not has_untyped_parts(annotation)
+        self._needs_no_comparison = not self._may_change and not has_untyped_parts(annotation)
         """Whether every value that decodes as this type is unchanged, so that no comparison is needed."""
         self.add_marks: Final = marker_for(annotation)
         self._is_equality_enough = not has_defaultdict(annotation)
         self.classes: Final = [class_of(kind) for kind in members(annotation)]
-        if self._is_exact and decoder is None:
+        if self._needs_no_comparison and decoder is None:
             with contextlib.suppress(TypeError, ValueError, NameError):  # such as a field name that structs reserve
-                structs = _with_structs(annotation)
+                structs = _replace_dataclasses(annotation)
                 # If adapt() replaces the type, pydantic would decode it, and pydantic does not support structs.
                 if codec.adapt(structs) is structs:
                     self._decode = codec.decoder(structs).decode
@@ -80,15 +80,16 @@ class _RoundTripChecker:
     def check(self, value: Any, data: bytes) -> tuple[bytes, bool]:
         """Check that ``data`` decodes back to ``value``.
 
-        Returns the bytes to send or store, in which secrets and excluded fields are marked, and a flag. The flag is
-        False if the decoded copy differs in a permitted way, so that the value may need checks by its own classes.
+        Returns the bytes to send or store, in which secrets and excluded fields are marked, and whether the decoded
+        copy equals ``value``. If the copy differs in a permitted way, the caller may need to check each part of the
+        value against that part's own class.
 
         Raises DecodeError if the type cannot read the bytes, and ValueError if it would change the value.
         """
         decoded = self._decode(data)
         if self.add_marks is not None:
             data = self.add_marks(data, value)
-        if self._is_exact:  # skip the comparison, which takes longer for dataclasses than decoding them
+        if self._needs_no_comparison:  # skip the comparison, which takes longer for dataclasses than decoding them
             return data, True
         is_same = is_equal(value, decoded)
         if not self._may_change or (is_same and self._is_equality_enough):
@@ -137,14 +138,14 @@ class Checks:
         return encode
 
     def mark_encoded(self, data: bytes, annotation: Any) -> bytes:
-        """Mark the secrets and excluded fields in ``data``, which was encoded without knowing its ``annotation``."""
+        """Mark the secrets and excluded fields in ``data``, which was encoded before its type was known."""
         with contextlib.suppress(*DECODING_ERRORS):  # the type is checked elsewhere
             if (marker := self._checker(annotation).add_marks) is not None:
                 return marker(data, UNKNOWN)
         return data
 
     def encode_untyped(self, value: Any) -> bytes:
-        """Encode a value as the only argument of a function whose annotation is not known here."""
+        """Encode ``(value,)`` as the arguments of a function whose parameter type is not known here."""
         data = self._encode(value)
         if is_record(type(value)):
             # A decoding error is ignored, because the function may declare another type that can read the value.
@@ -176,7 +177,7 @@ class Checks:
             return self._check_as(type(value), type(value), value, data)
         groups: dict[type, list[Any]] = {}
         for part in contents(value, into_records=False):
-            if type(part) not in _BUILT_IN:
+            if type(part) not in _BUILT_IN_CONTAINERS:
                 groups.setdefault(type(part), []).append(part)
         has_reordered_keys = OrderedDict in groups and has_moved_keys(value)
         has_hidden = False

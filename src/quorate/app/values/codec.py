@@ -28,7 +28,7 @@ __all__ = ["Codec", "custom_classes", "with_base_classes"]
 
 _DICT_SUBCLASSES: Final = (Counter, OrderedDict, defaultdict)
 _ENCODED_WITH_SUBCLASSES: Final = (list, tuple, dict, set, frozenset, uuid.UUID)
-"""msgspec encodes subclasses of these without calling our hook, although it does call the hook to decode them."""
+"""msgspec encodes a subclass of these classes by itself, but needs ``Codec.from_plain()`` to decode it."""
 _TO_BASE_CLASS: Final[dict[str, Callable[[Any, Any], Any]]] = {
     "datetime.datetime": lambda base, value: base.combine(base.date(value), base.timetz(value)),
     "datetime.date": lambda base, value: base.fromordinal(base.toordinal(value)),
@@ -51,7 +51,7 @@ class _Converter(NamedTuple):
     decode: Callable[[Any], Any]
 
 
-class _StandIn(type):
+class _PydanticStandIn(type):
     """Replaces an annotation that only pydantic can decode, such as a union of models, in the type given to msgspec."""
 
     annotation: Any
@@ -67,7 +67,7 @@ class Codec:
     def __init__(self) -> None:
         self._converters: dict[type, _Converter] = {}
         self._sample_counts: Counter[type] = Counter()
-        self.varying: Final[set[type]] = set()
+        self.unstable_classes: Final[set[type]] = set()
         """The classes whose converter has returned different data for the same value, as an encrypting one does."""
         self.named_classes: Final[dict[str, type]] = {}
         """Classes by name, for decoding stored arguments that are encoded differently each time, as with encryption.
@@ -95,19 +95,19 @@ class Codec:
                 f"annotate such values as {base}, or wrap them in another class"
             )
         self._converters[cls] = _Converter(encode, decode)
-        self.name_class(cls)
+        self.register_class_name(cls)
 
     def check(self, annotation: Any) -> None:
         """Raise TypeError if values of a type cannot be sent."""
         for cls in custom_classes(self.adapt(annotation)):
             if self._converter(cls) is not None or cls in _DICT_SUBCLASSES or models.is_bare_secret(cls):
                 continue
-            if not (isinstance(cls, _StandIn) or models.is_pydantic(cls)):
+            if not (isinstance(cls, _PydanticStandIn) or models.is_pydantic(cls)):
                 raise TypeError(
                     f"{cls.__name__} cannot be encoded: use a dataclass, a msgspec.Struct or a pydantic 2 model, or "
                     f"declare app.codec({cls.__name__}, encode=..., decode=...)"
                 )
-            for opaque in models.opaque_parts(cls.annotation if isinstance(cls, _StandIn) else cls):
+            for opaque in models.opaque_parts(cls.annotation if isinstance(cls, _PydanticStandIn) else cls):
                 raise TypeError(
                     f"{cls.__name__} contains {opaque}, which pydantic cannot encode: annotate the field with "
                     "a PlainSerializer and a PlainValidator"
@@ -125,13 +125,13 @@ class Codec:
         """Return whether a converter or pydantic encodes a class."""
         return self._converter(cls) is not None or models.is_pydantic(cls)
 
-    def _check_if_varying(self, value: Any, converter: _Converter) -> None:
+    def _check_converter_stability(self, value: Any, converter: _Converter) -> None:
         self._sample_counts[type(value)] += 1
         if self.digest(converter.encode(value)) != self.digest(converter.encode(value)):
-            self.varying.add(type(value))
+            self.unstable_classes.add(type(value))
             self._sample_counts[type(value)] = CONVERTER_SAMPLES
 
-    def name_class(self, cls: type) -> str:
+    def register_class_name(self, cls: type) -> str:
         """Add a class to ``named_classes``, and return the name under which it was added.
 
         If the class inherits its converter from a base class, that base class is added instead.
@@ -141,6 +141,7 @@ class Codec:
         return cls.__qualname__
 
     def _to_plain_with_marks(self, value: Any) -> Any:
+        """The encoding hook: like :meth:`_to_plain`, but also mark the secrets and excluded fields of a model."""
         plain = self._to_plain(value)
         return mark_dump(value, plain, self.encode) if hasattr(value, "__get_pydantic_core_schema__") else plain
 
@@ -151,11 +152,11 @@ class Codec:
         """
         converter = self._converter(type(value))
         if converter is None and not models.is_pydantic(type(value)):
-            return _as_base_class(value)
+            return _convert_to_base_class(value)
         with _as_value_error():
             if converter is not None:
                 if self._sample_counts[type(value)] < CONVERTER_SAMPLES:
-                    self._check_if_varying(value, converter)
+                    self._check_converter_stability(value, converter)
                 return converter.encode(value)
             if omit is not None:
                 with contextlib.suppress(Exception):  # fails if a field can be encoded only by its serializer
@@ -181,6 +182,7 @@ class Codec:
         return models.dump(value) if full is None else full
 
     def _to_valid_plain(self, value: Any) -> msgspec.Raw:
+        """The hook of ``encode_validated``: encode a value, and raise an error if it cannot be read back."""
         data = self.encode(value)
         if models.is_bare_secret(type(value)):
             return msgspec.Raw(data)
@@ -194,20 +196,20 @@ class Codec:
 
     def adapt(self, annotation: Any) -> Any:
         """Return the form of an annotation that is passed to msgspec."""
-        named = [cls for cls in _named_classes(annotation) if models.is_pydantic(cls)]
+        named = [cls for cls in _classes_in(annotation) if models.is_pydantic(cls)]
         if not named:
             return annotation
         with contextlib.suppress(TypeError):  # msgspec refuses a union of classes that it does not know
             unknown = [cls for cls in custom_classes(annotation) if cls in named and not self._converter(cls)]
             if all(map(models.is_model, unknown)):
                 return annotation
-        return _StandIn(str(annotation), (), {"annotation": annotation})
+        return _PydanticStandIn(str(annotation), (), {"annotation": annotation})
 
     def from_plain(self, annotation: Any, data: Any) -> Any:
         """The decoding hook: build a value of a type that msgspec does not know. msgspec checks the result's type."""
         cls = get_origin(annotation) or annotation
         with _as_value_error():
-            if isinstance(cls, _StandIn):
+            if isinstance(cls, _PydanticStandIn):
                 return models.validate(cls.annotation, data)
             if (converter := self._converter(cls)) is not None:
                 return data if isinstance(data, cls) else converter.decode(data)
@@ -220,7 +222,7 @@ class Codec:
     def _build_dict(self, cls: Any, arguments: tuple[Any, ...], data: Any) -> Any:
         key, item = (*arguments, Any, Any)[:2]
         items = self.decode(self.encode(data), dict[key, item])  # type: ignore[valid-type]
-        return defaultdict(_factory_of(item), items) if cls is defaultdict else cls(items)
+        return defaultdict(_default_factory_for(item), items) if cls is defaultdict else cls(items)
 
     def decoder(self, type: Any) -> msgspec.msgpack.Decoder[Any]:
         """Return a decoder for a type."""
@@ -305,7 +307,7 @@ def custom_classes(annotation: Any) -> Iterator[type]:
             seen.update(map(id, parts))
 
 
-def _base_class(cls: Any) -> Any:
+def _encodable_base_class(cls: Any) -> Any:
     return next((base for base in getattr(cls, "__mro__", ()) if _full_name(base) in _TO_BASE_CLASS), None)
 
 
@@ -313,12 +315,12 @@ def _full_name(cls: type) -> str:
     return f"{cls.__module__}.{cls.__name__}"
 
 
-def _as_base_class(value: Any) -> Any:
+def _convert_to_base_class(value: Any) -> Any:
     """Convert an instance of a subclass of ``datetime`` or the like to that base class, or else raise TypeError."""
-    name, base = type(value).__name__, _base_class(type(value))
+    name, base = type(value).__name__, _encodable_base_class(type(value))
     if base is None:
         raise TypeError(f"objects of type {name} have no encoding; see app.codec()")
-    # If the two differ, the subclass holds data that the base class would lose, such as nanoseconds.
+    # If the converted value differs, the subclass holds data that the base class would lose, such as nanoseconds.
     if (plain := _TO_BASE_CLASS[_full_name(base)](base, value)) != value and value == value:
         raise TypeError(f"this {name} would change as a {base.__name__}: convert it, or declare app.codec({name}, ...)")
     return plain
@@ -331,22 +333,22 @@ def with_base_classes(key: Any) -> Any:
     """
     if type(key) is tuple:
         return tuple(map(with_base_classes, key))
-    return key if _base_class(type(key)) is None else _as_base_class(key)
+    return key if _encodable_base_class(type(key)) is None else _convert_to_base_class(key)
 
 
 def _real_class_behind(cls: Any) -> Any:
     """If a class stands in for ``datetime`` or the like, as freezegun's do, return the real class, and else None."""
-    base = _base_class(cls)
+    base = _encodable_base_class(cls)
     return base if base is not None and issubclass(base, cls) else None
 
 
-def _factory_of(annotation: Any) -> Callable[[], Any] | None:
+def _default_factory_for(annotation: Any) -> Callable[[], Any] | None:
     """Derive the factory of a ``defaultdict`` from the type of its values, because a function cannot be stored."""
     kind, *others = members(annotation)
     cls = class_of(kind)
     if others or cls is Any or not isinstance(cls, type):
         return None
-    return functools.partial(cls, _factory_of((Any, *get_args(kind))[-1])) if cls is defaultdict else cls
+    return functools.partial(cls, _default_factory_for((Any, *get_args(kind))[-1])) if cls is defaultdict else cls
 
 
 def _accepts_plain_data(cls: type) -> bool:
@@ -357,17 +359,17 @@ def _accepts_plain_data(cls: type) -> bool:
         return False
 
 
-def _named_classes(annotation: Any, aliases: tuple[object, ...] = ()) -> Iterator[Any]:
+def _classes_in(annotation: Any, aliases: tuple[object, ...] = ()) -> Iterator[Any]:
     """Yield the classes in an annotation, expanding aliases made with ``type X = ...``.
 
     ``aliases`` has the aliases that are being expanded, so that a recursive alias does not loop.
     """
     yield (origin := get_origin(annotation) or annotation)
-    # By name, because typing_extensions has its own TypeAliasType.
+    # Compare the class name, because typing_extensions has its own TypeAliasType.
     if type(origin).__name__ == "TypeAliasType" and origin not in aliases:
-        yield from _named_classes(origin.__value__, (*aliases, origin))
+        yield from _classes_in(origin.__value__, (*aliases, origin))
     for argument in get_args(annotation):
-        yield from _named_classes(argument, aliases)
+        yield from _classes_in(argument, aliases)
 
 
 def _fields_of(value: Any) -> dict[Any, Any] | None:

@@ -343,13 +343,13 @@ class _Columns:
         else:
             # Computing the digest also lets the codec detect a converter whose output differs each time.
             digest = self._digest(value)
-            if cls in self._codec.varying:
+            if cls in self._codec.unstable_classes:
                 self._add_varying(value, "", column, location, is_default)
             else:
                 self._add_encoded(("digest", digest), column, location, is_default)
 
     def _add_varying(self, value: Any, field: str, column: _Column, location: _Location, is_default: bool) -> None:
-        cls, data = self._codec.name_class(type(value)), self._codec.encode(value)
+        cls, data = self._codec.register_class_name(type(value)), self._codec.encode(value)
         self._varying.append(_Varying(_column_key(column.name), _hash(_encode(location)), cls, field, data))
         self._add_encoded(("varies",), column, location, is_default)
 
@@ -363,7 +363,7 @@ class _Columns:
         self, value: dict[Any, Any], node: _TypeNode, column: _Column, location: _Location, is_default: bool
     ) -> None:
         keys = contents(list(value), into_records=False)
-        if any(_is_record(type(part)) or type(part) in self._codec.varying for part in keys):
+        if any(_is_record(type(part)) or type(part) in self._codec.unstable_classes for part in keys):
             self._add_set(list(value.items()), node, column, location, is_default)
             return
         self._add_encoded(("dict", len(value)), column, location, is_default)

@@ -36,15 +36,18 @@ def ignoring_removed_fields(decode: Callable[[Any], Any], annotation: Any) -> Ca
 
 def without_removed_fields(data: bytes | msgspec.Raw, annotation: Any) -> bytes:
     """Drop the items for which a ``NamedTuple`` has no fields. Raises DecodeError."""
-    return _shorten(bytes(data), members(annotation))
+    return _drop_surplus_items(bytes(data), members(annotation))
 
 
 def _is_named_tuple(kind: Any) -> bool:
     return is_record(class_of(kind)) and issubclass(class_of(kind), tuple)
 
 
-def _shorten(data: bytes, kinds: list[Any]) -> bytes:
-    """Drop surplus items at any depth. Works on bytes, as a dict with records as keys cannot be decoded untyped."""
+def _drop_surplus_items(data: bytes, kinds: list[Any]) -> bytes:
+    """Drop the surplus items of named tuples, at any depth.
+
+    This edits the encoded bytes. Decoding them without a type would fail for a dict whose keys are records.
+    """
     if not kinds or not (marks.is_map(data) or marks.is_array(data)):
         return data
     fields: dict[Any, list[Any]] = {}
@@ -52,14 +55,16 @@ def _shorten(data: bytes, kinds: list[Any]) -> bytes:
         for field in fields_of(kind):
             inner = members(field.annotation)
             if getattr(kind, "__pydantic_root_model__", False):
-                return _shorten(data, inner)
+                return _drop_surplus_items(data, inner)
             fields.setdefault(field.key, []).extend(inner)
     if marks.is_array(data):
         lengths = [len(fields_of(kind)) for kind in kinds if _is_named_tuple(kind)]
         items = enumerate(marks.items_of(data)[: max(lengths, default=None)])
-        return marks.with_items(_shorten(item, fields.get(at) or item_kinds(kinds, at)) for at, item in items)
+        return marks.with_items(
+            _drop_surplus_items(item, fields.get(at) or item_kinds(kinds, at)) for at, item in items
+        )
     keys, values = item_kinds(kinds, 0), item_kinds(kinds, 1)
     return marks.with_pairs([
-        (_shorten(key, keys), _shorten(item, fields.get(marks.name_of(key), values)))
+        (_drop_surplus_items(key, keys), _drop_surplus_items(item, fields.get(marks.name_of(key), values)))
         for key, item in marks.pairs_of(data)
     ])  # fmt: skip

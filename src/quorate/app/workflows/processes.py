@@ -42,7 +42,7 @@ __all__ = ["Processes", "run_in_process"]
 
 MESSAGE_CHARACTERS_MAX: Final = 16_000
 """A child truncates a log message to this many characters."""
-RECORD_BYTES_MAX: Final = 100_000
+LOG_RECORD_BYTES_MAX: Final = 100_000
 """The maximum size of an encoded log record that a child sends to the worker."""
 
 _acquired_pool: Final[ContextVar[Processes]] = ContextVar("quorate.processes")
@@ -53,7 +53,7 @@ class ProcessDied(Exception):
     """The child process has ended during an attempt."""
 
 
-class _Request(NamedTuple):
+class _AttemptRequest(NamedTuple):
     """What a child process needs in order to import a task and make one attempt at it."""
 
     module: str
@@ -72,7 +72,7 @@ class _DjangoState(NamedTuple):
     is_test: bool
 
 
-class _Outcome(NamedTuple):
+class _AttemptOutcome(NamedTuple):
     """How an attempt in a child process has ended. The kind "mistake" is a bug in the task that makes the run stuck."""
 
     kind: Literal["result", "mistake", "retry_after", "give_up", "error"]
@@ -114,16 +114,16 @@ class Processes:
         self._free_children = asyncio.Semaphore(self._count)
         self._pool: Any = None
         self._log_receiver, self._log_sender = socket.socketpair(socket.AF_UNIX, socket.SOCK_DGRAM)
-        self._log_receiver.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 2 * RECORD_BYTES_MAX)
-        self._log_sender.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 2 * RECORD_BYTES_MAX)
+        self._log_receiver.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 2 * LOG_RECORD_BYTES_MAX)
+        self._log_sender.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 2 * LOG_RECORD_BYTES_MAX)
         self._log_receiver.setblocking(False)
-        asyncio.get_running_loop().add_reader(self._log_receiver, self._log_record)
+        asyncio.get_running_loop().add_reader(self._log_receiver, self._forward_log_record)
 
     async def close(self) -> None:
         """Kill the children."""
         if self._pool is not None:
             await asyncio.to_thread(_stop_pool, self._pool)
-        while self._log_record():
+        while self._forward_log_record():
             pass
         asyncio.get_running_loop().remove_reader(self._log_receiver)
         self._log_receiver.close()
@@ -155,7 +155,7 @@ class Processes:
         """Call a function in a child. A cancellation kills the child. Raises ProcessDied."""
         if self._pool is None:
             levels = {logger.name: logger.level for logger in _loggers()}
-            setup = (os.getpid(), self._modules, self._log_sender, levels, _describe_django())
+            setup = (os.getpid(), self._modules, self._log_sender, levels, _capture_django_state())
             # multiprocessing forbids a daemon process to have children, because they would outlive it. These children
             # exit with their parent, so it is safe to lift that check.
             multiprocessing.current_process().daemon = False
@@ -178,10 +178,10 @@ class Processes:
                 'and let a script start its worker under `if __name__ == "__main__":`'
             ) from None
 
-    def _log_record(self) -> bool:
+    def _forward_log_record(self) -> bool:
         """Pass one log record from a child to the handlers of this process. Return whether there was a record."""
         try:
-            record = logging.makeLogRecord(msgspec.msgpack.decode(self._log_receiver.recv(RECORD_BYTES_MAX)))
+            record = logging.makeLogRecord(msgspec.msgpack.decode(self._log_receiver.recv(LOG_RECORD_BYTES_MAX)))
         except BlockingIOError:
             return False
         logging.getLogger(record.name).handle(record)
@@ -189,13 +189,13 @@ class Processes:
 
 
 async def run_in_process(task: Any, input: bytes) -> Any:
-    """Make the current attempt at a task in a child, and return or raise what its function did."""
+    """Run the current attempt at a task in a child process. Return the task's result, or raise its exception."""
     context: Any = current.get()
     headers = dict(current_headers.get() or {})
-    request = _Request(
+    request = _AttemptRequest(
         task.__module__, task.__qualname__, input, context.run_id, context.step, context.attempt, headers
     )
-    outcome: _Outcome = await _acquired_pool.get().call(_run_attempt, request)
+    outcome: _AttemptOutcome = await _acquired_pool.get().call(_run_attempt, request)
     if outcome.kind == "result":
         return task.method.decode_result(outcome.value)
     if outcome.kind == "mistake":
@@ -225,7 +225,7 @@ def _has_django() -> bool:
     return "django.apps" in sys.modules and bool(sys.modules["django.apps"].apps.ready)
 
 
-def _describe_django() -> _DjangoState | None:
+def _capture_django_state() -> _DjangoState | None:
     if not (_has_django() and "DJANGO_SETTINGS_MODULE" in os.environ):
         return None
     databases = importlib.import_module("django.db").connections.settings
@@ -241,7 +241,7 @@ def _loggers() -> list[logging.Logger]:
 # The child's side
 
 
-class _RecordSender(logging.handlers.QueueHandler):
+class _LogRecordSender(logging.handlers.QueueHandler):
     """Sends each log record as one datagram, so that a killed child never leaves a partial record."""
 
     queue: Any
@@ -252,8 +252,10 @@ class _RecordSender(logging.handlers.QueueHandler):
             "message": None,
         }
         data = msgspec.msgpack.encode(fields, enc_hook=repr)
-        if len(data) > RECORD_BYTES_MAX:
-            raise ValueError(f"a log record has {len(data):,} bytes: pass less as extra=")  # logging prints this
+        if len(data) > LOG_RECORD_BYTES_MAX:
+            raise ValueError(
+                f"a log record has {len(data):,} bytes: pass less as extra="
+            )  # logging prints this to stderr
         self.queue.send(data)
 
 
@@ -262,7 +264,7 @@ def _prepare_child(
 ) -> None:
     die_with_parent(worker)
     threading.Thread(target=_exit_with_worker, daemon=True).start()  # die_with_parent() works only on Linux
-    if django is not None:  # models cannot be imported before this
+    if django is not None:  # set up Django first, because the modules may import its models
         _set_up_django(django)
     for module in modules:
         with contextlib.suppress(Exception):  # the attempt imports it again, and reports the error
@@ -274,7 +276,7 @@ def _prepare_child(
         logging.getLogger(name).setLevel(level)
     for logger in _loggers():  # remove the handlers, because the worker has the same ones and logs each record
         logger.handlers, logger.propagate = [], True
-    logging.root.addHandler(_RecordSender(records))
+    logging.root.addHandler(_LogRecordSender(records))
 
 
 def _set_up_django(django: _DjangoState) -> None:
@@ -296,11 +298,11 @@ def _refuse_call(*_: object) -> NoReturn:
     raise ConfigError("a task with process=True cannot make calls: return a value, and let a workflow make them")
 
 
-def _run_attempt(request: _Request) -> _Outcome:
+def _run_attempt(request: _AttemptRequest) -> _AttemptOutcome:
     try:
         task = getattr(importlib.import_module(request.module), request.attribute)
     except Exception as error:
-        return _Outcome("error", b"", type(error).__name__, str(error), traceback.format_exc())
+        return _AttemptOutcome("error", b"", type(error).__name__, str(error), traceback.format_exc())
     program, name = task.workflow.__quorate__.cls.__quorate_program__, task.method.component
     extensions, context = program.extensions, StepContext(name)
     absent: Any = None
@@ -319,16 +321,18 @@ def _run_attempt(request: _Request) -> _Outcome:
         if inspect.isawaitable(result):
             result = asyncio.run(resolve(result))
     except RetryAfter as error:
-        return _Outcome("retry_after", error.seconds)
+        return _AttemptOutcome("retry_after", error.seconds)
     except GiveUp as error:
-        return _Outcome("give_up", str(error))
+        return _AttemptOutcome("give_up", str(error))
     except BaseException as error:
         exceptions, error_name = extensions.exceptions, type(error).__name__
         if not (declared := exceptions.encode(error)) and exceptions.is_declared(error):
-            return _Outcome("mistake", f"{name} raised {error_name}, which cannot be stored: correct its attributes")
-        return _Outcome("error", declared, error_name, exceptions.text_of(error), traceback.format_exc())
+            return _AttemptOutcome(
+                "mistake", f"{name} raised {error_name}, which cannot be stored: correct its attributes"
+            )
+        return _AttemptOutcome("error", declared, error_name, exceptions.text_of(error), traceback.format_exc())
     finally:
-        sys.stdout.flush()  # a child is always killed, so nothing is flushed at its exit
+        sys.stdout.flush()  # a child never exits normally: it is killed, and would lose buffered output
         # Close old connections as Quorate's Django middleware does. Only a worker adds that middleware to the app, so
         # it does not run in a child.
         if _has_django():
@@ -336,5 +340,7 @@ def _run_attempt(request: _Request) -> _Outcome:
     try:
         task.method.decode_result(value := task.method.encode_result(result))
     except (CallFailed, *ENCODING_ERRORS) as error:
-        return _Outcome("mistake", f"the result of {name} cannot be stored: {error}; correct it or its annotation")
-    return _Outcome("result", value)
+        return _AttemptOutcome(
+            "mistake", f"the result of {name} cannot be stored: {error}; correct it or its annotation"
+        )
+    return _AttemptOutcome("result", value)

@@ -1,7 +1,8 @@
 """The lifetime of Consul's sessions, and the *renewer*, a thread that renews them.
 
-Sessions have no health checks, because a check may end the session of a healthy client (patroni#522). Consul ends a
-session after one to two times its time to live without a renewal, or earlier; `guard.py` deals with that.
+Sessions have no health checks, because a check may end the session of a healthy client (patroni#522). Without a
+renewal, Consul ends a session after one to two times its time to live. It ends the session earlier if the agent leaves;
+`guard.py` then keeps other sessions from taking its keys too soon.
 """
 
 from __future__ import annotations
@@ -35,10 +36,10 @@ PAUSE_SECONDS: Final = 0.1
 """Seconds between attempts while no agent answers."""
 
 
-def _min_ttl(refusal: str) -> float:
-    """Return the shortest time to live that a refusal names, or 0.
+def _parse_min_ttl(refusal: str) -> float:
+    """Return the minimum time to live, in seconds, that an error text of Consul states, or 0 if it states none.
 
-    >>> _min_ttl("Invalid Session TTL '10000000000', must be between [1m30s=24h0m0s]")
+    >>> _parse_min_ttl("Invalid Session TTL '10000000000', must be between [1m30s=24h0m0s]")
     90.0
     """
     units = {"h": 3600.0, "m": 60.0, "s": 1.0, "ms": 0.001}
@@ -63,7 +64,8 @@ def create_session(agents: Agents, label: str, ttl: float, delay: float) -> Repl
 class Lease:
     """A session in Consul, which the renewer creates, renews and destroys.
 
-    With a ``probe``, no session is created and ``id`` stays 0. The lease is open once the probe has succeeded.
+    A client that needs no session in Consul passes ``probe``, a function that sends a test request. Then ``id`` stays
+    0, and the lease counts as open once that request has succeeded.
     """
 
     def __init__(
@@ -77,7 +79,7 @@ class Lease:
         probe: Callable[[], Reply[Any]] | None,
     ) -> None:
         self.opened: Final[Reply[None]] = Reply()
-        self.ended: Final[Reply[None]] = Reply()  # when the client stops using it
+        self.ended: Final[Reply[None]] = Reply()  # set when the client stops using the lease
         self.is_over = False
         self.is_lost = False  # whether Consul has ended it
         self.id = 0
@@ -86,79 +88,79 @@ class Lease:
         self.label: Final = label
         self.lock_delay: Final = lock_delay
         self.report: Final = report
-        # Runs before the session is destroyed. A lost session releases nothing: the program may still rely on its
-        # deadline.
+        # A hook that releases the session's keys before the session is destroyed. It is skipped if the session was
+        # lost, because the program may rely on those keys until ``deadline``.
         self.release: Callable[[], Flow[None]] | None = None
         self._renewer = renewer
         self._agents = agents
         self._probe = probe
-        self._confirmed = 0.0  # when the last acknowledged renewal was sent
-        self._asking = Slot(True)  # taken while the session is created or renewed
-        self._next = 0.0
+        self._confirmed_at = 0.0  # when the last acknowledged renewal was sent
+        self._may_send = Slot(True)  # empty while a request to create or renew the session is in flight
+        self._next_renewal_at = 0.0
         self._closed: Reply[None] | None = None
 
     @property
     def deadline(self) -> float:
-        """The time until which the session does not expire. Consul may end it for other reasons."""
-        return self._confirmed + self.ttl * (1 - MARGIN_SHARE)
+        """The earliest time at which the session can expire. Consul may end it sooner for other reasons."""
+        return self._confirmed_at + self.ttl * (1 - MARGIN_SHARE)
 
     def renew(self, now: float) -> float:
-        """Create or renew the session if it is due. Return when to call again. Times are those of ``lease_clock``."""
-        if now >= self._next and self._asking.take():
-            self._next = now + self.ttl * RENEW_SHARE
+        """Create or renew the session if that is due. Return the ``lease_clock()`` time at which to call again."""
+        if now >= self._next_renewal_at and self._may_send.take():
+            self._next_renewal_at = now + self.ttl * RENEW_SHARE
             if self.name:
                 asked = self._agents.ask("PUT", f"/v1/session/renew/{self.name}")
-                asked.then(lambda answered: self._renewed(answered, now))
+                asked.then(lambda answered: self._on_renewal_reply(answered, now))
             elif self._probe is not None:
-                self._probe().then(self._probed)
+                self._probe().then(self._on_probe_reply)
             else:
                 asked = create_session(self._agents, self.label, self.ttl, self.lock_delay)
-                asked.then(lambda answered: self._created(answered, now))
-        if not self._asking:  # if the request fails, the next one is due at once
+                asked.then(lambda answered: self._on_create_reply(answered, now))
+        if not self._may_send:  # a request is in flight; check again soon, to retry promptly if it fails
             return now + PAUSE_SECONDS
-        return max(self._next, now + PAUSE_SECONDS)
+        return max(self._next_renewal_at, now + PAUSE_SECONDS)
 
-    def _probed(self, answered: Reply[Any]) -> None:
-        self._asking.put(True)
+    def _on_probe_reply(self, answered: Reply[Any]) -> None:
+        self._may_send.put(True)
         if answered.error is None:
             self.opened.set(None)
         elif isinstance(answered.error, (NoQuorum, Overloaded, Indeterminate)):
-            self._next = 0.0
+            self._next_renewal_at = 0.0
         else:
             self.opened.fail(answered.error)
             self.lose()
 
-    def _created(self, answered: Reply[Answer], sent: float) -> None:
+    def _on_create_reply(self, answered: Reply[Answer], sent: float) -> None:
         if isinstance(answered.error, (NoQuorum, Indeterminate)):
             # If the session was created, it has no keys and expires.
-            self._next = 0.0
-            self._asking.put(True)
+            self._next_renewal_at = 0.0
+            self._may_send.put(True)
             return
         if answered.error is not None:
-            self._renewer.min_ttl = _min_ttl(str(answered.error)) or self._renewer.min_ttl
+            self._renewer.min_ttl = _parse_min_ttl(str(answered.error)) or self._renewer.min_ttl
             self.opened.fail(answered.error)
             self.close()
             return
         answer = answered.wait()
         if answer.status == 404:
-            self.opened.fail(not_consul(self._renewer.shown))
+            self.opened.fail(not_consul(self._renewer.shown_url))
             self.close()
             return
         self.name = answer.body["ID"]
-        self.id, self._confirmed = id_of(self.name), sent
-        self._asking.put(True)
+        self.id, self._confirmed_at = id_of(self.name), sent
+        self._may_send.put(True)
         if self.is_over:
             self._renewer.destroy(self, Reply())
         self.opened.set(None)
 
-    def _renewed(self, answered: Reply[Answer], sent: float) -> None:
-        self._asking.put(True)
+    def _on_renewal_reply(self, answered: Reply[Answer], sent: float) -> None:
+        self._may_send.put(True)
         if answered.error is not None:
-            self._next = 0.0  # try again at once, with another agent if there is one
+            self._next_renewal_at = 0.0  # try again at once, with another agent if there is one
         elif answered.wait().status == 404:
             self.lose()
         else:
-            self._confirmed = max(self._confirmed, sent)
+            self._confirmed_at = max(self._confirmed_at, sent)
 
     def lose(self) -> None:
         """Handle the end of the session in Consul."""
@@ -180,18 +182,18 @@ class Lease:
 
 @final
 class SessionRenewer:
-    """Keeps the leases of one client alive, in a thread that the first lease starts."""
+    """Renews the leases of one client. The first :meth:`grant` starts its thread."""
 
-    def __init__(self, agents: Agents, shown: str) -> None:
-        self.shown: Final = shown
+    def __init__(self, agents: Agents, shown_url: str) -> None:
+        self.shown_url: Final = shown_url
         self.min_ttl = 0.0  # see `Service.min_ttl`
         self.is_closed = False
         self._agents = agents
         self._leases: dict[Lease, None] = {}
-        self._ending: dict[Lease, tuple[Reply[None], float]] = {}  # leases to destroy, and when they expire anyway
+        self._to_destroy: dict[Lease, tuple[Reply[None], float]] = {}  # leases to destroy, and when they expire anyway
         self._destroying: set[Lease] = set()  # sessions with an attempt in progress
-        self._signals: queue.SimpleQueue[None] = queue.SimpleQueue()  # a value wakes the thread
-        self._starts = Slot(True)  # taken by the call that starts the thread
+        self._wake_ups: queue.SimpleQueue[None] = queue.SimpleQueue()  # a value wakes the thread
+        self._may_start_thread = Slot(True)  # taken by the call that starts the thread
 
     def grant(
         self,
@@ -202,13 +204,13 @@ class SessionRenewer:
         lock_delay: float = 0.0,
         probe: Callable[[], Reply[Any]] | None = None,
     ) -> Lease:
-        """Return a lease that is being opened."""
+        """Start to open a lease, and return it at once. Its ``opened`` is set when it is ready."""
         lease = Lease(self, self._agents, ttl, label, report, lock_delay, probe)
         self._agents.timeout = min(self._agents.timeout, max(ttl * SILENCE_SHARE, 0.5))
         self._leases[lease] = None
-        self._signals.put(None)
-        if self._starts.take():
-            threading.Thread(target=self._keep, name="quorate-consul-renewer", daemon=True).start()
+        self._wake_ups.put(None)
+        if self._may_start_thread.take():
+            threading.Thread(target=self._run_renewals, name="quorate-consul-renewer", daemon=True).start()
         return lease
 
     def report(self, event: str) -> None:
@@ -220,18 +222,18 @@ class SessionRenewer:
     def close(self) -> None:
         """End the thread and the connections. The leases expire."""
         self.is_closed = True
-        self._signals.put(None)
-        if self._starts.take():  # otherwise the thread does it
+        self._wake_ups.put(None)
+        if self._may_start_thread.take():  # if the thread has started, it closes the connections itself
             self._agents.close()
 
-    def _keep(self) -> None:
+    def _run_renewals(self) -> None:
         """Keep the sessions alive."""
         while not self.is_closed:
             now = lease_clock()
             due = [lease.renew(now) for lease in list(self._leases)]
-            due += [now + PAUSE_SECONDS * 5 for lease in list(self._ending) if self._try_to_destroy(lease)]
+            due += [now + PAUSE_SECONDS * 5 for lease in list(self._to_destroy) if self._try_to_destroy(lease)]
             try:
-                self._signals.get(timeout=min(due, default=now + 60.0) - now)
+                self._wake_ups.get(timeout=min(due, default=now + 60.0) - now)
             except queue.Empty:
                 pass
         self._agents.close()
@@ -242,17 +244,17 @@ class SessionRenewer:
         if not lease.name:
             ended.set(None)
             return
-        self._ending[lease] = ended, time.monotonic() + lease.ttl * 2
+        self._to_destroy[lease] = ended, time.monotonic() + lease.ttl * 2
         self._try_to_destroy(lease)
-        self._signals.put(None)
+        self._wake_ups.put(None)
 
     def _try_to_destroy(self, lease: Lease) -> bool:
         """Try to destroy a session. Return whether to try again."""
-        ended, until = self._ending.get(lease, (None, 0.0))
+        ended, until = self._to_destroy.get(lease, (None, 0.0))
         if ended is None:
             return False
         if time.monotonic() >= until:
-            self._ending.pop(lease, None)  # it has expired
+            self._to_destroy.pop(lease, None)  # it has expired
             ended.set(None)
             return False
 
@@ -265,7 +267,7 @@ class SessionRenewer:
         def handle_answer(answered: Reply[None]) -> None:
             self._destroying.discard(lease)
             if not isinstance(answered.error, (NoQuorum, Indeterminate)):
-                self._ending.pop(lease, None)
+                self._to_destroy.pop(lease, None)
                 ended.set(None)
 
         if lease not in self._destroying:

@@ -1,6 +1,6 @@
-"""Leases, which are the sessions of etcd, and the *renewer*, a thread that renews them.
+"""Sessions in etcd, which calls them leases, and the *renewer*, a thread that renews them.
 
-If the member in use does not answer or has no leader, the renewer connects to another one.
+If the connected etcd server does not answer or has no leader, the renewer connects to another server.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ MARGIN_SHARE: Final = 1 / 10
 SILENCE_SHARE: Final = 1 / 3
 """The time to wait for the answer to a renewal before the client connects again, as a share of the time to live."""
 CONNECT_SECONDS: Final = 2.0
-"""The time to wait for members when a client connects, or less if a session would be lost."""
+"""The longest wait for the servers when a client connects. With a short lease, the client waits less."""
 PAUSE_SECONDS: Final = 0.1
 """Seconds between attempts to connect."""
 REFUSAL_SECONDS: Final = (1.0, 30.0)
@@ -50,60 +50,61 @@ class Lease:
 
     def __init__(self, renewer: LeaseRenewer, ttl: float, report: Callable[[str], None], use: Use) -> None:
         self.opened: Final[Reply[None]] = Reply()
-        self.ended: Final[Reply[None]] = Reply()  # when the client stops using it
+        self.ended: Final[Reply[None]] = Reply()  # set when the client stops using the lease
         self.is_over = False
         self.id = 0
         self.ttl = ttl
         self.report: Final = report
         self._renewer = renewer
-        self._confirmed = 0.0  # when the last acknowledged renewal was sent
+        self._confirmed_at = 0.0  # when the last acknowledged renewal was sent
         self._use = use
-        self._sent: float | None = None  # when the unanswered renewal was sent
-        self._witness: Reply[Any] | None = None  # a read that was sent after that renewal
-        self._next = 0.0  # when the next renewal is due
+        self._sent_at: float | None = None  # when the unanswered renewal was sent
+        self._test_read: Reply[Any] | None = None  # if this read succeeds and the renewal hangs, suspect a proxy
+        self._next_renewal_at = 0.0  # when the next renewal is due
         self._closed: Reply[None] | None = None
 
     @property
     def deadline(self) -> float:
         """See :attr:`quorate.backends.service.Session.deadline`."""
-        # etcd counts from the arrival of the renewal, and a new leader restarts the time.
-        return self._confirmed + self.ttl * (1 - MARGIN_SHARE)
+        # etcd never expires the lease before this time. It counts the time to live from the arrival of the renewal,
+        # which is later than its sending, and a new leader starts that count again.
+        return self._confirmed_at + self.ttl * (1 - MARGIN_SHARE)
 
     def renew(self, connection: MemberConnection, now: float) -> float:
-        """Open or renew the lease if it is due. Return when to call again. Times are those of ``lease_clock``."""
-        if now < self._next:
-            return self._next
-        if (sent := self._sent) is not None:
+        """Open or renew the lease if that is due. Return the ``lease_clock()`` time at which to call again."""
+        if now < self._next_renewal_at:
+            return self._next_renewal_at
+        if (sent := self._sent_at) is not None:
             if now - sent > max(self.ttl * SILENCE_SHARE, PROXY_SECONDS):
-                if self._witness is not None and self._witness.done and self._witness.error is None:
+                if self._test_read is not None and self._test_read.done and self._test_read.error is None:
                     self._renewer.warn_of_proxy(connection)
                 connection.fail(f"etcd at {connection.address} has not answered for {now - sent:.1f} s")
         elif self._use is Use.READING:
             # Without a lease, only a read shows whether the member still answers.
             if not self.opened.set(None) and not self._renewer.has_leases:
-                self._sent = now
-                self._renewer.members.probe(connection).then(self._probed)
+                self._sent_at = now
+                self._renewer.members.probe(connection).then(self._on_probe_reply)
         elif self.id:
-            self._sent = now
-            connection.renew(self.id).then(lambda reply: self._renewed(reply, now))
-            is_in_doubt = connection.has_user and self._renewer.checks_renewals
-            self._witness = self._renewer.members.probe(connection) if is_in_doubt else None
+            self._sent_at = now
+            connection.renew(self.id).then(lambda reply: self._on_renewal_reply(reply, now))
+            is_in_doubt = connection.has_user and self._renewer.is_renewal_untested
+            self._test_read = self._renewer.members.probe(connection) if is_in_doubt else None
         else:
             lease_id = random.getrandbits(62) | 1
             request = message["LeaseGrantRequest"](TTL=max(math.ceil(self.ttl), 1), ID=lease_id)
             # If the answer is lost, the client requests another lease. The first one has no keys and expires.
-            connection.ask("Lease/LeaseGrant", request).then(lambda reply: self._granted(reply, now))
-        self._next = now + self.ttl * RENEW_SHARE
-        return self._next
+            connection.ask("Lease/LeaseGrant", request).then(lambda reply: self._on_grant_reply(reply, now))
+        self._next_renewal_at = now + self.ttl * RENEW_SHARE
+        return self._next_renewal_at
 
     def renew_at_once(self) -> None:
         """Renew at once, because there is a new connection."""
-        self._sent = None
-        self._next = 0.0
+        self._sent_at = None
+        self._next_renewal_at = 0.0
 
-    def _granted(self, reply: Reply[Any], sent: float) -> None:
+    def _on_grant_reply(self, reply: Reply[Any], sent: float) -> None:
         if isinstance(reply.error, (NoQuorum, Indeterminate)):
-            self._next = 0.0
+            self._next_renewal_at = 0.0
             return
         if reply.error is not None:
             self.opened.fail(reply.error)
@@ -112,7 +113,7 @@ class Lease:
         grant = reply.wait()
         if self.id or self.is_over:
             return  # a late answer
-        self.id, self._confirmed = grant.ID, sent
+        self.id, self._confirmed_at = grant.ID, sent
         if self.ttl < 1 or math.ceil(self.ttl) < grant.TTL:
             self._renewer.min_ttl = float(grant.TTL)
             self.opened.fail(
@@ -126,22 +127,24 @@ class Lease:
         self.ttl = float(grant.TTL)
         self.opened.set(None)
 
-    def _probed(self, reply: Reply[Any]) -> None:
-        self._sent = None
+    def _on_probe_reply(self, reply: Reply[Any]) -> None:
+        self._sent_at = None
 
-    def _renewed(self, reply: Reply[int], sent: float) -> None:
-        self._sent = None
+    def _on_renewal_reply(self, reply: Reply[int], sent: float) -> None:
+        self._sent_at = None
         if reply.error is not None:
             return  # the renewer connects again
-        self._renewer.checks_renewals = False
+        self._renewer.is_renewal_untested = False
         remaining = reply.wait()
         if remaining <= 0:
             self.lose()
-        else:  # a proxy that could not renew the lease answers with the remaining time
-            self._confirmed = max(self._confirmed, sent - max(self.ttl - remaining, 0.0))
+        else:
+            # A proxy that could not renew the lease answers with less than the full time to live. Backdate the renewal
+            # by the difference.
+            self._confirmed_at = max(self._confirmed_at, sent - max(self.ttl - remaining, 0.0))
 
     def lose(self) -> None:
-        """Handle the end of the lease."""
+        """Close the lease, and report it as lost."""
         if not self.is_over:
             self.close()
             self.report("lost")
@@ -158,23 +161,23 @@ class Lease:
 
 @final
 class LeaseRenewer:
-    """Keeps the channel connected and the leases alive, in a thread that the first lease starts."""
+    """Keeps a client connected to etcd, and renews its leases. The first :meth:`grant` starts its thread."""
 
     def __init__(self, channel: MemberChannel, members: Members, watches: WatchSet) -> None:
         self.members: Final = members
         self.min_ttl = 0.0  # see `Service.min_ttl`
-        self.checks_renewals = True  # until it is known whether the servers answer renewals
+        self.is_renewal_untested = True  # until it is known whether the servers answer renewals
         self._channel = channel
         self._watches = watches
         self._refusal: QuorateError | None = None  # why the servers refused the last login
         self._refusal_seconds = 0.0
         self._refused_until = 0.0
         self._leases: dict[Lease, None] = {}
-        self._ending: dict[Lease, tuple[Reply[None], float]] = {}  # leases to revoke, and when they expire anyway
+        self._to_revoke: dict[Lease, tuple[Reply[None], float]] = {}  # leases to revoke, and when they expire anyway
         self._is_suspended = False
         self._is_closed = False
-        self._signals: queue.SimpleQueue[None] = queue.SimpleQueue()  # a value wakes the thread
-        self._starts = Slot(True)  # taken by the call that starts the thread
+        self._wake_ups: queue.SimpleQueue[None] = queue.SimpleQueue()  # a value wakes the thread
+        self._may_start_thread = Slot(True)  # taken by the call that starts the thread
 
     @property
     def has_leases(self) -> bool:
@@ -182,18 +185,18 @@ class LeaseRenewer:
         return any(lease.id for lease in list(self._leases))
 
     def grant(self, ttl: float, report: Callable[[str], None], use: Use) -> Lease:
-        """Return a lease that is being opened."""
+        """Start to open a lease, and return it at once. Its ``opened`` is set when it is ready."""
         lease = Lease(self, ttl, report, use)
         self._leases[lease] = None
         self._wake()
-        if self._starts.take():
-            threading.Thread(target=self._keep, name="quorate-etcd", daemon=True).start()
+        if self._may_start_thread.take():
+            threading.Thread(target=self._run_renewals, name="quorate-etcd", daemon=True).start()
         return lease
 
     def warn_of_proxy(self, connection: MemberConnection) -> None:
-        """Explain once why no lease can be renewed."""
-        if self.checks_renewals:
-            self.checks_renewals = False
+        """Log a warning, only once, that a proxy seems to block the renewals."""
+        if self.is_renewal_untested:
+            self.is_renewal_untested = False
             _log.warning(
                 "etcd at %s answers reads, but does not renew leases, so locks and sessions expire. %s",
                 connection.address,
@@ -206,20 +209,20 @@ class LeaseRenewer:
         if not lease.id:
             ended.set(None)
             return
-        self._ending[lease] = ended, time.monotonic() + lease.ttl
+        self._to_revoke[lease] = ended, time.monotonic() + lease.ttl
         self._send_revocation(lease)
 
     def _send_revocation(self, lease: Lease) -> None:
         def handle_answer(answered: Reply[Any]) -> None:
             if not isinstance(answered.error, (NoQuorum, Indeterminate)):
-                self._ending.pop(lease, None)
+                self._to_revoke.pop(lease, None)
                 ended.set(None)
 
-        pending = self._ending.get(lease)
+        pending = self._to_revoke.get(lease)
         if pending is not None:
             ended, until = pending
             if time.monotonic() >= until:
-                self._ending.pop(lease, None)  # it has expired
+                self._to_revoke.pop(lease, None)  # it has expired
                 ended.set(None)
             else:
                 self._channel.ask("Lease/LeaseRevoke", message["LeaseRevokeRequest"](ID=lease.id)).then(handle_answer)
@@ -232,25 +235,25 @@ class LeaseRenewer:
     # In the thread of the renewer
 
     def _wake(self) -> None:
-        self._signals.put(None)
+        self._wake_ups.put(None)
 
     def _wait(self, seconds: float) -> None:
-        """Wait for ``seconds`` or until a signal."""
+        """Wait for ``seconds``, or until :meth:`_wake` is called."""
         try:
-            self._signals.get(timeout=max(seconds, 0.0))
+            self._wake_ups.get(timeout=max(seconds, 0.0))
             while True:
-                self._signals.get_nowait()
+                self._wake_ups.get_nowait()
         except queue.Empty:
             pass
 
-    def _keep(self) -> None:
+    def _run_renewals(self) -> None:
         while not self._is_closed:
             connection, stream = self._channel.connection, self._watches.stream
             if connection is None or stream is None or connection.why:
                 if self._refusal is not None and (pause := self._refused_until - time.monotonic()) > 0:
-                    self._refuse(self._refusal)
+                    self._fail_opening_leases(self._refusal)
                     self._wait(pause)
-                elif not self._leases and not self._ending:
+                elif not self._leases and not self._to_revoke:
                     self._wait(60.0)
                 elif not self._connect():
                     time.sleep(PAUSE_SECONDS)
@@ -278,7 +281,7 @@ class LeaseRenewer:
                 first, longest = REFUSAL_SECONDS
                 self._refusal, self._refusal_seconds = error, min(max(2 * self._refusal_seconds, first), longest)
                 self._refused_until = time.monotonic() + self._refusal_seconds
-                self._refuse(error)
+                self._fail_opening_leases(error)
             if not self._is_suspended:
                 self._is_suspended = True
                 self._report("suspended")
@@ -290,7 +293,7 @@ class LeaseRenewer:
         for lease in list(self._leases):
             lease.renew_at_once()
         self._watches.resume()
-        for lease in list(self._ending):
+        for lease in list(self._to_revoke):
             self._send_revocation(lease)
         if self._is_suspended:
             self._is_suspended = False
@@ -302,10 +305,10 @@ class LeaseRenewer:
             if lease.opened.done:
                 lease.report(event)
 
-    def _refuse(self, error: QuorateError) -> None:
+    def _fail_opening_leases(self, error: QuorateError) -> None:
         """Fail all leases that are being opened, because another attempt to connect would fail too."""
         for lease in list(self._leases):
             if lease.opened.fail(error):
                 lease.close()
-            elif not lease.id:  # it only reads, and the next read gets the error
+            elif not lease.id:  # a read-only session; its next read raises the error
                 lease.lose()

@@ -1,8 +1,11 @@
-"""Leases, which are the sessions of PostgreSQL, and the *supervisor*, which renews its own and ends expired ones.
+"""Sessions in PostgreSQL, and the *supervisor*, which renews its client's sessions and ends those that have expired.
 
-No server process ends a session, and no wall clock does. A session's row counts its renewals. Every client looks at
-all rows, and ends a session whose count has stood still for a whole lease, on that client's monotonic clock and in one
-run of the server. The last renewal was sent before the client first saw its count, so the holder has given up by then.
+The clients end expired sessions. Neither the server nor a wall clock decides that. Each session has a row that counts
+its renewals, and every client polls all rows. If a count has not changed for a whole lease, the client ends that
+session. It measures this time on its monotonic clock, and starts over when the server restarts or is replaced.
+
+This is safe, because the holder counts its lease from the sending of its last renewal. Other clients see the new count
+only later. So the holder has given up before any of them ends the session.
 
 A client measures its own leases with ``lease_clock``, which includes the time for which its machine sleeps. It measures
 its waits for other clients' leases without that time.
@@ -40,10 +43,10 @@ MARGIN_SHARE: Final = 1 / 10
 """The margin for different clock speeds, as a share of the time to live."""
 SILENCE_SHARE: Final = 1 / 3
 """The time to wait for a renewal before the client connects again, as a share of the time to live."""
-LOOK_SECONDS: Final = (0.5, 5.0)
-"""The shortest and the longest time between two looks at all sessions."""
-LOOKS_PER_SECOND: Final = 50
-"""With many sessions, each client looks less often. The first one that notices a death is enough."""
+POLL_SECONDS: Final = (0.5, 5.0)
+"""The shortest and the longest time between two polls of all sessions."""
+POLLS_PER_SECOND: Final = 50
+"""The target rate of polls by all clients together. It is enough that one client notices an expired session."""
 PAUSE_SECONDS: Final = 0.1
 REFUSAL_SECONDS: Final = 1.0
 """The pause after an error that is not an outage, such as a wrong password."""
@@ -60,7 +63,10 @@ _log = logging.getLogger("quorate.backends")
 
 @final
 class Lease:
-    """The lifetime of a session. One that only reads has no row, and its ``id`` is 0. Any thread may read it."""
+    """The lifetime of a session. A read-only session has no row, and its ``id`` is 0.
+
+    Any thread may read this object.
+    """
 
     def __init__(self, id: int, ttl: float, sent: float, report: Callable[[str], None]) -> None:
         self.id: Final = id
@@ -82,40 +88,48 @@ class Lease:
 
 
 class _Sighting(NamedTuple):
-    """The renewals of another client's session, and when it has expired if they stay the same."""
+    """The last renewal count seen for a session, and the time at which the session expires if that count stays."""
 
     renewals: int
     expires: float
     was_renewed: bool
-    """Whether this client has seen a renewal in this run."""
+    """Whether this client has seen the count change since the server last restarted or was replaced."""
 
 
 @final
 class LeaseSupervisor:
-    """Keeps the leases of one client. ``looked`` is called after each contact, ``ended`` with each ended lease."""
+    """Renews the leases of one client, and ends the expired sessions of other clients.
+
+    It calls ``on_contact`` after it has polled the sessions or ended one. It calls ``on_lease_end`` with each of the
+    client's own leases that ends.
+    """
 
     def __init__(
-        self, thread: LoopThread, channel: StatementChannel, looked: Callable[[], None], ended: Callable[[Lease], None]
+        self,
+        thread: LoopThread,
+        channel: StatementChannel,
+        on_contact: Callable[[], None],
+        on_lease_end: Callable[[Lease], None],
     ) -> None:
         self.is_connected = False
         self._thread = thread
         self._channel = channel
-        self._looked = looked
-        self._ended = ended
+        self._on_contact = on_contact
+        self._on_lease_end = on_lease_end
         self._leases: set[Lease] = set()
         self._abandoned: set[int] = set()
         """Sessions of this client that could not be ended yet."""
         self._sightings: dict[int, _Sighting] = {}
-        self._sighted_at = 0.0
+        self._polled_at = 0.0
         self._overdue: set[int] = set()
         self._wake = asyncio.Event()
-        self._keeping: asyncio.Task[None] | None = None
-        self._tidying: asyncio.Task[None] | None = None
+        self._renewal_task: asyncio.Task[None] | None = None
+        self._tidy_task: asyncio.Task[None] | None = None
         self._may_tidy = True
         self._is_counted_down = False
 
     def follow(self, has_lost: bool) -> None:
-        """Begin with a new run of the server."""
+        """Start over after the server has restarted or was replaced. ``has_lost`` says whether it has lost commits."""
         self._sightings, self._may_tidy, self._is_counted_down = {}, True, False
         for lease in [lease for lease in self._leases if lease.id and has_lost]:
             self._lose(lease)  # its keys may differ from what its owner believes
@@ -133,12 +147,12 @@ class LeaseSupervisor:
                 lease = Lease(secrets.randbits(62) | 1 if has_row else 0, ttl, lease_clock(), report)
                 if not has_row or await self._insert(lease, label):
                     break
-            except Unreachable:  # a row without keys may be left, and expires
+            except Unreachable:  # if the row was inserted anyway, it owns no keys and will expire
                 await asyncio.sleep(PAUSE_SECONDS)
         self._report(is_connected=True)
         self._leases.add(lease)
-        self._thread.deliver(report, "connected")  # which also ends the state that a lost session has left
-        self._keeping = self._keeping or self._thread.start(self._keep())
+        self._thread.deliver(report, "connected")  # this also replaces the "lost" of an earlier session
+        self._renewal_task = self._renewal_task or self._thread.start(self._run_renewals())
         self._wake.set()
         return lease
 
@@ -151,10 +165,10 @@ class LeaseSupervisor:
                 f"the database {self._channel.url.shown} allows leases of at most {max_lease_ms / 1000:g} s, but "
                 f"{lease.ttl:g} s was requested; choose a shorter lease, or raise max_lease_ms in quorate_kv_head"
             )
-        return lease_clock() < lease.deadline  # otherwise the statement has waited too long
+        return lease_clock() < lease.deadline  # False if the insert took so long that the lease may have expired
 
     async def close(self, lease: Lease) -> None:
-        """End a lease. If the database is away until its deadline, return, and end it later."""
+        """End a lease. If the database is still unreachable at the lease's deadline, leave that to :meth:`_tidy`."""
         self._forget(lease)
         while lease.id in self._abandoned:
             with contextlib.suppress(QuorateError):
@@ -169,7 +183,7 @@ class LeaseSupervisor:
         if lease in self._leases:
             self._leases.remove(lease)
             self._abandoned.update([lease.id] if lease.id else [])
-            self._ended(lease)
+            self._on_lease_end(lease)
 
     def _lose(self, lease: Lease) -> None:
         self._forget(lease)
@@ -186,11 +200,11 @@ class LeaseSupervisor:
         await self._channel.fetch(_END, arguments, is_commit=True)
         self._abandoned.discard(session)
         self._sightings.pop(session, None)
-        self._looked()
+        self._on_contact()
 
-    # The supervisor's round
+    # Renewing and polling
 
-    async def _keep(self) -> None:
+    async def _run_renewals(self) -> None:
         while True:
             seconds = None
             if self._leases or self._abandoned:
@@ -204,7 +218,7 @@ class LeaseSupervisor:
             await wait_until_set(self._wake, seconds)
 
     async def _renew(self) -> float:
-        """Renew the leases if one is due, and look at all sessions. Return the seconds until the next round."""
+        """Renew the leases if one is due, and poll all sessions. Return the seconds until the next round."""
         renewed: list[Lease] = []
         sent = 0.0
 
@@ -212,7 +226,7 @@ class LeaseSupervisor:
             nonlocal sent
             sent = lease_clock()
             for lease in [lease for lease in self._leases if lease.id and lease.deadline <= sent]:
-                self._lose(lease)  # a renewal would tell others that it is alive
+                self._lose(lease)  # past its deadline; a renewal would make it look alive to other clients
             is_due = any(lease.due - lease.ttl * RENEW_SHARE / 4 <= sent for lease in self._leases)
             renewed[:] = [lease for lease in self._leases if lease.id and is_due]
             return ([lease.id for lease in renewed],)
@@ -223,23 +237,24 @@ class LeaseSupervisor:
         sessions = {session: (renewals, ttl_ms) for session, renewals, ttl_ms, _ in rows}
         self._overdue = {session for session, _, _, is_overdue in rows if is_overdue}
         for lease in renewed:
-            # After its deadline, a session may have been ended by a server that this one does not know of.
+            # Distrust an answer that arrives after the deadline. After a failover, another server may have ended the
+            # session without this server knowing.
             if lease.id in sessions and answered < lease.deadline:
                 lease.confirmed = sent
             elif not lease.is_over:
                 self._lose(lease)
         self._report(is_connected=True)
-        self._looked()
+        self._on_contact()
         self._channel.database.close_idle(IDLE_SECONDS)
         self._abandoned.intersection_update(sessions)
-        self._sight(sessions, now)
+        self._update_sightings(sessions, now)
         expiries = [sighting.expires for sighting in self._sightings.values()] if self._may_tidy else []
         is_untidy = self._abandoned or not self._is_counted_down or min(expiries, default=math.inf) <= now
-        if is_untidy and self._may_tidy and (self._tidying is None or self._tidying.done()):
-            self._tidying = self._thread.start(self._tidy())
-        look = min(max(len(sessions) / LOOKS_PER_SECOND, LOOK_SECONDS[0]), LOOK_SECONDS[1])
+        if is_untidy and self._may_tidy and (self._tidy_task is None or self._tidy_task.done()):
+            self._tidy_task = self._thread.start(self._tidy())
+        poll_seconds = min(max(len(sessions) / POLLS_PER_SECOND, POLL_SECONDS[0]), POLL_SECONDS[1])
         renewals = (lease.due - answered for lease in self._leases)
-        return min([look, *renewals, *(at - now for at in expiries if at > now)])
+        return min([poll_seconds, *renewals, *(at - now for at in expiries if at > now)])
 
     def _report(self, *, is_connected: bool) -> None:
         if is_connected != self.is_connected:
@@ -249,12 +264,14 @@ class LeaseSupervisor:
         if is_connected:
             self._channel.trouble = ""
 
-    # What others have left
+    # The sessions of other clients
 
     def doubts(self, row: KeyRow) -> bool:
-        """Return whether the first entry of a permit may not hold it. Any thread may call this.
+        """Return whether ``row``, the first entry in a permit's queue, might not hold the permit.
 
-        An old entry may be back from the past, after its owner has given it up. A new one waits for its grant.
+        This is possible only while grants are withheld, because the database may have lost commits. An entry from
+        before the loss may have reappeared after its owner deleted it. A newer entry is still waiting for its grant.
+        Any thread may call this.
         """
         channel, sighting = self._channel, self._sightings.get(row.session)
         if channel.head is None or channel.withheld_until < time.monotonic():
@@ -265,20 +282,20 @@ class LeaseSupervisor:
         return not is_own and not (sighting is not None and sighting.was_renewed)
 
     async def outlast(self, sessions: Iterable[int]) -> None:
-        """Wait until each session has been renewed or has ended, as far as this client can bring that about."""
+        """Wait until each session has been renewed or has ended. Give up if this client cannot end sessions now."""
         started = time.monotonic()
-        while self._sighted_at < started and self.is_connected:
+        while self._polled_at < started and self.is_connected:
             await asyncio.sleep(PAUSE_SECONDS)
         await self._outlast(sessions)
 
     async def overdue(self) -> set[int]:
-        """Return the sessions that were overdue at the last look, or none during an outage."""
-        while not self._sighted_at and self.is_connected:
+        """Return the sessions that were overdue at the last poll. During an outage, return an empty set."""
+        while not self._polled_at and self.is_connected:
             await asyncio.sleep(PAUSE_SECONDS / 10)
         return self._overdue if self.is_connected else set()
 
     async def outlast_overdue(self, sessions: Collection[int]) -> bool:
-        """Outlast those of the sessions that are overdue. Return whether one of the sessions has ended."""
+        """Wait until each overdue one of ``sessions`` is renewed or ends. Return whether any of them is gone."""
         await self._outlast(self._overdue.intersection(sessions))
         return any(session not in self._sightings for session in sessions)
 
@@ -289,14 +306,14 @@ class LeaseSupervisor:
                     return  # the database refuses to end it
                 await asyncio.sleep(PAUSE_SECONDS)
 
-    def _sight(self, sessions: dict[int, tuple[int, int]], now: float) -> None:
+    def _update_sightings(self, sessions: dict[int, tuple[int, int]], now: float) -> None:
         sightings = {}
         for session, (renewals, ttl_ms) in sessions.items():
             sighting = self._sightings.get(session)
             if sighting is None or sighting.renewals != renewals:
                 sighting = _Sighting(renewals, now + ttl_ms / 1000, was_renewed=sighting is not None)
             sightings[session] = sighting
-        self._sightings, self._sighted_at = sightings, now
+        self._sightings, self._polled_at = sightings, now
 
     async def _tidy(self) -> None:
         """End dead sessions, and record how long grants are still withheld. Renewals do not wait for this."""

@@ -1,5 +1,6 @@
-"""The stored form of a run: a record, which is the value of its key, the entries of its journal, and reminders. Pure.
+"""The stored form of a run: its record, its journal entries, and its reminders. This module does no I/O.
 
+The record is stored as the value of the run's key.
 docs/internals/state.md describes the format. Times are in seconds since 1970.
 """
 
@@ -16,28 +17,34 @@ __all__ = [
 ]  # fmt: skip
 
 SCHEMA: Final = 1
-"""Of the record as the value of a key. Callers of every release can read it."""
+"""The schema version under which a run's record is stored. Callers of every release can read it."""
 VERSION: Final = 2
-"""Of the journals of a finalized app. In version 1, each entry has a row, and a run has two reminders."""
+"""The journal format that an app writes once it has ruled out a return to Quorate 0.3.
+
+In version 1, each entry has its own row, and a run has two reminders.
+"""
 
 JOURNAL: Final = "journal"
-"""The map with the entries that are not in the head."""
+"""The name of the map that holds the journal entries that are not stored in the key's main row."""
 INPUT: Final = "input"
 END: Final = "end"
 """The names of the first and the last entry of a journal."""
 
 TIMER: Final = b"quorate.timer"
-"""The reminder of an open run: the time of its next sleep, timeout or retry, or ``NEXT_OWNER``."""
+"""The name of an open run's reminder. It is due when the next sleep, timeout or pause ends, or at ``NEXT_OWNER``."""
 NEXT_OWNER: Final = 0.0
-"""The time of a run that is running or stuck. It leads the next owner of the slot there, and is never overdue."""
-RUNNING: Final = b"quorate.running"
-"""The reminder that a journal of version 1 has in place of that time."""
-ERASURE: Final = b"~"
-"""The beginning of the reminder of an ended run. Its time follows, so that the names are in the order of time."""
-BLOCKED: Final = "blocked: "
-"""Begins the failure text of an attempt that could not insert or read its step's row in ``quorate_marks``.
+"""A special due time for the reminder of a running or stuck run.
 
-The status shows that text.
+It makes the next owner of the slot load the run. Such a reminder never counts as overdue.
+"""
+RUNNING: Final = b"quorate.running"
+"""The name of a second reminder, which a journal of version 1 uses instead of the due time ``NEXT_OWNER``."""
+ERASURE: Final = b"~"
+"""The name prefix of the reminder that erases an ended run. The due time follows, so that names sort by time."""
+BLOCKED: Final = "blocked: "
+"""The prefix of the failure text of an attempt that could not insert or read its step's row in ``quorate_marks``.
+
+The run's status shows such a text next to the name of the step.
 """
 
 Status: TypeAlias = Literal["queued", "running", "stuck", "completed", "failed", "canceled"]
@@ -45,7 +52,7 @@ Kind: TypeAlias = Literal["input", "step", "call", "read", "sleep", "signal", "c
 
 
 class Error(msgspec.Struct, frozen=True, omit_defaults=True):
-    """An error that is raised in ``run`` or by ``result()``. ``type`` and ``text`` are those of the first exception."""
+    """An error raised in ``run()`` or by ``result()``. ``type`` and ``text`` are those of the original error."""
 
     kind: Literal["declared", "StepFailed", "WaitTimeout", "Canceled"]
     message: str
@@ -53,7 +60,7 @@ class Error(msgspec.Struct, frozen=True, omit_defaults=True):
     text: str = ""
     declared: bytes = b""
     position: int = 0
-    """Of the outcome that a StepFailed comes from."""
+    """For a StepFailed, the journal position of the failed step's outcome."""
 
 
 class AttemptFailure(msgspec.Struct, frozen=True, array_like=True):
@@ -73,7 +80,7 @@ class AttemptToken(msgspec.Struct, frozen=True, array_like=True):
 
 
 class JournalEntry(msgspec.Struct, omit_defaults=True, gc=False):
-    """A step. It has an outcome, which is ``value`` or ``error``, if it has a ``position``."""
+    """A step or another event of a run. Once ``position`` is nonzero, ``value`` or ``error`` holds its outcome."""
 
     kind: Kind
     name: str
@@ -102,28 +109,34 @@ class JournalEntry(msgspec.Struct, omit_defaults=True, gc=False):
     level: int = 0
     rounds: int = 0
     cause: int = 0
-    """The mark of a trial; see ``TrialMark`` in ``delivery/poison.py``."""
+    """The five fields from ``epoch`` to ``cause`` serve to detect a step that kills its workers.
+
+    They are the fields of ``TrialMark`` in ``delivery/poison.py``.
+    """
     shape: bytes = b""
-    """What it takes to compare the arguments after their types have changed; see :meth:`Program.difference`."""
+    """Data for comparing the arguments after their types have changed; see :meth:`Program.arguments_difference`."""
     generation: int = 0
     """The ``generation`` of the run when the step got its id."""
     runner: AttemptToken | None = None
-    """Where an attempt goes on that began under a former owner of the run."""
+    """Identifies an attempt that continues on its original worker after the run has moved."""
     cancels_tasks: bool = False
-    """Whether a cancel reaches every task as ``Task.cancel()`` does. Otherwise it has the meaning of Quorate 0.3."""
+    """For a cancel: whether it cancels every asyncio task. If not, it interrupts only open steps and waits (0.3)."""
     resumed: float = 0.0
-    """When a repair has forgotten all that followed this outcome or input. The code goes on from that time."""
+    """The time at which ``resume()`` discarded all outcomes after this entry, or 0. The run's clock jumps to it."""
     saved_as: str = ""
     """Set if the step did not run, but reused an outcome from before a ``resume()``: the name of that saved entry.
 
     See ``workflows/journal/kept.py``.
     """
     mark: tuple[str, str] | None = None
-    """The database in which an attempt has begun a transaction, and the step's id; see ``attempts/transaction.py``."""
+    """The database name and the step id, once an attempt has begun an SQL transaction.
+
+    They locate the step's row in ``quorate_marks``, which exists if the transaction has committed.
+    """
 
     @property
     def size(self) -> int:
-        """At least the number of its stored bytes."""
+        """An upper bound on the size of the stored entry, in bytes."""
         failures = sum(len(failure.text) for failure in self.failures) if self.failures else 0
         error = 0 if self.error is None else len(self.error.declared) + 2 * len(self.error.message)
         return len(self.value) + len(self.arguments) + len(self.shape) + failures + error + 500
@@ -136,7 +149,7 @@ class JournalEntry(msgspec.Struct, omit_defaults=True, gc=False):
 
 
 class PatchMark(msgspec.Struct, frozen=True, array_like=True):
-    """After how many outcomes ``patched()`` was first true, and the key of the first step behind it, if one began."""
+    """Where ``patched()`` first returned True: the number of outcomes until then, and the next step's key, if any."""
 
     position: int
     step: str = ""
@@ -149,11 +162,14 @@ class Repair(msgspec.Struct, frozen=True, omit_defaults=True):
     status: Status
     from_step: int | None = None
     position: int = 0
-    """The first position whose outcome it has forgotten, or the one that was next."""
+    """The position of the first discarded outcome. If none was discarded, the position of the next outcome."""
 
 
 class RunHead(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The first fields of a run's record. While it waits, it has an open call only in the pause before a retry."""
+    """The first fields of a run's record.
+
+    A waiting run has no call in flight. ``has_paused_call`` says whether it is waiting to retry a call.
+    """
 
     incarnation: str
     is_waiting: bool = False
@@ -162,7 +178,7 @@ class RunHead(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class RunRecord(RunHead, frozen=True, omit_defaults=True, kw_only=True):
-    """The state of a run. Its size does not depend on the number of steps, and a step alone does not write it."""
+    """The state of a run. It does not grow with the number of steps, and is not rewritten for each step."""
 
     version: int
     status: Status
@@ -176,12 +192,14 @@ class RunRecord(RunHead, frozen=True, omit_defaults=True, kw_only=True):
     passed: int = -1
     """The number of outcomes that the run had certainly acted on when it last waited."""
     patches: tuple[str, ...] = ()
+    """The names for which ``patched()`` has returned True."""
     known_patches: tuple[str, ...] = ()
-    """The names for which ``patched()`` was true, and those in all code that has run this incarnation."""
+    """The patch names that were present in every version of the code that has executed this incarnation."""
     cancel: Literal["", "requested", "raised"] = ""
     signals: dict[str, tuple[int, int]] = msgspec.field(default_factory=dict)
-    """For each name with unread signals, the number of the first and of the one after the last."""
+    """By signal name, the numbers of the unread signals, as a half-open range."""
     parents: int = 0
+    """The number of subscriptions of parent runs that still wait for this run's outcome."""
     timer: float | None = None
     waits: tuple[JournalEntry, ...] = ()
     """For operators: the first things that a waiting run waits for."""
@@ -190,7 +208,7 @@ class RunRecord(RunHead, frozen=True, omit_defaults=True, kw_only=True):
     stuck_at: float | None = None
     """When the run became stuck. Only ``status`` says whether it is still stuck."""
     shape: bytes = b""
-    """What it takes to compare the first input after its type has changed."""
+    """Data for comparing the first input after its type has changed."""
     patch_marks: dict[str, PatchMark] = msgspec.field(default_factory=dict)
     app_version: str = ""
     """The ``App(version=)`` of the code that last let the run wait."""
@@ -206,17 +224,20 @@ class RunRecord(RunHead, frozen=True, omit_defaults=True, kw_only=True):
     priority: int = 0
     deadline: float | None = None
     begins: float | None = None
-    """The end of ``after=``."""
+    """The time at which the delay given by ``after=`` ends."""
     is_queued: bool = False
-    """Whether the run waits for that time or for its limit. ``status`` is "running", which all callers can read."""
+    """Whether the run waits for ``begins`` or for its limit.
+
+    The stored ``status`` is then "running", because callers of older releases cannot read "queued".
+    """
     limit: str = ""
     token: str = ""
     queued_at: float = 0.0
-    """The limit in which the run has or awaits a place, the token of that request, and its time."""
+    """When the run requested a permit. ``limit`` names the limit, and ``token`` identifies the request."""
     admitted: float = 0.0
-    """When a run that was queued has begun. Its code sees that time first."""
+    """When a queued run was allowed to begin. This is the first value of ``q.now()`` in its code."""
     has_results: bool = False
-    """Whether a call has left its result in a row, which the erasure has to hide."""
+    """Whether a call to this run has stored its result in a separate row. Erasing the run must then hide that row."""
     waits_for_clean_up: bool = False
     """Whether the run, when it ends, waits for its tasks to clean up. Otherwise it ends as in Quorate 0.4."""
     is_cancel_by_deadline: bool = False
@@ -237,12 +258,12 @@ class RunRecord(RunHead, frozen=True, omit_defaults=True, kw_only=True):
 
 
 def is_for_next_owner(name: bytes, due: float | None) -> bool:
-    """Return whether a reminder is handled only when it is read with its slot."""
+    """Return whether a reminder only serves to make the next owner of the slot load the run."""
     return name == RUNNING or (name == TIMER and due == NEXT_OWNER)
 
 
 def erasure_name(due: float) -> bytes:
-    """Return the name of the reminder of a run that is erased at a time.
+    """Return the name of the reminder that erases a run at the time ``due``.
 
     >>> erasure_name(1_800_000_000.5)
     b'~06b49d200'
@@ -251,5 +272,5 @@ def erasure_name(due: float) -> bytes:
 
 
 def is_erasure(name: bytes) -> bool:
-    """Return whether a reminder of a workflow is that of an ended run."""
+    """Return whether ``name`` is the name of a reminder that erases an ended run."""
     return name.startswith(ERASURE)

@@ -341,8 +341,8 @@ class Attempt(AttemptResult):
         """
         site = self._site
         if self.step.method.uses_thread:
-            await site.engine.threads[site.program].acquire(self.step.name)
-            self._acquired_pool = site.engine.threads[site.program]
+            await site.engine.step_pools[site.program].acquire(self.step.name)
+            self._acquired_pool = site.engine.step_pools[site.program]
         if site.engine.is_stopping or (self._needs_crash_trial() and not await self._begin_crash_trial()):
             return False
         self.entry.started = site.engine.now()

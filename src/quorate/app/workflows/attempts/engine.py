@@ -90,24 +90,27 @@ class Engine:
         self.runtime = runtime_for_runs(host.environment.runtime)
         self.resources = {program: resources.for_component(program.cls) for program in programs}
         self.marks: Final = marks
-        """By database name, access to the SQL rows that prove which steps with ``transaction=`` have committed."""
+        """By database name, its table ``quorate_marks``. A row there proves that a step's transaction has committed."""
         for program in programs:
             for shown, transaction in program.transactions:
                 marks[transaction.database.name].check_step(shown, transaction.is_async)
         self.loading: Final = asyncio.Semaphore(LOADING_RUNS_MAX)
         """Bounds how many runs are read and replayed at a time."""
-        self.budget: Final = ReadingBudget()
+        self.reading_budget: Final = ReadingBudget()
         self.retention: Final = Retention(host)
         self.app_version = ""
         self.detached: Final = DetachedAttempts(host.environment.deadlines)
-        self.confirmations: Final[set[asyncio.Task[None]]] = set()
+        self.forget_requests: Final[set[asyncio.Task[None]]] = set()
         """The asyncio tasks that are telling other workers to forget an attempt; see ``forget_attempt()``."""
         self.waits_for_attempts = True
         """Whether a stopping worker waits for its attempts. A test may clear it."""
         self.parking: Final = Parking(host, dispatcher, limit_clients)
-        self.threads: Final[dict[Program, StepThreads | Processes]] = {
+        """The steps' permit clients, and the permit requests of runs that are unloaded while they wait for one."""
+        self.step_pools: Final[dict[Program, StepThreads | Processes]] = {
             program: StepThreads(self.runtime.threads, program.name) for program in programs
         }
+        """For each workflow, the threads that run its plain ``def`` steps, or its child processes (``process=True``).
+        """
         self.step_failures = {program: Failures() for program in programs}
         self.run_failures = {program: Failures() for program in programs}
         self.definitions: Final = host.definitions
@@ -139,11 +142,11 @@ class Engine:
         assert size <= 12, "that is the size of those ids"
         return new_message_id()[: 2 * size]
 
-    def new_code(self, program: Program, id: str, record: RunRecord) -> Replay:
+    def new_replay(self, program: Program, id: str, record: RunRecord) -> Replay:
         """Return a new execution of the workflow's ``run()`` that has not started yet."""
         return Replay(program, id, record, self.runtime, self.resources[program])
 
-    def new_trial(self, program: Program, id: str, record: RunRecord) -> TrialReplay:
+    def new_trial_replay(self, program: Program, id: str, record: RunRecord) -> TrialReplay:
         """Return an execution of ``run()`` without effects, which finds the outcomes that ``resume()`` must forget."""
         return TrialReplay(program, id, record, self.runtime, self.resources[program])
 
@@ -162,10 +165,10 @@ class Engine:
     def schedule(self, run: BusyRun) -> None:
         """Advance a run in the next pass of the event loop, outside of any asyncio task."""
         if not self._runs_to_advance:
-            self.tasks.loop.call_soon(self._advance_ready, context=self._task_context)
+            self.tasks.loop.call_soon(self._advance_scheduled_runs, context=self._task_context)
         self._runs_to_advance.append(run)
 
-    def _advance_ready(self) -> None:
+    def _advance_scheduled_runs(self) -> None:
         ready, self._runs_to_advance = self._runs_to_advance[::-1], []
         # pop() lets an ended run be freed before the next run allocates objects. The count of live objects then stays
         # level, and does not trigger the garbage collector.
@@ -174,7 +177,7 @@ class Engine:
 
     @property
     def can_hand_over(self) -> bool:
-        """Whether an attempt may continue here when its run moves. All workers must be recent enough for that."""
+        """Whether an attempt may continue in this worker after its run moves. All workers must support that."""
         workers = self.table.workers
         return self._worker_name() in workers and all(worker.format >= RUNS_FORMAT for worker in workers.values())
 
@@ -191,17 +194,17 @@ class Engine:
         """Wait until the running steps have ended and their results are stored, or until the deadline."""
         while self.waits_for_attempts and self._is_alive() and time.monotonic() < deadline:
             detached, has_others = self.detached.attempts.values(), len(self.table.workers) > 1
-            # Wait for an attempt whose run has moved away if another worker may still ask for its result. Also wait
-            # while such an attempt runs, because another worker may join meanwhile.
+            # A detached attempt is one whose run has moved away. If there are other workers, wait until one has fetched
+            # its result. If there are none, wait while the attempt runs, because a worker may join meanwhile.
             is_awaited = any(has_others or not attempt.task.done() for attempt in detached)
             # A run that has just moved here may have an attempt in another worker that is stopping too. That worker
             # waits until this one has loaded the run and asked for the result.
-            may_collect = has_others and self._is_loading()
-            if not (is_awaited or may_collect or self.confirmations or any(run.has_attempts for run in self.busy)):
+            may_collect = has_others and self._is_loading_runs()
+            if not (is_awaited or may_collect or self.forget_requests or any(run.has_attempts for run in self.busy)):
                 return
             await asyncio.sleep(FINISH_POLL_SECONDS)
 
-    def _is_loading(self) -> bool:
+    def _is_loading_runs(self) -> bool:
         """Return whether runs that have work to do are still being found or loaded."""
         scheduler = self.dispatcher.scheduler
         return scheduler.is_reading or any(
@@ -217,6 +220,6 @@ class Engine:
         return now + min(max(now - self.failing_since, RETRY_SECONDS), RETRY_SECONDS_MAX)
 
     def recent_failures(self) -> tuple[dict[str, RecentCalls], ...]:
-        """Return two counts of recent failures by workflow: one for attempts at steps, and one for ended runs."""
+        """Return two dicts of recent failures, by workflow name. The first counts step attempts, the second runs."""
         now, counters = self.clock.now(), (self.step_failures, self.run_failures)
         return tuple({program.name: one.recent(now) for program, one in counts.items()} for counts in counters)

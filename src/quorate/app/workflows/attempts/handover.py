@@ -121,5 +121,5 @@ def forget_attempt(engine: Engine, runner: AttemptToken) -> None:
     if runner.token in engine.detached.attempts:
         engine.detached.forget(runner.token)
     else:
-        engine.confirmations.add(task := engine.environment.tasks.start(tell()))
-        task.add_done_callback(engine.confirmations.discard)
+        engine.forget_requests.add(task := engine.environment.tasks.start(tell()))
+        task.add_done_callback(engine.forget_requests.discard)

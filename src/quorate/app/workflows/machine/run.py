@@ -160,10 +160,10 @@ class Surroundings(Protocol):
     def new_id(self, size: int) -> str:
         """Return ``size`` random bytes, as text."""
 
-    def new_code(self, program: Program, id: str, record: RunRecord) -> Replay:
+    def new_replay(self, program: Program, id: str, record: RunRecord) -> Replay:
         """Return a new execution of ``run()`` that has not started yet."""
 
-    def new_trial(self, program: Program, id: str, record: RunRecord) -> TrialReplay:
+    def new_trial_replay(self, program: Program, id: str, record: RunRecord) -> TrialReplay:
         """Return an execution of ``run()`` that has no effects, to find the outcomes that ``resume()`` must remove."""
 
 
@@ -276,9 +276,9 @@ class RunState:
             self.is_past_deadline = record.deadline <= now  # do not wait for the reminder, which may be late
         return self.is_past_deadline
 
-    def new_code(self) -> Replay:
+    def new_replay(self) -> Replay:
         """Return a new execution of ``run()`` that has not started yet."""
-        replay = self.surroundings.new_code(self.program, self.id, self.record)
+        replay = self.surroundings.new_replay(self.program, self.id, self.record)
         # Only a cancel that is already in the record, or a deadline, must keep run() from completing. A later cancel
         # request needs no check: like the run's end, it is decided in the key's turn, so one of the two comes first.
         if self.record.cancel or self.record.deadline is not None:

@@ -26,14 +26,14 @@ from quorate.errors import InvalidArgument, Unsupported
 
 __all__ = ["AttemptReport", "RunControl", "RunReport", "StepReport", "export_journal", "read_journal", "workflows_of"]
 
-_LAST_TIME: Final = 253_402_214_400.0
+_LATEST_TIMESTAMP: Final = 253_402_214_400.0
 """The last day that a datetime can hold, in seconds since 1970. Reports have None in place of any later time."""
 
 
 class AttemptReport(msgspec.Struct, frozen=True):
-    """An attempt of a step that failed, or that something outside of the step's code prevented.
+    """A failed attempt at a step.
 
-    ``error`` begins with "prevented" or "blocked" in the second case.
+    If the cause was outside of the step's code, ``error`` begins with "prevented" or "blocked".
     """
 
     started: datetime
@@ -137,7 +137,7 @@ class RunControl:
             raise InvalidArgument(
                 f"no worker hosts a workflow {workflow!r}: expected one of {', '.join(known) or 'none'}"
             )
-        definition = _definition(self._app, workflow, self._table.declarations[workflow])
+        definition = _stand_in_definition(self._app, workflow, self._table.declarations[workflow])
         key = definition.encode_key(id)
         return self._caller.reference(definition, key, definition.slot_of(key), self._timeout, idempotency_key)
 
@@ -164,7 +164,7 @@ class RunControl:
             {name: stop - first for name, (first, stop) in record.signals.items()},
             steps,
             [RepairReport(to_datetime(one.at), one.status, one.from_step, one.position) for one in record.repairs],
-            None if record.deadline is None or record.deadline > _LAST_TIME else to_datetime(record.deadline),
+            None if record.deadline is None or record.deadline > _LATEST_TIMESTAMP else to_datetime(record.deadline),
         )
 
     async def outputs(self, workflow: str, id: str, count: int) -> dict[str, list[tuple[int, Any]]]:
@@ -238,7 +238,7 @@ def _steps_of(journal: Journal, under_way: dict[str, JournalEntry]) -> Iterator[
 
 def _report_of(entry: JournalEntry, state: Any) -> StepReport:
     ended, until = (
-        None if time is None or time > _LAST_TIME else to_datetime(time) for time in (entry.ended, entry.until)
+        None if time is None or time > _LATEST_TIMESTAMP else to_datetime(time) for time in (entry.ended, entry.until)
     )
     failures = tuple(
         AttemptReport(to_datetime(one.started), to_datetime(one.ended), one.text) for one in entry.failures
@@ -271,7 +271,7 @@ def _to_plain_data(data: bytes) -> Any:
 
 
 @functools.lru_cache(maxsize=256)
-def _definition(app: str, workflow: str, declaration: Declaration) -> Definition:
+def _stand_in_definition(app: str, workflow: str, declaration: Declaration) -> Definition:
     """Return a stand-in definition of a workflow, which is enough to call its runs without having its code."""
 
     def no_runtime() -> NoReturn:

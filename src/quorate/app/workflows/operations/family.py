@@ -1,6 +1,6 @@
 """Checks and previews a ``resume()`` of a run and its children. Nothing here writes to the store.
 
-This happens before the run's state machine gets the request. The names here call a ``resume()`` a *repair*.
+This happens before the run's state machine gets the request. A *repair* is a ``resume()`` of a stuck or failed run.
 
 A parent *subscribes* to a child's outcome with a ``start`` call. If it calls ``result()`` without starting the child,
 it subscribes with a ``follow`` call. The child sends its outcome under the name of that call.
@@ -59,12 +59,15 @@ class RepairPreview(msgspec.Struct, frozen=True):
 
 
 def is_same_run(stored: StoredRun, outcome: JournalEntry) -> bool:
-    """Return whether this run sent ``outcome``. A later run with the same id would have started after that outcome."""
+    """Return whether ``outcome`` came from the stored run, and not from an earlier, erased run with the same id."""
     return stored.record is not None and stored.record.started <= outcome.started
 
 
 def _is_own_child(record: RunRecord, parent: Parent, *, was_new: bool) -> bool:
-    """Return whether ``parent`` created this run. If the record has no ``creator``, trust the parent's ``was_new``."""
+    """Return whether ``parent`` created this run.
+
+    If the record names no ``creator``, return ``was_new``: whether the parent believes that its start created the run.
+    """
     return was_new if record.creator is None else identity_of(record.creator[0]) == identity_of(parent.incarnation)
 
 
@@ -116,10 +119,10 @@ async def check_repair(driver: Driver, engine: Engine, from_step: int | None, *,
             return ""
         parent = Parent.of(run.program.name, run.id, stored.record, call_key)
         was_new = ".start@" in call_key and msgspec.msgpack.decode(call.value) is True
-        refusal: str = await _ask(engine, call, "check_child", parent, outcome.summary(), was_new)
+        refusal: str = await _call_child(engine, call, "check_child", parent, outcome.summary(), was_new)
         return refusal
 
-    if refusal := next(filter(None, await _ask_all(ask_child, sorted(children))), ""):
+    if refusal := next(filter(None, await _gather_in_batches(ask_child, sorted(children))), ""):
         raise InvalidArgument(
             f"{shown} has failed because of its child, and nothing was changed: {refusal}. Resume this run with "
             "from_step= (--from-step), after you have repaired that child if it can be"
@@ -150,7 +153,7 @@ async def preview_repair(driver: Driver, engine: Engine, from_step: int | None) 
         if definition is None or not definition.is_workflow:  # the call went to a component's method named start
             return False
         parent = Parent.of(run.program.name, run.id, renewed, key)
-        return bool(entries[key].value) and await _ask(engine, entries[key], "begins_again", parent)
+        return bool(entries[key].value) and await _call_child(engine, entries[key], "begins_again", parent)
 
     def child_name(key: str) -> str:
         return entries[key].name.rpartition(".")[0]
@@ -162,7 +165,7 @@ async def preview_repair(driver: Driver, engine: Engine, from_step: int | None) 
         sorted(
             {
                 child_name(key)
-                for key, is_new in zip(starts, await _ask_all(begins_again, starts), strict=True)
+                for key, is_new in zip(starts, await _gather_in_batches(begins_again, starts), strict=True)
                 if is_new
             }
         ),
@@ -174,13 +177,12 @@ def _find_forgotten(
     position: int,
 ) -> Retries:  # fmt: skip
     run = driver.run
-    create_trial = functools.partial(engine.new_trial, run.program, run.id, run.record)
+    create_trial = functools.partial(engine.new_trial_replay, run.program, run.id, run.record)
     return find_forgotten(entries, from_step, position, create_trial, has_newest_forms=engine.has_newest_forms)
 
 
-async def _ask(engine: Engine, call: JournalEntry, method: str, *arguments: Any) -> Any:
-    """Call ``method`` of a child. ``call`` is the journal entry of the parent's ``start`` or ``follow`` of that
-    child."""
+async def _call_child(engine: Engine, call: JournalEntry, method: str, *arguments: Any) -> Any:
+    """Call ``method`` of a child run. ``call`` is the parent's journal entry that started or subscribed to it."""
     workflow, key = find_child(call)
     if (definition := engine.definitions.get(workflow)) is None:
         raise InvalidArgument(
@@ -197,7 +199,7 @@ async def _ask(engine: Engine, call: JournalEntry, method: str, *arguments: Any)
         ) from None
 
 
-async def _ask_all(ask: Callable[[str], Awaitable[T]], keys: Sequence[str]) -> list[T]:
+async def _gather_in_batches(ask: Callable[[str], Awaitable[T]], keys: Sequence[str]) -> list[T]:
     answers: list[T] = []
     for start in range(0, len(keys), CONCURRENT_REQUESTS_MAX):
         answers += await asyncio.gather(*map(ask, keys[start : start + CONCURRENT_REQUESTS_MAX]))

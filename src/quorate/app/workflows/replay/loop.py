@@ -56,14 +56,14 @@ class RunTask(asyncio.Task[Any]):
 
     creator: asyncio.Task[Any] | None = None
     is_clean_up = False
-    """Whether the task was created inside an exception handler, after a cancel of the run or the end of ``run()``."""
+    """Whether clean-up code, such as an ``except`` block, created this task after a cancel or the end of ``run()``."""
     is_helper = False
     """Whether the task helps another with its clean-up: its creator had already been canceled, or is itself a helper.
     """
     is_ending = False
     """Whether the task has been canceled because the whole run is being canceled, is ending or is restarting."""
     is_spared = False
-    """While this is set, ``cancel()`` does nothing."""
+    """While this is set, ``cancel()`` does nothing. ``cancel_except()`` uses it to exempt a task from a cancel."""
     cancels = 0
     """The number of ``cancel()`` calls minus that of ``uncancel()`` calls. Python 3.10 lacks ``Task.cancelling()``."""
     awaited_at_cancel: asyncio.Future[Any] | None = None
@@ -106,8 +106,8 @@ class RunLoop(BaseRunLoop, asyncio.AbstractEventLoop):  # type: ignore[misc]  # 
     """The event loop of one run. It runs callbacks only inside :meth:`drain`.
 
     The replay provides two functions: ``start_timer`` creates a durable timer, and ``refuse`` makes the run stuck if
-    its code cannot be replayed. An await that has caused ``refuse`` to be called never returns. If it raised an
-    exception instead, the code could catch the exception and retry in an endless loop, which would block the worker.
+    its code cannot be replayed. After ``refuse``, the offending await never returns. If it raised an exception instead,
+    the code could catch the exception and retry in an endless loop, which would block the worker.
     """
 
     def is_cleaning_up(self) -> bool:
@@ -130,7 +130,7 @@ class RunLoop(BaseRunLoop, asyncio.AbstractEventLoop):  # type: ignore[misc]  # 
     def _call_watched(self, callback: Any, arguments: tuple[Any, ...], context: Any) -> asyncio.Handle:
         """Schedule a callback like ``call_soon()``, but first pass a task's wake-up through the ``watchers``.
 
-        If the run uses AnyIO, collect the wake-ups of canceled tasks for :meth:`_sort_interrupted`.
+        If the run uses AnyIO, collect the wake-ups of canceled tasks for :meth:`_resume_canceled_in_order`.
         """
         task = getattr(callback, "__self__", None)
         is_interrupted = len(arguments) == 1 and isinstance(arguments[0], asyncio.Future) and arguments[0].cancelled()
@@ -142,22 +142,22 @@ class RunLoop(BaseRunLoop, asyncio.AbstractEventLoop):  # type: ignore[misc]  # 
             self._ready.append(handle)
             return handle
         if not self._interrupted:
-            self._ready.append(asyncio.Handle(self._sort_interrupted, (), self))
+            self._ready.append(asyncio.Handle(self._resume_canceled_in_order, (), self))
         self._interrupted.append((hash(task) if isinstance(task, RunTask) else -1, handle))
         return handle
 
-    def _sort_interrupted(self) -> None:
+    def _resume_canceled_in_order(self) -> None:
         """Schedule the tasks that were canceled together to resume next, in the order of their creation."""
         interrupted, self._interrupted = self._interrupted or [], []
         interrupted.sort(key=lambda pair: pair[0])
         self._ready[self._done : self._done] = [handle for _, handle in interrupted]
 
     def get_task_factory(self) -> None:
-        """Return None. As a side effect, tasks that are canceled together now resume in the order of their creation.
+        """Return None, and note that the run uses AnyIO, which calls this method before it starts a task.
 
-        AnyIO calls this method before it starts a task, so a call reveals that the run uses AnyIO. AnyIO cancels its
-        scopes in the order of their memory addresses. Without sorting, the clean-up steps of those scopes would begin
-        in another order, and so get other keys, in each replay. Runs without AnyIO keep the default order, on which
+        From now on, tasks that are canceled together resume in the order of their creation. This is needed because
+        AnyIO cancels its scopes in the order of their memory addresses. Their clean-up steps would begin in another
+        order in each replay, and so get other journal keys. Runs without AnyIO keep the default order, on which
         their journals depend.
         """
         if self._interrupted is None:
@@ -187,6 +187,7 @@ class RunLoop(BaseRunLoop, asyncio.AbstractEventLoop):  # type: ignore[misc]  # 
         return self.create_future()
 
     def _create_other_task(self, coroutine: Any, options: dict[str, Any]) -> asyncio.Task[Any]:
+        """Create a :class:`RunTask`, that is, any asyncio task except the main one."""
         self._next_hash += 1
         task = RunTask(self._next_hash - 1, coroutine, loop=self, **options)
         task.creator = creator = asyncio.current_task(self)

@@ -40,8 +40,8 @@ POLICY: Final = "__quorate_step__"
 STORED_BYTES_MAX: Final = 2048
 """The journal stores a step's encoded arguments in full if they have at most this many bytes.
 
-They must stay in the journal: ``Program.describe()`` may store no ``shape`` for such arguments, and then a replay has
-nothing else to compare after their types have changed.
+A replay needs these bytes to compare the arguments after their types have changed. For larger arguments, the journal
+stores a summary instead, the ``shape``; see ``Program.describe()``.
 """
 _FRAMEWORK_MODULES: Final = ("quorate.app.", "asyncio.", "concurrent.", "contextlib")
 
@@ -99,6 +99,7 @@ class Program:
         """If ``@app.task`` has created this workflow, that :class:`Task`. Otherwise None."""
         self.limit: Final = limit
         self.retention: Final = retention
+        """How long an ended run is kept, in seconds."""
         members = dict(inspect.getmembers(cls, inspect.isfunction))
         self._policies: dict[StepPolicy, str] = {
             getattr(member, POLICY): attribute for attribute, member in members.items() if hasattr(member, POLICY)
@@ -106,10 +107,11 @@ class Program:
         self.step_limits: Final = {name: one.limit for one, name in self._policies.items() if one.limit is not None}
         self.transactions: Final[list[tuple[str, TransactionPolicy]]] = [
             (f"the task {name}()" if self.task else f"the step {name}.{attribute}()", policy.transaction)
-            for base in cls.__mro__  # a step may call the one that it overrides
+            for base in cls.__mro__  # include overridden steps, which may be called via super()
             for attribute, member in vars(base).items()
             if inspect.isfunction(member) and (policy := getattr(member, POLICY, None)) and policy.transaction
         ]
+        """For each step with ``transaction=``, its name for messages, and its options."""
         self.is_transaction: Final = bool(self.task and self.transactions)
         """Whether this workflow is an ``@app.task`` with ``transaction=``.
 
@@ -121,7 +123,7 @@ class Program:
         self.lines: Final[dict[Any, Any]] = {}
         """A cache that all replays share: for each bytecode location that calls a step, its ``file:line``."""
         self._start_methods: dict[str, Method] = {}
-        """By workflow name, the ``start`` method of each workflow that runs of this workflow have started."""
+        """The ``start`` method of each child workflow that has been started so far, by the child workflow's name."""
         self.takes_input: Final = len(inspect.signature(cls.run).parameters) > 1
         self.patches: Final = tuple(sorted({name for member in members.values() for name in _patches_of(member)}))
         """The string literals that the workflow's methods pass to ``patched()``."""
@@ -205,20 +207,22 @@ class Program:
             self._start_methods[method.component] = method
         digest = method.step_digest(arguments, named)
         # The journal stores short arguments in full, so a replay can usually compare them without a shape. An
-        # idempotent call still needs one: its receiver also compares the arguments of a repeated call, but does not
-        # store them. So do values that are encoded differently each time, such as encrypted ones.
-        is_only_in_journal = not (method.needs_shape_if_stored or method.is_exactly_once or method.codec.varying)
+        # idempotent call still needs a shape, because its receiver compares the arguments of a repeated call without
+        # having stored them. Values that are encoded differently each time, such as encrypted ones, also need a shape.
+        is_only_in_journal = not (
+            method.needs_shape_if_stored or method.is_exactly_once or method.codec.unstable_classes
+        )
         if is_only_in_journal and len(method.encode_arguments(arguments, named)) <= STORED_BYTES_MAX:
             return digest, b""
         return digest, method.shape(arguments, named)
 
-    def difference(
+    def arguments_difference(
         self, method: Method, data: bytes, digest: bytes, entry: JournalEntry, shape: bytes = b""
     ) -> str | None:
         """Return how encoded arguments differ from those of a journal entry, or None if they match.
 
-        ``digest`` and ``shape`` belong to ``data``. The result is "" if the arguments differ in a field that cannot be
-        identified.
+        ``digest`` and ``shape`` are what :meth:`describe` returns for the arguments in ``data``. The result is "" if
+        the arguments differ, but the field that differs is unknown.
         """
         if digest == entry.digest:
             return None
@@ -246,8 +250,8 @@ class Program:
                 first = (self.decode(stored, self.input_type, "the input"),)
 
         def has_old_digest(generated: models.Omit, lacks: models.Omit) -> bool:
-            # Ignore `generated`, and compute the digest as the worker that stored it did. That worker had decoded the
-            # input, so values from default factories looked as if they had been passed explicitly.
+            # Compute the digest as the worker that stored it did, and so ignore the parameter `generated`. That worker
+            # hashed the decoded input, in which values from default factories look like explicit ones.
             return self.extensions.codec.digest(input, models.is_generated, lacks) == record.digest
 
         return self._input_shapes.difference((input,), shape, first, record.shape, has_old_digest)
@@ -261,7 +265,7 @@ class Program:
     def _input_shapes(self) -> Shapes:
         return Shapes(self.extensions.codec, [Field("input", 0, self.input_type)])
 
-    # Lines
+    # Source lines, for messages
 
     def is_own(self, frame: FrameType) -> bool:
         """Return whether a frame belongs to the workflow's own modules."""
@@ -277,7 +281,7 @@ class Program:
         frame: FrameType | None = innermost
         while frame is not None and frame is not outermost:  # fast path
             if frame.f_globals.get("__name__") in self._modules:
-                return f"{_file_name(frame.f_code.co_filename)}:{frame.f_lineno}"
+                return f"{_base_name(frame.f_code.co_filename)}:{frame.f_lineno}"
             frame = frame.f_back
         return self.line_in(itertools.takewhile(lambda pair: pair[0] is not outermost, traceback.walk_stack(innermost)))
 
@@ -291,19 +295,19 @@ class Program:
         for frame, number in stack:
             module = frame.f_globals.get("__name__", "")
             if module in self._modules:
-                return f"{_file_name(frame.f_code.co_filename)}:{number}"
+                return f"{_base_name(frame.f_code.co_filename)}:{number}"
             if not (line or module.startswith(_FRAMEWORK_MODULES)):
-                line = f"{_file_name(frame.f_code.co_filename)}:{number}"
+                line = f"{_base_name(frame.f_code.co_filename)}:{number}"
         return line
 
     @functools.cached_property
     def first_line(self) -> str:
         """The ``file:line`` at which ``run()`` is defined. For an ``@app.task``, it is that of the task's function."""
         code = inspect.unwrap(self.task.function if self.task else self.cls.run).__code__
-        return f"{_file_name(code.co_filename)}:{code.co_firstlineno}"
+        return f"{_base_name(code.co_filename)}:{code.co_firstlineno}"
 
 
-_file_name: Final = functools.lru_cache(maxsize=256)(os.path.basename)
+_base_name: Final = functools.lru_cache(maxsize=256)(os.path.basename)
 
 
 def _patches_of(function: Any) -> Iterator[str]:

@@ -76,7 +76,7 @@ OUTCOMES_PER_PASS: Final = 200
 UNLOAD_ROUNDS_MAX: Final = 100
 """How many times at most a replay's asyncio tasks are canceled in order to unload it, that is, to free its memory.
 
-Each ``finally`` block that awaits a step needs one more round of cancels.
+A task that awaits a step in a ``finally`` block has to be canceled once more for that await.
 """
 _WAITS_AFTER_END: Final = "a task waits again after run() has ended: let it end when it is canceled"
 
@@ -152,8 +152,8 @@ def _start_of_last_commit(outcomes: Sequence[JournalEntry]) -> int:
     at = len(outcomes) - 1
     while at > 0 and outcomes[at].shares_commit and outcomes[at - 1].position == outcomes[at].position - 1:
         at -= 1
-    is_unseen = at < 0 or (outcomes[at].shares_commit and outcomes[at].position == 1)
-    return 0 if is_unseen else outcomes[at].position
+    starts_with_input = at < 0 or (outcomes[at].shares_commit and outcomes[at].position == 1)
+    return 0 if starts_with_input else outcomes[at].position
 
 
 @final
@@ -194,7 +194,7 @@ class Replay(BaseReplay):
     left_limit_at: int | None = None
     """The position at which the code first called ``leave_limit()``."""
     _last_stored_position = _last_commit_position = -1
-    """The position of the last stored outcome, and that of the first outcome that was stored in the same commit.
+    """The positions of the last and the first outcome in the journal's last commit, respectively.
 
     Both are -1 if this replay did not start from a stored journal.
     """
@@ -226,6 +226,7 @@ class Replay(BaseReplay):
         return Children(self.program.name, self.id, self._record, steps, self._subscriptions)
 
     def _load_patches(self) -> Patches:
+        """Return the state of ``patched()``, which is created on first use."""
         if self._patches is None:
             self._patches = Patches(self.loop, self._record)
         return self._patches
@@ -233,15 +234,16 @@ class Replay(BaseReplay):
     # Called by the state machine
 
     def can_cancel_bug(self) -> bool:
-        """Return whether the run is stuck because ``run()`` has raised an exception, and has not been canceled yet.
+        """Return whether a cancel can end this stuck run, by running its compensations.
 
-        If so, a cancel entry with ``cancels_tasks`` runs the compensations and ends the run.
+        That is so if ``run()`` has raised an unexpected exception (a bug), and the run has not been canceled yet. The
+        cancel's journal entry must have ``cancels_tasks``.
         """
         return self.fault is not None and self.fault is self._bug and not self.is_canceled
 
     @property
     def is_replaying(self) -> bool:
-        """Whether the code that is executing has run before, or executes only because the replay is being unloaded."""
+        """Whether the executing code has run before. Also true while the replay is being removed from memory."""
         return self.position <= self._replayed_up_to or self.is_unloaded
 
     @property
@@ -253,7 +255,10 @@ class Replay(BaseReplay):
         return bool(self._record.waits_for_clean_up)
 
     def take_patches(self) -> dict[str, Any]:
-        """Return the record fields that store the answers of ``patched()``. Commit them before the next step starts."""
+        """Return the ``RunRecord`` fields that store what ``patched()`` has returned.
+
+        The caller must commit them before the next step starts.
+        """
         return self._load_patches().take()
 
     def cancel_entry(self, now: float, *, cancels_tasks: bool) -> JournalEntry:
@@ -285,9 +290,9 @@ class Replay(BaseReplay):
         )
         self._open_steps = frozenset(key for key, entry in items[:open_count] if entry.kind in ("step", "call", "read"))
         self.begin(input)
-        # If run() hits a bug, the journal may still have more outcomes: those of steps that were open at the time, and
-        # then a cancel. No code has acted on these outcomes, so they are delivered despite the bug. But if some version
-        # of the code has acted on a later outcome, the replay stops, and a cancel may not end the run.
+        # When run() hits a bug, more outcomes may follow in the journal: those of the steps that were open, and then a
+        # cancel. If no version of the code has acted on them, deliver them despite the bug. Otherwise stop the replay,
+        # and clear _bug: that other version may have added compensations, which a cancel would now miss.
         acted_on = -1 if "cancel" in entries and entries["cancel"].cancels_tasks else self._record.passed
         done = 0
         while done < len(outcomes):
@@ -337,7 +342,8 @@ class Replay(BaseReplay):
                 self._begun += 1
                 self._check_step_count(step)
                 self._load_patches().close(key)
-            elif not (step.is_abandoned and step.future.done()):  # see _await_transaction()
+            # An abandoned step is resolved only if _await_transaction() has given it a new future.
+            elif not (step.is_abandoned and step.future.done()):
                 self._resolve(step, entry)
             if self._settled is not None and not self.steps:
                 self._settled.set_result(None)
@@ -361,7 +367,7 @@ class Replay(BaseReplay):
     def _find_matching_step(self, key: str, entry: JournalEntry) -> Step | None:
         """Return the open step that a journal entry belongs to. If none matches, make the run stuck and return None.
 
-        Also return None if the run is already stuck, unless the cause is an exception in ``run()``.
+        A run that is already stuck also gets None, except if it is stuck at an exception that ``run()`` has raised.
         """
         step = self.steps.get(key) or self.waits.get(key)
         if step is None:
@@ -369,7 +375,7 @@ class Replay(BaseReplay):
             line = self.program.first_line if other is None else other.line
             self.refuse(describe_different_step(entry, entry.position or self.position + 1, other), line)
         elif not (step.scalars is not None and step.arguments == entry.arguments) and step.digest != entry.digest:
-            difference = self.program.difference(step.method, step.arguments, step.digest, entry, step.shape)
+            difference = self.program.arguments_difference(step.method, step.arguments, step.digest, entry, step.shape)
             if difference is not None:
                 self.refuse_arguments(step, difference)
                 step = None
@@ -382,6 +388,7 @@ class Replay(BaseReplay):
         self.refuse(describe_different_arguments(step, difference), step.line)
 
     def _resolve(self, step: Step, entry: JournalEntry) -> None:
+        """Pass a journal entry's result or error to the code that awaits ``step``."""
         if entry.error is None:
             self._set_result(step, entry.value)
             return
@@ -394,6 +401,7 @@ class Replay(BaseReplay):
             step.future.set_exception(error)
 
     def _refuse_outcome(self, step: Step, problem: QuorateError) -> None:
+        """Make the run stuck, because a step's stored outcome cannot be decoded."""
         self.refuse(f"the stored outcome of {step.name} cannot be read: {problem}", step.line)
 
     def _cancel(self, entry: JournalEntry) -> None:
@@ -402,9 +410,9 @@ class Replay(BaseReplay):
         if self._record.deadline is not None and entry.started >= self._record.deadline:
             text += " because its deadline has passed"
         if entry.value:
-            self._cancel_bug(msgspec.msgpack.decode(entry.value, type=CanceledBug), text)
+            self._cancel_run_stuck_at_bug(msgspec.msgpack.decode(entry.value, type=CanceledBug), text)
         elif entry.cancels_tasks and self.can_cancel_bug():
-            self._cancel_bug(self._describe_progress(), text)
+            self._cancel_run_stuck_at_bug(self._describe_progress(), text)
         elif isinstance(self._cancellation, CleanUp) and self.fault is None:
             self.is_ending, self._late_cancel = True, Error("Canceled", text)
         elif self.is_ending or self.fault is not None:
@@ -421,9 +429,10 @@ class Replay(BaseReplay):
         self.is_canceled = self.loop.tracks_clean_up = True
 
     def _describe_progress(self) -> CanceledBug:
+        """Return how far the code has got: the number of its compensations, and the keys of its open steps."""
         return CanceledBug(len(self._compensations), tuple(self.steps))
 
-    def _cancel_bug(self, bug: CanceledBug, text: str) -> None:
+    def _cancel_run_stuck_at_bug(self, bug: CanceledBug, text: str) -> None:
         """End a run that is stuck at a bug as canceled, after running its compensations.
 
         ``bug`` says how far the faulty code got. If the bug has been fixed since, this replay has got further. In that
@@ -452,6 +461,7 @@ class Replay(BaseReplay):
         self._start_main(self._end(Ending(error=Error("Canceled", text))))
 
     def _unload_tasks(self) -> Fault | None:
+        """End all asyncio tasks. If some never end, keep this replay alive forever, and return a fault."""
         if (fault := self._end_tasks()) is not None:
             _leaked_replays.append(self)
         return fault
@@ -521,11 +531,12 @@ class Replay(BaseReplay):
             if isinstance(self._cancellation, Cancellation):
                 await self._cancellation.wait_for_clean_up()
         elif len(self.loop.tasks) > 1:
-            # If run() has returned before a requested cancel was delivered, do not count the run as ending yet, so that
-            # the cancel is stored first. Otherwise a replay could not distinguish that cancel from one that arrived
-            # during the clean-up.
+            # After a missed cancel, leave is_ending unset, so that the cancel is stored before the clean-up goes on.
+            # Otherwise a replay could not tell it from a cancel that arrived during the clean-up.
             self.is_ending = not has_missed_cancel
-            self._cancellation = CleanUp(self.loop, self.steps, self.waits, self._warn_of_task, self._refuse_task)
+            self._cancellation = CleanUp(
+                self.loop, self.steps, self.waits, self._warn_at_line_of, self._refuse_at_line_of
+            )
             await self._cancellation.ended
             self.is_ending, self._cancellation = True, None
             if self._late_cancel is not None and ending.error is None:
@@ -578,7 +589,8 @@ class Replay(BaseReplay):
     def stop(self, reason: str) -> NoReturn:
         """Make the run stuck, and interrupt its code by raising CancelledError.
 
-        Synchronous functions use this. An asynchronous one calls :meth:`refuse` instead, and then waits forever.
+        This is for synchronous functions such as ``on_failure()``. A coroutine calls :meth:`refuse` instead, and then
+        waits forever.
         """
         self.refuse(reason)
         raise asyncio.CancelledError(reason)
@@ -599,10 +611,10 @@ class Replay(BaseReplay):
         reason = f"run() has caught q.Canceled and {action}: raise it again to end the run as canceled"
         self.warning = self.warning or Fault(reason, line)
 
-    def _warn_of_task(self, reason: str, task: RunTask) -> None:
+    def _warn_at_line_of(self, reason: str, task: RunTask) -> None:
         self.warning = Fault(reason, self._line_of(task))
 
-    def _refuse_task(self, reason: str, task: RunTask) -> None:
+    def _refuse_at_line_of(self, reason: str, task: RunTask) -> None:
         self.refuse(reason, self._line_of(task))
 
     def _line_of(self, task: RunTask) -> str:
@@ -614,6 +626,7 @@ class Replay(BaseReplay):
     def _prepare(
         self, kind: Kind, name: str, method: Method, arguments: tuple[Any, ...], named: dict[str, Any]
     ) -> Step:
+        """Build a step with its encoded arguments. Make the run stuck if they cannot be encoded and decoded."""
         step = Step(kind, name, self.line(), None)
         step.method = method
         try:
@@ -717,6 +730,7 @@ class Replay(BaseReplay):
         return result
 
     def _may_begin(self, step: Step) -> bool:
+        """Return whether a step may begin. Make the run stuck if the step breaks a rule."""
         self._check_step_count(step)
         if not self.loop.is_draining:
             self.refuse(f"{step.name} is awaited outside of run(): await it there", step.line)
@@ -778,10 +792,12 @@ class Replay(BaseReplay):
         if name not in patches.answers:
             if not isinstance(name, str) or len(name) > 100 or len(patches.answers) >= PATCHES_MAX:
                 self.stop(f"invalid patch {name!r}: use up to {PATCHES_MAX} names of at most 100 characters")
-            # When a run takes the new branch, the patch's name is stored before any later step starts. So if the run
-            # has passed this point before and the name is not stored, it took the old branch. If the replay is exactly
-            # at the last stored outcome, the journal cannot tell: old code may have passed this point without storing
-            # anything. Then take the new branch only if all code that has executed this run had the patch.
+            # When a run takes the new branch, the patch's name is stored before any later step starts. The name is not
+            # stored here, so a run that has passed this point before took the old branch.
+            #
+            # Right after the last stored outcome, the journal cannot tell whether it has: old code may have passed this
+            # point without storing anything. Then take the new branch only if all code that has executed this run had
+            # the patch.
             is_new = not self._has_passed_this_point() and (
                 self.position > self._last_stored_position or name in self._record.known_patches
             )

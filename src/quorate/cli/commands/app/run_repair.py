@@ -27,9 +27,9 @@ if TYPE_CHECKING:  # the framework has optional dependencies
 
 __all__ = ["resume"]
 
-REFUSALS_MAX: Final = 20
-"""More are listed only in JSON."""
-CHILDREN_MAX: Final = 100
+LISTED_REFUSALS_MAX: Final = 20
+"""The most runs that the text output lists as not resumed. The JSON output lists all."""
+LISTED_CHILDREN_MAX: Final = 100
 
 
 def _parse_time(context: click.Context, option: click.Parameter, text: str | None) -> datetime | None:
@@ -88,7 +88,7 @@ def resume(
         raise InvalidArgument("an empty --reason or --line would select every run: pass a text, or --status alone")
     if id is not None:
         _resume_one(target, workflow, id, from_step, deadline, yes)
-        report_done(as_json, f"resumed {workflow} {id}{_suffix(from_step)}", workflow=workflow, id=id)
+        report_done(as_json, f"resumed {workflow} {id}{_from_step_suffix(from_step)}", workflow=workflow, id=id)
     elif conditions:
         filter = RunFilter(workflow, **conditions)
         _report_many(filter, _resume_many(target, filter, from_step, deadline, yes), from_step, as_json)
@@ -105,7 +105,7 @@ def _resume_one(
         async with connect_admin(**target) as admin:
             await admin.check_may_write()
             if from_step is not None:
-                _check_repair(await control_runs(admin).report(workflow, id), from_step)
+                _check_resumable(await control_runs(admin).report(workflow, id), from_step)
             return [effects async for effects in read_effects(admin, workflow, [id], from_step)]
 
     async def run() -> None:
@@ -114,9 +114,9 @@ def _resume_one(
             await control_runs(admin).resume(workflow, id, from_step=from_step, deadline=deadline)
 
     surveyed = asyncio.run(survey())
-    rows = [[str(step.position or "open"), *_describe(step)] for effects in surveyed for step in effects.repeated]
+    rows = [[str(step.position or "open"), *_describe_step(step)] for effects in surveyed for step in effects.repeated]
     children = [line for effects in surveyed for line in _describe_children(effects)]
-    list_effects = functools.partial(_list, ["#", "kind", "step", "line"], rows, children)
+    list_effects = functools.partial(_print_effects, ["#", "kind", "step", "line"], rows, children)
     if from_step is not None:
         _confirm(f"{workflow} {id}", from_step, list_effects, yes)
     asyncio.run(run())
@@ -124,8 +124,8 @@ def _resume_one(
         list_effects()
 
 
-def _check_repair(report: RunReport, from_step: int) -> None:
-    """Raise before the question, for a request that the run's worker would refuse after it."""
+def _check_resumable(report: RunReport, from_step: int) -> None:
+    """Raise InvalidArgument if the run's worker would refuse, so that the user is not asked to confirm in vain."""
     from quorate.app.admin.runs import RESUMABLE
 
     run = report.status
@@ -152,10 +152,13 @@ def _resume_many(
             await admin.check_may_write()
             ids = [run.id for run in await find_runs(admin, filter)]
             if from_step is not None or filter.status == "failed":
-                names: dict[tuple[str, str], tuple[str, str, str]] = {}  # the name of a call contains its key
+                # Group by line and method. The full name of a call contains the receiver's key, so it differs by run.
+                names: dict[tuple[str, str], tuple[str, str, str]] = {}
                 async for effects in read_effects(admin, filter.workflow, ids, from_step):
                     steps = effects.repeated
-                    repeats.update(names.setdefault((step.line, _method(step)), _describe(step)) for step in steps)
+                    repeats.update(
+                        names.setdefault((step.line, _method_name(step)), _describe_step(step)) for step in steps
+                    )
                     children.extend(_describe_children(effects))
             return ids
 
@@ -165,7 +168,7 @@ def _resume_many(
 
     ids = asyncio.run(survey())
     rows = [[f"{count:,}", *step] for step, count in repeats.items()]
-    list_effects = functools.partial(_list, ["times", "kind", "step (first example)", "line"], rows, children)
+    list_effects = functools.partial(_print_effects, ["times", "kind", "step (first example)", "line"], rows, children)
     if ids and from_step is not None:
         _confirm(f"{counted(len(ids), f'{filter.status} run')} of {filter.workflow}", from_step, list_effects, yes)
     elif rows or children:
@@ -178,25 +181,25 @@ def _describe_children(effects: Effects) -> list[str]:
     return resumed + [f"The child {child} begins again as a new run." for child in effects.begun_again]
 
 
-def _describe(step: StepReport) -> tuple[str, str, str]:
+def _describe_step(step: StepReport) -> tuple[str, str, str]:
     return "undo" if step.is_compensation else step.kind, step.name, step.line
 
 
-def _method(step: StepReport) -> str:
+def _method_name(step: StepReport) -> str:
     return step.name.rpartition(".")[2]
 
 
-def _list(columns: list[str], rows: list[list[str]], children: list[str]) -> None:
+def _print_effects(columns: list[str], rows: list[list[str]], children: list[str]) -> None:
     if rows:
         click.echo("Nothing is undone, and these take effect again if the code reaches them:", err=True)
         out, cells = console(stderr=True), [[visible(cell) for cell in row] for row in rows]
         out.print(fitted(out, columns, cells, left=len(columns), spare=["line"]))
     elif not children:
         click.echo("No step or call takes effect again.", err=True)
-    for line in children[:CHILDREN_MAX]:
+    for line in children[:LISTED_CHILDREN_MAX]:
         click.echo(visible(line), err=True)
-    if len(children) > CHILDREN_MAX:
-        click.echo(f"and {len(children) - CHILDREN_MAX:,} more children", err=True)
+    if len(children) > LISTED_CHILDREN_MAX:
+        click.echo(f"and {len(children) - LISTED_CHILDREN_MAX:,} more children", err=True)
 
 
 def _confirm(subject: str, from_step: int, list_effects: Callable[[], None], yes: bool) -> None:
@@ -218,18 +221,18 @@ def _report_many(filter: RunFilter, outcomes: list[Resumption], from_step: int |
         runs = to_document(outcomes)
         print_json({"done": not refused, "workflow": filter.workflow, "resumed": resumed, "runs": runs})
     elif outcomes:
-        for one in refused[:REFUSALS_MAX]:
+        for one in refused[:LISTED_REFUSALS_MAX]:
             verb = "was not resumed" if one.outcome == "refused" else "may have been resumed"
             click.echo(visible(f"{one.id} {verb}: {one.error}"), err=True)
-        if len(refused) > REFUSALS_MAX:
-            click.echo(f"and {len(refused) - REFUSALS_MAX:,} more", err=True)
+        if len(refused) > LISTED_REFUSALS_MAX:
+            click.echo(f"and {len(refused) - LISTED_REFUSALS_MAX:,} more", err=True)
         matches = counted(len(outcomes), f"{filter.status} run")
-        click.echo(visible(f"resumed {resumed:,} of {matches} of {filter.workflow}{_suffix(from_step)}"))
+        click.echo(visible(f"resumed {resumed:,} of {matches} of {filter.workflow}{_from_step_suffix(from_step)}"))
     else:
         click.echo(visible(f"no {filter.status} run of {filter.workflow} matches, so nothing was changed"))
     if refused:
         raise click.exceptions.Exit(1)
 
 
-def _suffix(from_step: int | None) -> str:
+def _from_step_suffix(from_step: int | None) -> str:
     return "" if from_step is None else f" from step {from_step}"

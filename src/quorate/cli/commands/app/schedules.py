@@ -51,7 +51,7 @@ async def schedules(target: str, name: str, url: str | None, timeout: float, as_
             else:
                 report_done(as_json, f"{name} is {action}d", schedule=name, state=f"{action}d")
             return
-        documents = [_describe(status) async for status in program.schedules().list(prefix=name)]
+        documents = [_to_document(status) async for status in program.schedules().list(prefix=name)]
     rows = [
         [entry["name"], entry["description"], entry["target"], entry["next"] or "paused", len(entry["active"]),
          *next(([run["state"], run["error"]] for run in entry["runs"]), ["", ""])]
@@ -61,7 +61,7 @@ async def schedules(target: str, name: str, url: str | None, timeout: float, as_
     print_page({"schedules": documents, "next": None}, as_json, "schedules", columns, rows)
 
 
-def _describe(status: ScheduleStatus) -> dict[str, Any]:
+def _to_document(status: ScheduleStatus) -> dict[str, Any]:
     runs = [{"id": run.id, "state": run.outcome, "error": run.error or None} for run in reversed(status.history)]
     return {
         "name": status.name, "description": str(status.when), "target": status.target, "paused": status.paused,
