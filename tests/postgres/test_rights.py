@@ -63,7 +63,7 @@ def project(postgres, roles):
 
 def test_only_the_new_objects_lose_their_default_rights(project):
     from quorate.postgres.database import Database
-    from quorate.postgres.rights import privately
+    from quorate.postgres.rights import without_public_rights
     from quorate.postgres.sql import exclusively
     from quorate.postgres.url import parse_url
 
@@ -77,7 +77,7 @@ def test_only_the_new_objects_lose_their_default_rights(project):
             before = project.open_objects()
             replace = create("quorate_old").partition(";")[2]
             await database.fetch(
-                exclusively(privately(create("quorate_new") + replace, ["quorate_new", "quorate_old"]))
+                exclusively(without_public_rights(create("quorate_new") + replace, ["quorate_new", "quorate_old"]))
             )
             await database.fetch("INSERT INTO {schema}.quorate_new VALUES ({schema}.quorate_new_count())")
             assert len(before) == 8

@@ -42,7 +42,7 @@ class Draft:
         """The earliest and the latest time at which the runs start."""
 
     def require(self, *options, **settings):
-        """Enable ``options`` of the seed's features, and add ``settings`` to the story.
+        """Turn on the features named in ``options``, such as "accounts", and add ``settings`` to the story.
 
         The settings ``pool`` (the limit for steps) and ``gate`` (the limit for runs) also enable the option of that
         name.
@@ -55,6 +55,7 @@ class Draft:
         self.features.faults = {}
 
     def add(self, at, action, **options):
+        """Add an event, that is, a request or a fault, at the time ``at``."""
         self.events.append(Event(at, action, **options))
 
     def request_for_runs(self, action, earliest=0.0, latest=0.0, **options):
@@ -398,7 +399,7 @@ def commit_fault_during_a_pause(draft):
     draft.require(limit)
     draft.options["limit"], draft.start_interval = limit == "gate", (2.0, 6.0)
     draft.add(at, "pause_limit", limit=limit, seconds=8.0)
-    draft.events.append(draft.plot.spoil(at, f"limit:{limit}/"))
+    draft.events.append(draft.plot.commit_fault(at, f"limit:{limit}/"))
     return [draft.step(0, 0.3, limit=limit == "pool")]
 
 

@@ -59,7 +59,7 @@ class Operation:
     delays_cancel: bool = False
     """Whether the run's cancel is delayed until this transactional step has an outcome."""
     start: "Operation | None" = None
-    """For a wait for a child's result: the operation in this journal that started the child, if there is one."""
+    """If this operation waits for a child's result: the operation that started the child, if this journal has it."""
     options: dict = dataclasses.field(default_factory=dict)
     """For the start of a child: its options."""
     future: object = None
@@ -86,7 +86,7 @@ class Task(asyncio.Task):
     def __init__(self, coroutine, loop, number):
         self.number, self.cancels, self.has_pending_run_cancel = number, 0, False
         self.was_canceled_by_run = self.has_had_final_cancel = self.ignores_cancels = False
-        self.has_pending_cancel = self.is_in_handler = False
+        self.has_pending_cancel = self.is_in_handler = False  # a handler is an except or finally block
         super().__init__(_CancelConverter(coroutine, self), loop=loop)
         self._log_destroy_pending = False
 
@@ -184,7 +184,7 @@ class Loop(asyncio.AbstractEventLoop):
 
 
 class Model:
-    """The state of one version of a program after it has received the outcomes of one journal segment.
+    """The state of one version of a program after it has received the outcomes in one journal (``segment``).
 
     ``ending`` is None while the run is open, and then a pair of "returns", "raises" or "restarts" and a value.
     ``bug_at`` is the position of the last outcome before ``run()`` raised a bug. ``mismatch`` says why the journal does
@@ -230,8 +230,8 @@ class Model:
     def _deliver(self, entry):
         self.position, self.now = entry.position, max(self.now, entry.resumed or entry.ended)
         if entry.kind == "cancel":
-            self._cancel(entry)
-        elif (operation := self._find(entry)) is not None:
+            self._deliver_cancel(entry)
+        elif (operation := self._find_operation(entry)) is not None:
             if entry.name.endswith(".follow") and entry.error is None:
                 operation.position, operation.since = self.position, self.now
                 return
@@ -252,7 +252,7 @@ class Model:
                 operation.resolve(entry)
         self._advance()
 
-    def _find(self, entry):
+    def _find_operation(self, entry):
         number = int(entry.key.rpartition("#")[2])
         candidates = [operation for operation in self.waiting if _may_be_outcome_of(operation, entry)]
         if operation := next(
@@ -265,9 +265,9 @@ class Model:
         description = f"{entry.name}({str(entry.arguments or '')[:60]})"
         raise Mismatch(f"outcome {entry.position} is {description}, but the model awaits {awaited}")
 
-    def _cancel(self, entry):
-        # run() has returned without reaching an await at which the cancel could be raised. The journal flags such a
-        # cancel like one that ends a bug, with a true entry.value, so handle it in the same way.
+    def _deliver_cancel(self, entry):
+        # A cancel's entry has a value if run() could not receive the cancel. Either run() was stuck at a bug, or it
+        # returned before its next await. In the second case, discard the result and proceed as for a bug.
         if entry.value and self.ending is not None and self.ending[0] == "returns":
             self.ending, self.is_ending, self.bug_at = None, False, self.position
         if self.is_ending:  # the cancel was pending when run() returned, and other asyncio tasks are still cleaning up
@@ -291,10 +291,10 @@ class Model:
         while self.is_ending and (tasks := list(filter(self._needs_final_cancel, self._open_tasks_except(self._main)))):
             self._cancel_exactly_once(tasks)
             self._loop.drain()
-        if self.is_ending and not self._settled.done() and not self._open_tasks_except(self._main):
+        if self.is_ending and not self._others_ended.done() and not self._open_tasks_except(self._main):
             self.waiting = [operation for operation in self.waiting if operation.kind not in WAITS]
             if not self.waiting:
-                self._settled.set_result(None)
+                self._others_ended.set_result(None)
                 self._loop.drain()
 
     def _needs_final_cancel(self, task):
@@ -339,19 +339,19 @@ class Model:
         except BaseException as error:
             if isinstance(error, GeneratorExit):
                 raise
-            ending = "raises", self._kind_of(error)
+            ending = "raises", self._error_kind_of(error)
             if ending[1] is None and self._restart is None:
                 self.bug_at = self.position
                 return
         await self._end(ending if self._restart is None else ("restarts", self._restart))
 
-    def _kind_of(self, error):
+    def _error_kind_of(self, error):
         """Return the error kind that the journal stores if ``run()`` raises ``error``, or None if ``error`` is a bug.
 
         For an exception group, return the kinds of all members, separated by spaces. The journal may store any of them.
         """
         if members := getattr(error, "exceptions", None):
-            kinds = list(map(self._kind_of, members))
+            kinds = list(map(self._error_kind_of, members))
             return None if None in kinds else " ".join(kinds)
         if isinstance(error, asyncio.CancelledError) and self.is_canceled:
             return "Canceled"
@@ -361,12 +361,12 @@ class Model:
         )
 
     async def _end(self, ending):
-        self.is_ending, self._settled = True, _Uncancelable(loop=self._loop)
+        self.is_ending, self._others_ended = True, _Uncancelable(loop=self._loop)
         with contextlib.suppress(asyncio.CancelledError):  # a TaskGroup may have repeated a cancel
             if self._main._must_cancel:
                 await asyncio.sleep(0)
         self._cancel_exactly_once([task for task in self._open_tasks_except(self._main) if not task.is_cleaning_up])
-        await self._settled
+        await self._others_ended
         ending = self._ending_after_late_cancel if self._ending_after_late_cancel and ending[0] != "raises" else ending
         for compensate in reversed(self._compensations) if ending[0] == "raises" else ():
             await compensate()
@@ -386,6 +386,7 @@ class Model:
     # Called by the program, through _FakeQuorate
 
     def create(self, kind, name, *arguments, target="", seconds=None, is_transaction=False, **options):
+        """Return a new ``Operation`` for the line of the program that is executing."""
         frame = sys._getframe()
         while frame is not None and frame.f_globals["__name__"] != MODULE:
             frame = frame.f_back
@@ -396,6 +397,7 @@ class Model:
         )
 
     def open(self, operation, resolve):
+        """Record that the program now awaits ``operation``. ``resolve`` is later called with its journal entry."""
         operation.position, operation.since, operation.resolve, operation.task = (
             self.position,
             self.now,
@@ -487,10 +489,10 @@ class Model:
                         task.result()
         except (Exception, asyncio.CancelledError) as error:
             open_tasks = [task for task in tasks if not task.done()]
-            raise await self._end_items(open_tasks, error, return_exceptions) from None
+            raise await self._cancel_items(open_tasks, error, return_exceptions) from None
         return [q.Canceled() if task.cancelled() else task.exception() or task.result() for task in tasks]
 
-    async def _end_items(self, tasks, error, return_exceptions):
+    async def _cancel_items(self, tasks, error, return_exceptions):
         """Cancel the asyncio tasks of a map's items, wait for them, and return the error that the map has to raise."""
         ended = []
         for task in tasks:
@@ -564,16 +566,16 @@ class _FakeQuorate:
         model, ignore = self._model, lambda *_, **__: None
         interface = types.SimpleNamespace(
             Canceled=q.Canceled, StepFailed=q.StepFailed, WaitTimeout=q.WaitTimeout, Rate=ignore, Retry=ignore,
-            Workflow=self._workflow(), Signal=self._signal(), step=self._step, map=model.map,
+            Workflow=self._workflow_class(), Signal=self._signal_class(), step=self._step_decorator, map=model.map,
             Output=lambda _: types.SimpleNamespace(emit=self._emit),
             now=lambda: datetime.datetime.fromtimestamp(model.now, datetime.timezone.utc),
         )  # fmt: skip
         return {
             "q": interface,
             "asyncio": types.SimpleNamespace(**vars(asyncio) | {"TaskGroup": TaskGroup}),
-            "app": types.SimpleNamespace(limit=ignore, workflow=lambda **_: lambda cls: cls, task=self._task),
+            "app": types.SimpleNamespace(limit=ignore, workflow=lambda **_: lambda cls: cls, task=self._task_decorator),
             "shop": True,
-            "declare_accounts": lambda *_, **__: types.SimpleNamespace(at=self._account),
+            "declare_accounts": lambda *_, **__: types.SimpleNamespace(at=self._account_reference),
             "Bug": lambda: model.bugs.append(model.position) or library.Bug(),
             "watch": lambda *_, **__: contextlib.nullcontext(),
             "log": types.SimpleNamespace(info=lambda text, *parts: model.logged.append((model.position, text % parts))),
@@ -582,22 +584,22 @@ class _FakeQuorate:
     def _perform(self, kind, name, *arguments, **details):
         return self._model.perform(self._model.create(kind, name, *arguments, **details))
 
-    def _step(self, function=None, transaction=False, **_):
+    def _step_decorator(self, function=None, transaction=False, **_):
         if function is None:
-            return functools.partial(self._step, transaction=transaction)
+            return functools.partial(self._step_decorator, transaction=transaction)
         perform = functools.partial(self._perform, "step", function.__name__, is_transaction=transaction)
         return lambda run, at, last="", order=None: perform(at, last)
 
-    def _task(self, function=None, transaction=False, **_):
+    def _task_decorator(self, function=None, transaction=False, **_):
         if function is None:
-            return functools.partial(self._task, transaction=transaction)
-        name, step = function.__name__, self._step(function, transaction)
+            return functools.partial(self._task_decorator, transaction=transaction)
+        name, step = function.__name__, self._step_decorator(function, transaction)
 
         def at(id=None, **options):
             def find(order):
-                return self._handle(f"{name}/{id or self._model.id_of_child(name, order.token)}")
+                return self._run_handle(f"{name}/{id or self._model.id_of_child(name, order.token)}")
 
-            handle = self._handle(f"{name}/{id}")
+            handle = self._run_handle(f"{name}/{id}")
             handle.start = lambda order: find(order).start(order, **options)
             handle.execute = lambda order: find(order).execute(order, **options)
             return handle
@@ -611,7 +613,7 @@ class _FakeQuorate:
     async def _emit(self, item):
         self._model.emitted.append(item)
 
-    def _signal(self):
+    def _signal_class(self):
         perform = self._perform
 
         class Signal:
@@ -626,13 +628,13 @@ class _FakeQuorate:
 
         return Signal
 
-    def _account(self, key):
+    def _account_reference(self, key):
         return types.SimpleNamespace(
             add=lambda mark, **_: self._perform("call", "add", mark, target=f"Account/{key}"),
             newest=lambda: self._perform("read", "newest", target=f"Account/{key}"),
         )
 
-    def _handle(self, target):
+    def _run_handle(self, target):
         perform = functools.partial(self._perform, target=target)
 
         def start(order, **options):
@@ -656,7 +658,7 @@ class _FakeQuorate:
             status=lambda: perform("read", "status"),
         )
 
-    def _workflow(self):
+    def _workflow_class(self):
         interface, model = self, self._model
 
         class Workflow:
@@ -671,7 +673,7 @@ class _FakeQuorate:
 
             @classmethod
             def at(cls, id):
-                return interface._handle(f"{cls.__name__}/{id}")
+                return interface._run_handle(f"{cls.__name__}/{id}")
 
             def sleep(self, seconds):
                 return interface._perform("sleep", "", seconds=seconds)

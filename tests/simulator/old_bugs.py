@@ -1,4 +1,4 @@
-"""The bugs of runs, messages and limits that were fixed between 735118fa and 825cc110, as mutations of today's code.
+"""Old bugs in runs, messages and limits, as edits that put them back. They were fixed in commits 735118fa..825cc110.
 
 Each mutation reproduces exactly the original misbehavior. If a later fix would hide the bug, the mutation undoes
 that fix too. A fix that lives in the compiled core is undone in the Python code around it.
@@ -33,7 +33,7 @@ LIMIT_TESTS = "tests/app/limits/"
 _MAP_TAKES_NEXT_ITEM = Edit(
     MAPPING, "in self._pending:\n            if self._must_stop(task):", "in self._pending:\n            if False:"
 )
-_MAP_STOPS = "if self._must_stop(task):\n                    raise asyncio.CancelledError from error"
+_MAP_STOP_CHECK = "if self._must_stop(task):\n                    raise asyncio.CancelledError from error"
 _SETTLING_SHARES_NO_COMMIT = Edit(ADVANCING, "run.replay is None or run.steps_done != run.position", "False")
 _IS_REFUSAL = "if not is_transient(error):"
 
@@ -108,8 +108,8 @@ CANCELS = (
             _MAP_TAKES_NEXT_ITEM,
             Edit(
                 MAPPING,
-                _MAP_STOPS,
-                _MAP_STOPS.replace(":", " and (isinstance(error, Canceled) or not _is_run_canceled()):"),
+                _MAP_STOP_CHECK,
+                _MAP_STOP_CHECK.replace(":", " and (isinstance(error, Canceled) or not _is_run_canceled()):"),
             ),
         ),
         WORKFLOW_TESTS + "test_interruptions.py::test_map_starts_no_item_after_a_cancel_whose_clean_up_fails",
@@ -120,7 +120,7 @@ CANCELS = (
         "32b1ec30",
         (
             _MAP_TAKES_NEXT_ITEM,
-            Edit(MAPPING, _MAP_STOPS, _MAP_STOPS.replace(":", " and _is_run_canceled():")),
+            Edit(MAPPING, _MAP_STOP_CHECK, _MAP_STOP_CHECK.replace(":", " and _is_run_canceled():")),
         ),
         WORKFLOW_TESTS + "test_interruptions.py::test_interrupted_map_starts_no_item_after_a_clean_up_that_fails",
     ),
@@ -131,9 +131,9 @@ CANCELS = (
         (
             Edit(
                 MAPPING,
-                _MAP_STOPS,
+                _MAP_STOP_CHECK,
                 "if _is_run_canceled() and not isinstance(error, Canceled): [one.cancel() for one in self._tasks]\n"
-                "                " + _MAP_STOPS,
+                "                " + _MAP_STOP_CHECK,
             ),
         ),
         WORKFLOW_TESTS

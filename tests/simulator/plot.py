@@ -14,7 +14,7 @@ class Plot:
     def __init__(self, features, seconds):
         self._features, self.seconds, self.runs = features, seconds, []
 
-    def time(self):
+    def random_time(self):
         return round(self.seconds * 0.8 * self._features.rng.random() ** 1.5, 2)
 
     def cue(self, *cues, chance=0.6):
@@ -71,27 +71,27 @@ class Plot:
         if "spoil" not in features.faults or "cue" in event.options or not features.happens(0.2):
             return [event]
         subject = f"limit:{event.options['limit']}/" if "limit" in event.options else event.options.get("run")
-        return [event, self.spoil(event.at, subject or "Account/")]
+        return [event, self.commit_fault(event.at, subject or "Account/")]
 
     def _request(self, kind, run):
         features, maybe, one_of = self._features, self._features.maybe, self._features.one_of
         cue_options = self.cue(*REQUEST_CUES)
-        at = 0.0 if cue_options and features.happens(0.6) else self.time()
+        at = 0.0 if cue_options and features.happens(0.6) else self.random_time()
         if kind in ("resume", "repair"):
             position = {"from_step": one_of(1, 1, 2, 2, 3, 4)} if kind == "repair" else {}
             return Event(at, "resume", run=run, **position, **cue_options)
         if kind == "start":
             return self.start(at, run, **self.cue("erased", "erased", "completed", "commit", chance=0.5))
         if kind == "call":
-            return self._account_call(self.time())
+            return self._account_call(self.random_time())
         if kind == "pause_limit":
             limit = one_of(*sorted(features.options & {"pool", "gate"}))
             if features.happens(0.15):
-                return Event(self.time(), "resume_limit", limit=limit)
+                return Event(self.random_time(), "resume_limit", limit=limit)
             return Event(at, kind, limit=limit, seconds=one_of(2.0, 8.0, 8.0, LONG_SECONDS))
         if kind == "erase":
             others = ["Account/a", "Account/b"] * features.has("accounts") + ["limit:gate/"] * features.has("gate")
-            return Event(self.time(), kind, run=one_of(run, *others))
+            return Event(self.random_time(), kind, run=one_of(run, *others))
         events = {
             "signal": lambda: Event(at, kind, run=run, **maybe(0.35, key=[1], via=[0], name=["stop"]), **cue_options),
             "look_at_limit": lambda: Event(0.0, kind, limit="pool", cue="stuck", delay=one_of(2.0, 3.5)),
@@ -101,7 +101,7 @@ class Plot:
             "read": lambda: Event(at, kind, run=run, **maybe(0.3, after=[0, 1], pace=[0.5])),
             "list_runs": lambda: Event(at, kind, workflow="A", **maybe(0.5, status=["running"], group=["x"])),
             "look": lambda: Event(at, one_of("look", "follow"), account=one_of("a", "b")),
-            "settle": lambda: Event(self.time(), kind, how=one_of("retry", "retry", "drop")),
+            "settle": lambda: Event(self.random_time(), kind, how=one_of("retry", "retry", "drop")),
         }
         return events.get(kind, lambda: Event(at, kind, run=run, **cue_options))()
 
@@ -130,21 +130,21 @@ class Plot:
 
     # Faults
 
-    def spoil(self, at, subject, **options):
+    def commit_fault(self, at, subject, **options):
         """Return an event that injects a random fault into a commit of the run or key ``subject``."""
         one_of = self._features.one_of
         options |= {"fate": one_of(*FATES, "unanswered"), "seconds": one_of(0.0, 0.3, 1.0, 1.0, 7.0)}
         return Event(at, "spoil", cue="commit", of=subject, **options)
 
     def fault(self, kind):
-        features, maybe, at = self._features, self._features.maybe, self.time()
+        features, maybe, at = self._features, self._features.maybe, self.random_time()
         subjects = [*features.rng.sample(self.runs, 3), *(run[:2] for run in features.rng.sample(self.runs, 3) * 2)]
         subjects += [f"limit:{name}/" for name in ("pool", "gate") if features.has(name)] * 2
         subject = features.one_of(*subjects, *["Account/"] * 3 * features.has("accounts"))
         if kind == "pass_hours":
             return Event(at, kind)
         if kind == "spoil":
-            return self.spoil(at * features.happens(0.4), subject, **maybe(0.8, skip=[1, 1, 2, 3, 4, 6]))
+            return self.commit_fault(at * features.happens(0.4), subject, **maybe(0.8, skip=[1, 1, 2, 3, 4, 6]))
         if cue := self.cue("commit", "commit", "landed", "read", "attempt", "attempt ends", "returns", "call"):
             cue["of"] = "Account/" if cue["cue"] == "call" else subject
         needs_no_worker = kind in ("join", "fill_store", "fail_reads", "take_store_down")

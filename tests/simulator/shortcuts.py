@@ -44,7 +44,7 @@ def _parameters_key(parameters, codec):
 
 
 _FUNCTIONS_OF_AN_ANNOTATION = (
-    fidelity.may_change, fidelity.has_untyped_parts, shapes.is_stored_by_name, tuples._is_named_tuple,
+    fidelity.may_change, fidelity.has_untyped_parts, shapes.is_comparable_without_shape, tuples._is_named_tuple,
 )  # fmt: skip
 _MEMOIZED = {
     **{function: _memoize(function, _annotation_key) for function in _FUNCTIONS_OF_AN_ANNOTATION},

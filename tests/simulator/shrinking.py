@@ -10,7 +10,7 @@ def shrink(story, still_fails):
         is_smaller, tried = False, 0
         while (candidate := _nth(_smaller_stories(story), tried)) is not None:
             if still_fails(candidate):
-                # The new story's next untried candidate has the same index, so `tried` stays.
+                # Do not advance `tried`: the smaller story lacks this candidate, so the next one takes its index.
                 story, is_smaller = candidate, True
             else:
                 tried += 1

@@ -130,14 +130,15 @@ class Running:
     def __init__(self, app: Blueprint, target: Target, options: WorkerOptions | None) -> None:
         self.app: Final = app
         self.process: Final = os.getpid()
+        # A test may replace clock, lifespans and used before it enters this object.
         self.clock = Clock()
         self.lifespans = app.lifespans
         self.used: dict[Any, None] | None = None
-        """A test may replace these three attributes before ``async with``. See :class:`Environment` for ``used``."""
+        """In a test, collects the component instances that were created or invoked. Otherwise None."""
         self.on_engine: Callable[[Engine], None] | None = None
         """Lets a test set up the engine of workflows before the worker gets its first run."""
         self.reconnect: Callable[[], Running] | None = None
-        """Returns the replacement of this object in the child of a fork."""
+        """Returns a new ``Running`` for a forked child process, which cannot use this one."""
         self._is_entered = False
         self._target = target
         self._options = options
@@ -150,7 +151,7 @@ class Running:
         self.indexes: IndexWriter | None = None
         self.membership: Membership | None = None
         self.limit_clients: LimitClients | None = None
-        """Asks for the permits of limits; None if this process is not a worker."""
+        """The clients through which this worker asks limits for permits; None if this process is not a worker."""
         self.databases: Databases | None = None
         """The pools and relays of this worker; None if the app has no database."""
         self.engine: Engine | None = None
@@ -172,7 +173,7 @@ class Running:
             self.deadlines = Deadlines(loop)
             client = await self._connect(stack)
             self.client = client.namespace(f".quorate/app/{self.app.name}/")
-            secret = await self._secret()
+            secret = await self._read_secret()
             self.watcher = TableWatcher(self.client)
             await self.watcher.start()
             stack.push_async_callback(self.watcher.stop)
@@ -223,8 +224,8 @@ class Running:
             "quorate.aio.Client"
         )
 
-    async def _secret(self) -> bytes:
-        """Return the app's secret from the cluster. Workers prove to each other that they can read it."""
+    async def _read_secret(self) -> bytes:
+        """Return the app's secret from the cluster, creating it if necessary. Workers authenticate with it."""
         row = await self.client.get(SECRET)
         if row is None:
             await self.client.transaction().when(op.missing(SECRET)).then(op.put(SECRET, os.urandom(32))).commit()
@@ -305,7 +306,7 @@ class Running:
         runtime = host.environment.runtime
         self.monitor = monitor = HealthMonitor(host, self.watcher, lambda: count_stuck_runs(table, runtime))
         monitor.get_limit_loads = clients.loads
-        monitor.add_rows = None if self.databases is None else self.databases.add_rows
+        monitor.add_outbox_rows = None if self.databases is None else self.databases.add_rows
         if self.app._schedules:
             monitor.find_held_up = functools.partial(find_held_up, definitions)
         if self.engine is not None:
@@ -365,6 +366,7 @@ class Running:
         _thread_pools.add(self.runtime.threads)
         stack.callback(_thread_pools.discard, self.runtime.threads)
         prolong = self.membership.prolong
+        # Busy threads can keep the GIL from the event loop. Do not let the session expire because of that.
         watchdog.on_starved = lambda: prolong() if any(pool.is_busy for pool in list(_thread_pools)) else None
         binding.on_went_back(functools.partial(indexes.went_back, self.membership.rejoin))
         await self.membership.start()

@@ -51,7 +51,7 @@ def secret_of(path: str | os.PathLike[str] | None, *, environ: Mapping[str, str]
         path = (os.environ if environ is None else environ).get(VARIABLE, "").strip().strip("\"'")
     if not os.fspath(path):
         return None
-    if re.search(r"(?m)^\s*quorate1\s", os.fspath(path)):  # the error for a missing file would quote it
+    if re.search(r"(?m)^\s*quorate1\s", os.fspath(path)):  # a "file not found" error would reveal the secret
         raise ConfigError("invalid secret: expected the path of a file, not its content; save that in a file")
     from quorate.engine._engine import Secret
 

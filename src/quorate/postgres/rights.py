@@ -13,15 +13,15 @@ from typing import TYPE_CHECKING, Final
 if TYPE_CHECKING:
     from quorate.postgres.database import Database
 
-__all__ = ["privately", "warn_of_readers"]
+__all__ = ["warn_of_readers", "without_public_rights"]
 
 # `grantee` is a column of aclexplode(), where 0 stands for PUBLIC.
 _GRANTEE: Final = "CASE grantee WHEN 0 THEN 'PUBLIC' ELSE grantee::regrole::text END"
-_IS_OPEN: Final = f"{_GRANTEE} IN ('PUBLIC', 'anon', 'authenticated')"
+_IS_PUBLIC: Final = f"{_GRANTEE} IN ('PUBLIC', 'anon', 'authenticated')"
 
 # Existing tables and replaced routines keep their rights, because running workers may depend on them. PostgreSQL lets
 # PUBLIC execute a new routine. That right is revoked, and granted to the roles that may use the tables instead.
-_PRIVATELY: Final = f"""
+_WITHOUT_PUBLIC_RIGHTS: Final = f"""
 DECLARE
     _former oid[] := ARRAY(SELECT oid FROM pg_proc WHERE pronamespace = to_regnamespace('{{schema}}'));
     _former_tables oid[] := ARRAY(SELECT oid FROM pg_class WHERE relnamespace = to_regnamespace('{{schema}}'));
@@ -43,37 +43,37 @@ BEGIN
             FROM routines
         )
         SELECT format('REVOKE ALL ON %s FROM %s', name, {_GRANTEE}) FROM objects, aclexplode(rights)
-        WHERE grantee <> owner AND {_IS_OPEN}
+        WHERE grantee <> owner AND {_IS_PUBLIC}
         UNION SELECT format('GRANT EXECUTE ON ROUTINE %s TO %s', r.oid::regprocedure, {_GRANTEE})
-        FROM routines r, tables, aclexplode(relacl) WHERE grantee <> proowner AND NOT {_IS_OPEN}
+        FROM routines r, tables, aclexplode(relacl) WHERE grantee <> proowner AND NOT {_IS_PUBLIC}
     LOOP
         EXECUTE _change;
     END LOOP;
 END;
 """
 
-# Lists the other roles that can read the tables. If this worker does not own the tables, it needs the rights of its own
-# role and of that role's groups, so those are not listed.
-_READERS: Final = f"""
+# Lists the roles that can read the tables, except their owner and this worker's role. A worker that does not own the
+# tables may get its rights through a group, so its groups are then left out too.
+_OTHER_READERS: Final = f"""
 SELECT DISTINCT relname::text, {_GRANTEE} FROM pg_class c, LATERAL (
     SELECT relacl UNION ALL SELECT attacl FROM pg_attribute WHERE attrelid = c.oid
 ) acl (rights), aclexplode(rights)
 WHERE relnamespace = to_regnamespace('public') AND relname = ANY ($1::text[]) AND privilege_type = 'SELECT'
     AND grantee <> relowner AND grantee <> to_regrole(quote_ident(current_user))
-    AND CASE WHEN {_IS_OPEN} THEN true ELSE pg_has_role(relowner, 'USAGE') OR NOT pg_has_role(grantee, 'USAGE') END
+    AND CASE WHEN {_IS_PUBLIC} THEN true ELSE pg_has_role(relowner, 'USAGE') OR NOT pg_has_role(grantee, 'USAGE') END
 """
 
 _log = logging.getLogger("quorate.postgres")
 
 
-def privately(statements: str, tables: Sequence[str]) -> str:
+def without_public_rights(statements: str, tables: Sequence[str]) -> str:
     """Return a block of PL/pgSQL that runs ``statements``, which create or upgrade ``tables`` in ``{schema}``.
 
     PUBLIC, ``anon`` and ``authenticated`` get no rights on the new ones, on their sequences, or on new routines whose
     names begin with ``quorate_``. The block is for the body of :func:`~quorate.postgres.sql.exclusively`.
     """
     names = ", ".join(f"'{table}'" for table in tables)
-    return _PRIVATELY.replace("{names}", names).replace("{statements}", statements)
+    return _WITHOUT_PUBLIC_RIGHTS.replace("{names}", names).replace("{statements}", statements)
 
 
 async def warn_of_readers(database: Database, tables: Sequence[str]) -> None:
@@ -81,7 +81,7 @@ async def warn_of_readers(database: Database, tables: Sequence[str]) -> None:
 
     Other schemas are not checked, because their rights were granted with Quorate in mind.
     """
-    if database.url.schema != "public" or not (rows := await database.fetch(_READERS, list(tables))):
+    if database.url.schema != "public" or not (rows := await database.fetch(_OTHER_READERS, list(tables))):
         return
     roles = ", ".join(sorted({role for _, role in rows}))
     _log.warning(

@@ -19,32 +19,32 @@ def standing(shell):
     return status["finalized"], status["finalize_waits_for"], status["rolls_back_to"]
 
 
-def test_new_app_has_the_newest_forms(worker, shell):
+def test_new_app_has_the_newest_format(worker, shell):
     guard = guard_of(worker._reconnect())
-    assert guard.has_newest_forms
-    worker.call(guard.require_newest_forms("a deadline"))
+    assert guard.may_write_newest_format
+    worker.call(guard.require_newest_format("a deadline"))
     assert standing(shell) == (True, None, None)
 
 
 @on_every_store
 def test_finalized_app_keeps_its_features_and_needs_one_more_command(finalized_once, worker, shell, store, caplog):
     guard = guard_of(worker._reconnect())
-    assert (guard.is_finalized, guard.has_newest_forms) == (True, False)
+    assert (guard.is_finalized, guard.may_write_newest_format) == (True, False)
     worker.call(guard.require_finalized("a repair"))
     with pytest.raises(Unsupported, match=r"a deadline needs .* Quorate 0\.5: run `quorate app finalize bank`"):
-        worker.call(guard.require_newest_forms("a deadline"))
+        worker.call(guard.require_newest_format("a deadline"))
     assert standing(shell) == (True, None, "0.4")
     assert "finalized: yes, for Quorate 0.4; `quorate app finalize bank`" in shell.run("status bank", code=None).stdout
     assert "finalized" not in caplog.text
 
     assert shell.json(f"finalize bank -y --store {store}") == FINALIZED
-    worker.call(guard.require_newest_forms("a deadline"))
-    assert (guard.is_finalized, guard.has_newest_forms) == (True, True)
+    worker.call(guard.require_newest_format("a deadline"))
+    assert (guard.is_finalized, guard.may_write_newest_format) == (True, True)
     assert standing(shell) == (True, None, None)
     worker.call(until(lambda: caplog.text.count("now finalized: workers of Quorate 0.4 and earlier cannot start"), 1))
 
 
-def test_workers_of_the_last_release_hold_back_only_the_newest_forms(not_finalized, worker, shell, old, caplog):
+def test_workers_of_the_last_release_hold_back_only_the_newest_format(not_finalized, worker, shell, old, caplog):
     caplog.set_level(logging.INFO, "quorate.app")
     guard = guard_of(worker._reconnect())
     old.join(4)
@@ -55,22 +55,22 @@ def test_workers_of_the_last_release_hold_back_only_the_newest_forms(not_finaliz
     assert "yes, for Quorate 0.4; waiting for old" in shell.run("status bank --timeout 2", code=None).stdout
     worker.call(guard.require_finalized("a repair"))
     with pytest.raises(Unsupported, match="bank still waits for its older workers: upgrade or stop old"):
-        worker.call(guard.require_newest_forms("a deadline"))
-    assert not guard.has_newest_forms
+        worker.call(guard.require_newest_format("a deadline"))
+    assert not guard.may_write_newest_format
 
     old.leave()
     worker.call(until(lambda: "workers of Quorate 0.4 and earlier cannot start" in caplog.text))
-    assert guard.has_newest_forms
+    assert guard.may_write_newest_format
     assert standing(shell) == (True, None, None)
 
 
-def test_newest_forms_pause_beside_an_old_worker_with_other_components(worker, old):
+def test_newest_format_pauses_beside_an_old_worker_with_other_components(worker, old):
     guard = guard_of(worker._reconnect())
     old.join(4)
-    worker.call(until(lambda: guard.has_newest_forms, False))
+    worker.call(until(lambda: guard.may_write_newest_format, False))
     assert guard.is_finalized
     old.leave()
-    worker.call(until(lambda: guard.has_newest_forms))
+    worker.call(until(lambda: guard.may_write_newest_format))
 
 
 def test_declaring_a_limit_keeps_the_way_back_to_the_last_release(not_finalized, shell, url):

@@ -18,14 +18,14 @@ from quorate.app.workflows.replay.trial import TrialReplay
 from quorate.errors import QuorateError
 
 encode = msgspec.msgpack.encode
-UNTOLD = (actions.ScheduleTick, actions.AskForTurn, actions.LoadCode, actions.ReadJournal, actions.CountEnd)
+UNTOLD = (actions.ScheduleTick, actions.AskForTurn, actions.LoadReplay, actions.ReadJournal, actions.CountEnd)
 """The next line of a story shows these."""
 
 
 class Story:
     """Its ``lines`` have each event that decides something, with the phase after it, the commit and the actions."""
 
-    is_finalized = has_newest_forms = True
+    is_finalized = may_write_newest_format = True
     is_stopping = replays_always = False
     app_version = ""
 
@@ -101,7 +101,7 @@ class Story:
             unread = {name: self.run.record.signals[name][0] for name in (wanted.signals if wanted else ())}
             signals = {name: self.signals[f"{name}/{first}"] for name, first in unread.items()}
             return events.Turn(NO_ROWS._replace(signals=signals))
-        if isinstance(action, actions.LoadCode):
+        if isinstance(action, actions.LoadReplay):
             code = self.run.new_code()
             list(code.replay(self.journal[INPUT], self.journal))
             return events.Loaded(action, code, dict(self.journal))

@@ -11,7 +11,7 @@ from pydantic import BaseModel, Field, Secret, SecretStr
 import quorate.app as q
 from app.support.hidden_values import VISIBLE, WORD, generate, leaks
 from quorate import InvalidArgument
-from quorate.app.admin.edits import keep_hidden
+from quorate.app.admin.edits import restore_hidden_parts
 from quorate.app.http.results import json_encoder
 from quorate.app.model.extensions import Extensions
 from quorate.app.values import marks
@@ -38,7 +38,7 @@ def test_generated_values_show_nothing_hidden_and_lose_nothing(first):
             for shown in show(data), to_json(conceal(data)), response:
                 assert not leaks(shown), (seed, shown)
                 assert VISIBLE in str(shown), (seed, shown)
-            assert keep_hidden(from_json(show(data)), data) == data, seed
+            assert restore_hidden_parts(from_json(show(data)), data) == data, seed
 
 
 @pytest.mark.parametrize(
@@ -152,14 +152,14 @@ def test_edit_keeps_the_parts_that_have_masks_and_hides_their_replacements():
     stored = codec.encode({"owner": User(), "guests": [User(name="a"), User(name="b")]})
     edit = show(stored)
     edit["owner"] |= {"name": "ben", "password": "new"}
-    data = keep_hidden(from_json(edit), stored)
+    data = restore_hidden_parts(from_json(edit), stored)
     assert to_json(data) == to_json(stored) | {"owner": {"name": "ben", "password": "new", "note": WORD}}
     assert show(data)["owner"] == {"name": "ben", "password": MASK, "note": MASK}
     for guests in edit["guests"][::-1], edit["guests"][:1]:
         with pytest.raises(InvalidArgument, match="--reveal"):
-            keep_hidden(from_json(edit | {"guests": guests}), stored)
+            restore_hidden_parts(from_json(edit | {"guests": guests}), stored)
     with pytest.raises(InvalidArgument, match="--reveal"):
-        keep_hidden(from_json(edit), None)
+        restore_hidden_parts(from_json(edit), None)
 
 
 @pytest.mark.parametrize(
@@ -168,14 +168,14 @@ def test_edit_keeps_the_parts_that_have_masks_and_hides_their_replacements():
 )  # fmt: skip
 def test_edit_replaces_a_damaged_value(stored):
     new = from_json({"name": "ben"})
-    assert keep_hidden(new, stored) == new
+    assert restore_hidden_parts(new, stored) == new
 
 
 def test_edit_may_move_text_that_only_looks_like_a_mask():
     new = from_json({"cards": ["1234", MASK, MASK]})
-    assert keep_hidden(new, from_json({"cards": [MASK]})) == new
+    assert restore_hidden_parts(new, from_json({"cards": [MASK]})) == new
     with pytest.raises(InvalidArgument, match="--reveal"):
-        keep_hidden(new, from_json({"cards": []}))
+        restore_hidden_parts(new, from_json({"cards": []}))
 
 
 def test_field_is_hidden_and_stored_if_its_condition_raises():

@@ -15,8 +15,8 @@ from simulator.laws.judge import Violation
 from simulator.model import WAITS
 
 LAW = "truth"
-_COUNTED_ACTIONS = ("dropped", "interrupted", "set aside")
-"""A problem whose action ends with one of these words may stay listed although it names no open run."""
+_PAST_ACTIONS = ("dropped", "interrupted", "set aside")
+"""The endings of ``problem.action`` that report a past event. Such a problem need not name a run that is open."""
 
 
 def compare_with_rows(judge):
@@ -94,7 +94,7 @@ async def _compare_health(judge, caller):
     }
     for problems in (await read_problems(admin.client)).values():
         for problem in problems:
-            is_of_run = problem.component in judge.story.workflows and not problem.action.endswith(_COUNTED_ACTIONS)
+            is_of_run = problem.component in judge.story.workflows and not problem.action.endswith(_PAST_ACTIONS)
             if is_of_run and problem.subject not in open_runs:
                 yield Violation(LAW, '"what fails" agrees with the rows', f"it has {problem.subject}: {problem.action}")
 

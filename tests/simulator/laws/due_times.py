@@ -18,12 +18,12 @@ def check(judge):
     runs = collections.defaultdict(list)
     for run in judge.ledger.schedules.runs.values():
         runs[run.name].append(run)
-    for name in sorted({*runs, *(_name(request) for request in _requests(judge))}):
+    for name in sorted({*runs, *(_schedule_name(request) for request in _requests(judge))}):
         for rule in (_check_once, _check_cause, _check_overlap, _check_triggers):
             yield from rule(judge, name, runs[name])
 
 
-def _name(request):
+def _schedule_name(request):
     return request.options.get("name", "s")
 
 
@@ -34,7 +34,9 @@ def _method_of(request):
 def _requests(judge, name=None, *methods):
     requests = (request for request in judge.requests if request.action == "schedule")
     return [
-        request for request in requests if name is None or (_name(request) == name and _method_of(request) in methods)
+        request
+        for request in requests
+        if name is None or (_schedule_name(request) == name and _method_of(request) in methods)
     ]
 
 
@@ -49,7 +51,7 @@ def _due_time(run):
     return None if text.endswith("by hand") else datetime.fromisoformat(text.replace("Z", "+00:00")).timestamp() - EPOCH
 
 
-def _deleted_before_new_set_at(judge, name):
+def _deletion_time_if_set_again(judge, name):
     """If a schedule may have been deleted and set again, return the earliest time of the deletion, else infinity."""
     deleted_at = min((request.began for request in _requests(judge, name, "delete")), default=math.inf)
     return (
@@ -61,7 +63,7 @@ def _deleted_before_new_set_at(judge, name):
 
 def _check_once(judge, name, runs):
     # Deleting a schedule erases its record. If it is set again on a clock that is behind, a due time can repeat.
-    may_repeat = judge.stage.clock_spread > 0.01 and _deleted_before_new_set_at(judge, name) < math.inf
+    may_repeat = judge.stage.clock_spread > 0.01 and _deletion_time_if_set_again(judge, name) < math.inf
     for id, count in collections.Counter(run.id for run in runs).items():
         if count > 1 and not may_repeat:
             yield Violation(LAW, "a due time starts only one run", f"{id} has started {count} times")
@@ -100,7 +102,7 @@ def _check_overlap(judge, name, runs):
     if any(request.options.get("overlap") == "allow" for request in _requests(judge, name, "set")):
         return
     for first, second in itertools.pairwise(runs):
-        if second.since < min(first.until, _deleted_before_new_set_at(judge, name)):
+        if second.since < min(first.until, _deletion_time_if_set_again(judge, name)):
             yield Violation(LAW, "runs overlap only if that is allowed", f"{second.id} has started beside {first.id}")
 
 
@@ -117,7 +119,7 @@ def find_missing_runs(judge):
     """
     violations, story, stage, rows = [], judge.story, judge.stage, judge.ledger.schedules
     slack = 1 + stage.clock_spread + 30 * (story.latency + story.commit_latency + story.pass_seconds)
-    for name in sorted({_name(request) for request in _requests(judge)}):
+    for name in sorted({_schedule_name(request) for request in _requests(judge)}):
         *earlier, last = _requests(judge, name, *CHANGES) or [None]
         if last is None or _method_of(last) != "set" or not last.has_succeeded:
             continue

@@ -45,7 +45,7 @@ def _check_times(judge, row, history):
 def find_unrelayed_rows(judge):
     """Return a candidate violation for each row that is still in the outbox table.
 
-    Return none while a run refuses a message, because rows may be waiting for that message's retries.
+    Return an empty list while a message to a run keeps failing, because other rows may be queued behind it.
     """
     database = judge.stage.app_database
     if database is None or any(method != "add" for _, _, method in _failing_messages(judge)):

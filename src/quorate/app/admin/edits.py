@@ -13,7 +13,7 @@ from quorate.app.values import marks
 from quorate.app.values.hidden import MASK, conceal
 from quorate.errors import InvalidArgument
 
-__all__ = ["has_masks", "keep_hidden"]
+__all__ = ["has_masks", "restore_hidden_parts"]
 
 _MASK: Final = msgspec.msgpack.encode(MASK)
 
@@ -23,7 +23,7 @@ def has_masks(data: bytes) -> bool:
     return _MASK in data
 
 
-def keep_hidden(new: bytes, stored: bytes | None) -> bytes:
+def restore_hidden_parts(new: bytes, stored: bytes | None) -> bytes:
     """Return the new value with each mask replaced by the stored part. A part that was hidden stays hidden.
 
     Raises InvalidArgument if it is not certain which part a mask stands for.

@@ -14,10 +14,12 @@ __all__ = ["Finalized", "finalize"]
 
 
 class Finalized(NamedTuple):
-    """The older workers that still have to leave, and the older receipts, unless a worker of Quorate 0.2 needs them."""
+    """The result of :func:`finalize`."""
 
     waiting_for: list[str]
+    """The workers of older releases that still have to leave."""
     receipts: Released | None
+    """How many old receipts of messages were released and kept. None if a worker of Quorate 0.2 still needs them."""
 
 
 async def finalize(admin: Admin, url: str) -> Finalized:
@@ -31,7 +33,7 @@ async def finalize(admin: Admin, url: str) -> Finalized:
         elif is_database:
             raise record.other_store(admin.name)
         older = await FormatGuard(admin.name, admin.client, admin.watcher).finalize()
-        # Workers also update the catalog, but there may be none running, so do it here.
+        # Record the format in the database's catalog. Workers do that too, but perhaps no worker is running.
         if catalog is not None and (format := admin.table.finalized_format):
             await catalog.mark(record.cluster, MARKERS[format])
     return Finalized(older, None if admin.table.older_workers(ERASING_FORMAT) else await release_receipts(admin, url))

@@ -95,7 +95,7 @@ class ExpiryScan:
         self._schedule(definition, FIRST_SECONDS)
 
     def close(self) -> None:
-        """Begin no more rounds."""
+        """Start no more scans for expired keys."""
         self._next_rounds.close()
 
     async def _enable_expiry(self, definition: Definition) -> None:

@@ -318,7 +318,7 @@ class Relay(Component[None]):
         state = key.committed.value
         relayed = msgspec.msgpack.decode(state[0], type=list[RowId]) if state else []
         if self._deleted is None:
-            await databases.run(self._name, tables.warn_of_open_rights(self._pool.dialect, self._name))
+            await databases.run(self._name, tables.warn_of_public_rights(self._pool.dialect, self._name))
             self._deleted = []
         undeleted = [] if relayed == self._deleted else relayed
         if not (undeleted or self._positions):  # the table was empty at the last poll

@@ -15,7 +15,7 @@ import msgspec
 from quorate.app.core.entropy import random_bits
 from quorate.app.core.records.messages import StoredMessage
 from quorate.app.database.drivers import Dialect, Script
-from quorate.app.database.tables import INDEXED
+from quorate.app.database.tables import INDEX_CONDITION
 from quorate.app.health.status import WorkCount
 
 __all__ = ["FORMAT", "OutboxRow", "OutboxTable", "RowId", "decode_message", "first_message", "insert", "owner_of"]
@@ -43,7 +43,7 @@ _SETTINGS: Final = """SELECT set_config('enable_seqscan', 'off', true), set_conf
     set_config('idle_in_transaction_session_timeout', '10s', true),
     set_config('synchronous_commit', replace(current_setting('synchronous_commit'), 'off', 'on'), true)"""
 
-_FROM_APP_ROWS: Final = f"FROM quorate_outbox WHERE {INDEXED} AND app = ?"
+_FROM_APP_ROWS: Final = f"FROM quorate_outbox WHERE {INDEX_CONDITION} AND app = ?"
 
 # This query needs one index lookup for each component, however many rows the component has.
 _COMPONENTS: Final = f"""WITH RECURSIVE names (name) AS (

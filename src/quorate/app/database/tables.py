@@ -12,9 +12,9 @@ from typing import Any, Final
 
 from quorate.app.database.drivers import MISSING_TABLE, Dialect, Script, sqlstate
 from quorate.errors import ConfigError
-from quorate.postgres.rights import privately
+from quorate.postgres.rights import without_public_rights
 
-__all__ = ["INDEXED", "create", "declare", "explaining_missing_tables", "statements", "warn_of_open_rights"]
+__all__ = ["INDEX_CONDITION", "create", "declare", "explaining_missing_tables", "statements", "warn_of_public_rights"]
 
 COLUMNS: Final = {
     "quorate_outbox": {
@@ -31,11 +31,11 @@ INDEXES: Final = {
     "quorate_outbox_by_age": ("quorate_outbox", ("app", "component", "number")),
     "quorate_outbox_by_receiver": ("quorate_outbox", ("app", "component", "receiver", "number")),
 }
-INDEXED: Final = "format > 0"
+INDEX_CONDITION: Final = "format > 0"
 """The condition of the partial indexes, which is true for all rows.
 
-It lets each query choose whether those indexes may be used. A lookup by ``number`` omits the condition, and so has to
-use the primary key. Otherwise a plan that was made for an empty table might scan a whole index to find a number.
+A query can use those indexes only if it repeats this condition. A lookup by ``number`` omits it, which forces the use
+of the primary key. Otherwise a query plan that was made for an empty table might scan a whole index for the number.
 """
 
 # With an identity column, inserting needs no privilege on the sequence. The sequence has no cache, so a later row gets
@@ -53,7 +53,7 @@ _REVOKE: Final = f"""DO $$ BEGIN
 END $$"""
 # Lists the public roles that have rights on the tables. That matters because a role that may insert rows can send
 # messages to the app.
-_OPEN_RIGHTS: Final = f"""SELECT DISTINCT role FROM {_PUBLIC_ROLES}, unnest(ARRAY{[*COLUMNS]}) name
+_PUBLIC_ROLES_WITH_RIGHTS: Final = f"""SELECT DISTINCT role FROM {_PUBLIC_ROLES}, unnest(ARRAY{[*COLUMNS]}) name
     WHERE has_any_column_privilege(role, to_regclass(name), 'SELECT, INSERT, UPDATE')
         OR has_table_privilege(role, to_regclass(name), 'DELETE, TRUNCATE')"""
 
@@ -71,10 +71,10 @@ def statements(dialect: Dialect) -> list[str]:
         body = ",\n    ".join([*lines, f"PRIMARY KEY ({', '.join(PRIMARY_KEYS[table])})"])
         texts.append(f"CREATE TABLE IF NOT EXISTS {table} (\n    {body}\n)")
     for index, (table, names) in INDEXES.items():
-        texts.append(f"CREATE INDEX IF NOT EXISTS {index} ON {table} ({', '.join(names)}) WHERE {INDEXED}")
+        texts.append(f"CREATE INDEX IF NOT EXISTS {index} ON {table} ({', '.join(names)}) WHERE {INDEX_CONDITION}")
     if dialect == "sqlite":
         return texts
-    block = privately("".join(f"{text};\n" for text in texts).replace("\n", "\n    "), [*COLUMNS])
+    block = without_public_rights("".join(f"{text};\n" for text in texts).replace("\n", "\n    "), [*COLUMNS])
     return ["DO $$" + block.replace("'{schema}'", "quote_ident(current_schema())") + "$$"]
 
 
@@ -86,9 +86,9 @@ def create(dialect: Dialect) -> Script[None]:
         yield (text,)
 
 
-def warn_of_open_rights(dialect: Dialect, database: str) -> Script[None]:
+def warn_of_public_rights(dialect: Dialect, database: str) -> Script[None]:
     """Log a warning if ``PUBLIC``, ``anon`` or ``authenticated`` has rights on the tables."""
-    if dialect == "postgresql" and (rows := (yield (_OPEN_RIGHTS,))):
+    if dialect == "postgresql" and (rows := (yield (_PUBLIC_ROLES_WITH_RIGHTS,))):
         roles = ", ".join(sorted(row[0] for row in rows)).replace("public", "PUBLIC")
         _log.warning(
             "Quorate's tables in the database %s are open to %s, and the right to insert is the right to call the app. "
@@ -105,7 +105,7 @@ def declare(metadata: Any) -> list[Any]:
         "serial": sa.BigInteger().with_variant(sa.Integer(), "sqlite"), "bigint": sa.BigInteger(),
         "integer": sa.Integer(), "text": sa.Text(), "bytea": sa.LargeBinary(), "double precision": sa.Double(),
     }  # fmt: skip
-    partial: dict[str, Any] = {"postgresql_where": sa.text(INDEXED), "sqlite_where": sa.text(INDEXED)}
+    partial: dict[str, Any] = {"postgresql_where": sa.text(INDEX_CONDITION), "sqlite_where": sa.text(INDEX_CONDITION)}
     known = {table.name: table for table in metadata.tables.values()}
     for name in [name for name in COLUMNS if name not in known]:
         columns = [

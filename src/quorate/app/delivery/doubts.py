@@ -20,9 +20,10 @@ from quorate.app.runtime.tasks import Tasks
 __all__ = ["Doubts"]
 
 FENCES_AT_ONCE: Final = 64
+"""How many keys are loaded concurrently."""
 PAUSE_SECONDS: Final = 0.1
 PAUSE_SECONDS_MAX: Final = 5.0
-"""The pause before a round of fences doubles while fences fail."""
+"""The longest pause between two rounds of loading the keys. The pause doubles after each round with a failure."""
 
 _log = logging.getLogger("quorate.app")
 
@@ -37,7 +38,7 @@ class Doubts:
 
     def __init__(self, tasks: Tasks) -> None:
         self.is_idle = True
-        """Whether no key is in doubt, or the store has refused the last fences."""
+        """Whether there is nothing to wait for: no key is left to fence, or a fence of the last round has failed."""
         self._tasks = tasks
         self._waiting: dict[tuple[OwnedSlot, bytes], None] = {}
         self._is_running = False
@@ -64,9 +65,12 @@ class Doubts:
         self._is_running, self.is_idle = False, True
 
     async def _fence(self, owned: OwnedSlot, key: bytes) -> bool:
-        """Fence one key, and return whether it is settled. On failure, the key goes to the end of the queue."""
+        """Load one key, so that the store can no longer accept its commit with an unknown outcome.
+
+        Returns False if loading failed. The key then goes to the end of the queue.
+        """
         del self._waiting[owned, key]
-        # A closing slot needs no fence, because its next owner fences all of it.
+        # Skip a closing slot. When its next owner takes it, the store refuses all older commits of the slot.
         if owned.closing or key not in owned.state.doubts:
             return True
         try:

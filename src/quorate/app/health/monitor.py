@@ -51,6 +51,7 @@ SCRAPED_SECONDS: Final = 600.0
 STALE_SECONDS: Final = 15.0
 """A snapshot or count that should have been replaced this long ago is not used, as when the event loop is blocked."""
 RUNNING_MAX: Final = 10
+"""How many of the longest-running calls a report lists."""
 
 CountStuckRuns: TypeAlias = Callable[[], Awaitable[Mapping[str, WorkCount | str]]]
 
@@ -107,16 +108,19 @@ class HealthMonitor:
     def __init__(self, host: Host, watcher: TableWatcher, count_stuck_runs: CountStuckRuns) -> None:
         self.host: Final = host
         self.forecasts: Callable[[], dict[str, Forecast]] = dict
-        """Returns the runs that this worker's code would leave stuck. A worker that checks its runs replaces it."""
+        """Returns the waiting runs that this worker's code would leave stuck. The default returns none."""
         self.recent_failures: Callable[[], tuple[dict[str, RecentCalls], ...]] = lambda: ({}, {})
+        """Returns two counts of recent failures by workflow: one for attempts at steps, and one for ended runs."""
         self.find_deadlocks: Callable[[], Awaitable[dict[str, str]]] | None = None
+        """Describes the deadlocks among runs that wait for limits. None if the app has no workflow."""
         self.find_held_up: Callable[[Mapping[str, WorkCount | str]], Awaitable[dict[str, str]]] | None = None
+        """Names the schedules that are blocked by stuck runs. None if the app has no schedules."""
         self.get_limit_loads: Callable[[], dict[str, LimitLoad]] = dict
-        """A worker with workflows, limits or schedules replaces the four attributes above; see :class:`Report`."""
-        self.add_rows: Callable[[dict[str, Backlog]], Awaitable[None]] | None = None
-        """Set if the app has a database. It adds the rows of the outbox to a backlog."""
+        """Returns the load of each limit that this worker hosts."""
+        self.add_outbox_rows: Callable[[dict[str, Backlog]], Awaitable[None]] | None = None
+        """Adds the messages in the table ``quorate_outbox`` to a backlog. None if the app has no database."""
         self.growth: StoreGrowth | None = None
-        """Set if the app keeps its state in the cluster."""
+        """Tracks how fast the cluster's store fills up. None if the app keeps its state elsewhere."""
         self._count_stuck_runs = count_stuck_runs
         self._store = host.storage.store
         self.table: Final = watcher.table
@@ -234,8 +238,8 @@ class HealthMonitor:
         start = time.monotonic()
         try:
             backlog = await self._counter.count()
-            if self.add_rows is not None:
-                await self.add_rows(backlog)
+            if self.add_outbox_rows is not None:
+                await self.add_outbox_rows(backlog)
             stuck = await self._count_stuck_runs()
             deadlocks = {} if self.find_deadlocks is None else await self.find_deadlocks()
             held_up = {} if self.find_held_up is None else await self.find_held_up(stuck)

@@ -89,9 +89,9 @@ def router(
 def _add_routes(routes: APIRouter, paths: dict[str, dict[str, tuple[RouteHandler, dict[str, Any]]]]) -> None:
     """Add the handler and the description of each path and verb.
 
-    FastAPI takes the ``Allow`` header of a 405 response from the first route of a path, but it can document only one
-    verb for each route. A path with ``GET`` also has ``HEAD``, so it gets a hidden route for all its verbs, which comes
-    before the documented routes.
+    FastAPI can document only one verb for each route, so each verb gets its own route. But the ``Allow`` header of a
+    405 response lists only the verbs of the path's first route. A path with ``GET`` has several verbs, because it also
+    serves ``HEAD``. So such a path first gets an undocumented route with all its verbs.
     """
     for path, verbs in paths.items():
         if "GET" in verbs:

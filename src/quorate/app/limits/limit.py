@@ -177,7 +177,7 @@ class LimitBlock:
 
 
 def define_server(app: Declarer, name: str) -> Definition:
-    """Return the hidden component of a limit."""
+    """Return the definition of the internal singleton component that grants a limit's permits."""
     cls = type(PREFIX + name, (LimitServer,), {})
     return Definition(app, cls, Declaration("singleton"), pipeline=True, is_internal=True)
 

@@ -41,8 +41,8 @@ from quorate.app.values.checks import Checks
 from quorate.app.values.codec import Codec
 from quorate.app.values.fidelity import SCALARS, has_untyped_parts, is_equal
 from quorate.app.values.generated import generated_paths, mark_generated
-from quorate.app.values.hidden import conceal, marker_for, needs_concealing
-from quorate.app.values.shapes import OldDigestTest, Shapes, is_stored_by_name
+from quorate.app.values.hidden import conceal, create_marking_function, needs_concealing
+from quorate.app.values.shapes import OldDigestTest, Shapes, is_comparable_without_shape
 from quorate.app.values.signatures import dropped_arguments, signature_of
 from quorate.app.values.tuples import ignoring_removed_fields, without_removed_fields
 from quorate.errors import CallFailed, ConfigError, InvalidArgument, LimitExceeded, Unsupported
@@ -314,7 +314,7 @@ class Method(BaseMethod):
         self._shapes: Final = Shapes(codec, self.parameters)
         self.match_varying: Final = self._shapes.match_varying
         self._may_have_records: Final = self._has_records or any(map(has_untyped_parts, types))
-        self.needs_shape_if_stored: Final = not (self._has_records and all(map(is_stored_by_name, types)))
+        self.needs_shape_if_stored: Final = not (self._has_records and all(map(is_comparable_without_shape, types)))
         """False if arguments that are stored themselves can be compared as well without a shape."""
         self._encode_plain: Final = self._encode_arguments
         if self._has_notes:
@@ -392,7 +392,7 @@ class Method(BaseMethod):
             plain = self._encode_plain(arguments) if self._has_notes else data
             if dropped := dropped_arguments(self._names, decoded, plain):
                 self._warn_of_dropped(dropped)
-                data, marker = self.encode(decoded), marker_for(self._arguments_type)
+                data, marker = self.encode(decoded), create_marking_function(self._arguments_type)
                 return self._add_notes(data if marker is None else marker(data, decoded), decoded)
         return data
 
@@ -484,7 +484,7 @@ class Method(BaseMethod):
         if (values := self._read(call_id.arguments)) is None:
             return ""
         difference = self._shapes.difference(values, call_id.shape, None, shape, self._test_for(values, digests))
-        if difference is None and not self._shapes.had_digest(
+        if difference is None and not self._shapes.matches_old_digest(
             values, call_id.shape, self._test_for(values, call_id.digests)
         ):
             return ""  # this version of the method has dropped a part of what the caller sent

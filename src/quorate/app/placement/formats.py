@@ -56,40 +56,44 @@ class FormatGuard:
         self._watcher = watcher
         self._table = watcher.table
         self._checked_changes: dict[int, int] = {}
-        self._marking = asyncio.Lock()
-        self._finalized_format, self._finalized_at = 0, -1
-        """A cache of ``Table.finalized_format``, and the ``placement_changes`` it is valid for.
+        """For each enabled format, the value of ``Table.placement_changes`` at its last successful check."""
+        self._write_lock = asyncio.Lock()
+        self._finalized_format, self._cached_changes = 0, -1
+        """A copy of ``Table.finalized_format``, and the value of ``Table.placement_changes`` when it was made.
 
-        Each new run reads it.
+        The format is cached because each new run needs it.
         """
 
     @property
     def has_erasing_format(self) -> bool:
-        """Whether any worker has enabled format 3, and no older worker ran then."""
+        """Whether format 3 is enabled: the table has had its marker at a time when no older worker was running."""
         if ERASING_FORMAT not in self._checked_changes and self._table.format >= ERASING_FORMAT:
-            self._check(ERASING_FORMAT)
+            self._find_blockers(ERASING_FORMAT)
         return ERASING_FORMAT in self._checked_changes
 
     @property
     def is_finalized(self) -> bool:
-        """See :class:`Formats`. It is false again while an older worker runs that has only components of its own."""
-        if self._finalized_at != self._table.placement_changes:
+        """Whether the app may store data in format 4, which releases before Quorate 0.4 cannot read.
+
+        An older worker can still join if it shares no component with the other workers. This is false while it runs.
+        """
+        if self._cached_changes != self._table.placement_changes:
             self._read_finalized_format()
         return self._finalized_format >= RUNS_FORMAT
 
     @property
-    def has_newest_forms(self) -> bool:
-        """See :class:`Formats`. Like :attr:`is_finalized`, it can become false again."""
-        if self._finalized_at != self._table.placement_changes:
+    def may_write_newest_format(self) -> bool:
+        """Whether the app may store data in the format of Quorate 0.5. False again if an older worker joins."""
+        if self._cached_changes != self._table.placement_changes:
             self._read_finalized_format()
         return self._finalized_format >= NEWEST_FORMAT
 
     def _read_finalized_format(self) -> None:
-        self._finalized_format, self._finalized_at = self._table.finalized_format, self._table.placement_changes
+        self._finalized_format, self._cached_changes = self._table.finalized_format, self._table.placement_changes
 
     @property
     def releases_receipts(self) -> bool:
-        """Whether receipts are released. That is never undone."""
+        """Whether the receipts that deduplicate messages are deleted after use. Once true, this stays true."""
         return self._table.receipts == RELEASED
 
     @property
@@ -109,17 +113,17 @@ class FormatGuard:
     async def require(self, feature: str, format: int = FORMAT) -> None:
         """Return when no worker of a lower format runs or can start. Raises Unsupported while one runs."""
         while self._checked_changes.get(format) != self._table.placement_changes:
-            async with self._marking:
-                older, unmarked = self._check(format)
+            async with self._write_lock:
+                older, unmarked = self._find_blockers(format)
                 if older:
                     raise Unsupported(
                         f"{feature} needs Quorate {RELEASES[format]} in all workers of the app: upgrade or stop "
                         f"{', '.join(older)}"
                     )
                 if unmarked:
-                    await self._mark(unmarked[0], format)
+                    await self._add_marker(unmarked[0], format)
 
-    def _check(self, format: int) -> tuple[list[str], list[str]]:
+    def _find_blockers(self, format: int) -> tuple[list[str], list[str]]:
         """Return the workers and the components that keep a format from being enabled."""
         table = self._table
         older, unmarked = table.older_workers(format), table.unmarked(format)
@@ -127,7 +131,7 @@ class FormatGuard:
             self._checked_changes[format] = table.placement_changes
         return older, unmarked
 
-    async def _mark(self, component: str, format: int) -> None:
+    async def _add_marker(self, component: str, format: int) -> None:
         key, table = component_key(component), self._table
         row = await self._client.get(key)
         # The comparisons keep a worker whose table is behind from replacing a later marker.
@@ -135,7 +139,8 @@ class FormatGuard:
             marked = put_declaration(component, table.declarations[component], format)
             unchanged = op.mod_revision(key) == row.mod_revision
             await commit_with_reserve(self._client.transaction().when(unchanged).then(marked))
-        if table.marked.get(component, 1) < format:  # a table with the marker also has every worker that joined before
+        # Wait for the marker to appear in the table. By then, the table also lists every worker that joined before it.
+        if table.marked.get(component, 1) < format:
             await self._watcher.change(POLL_SECONDS)
 
     async def prepare_message(self) -> None:
@@ -152,7 +157,7 @@ class FormatGuard:
     async def release_receipts(self) -> None:
         """Keep older workers out, and let all workers release receipts. Raises Unsupported while an older one runs."""
         await self.require("releasing receipts", ERASING_FORMAT)
-        async with self._marking:
+        async with self._write_lock:
             if self._table.receipts != RELEASED:
                 await commit_with_reserve(self._client.transaction().then(op.put(RECEIPTS, RELEASED)))
             while self._table.receipts != RELEASED:
@@ -161,17 +166,17 @@ class FormatGuard:
     # Finalizing
 
     async def require_finalized(self, feature: str) -> None:
-        """See :class:`Formats`."""
+        """Raise Unsupported unless the app is finalized for format 4, or can be finalized now."""
         if not self.is_finalized:
-            await self._require_request(RUNS_FORMAT, f"{feature} needs a finalized app")
+            await self._finalize_if_requested(RUNS_FORMAT, f"{feature} needs a finalized app")
 
-    async def require_newest_forms(self, feature: str) -> None:
-        """See :class:`Formats`."""
-        if not self.has_newest_forms:
+    async def require_newest_format(self, feature: str) -> None:
+        """Raise Unsupported unless the app is finalized for the newest format, or can be finalized now."""
+        if not self.may_write_newest_format:
             need = f"{feature} needs an app that is finalized for Quorate {RELEASES[NEWEST_FORMAT]}"
-            await self._require_request(NEWEST_FORMAT, need)
+            await self._finalize_if_requested(NEWEST_FORMAT, need)
 
-    async def _require_request(self, format: int, need: str) -> None:
+    async def _finalize_if_requested(self, format: int, need: str) -> None:
         """Finalize the app if that was requested. Raises Unsupported if it was not, or while older workers run."""
         # The table may not show a request that has just been made.
         if self._table.requested_format < format and await self._client.get(FINALIZE[format]) is None:
@@ -179,15 +184,15 @@ class FormatGuard:
                 f"{need}: run `quorate app finalize {self._app}`, after which the app cannot go back to Quorate "
                 f"{RELEASES[NEWEST_FORMAT - 1]} or earlier"
             )
-        if older := await self._finish(format):
+        if older := await self._try_finalizing(format):
             raise Unsupported(
                 f"{need}, and {self._app} still waits for its older workers: upgrade or stop {', '.join(older)}"
             )
 
     async def finalize(self, format: int = NEWEST_FORMAT) -> list[str]:
-        """Finalize the app, for an operator or for a program that declares a feature of this format.
+        """Request that the app be finalized for ``format``, and finalize it now if no older worker runs.
 
-        Returns the older workers that have to leave first, without waiting for them. A worker then does the rest.
+        Returns the older workers, without waiting for them. When they have left, a worker finalizes the app.
         """
         if FINALIZE[format] not in self._table.requests:
             await commit_with_reserve(self._client.transaction().then(*put_requests(format)))
@@ -195,18 +200,18 @@ class FormatGuard:
 
     async def finish_finalizing(self, format: int) -> list[str]:
         """Finalize the app as far as its workers allow. Returns the older workers that prevent reaching ``format``."""
-        older = await self._finish(format)
+        older = await self._try_finalizing(format)
         if older and format > RUNS_FORMAT:  # try format 4 too, which workers of Quorate 0.4 do not block
-            await self._finish(RUNS_FORMAT)
+            await self._try_finalizing(RUNS_FORMAT)
         return older
 
-    async def _finish(self, format: int) -> list[str]:
+    async def _try_finalizing(self, format: int) -> list[str]:
         table = self._table
         while table.requested_format < format:
             await self._watcher.change(POLL_SECONDS)
         try:
             await self.require("finalizing", format)
-            if not table.receipts:  # a new app releases them with its first message
+            if not table.receipts:  # skip a new app, which begins to release receipts with its first message
                 await self.release_receipts()
         except Unsupported:
             if older := table.older_workers(format):

@@ -215,7 +215,7 @@ class Placer:
         room = max(RELEASES_MAX, int(self._held_before_moves * RELEASED_SHARE)) - len(self.releasing)
         for component, declaration in self.declarations.items():
             if declaration.kind not in ("sharded", "singleton"):
-                free += self._daemon(component, declaration, table, me, decisions)
+                free += self._place_daemon(component, declaration, table, me, decisions)
                 continue
             targets = self._targets(component, declaration, table)
             if targets.plan is None or not targets.candidates:
@@ -360,12 +360,16 @@ class Placer:
             elif slot_id in self.held and slot_id not in self.releasing:
                 decisions.releases.append(slot_id)
 
-    def _daemon(
+    def _place_daemon(
         self, component: str, declaration: Declaration, table: Table, me: Worker, decisions: Decisions
     ) -> Iterator[SlotId]:
-        """Yield the daemon's slot if this worker should claim it. A daemon needs no plan: the oldest worker of a node
-        owns the node's slot."""
-        if me.dedicated:  # a dedicated worker hosts no daemons, as they have no where=
+        """Yield the daemon's slot if this worker should claim it, or release the slot if another worker should.
+
+        A daemon needs no plan. It has one slot for each worker, or one for each node. A node's slot belongs to the
+        oldest worker on that node.
+        """
+        # A dedicated worker hosts only components that select it with where=, and a daemon cannot have that option.
+        if me.dedicated:
             return
         slot = me.name
         owner: str | None = me.name

@@ -43,16 +43,16 @@ class Watchdog:
         """Called in the watchdog's thread when the loop is late only because it is waiting for the GIL."""
         self._on_block = on_block
         self._unblocked_at = -math.inf
-        self._names: dict[CodeType, list[str]] = {}
+        self._names_by_code: dict[CodeType, list[str]] = {}
         for name, function in functions:
             if code := getattr(inspect.unwrap(function), "__code__", None):
-                self._names.setdefault(code, []).append(name)  # components may inherit the same method
-        self._outer = _code_around_loop()
+                self._names_by_code.setdefault(code, []).append(name)  # components may inherit the same method
+        self._loop_starters = _code_around_loop()
         self._loop = asyncio.get_running_loop()
         self._thread_id = threading.get_ident()
         self._stopped = threading.Event()
         self._was_late = False
-        self._due = time.monotonic() + BEAT_SECONDS
+        self._beat_due = time.monotonic() + BEAT_SECONDS
         self._timer = self._loop.call_later(BEAT_SECONDS, self._beat)
         self._thread = threading.Thread(target=self._watch, name="quorate.app watchdog", daemon=True)
         self._thread.start()
@@ -65,50 +65,54 @@ class Watchdog:
 
     def has_stalled(self, now: float) -> bool:
         """Return whether the loop is late, or was so at its last beat."""
-        return self._was_late or now > self._due + LATE_SECONDS
+        return self._was_late or now > self._beat_due + LATE_SECONDS
 
     def was_blocked(self) -> bool:
         """Return whether the loop has just been blocked for a long time."""
         now = time.monotonic()
-        return now > self._due + BLOCKED_SECONDS or now < self._unblocked_at + BLOCKED_SECONDS
+        return now > self._beat_due + BLOCKED_SECONDS or now < self._unblocked_at + BLOCKED_SECONDS
 
     def _beat(self) -> None:
         now = time.monotonic()
-        if now > self._due + BLOCKED_SECONDS:
+        if now > self._beat_due + BLOCKED_SECONDS:
             self._unblocked_at = now
-        self._was_late, self._due = now > self._due + LATE_SECONDS, now + BEAT_SECONDS
+        self._was_late, self._beat_due = now > self._beat_due + LATE_SECONDS, now + BEAT_SECONDS
         self._timer = self._loop.call_later(BEAT_SECONDS, self._beat)
 
     def _watch(self) -> None:
         seen = reported = 0.0
         looked_at = time.monotonic()
         while not self._stopped.wait(BEAT_SECONDS / 2):
-            due, now = self._due, time.monotonic()
-            is_late = now - looked_at > BEAT_SECONDS / 2 + LATE_SECONDS  # if so, this thread has waited for the GIL too
-            if is_late and now > due + BEAT_SECONDS and not self._user_frames(self._frames()):
+            due, now = self._beat_due, time.monotonic()
+            # If this thread woke up late, it had to wait for the GIL, as the event loop does.
+            is_late = now - looked_at > BEAT_SECONDS / 2 + LATE_SECONDS
+            if is_late and now > due + BEAT_SECONDS and not self._user_frames(self._loop_frames()):
                 self.on_starved()
             looked_at = now
             if due != reported and (seconds := time.monotonic() - due) >= BLOCKED_SECONDS - BEAT_SECONDS / 2:
-                # Without a method in the stack, look twice: the whole process may just have been paused.
+                # If none of the user's registered functions is on the stack, report only at the second look. The whole
+                # process may just have been paused.
                 if self._report(seconds + BEAT_SECONDS / 2, needs_method=due != seen):
                     reported = due
                 seen = due
 
-    def _frames(self) -> list[tuple[FrameType, int]]:
+    def _loop_frames(self) -> list[tuple[FrameType, int]]:
         innermost = sys._current_frames().get(self._thread_id)
         return [] if innermost is None else list(traceback.walk_stack(innermost))
 
     def _user_frames(self, frames: list[tuple[FrameType, int]]) -> list[tuple[CodeType, int]]:
-        """Return the frames of the program's own code as code and line, innermost first."""
+        """Return the code object and line number of each frame of the program or its libraries, innermost first."""
         return [
-            (frame.f_code, line) for frame, line in frames if _is_foreign(frame) and frame.f_code not in self._outer
+            (frame.f_code, line)
+            for frame, line in frames
+            if _is_user_code(frame) and frame.f_code not in self._loop_starters
         ]
 
     def _report(self, seconds: float, *, needs_method: bool) -> bool:
-        if not (frames := self._frames()) or not self._loop.is_running():
+        if not (frames := self._loop_frames()) or not self._loop.is_running():
             return False
         places = self._user_frames(frames)
-        methods = [(code, line) for code, line in places if code in self._names]
+        methods = [(code, line) for code, line in places if code in self._names_by_code]
         if needs_method and not methods:
             return False
         self._on_block(asyncio.current_task(self._loop))
@@ -129,13 +133,13 @@ class Watchdog:
         _log.warning(
             "%s has blocked the event loop for %.1f s at %s:%s, so its worker serves nothing and will lose its slots; "
             "move the work to %s\n%s",
-            " or ".join(self._names[methods[-1][0]]) if methods else f"{code.co_name}()", seconds, code.co_filename,
-            line, advice, stack,
+            " or ".join(self._names_by_code[methods[-1][0]]) if methods else f"{code.co_name}()", seconds,
+            code.co_filename, line, advice, stack,
         )  # fmt: skip
         return True
 
 
-def _is_foreign(frame: FrameType) -> bool:
+def _is_user_code(frame: FrameType) -> bool:
     """Return whether a frame belongs to the program or to one of its libraries, and not to Python or Quorate."""
     package = str(frame.f_globals.get("__name__")).partition(".")[0]
     if package in sys.stdlib_module_names:  # the program may have a module of the same name

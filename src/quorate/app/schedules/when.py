@@ -20,7 +20,7 @@ rule_of: Final = functools.lru_cache(maxsize=1024)(schedule_of)
 
 
 @dataclass(frozen=True, kw_only=True)
-class _When:
+class _ScheduleOptions:
     """The options that :class:`Cron` and :class:`Every` share."""
 
     missed: Missed = "once"
@@ -37,7 +37,8 @@ class _When:
         try:
             timing = self._rule().timing
             policy = create_policy(self.missed, self.overlap, 0, self.jitter, "schedule")
-        except ConfigError as error:  # unlike a job's options, these values may be input from the program's users
+        except ConfigError as error:
+            # These values may come from the program's users at run time, so a bad one is not a configuration error.
             raise InvalidArgument(str(error)) from None
         vars(self).update(_timing=timing, _policy=policy, jitter=policy.jitter)
 
@@ -50,7 +51,7 @@ class _When:
 
 @final
 @dataclass(frozen=True)
-class Cron(_When):
+class Cron(_ScheduleOptions):
     """Due times by a cron expression: ``q.Cron("0 7 * * *", tz="Europe/Berlin")``. ``str()`` describes them.
 
     ``expression``, ``tz``, ``missed``, ``overlap`` and ``jitter`` are as in :meth:`App.cron`. Each run is started with
@@ -66,7 +67,7 @@ class Cron(_When):
 
 @final
 @dataclass(frozen=True)
-class Every(_When):
+class Every(_ScheduleOptions):
     """Due times at an interval of ``seconds``, counted from 1970: ``q.Every(timedelta(hours=1))`` is due on the hour.
 
     ``missed``, ``overlap``, ``jitter``, ``group`` and ``priority`` are as in :class:`Cron`. Raises InvalidArgument.

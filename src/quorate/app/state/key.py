@@ -75,10 +75,10 @@ class Formats(Protocol):
         """Enable a feature that workers of a lower format would misread, or raise Unsupported."""
 
     @property
-    def has_newest_forms(self) -> bool:
+    def may_write_newest_format(self) -> bool:
         """Whether the app may store data in the newest format, which earlier releases cannot read."""
 
-    async def require_newest_forms(self, feature: str) -> None:
+    async def require_newest_format(self, feature: str) -> None:
         """Raise Unsupported unless the app may store data in the newest format."""
 
     async def require_finalized(self, feature: str) -> None:

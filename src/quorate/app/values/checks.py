@@ -25,7 +25,7 @@ from quorate.app.values.fidelity import (
     is_equal,
     may_change,
 )
-from quorate.app.values.hidden import UNKNOWN, mark, marker_for
+from quorate.app.values.hidden import UNKNOWN, create_marking_function, mark
 from quorate.mapping import models
 
 __all__ = ["DECODING_ERRORS", "Checks"]
@@ -67,7 +67,7 @@ class _RoundTripChecker:
         self._may_change = may_change(annotation)
         self._is_exact = not self._may_change and not has_untyped_parts(annotation)
         """Whether every value that decodes as this type is unchanged, so that no comparison is needed."""
-        self.add_marks: Final = marker_for(annotation)
+        self.add_marks: Final = create_marking_function(annotation)
         self._is_equality_enough = not has_defaultdict(annotation)
         self.classes: Final = [class_of(kind) for kind in members(annotation)]
         if self._is_exact and decoder is None:
@@ -121,7 +121,7 @@ class Checks:
     def encoder(self, annotation: Any, decoder: msgspec.msgpack.Decoder[Any]) -> Callable[[Any], bytes]:
         """Return the encoder for arguments or results of a type. Most types need no check, and get a plain encoder."""
         if not may_change(annotation):
-            marker = marker_for(annotation)
+            marker = create_marking_function(annotation)
             return self._encode if marker is None else lambda value: marker(self._encode(value), value)
         checker = _RoundTripChecker(self._codec, annotation, decoder)
 

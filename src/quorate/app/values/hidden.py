@@ -1,4 +1,4 @@
-"""Decides what a value looks like to the outside: to an HTTP client, in a command's output, and in the console. Pure.
+"""Decides what a value looks like to the outside: to an HTTP client, in a command's output, and in the console. No I/O.
 
 Three things are *hidden*: a secret of pydantic, an excluded field, and a field that the declared class lacks, such as
 one of a subclass. The codec stores and sends all of them. :func:`mark` notes in the encoded value where they are, and
@@ -21,7 +21,15 @@ from quorate.app.values.fidelity import SCALARS, item_kinds
 from quorate.mapping import models
 
 __all__ = [
-    "MASK", "UNKNOWN", "conceal", "conceal_encoded", "is_open", "mark", "mark_dump", "marker_for", "needs_concealing",
+    "MASK",
+    "UNKNOWN",
+    "conceal",
+    "conceal_encoded",
+    "create_marking_function",
+    "is_open",
+    "mark",
+    "mark_dump",
+    "needs_concealing",
 ]  # fmt: skip
 
 MASK: Final = "**********"
@@ -93,9 +101,13 @@ class _TypeNode:
         mappings = [kind for kind in kinds if kind not in self._records and _is_mapping(class_of(kind))]
         self.is_open: Final = not kinds or any(map(_takes_anything, kinds + item_kinds(mappings, 1)))
         """Whether any value is accepted here, or as a value of a dict here."""
-        self.takes_text: Final = not kinds or any(cls in (Any, object) or type(cls) is TypeVar for cls in self.classes)
+        self.accepts_mask: Final = not kinds or any(
+            cls in (Any, object) or type(cls) is TypeVar for cls in self.classes
+        )
+        """Whether the mask, which is a string, can be decoded here in place of a map or an array."""
         self._takes_any_key = self.is_open or bool(mappings) or any(map(sends_other_keys, self._declared))
         self.keeps_extras: Final = any(map(_keeps_extras, self.classes))
+        """Whether a pydantic model here has ``extra="allow"``."""
         self._item_type_count = max([1, *(len(get_args(kind)) for kind in kinds)])
         self._items: dict[int, _TypeNode] = {}
         self._narrowed: dict[type, _TypeNode] = {}
@@ -142,7 +154,7 @@ class _TypeNode:
         configs = [config for kind in self._records if (config := getattr(kind, "__struct_config__", None))]
         return keys | {0 if config.array_like else config.tag_field for config in configs if config.tag is not None}
 
-    def lacks(self, key: Any) -> bool:
+    def is_undeclared(self, key: Any) -> bool:
         """Return whether decoding would drop a key or a position, because no declared record has it."""
         if not self._declared or self._takes_any_key or key in self._declared_keys:
             return False
@@ -177,7 +189,10 @@ def mark(data: bytes, annotation: Any, value: Any = UNKNOWN) -> bytes:
 
 
 def mark_dump(model: Any, dumped: Any, encode: Callable[[Any], bytes]) -> Any:
-    """Return ``dumped``, the dump of ``model``. If it has secrets or excluded fields, encode it and mark them first."""
+    """Mark the secrets and excluded fields in ``dumped``, which is pydantic's dump of ``model``.
+
+    Returns the marked encoding as ``Raw``, or ``dumped`` itself if there is nothing to hide.
+    """
     declares_hidden, may_have_hidden = _declares_or_may_have_hidden(model.__class__)
     if not (declares_hidden or (may_have_hidden and _has_hidden(model))):
         return dumped
@@ -185,7 +200,7 @@ def mark_dump(model: Any, dumped: Any, encode: Callable[[Any], bytes]) -> Any:
     return msgspec.Raw(_mark(data, _node_of(model.__class__), model, True) or data)
 
 
-def marker_for(annotation: Any) -> Callable[[bytes, Any], bytes] | None:
+def create_marking_function(annotation: Any) -> Callable[[bytes, Any], bytes] | None:
     """Return a function ``(data, value)`` that calls :func:`mark` for this type, or None if it has nothing to hide."""
     classes = _classes_in(annotation)
     if any(map(_declares_hidden_parts, classes)):
@@ -210,7 +225,7 @@ def _keys_of_subclasses(cls: Any) -> Iterator[str | int]:
     if is_record(cls):
         own = {field.key for field in fields_of(cls)}
         for subclass in cls.__subclasses__():
-            # fields_of() would build the schema of each model, which a library may have deferred.
+            # Avoid fields_of() for a model: it builds the model's schema, which a library may have deferred on purpose.
             keys = getattr(subclass, "__pydantic_fields__", None) or [field.key for field in fields_of(subclass)]
             yield from (key for key in keys if key not in own)
             yield from _keys_of_subclasses(subclass)
@@ -218,15 +233,18 @@ def _keys_of_subclasses(cls: Any) -> Iterator[str | int]:
 
 @functools.lru_cache(maxsize=1024)
 def _declares_or_may_have_hidden(cls: Any) -> tuple[bool, bool]:
-    """Return whether a class declares secrets or excluded fields, and whether an instance may have others to hide."""
+    """Return two flags: whether a class declares secrets or excluded fields, and whether it may hold undeclared ones.
+
+    Undeclared ones can be in a field that accepts any value, in an extra field, or in an instance of a subclass.
+    """
     classes = _classes_in(cls)
     has_subclasses = any(is_record(inner) and inner.__subclasses__() for inner in classes[1:])
     return any(map(_declares_hidden_parts, classes)), has_subclasses or needs_concealing(cls)
 
 
 @functools.lru_cache(maxsize=4096)
-def _declares_hidden_and_attributes(cls: Any) -> tuple[bool, tuple[str, ...]]:
-    """Return whether a class declares secrets or excluded fields, and the attributes whose values may hold more."""
+def _inspect_class(cls: Any) -> tuple[bool, tuple[str, ...]]:
+    """Return whether a class declares secrets or excluded fields, and the names of the attributes to search."""
     extras = ("__pydantic_extra__",) if _keeps_extras(cls) else ()
     return any(map(_declares_hidden_parts, _classes_in(cls))), (*(field.name for field in fields_of(cls)), *extras)
 
@@ -244,7 +262,7 @@ def _has_hidden(value: Any) -> bool:
                     pending += items
         elif id(part) not in seen:  # a value may contain a cycle that its serializer leaves out
             seen.add(id(part))
-            declares_hidden, names = _declares_hidden_and_attributes(cls)
+            declares_hidden, names = _inspect_class(cls)
             if declares_hidden:
                 return True
             pending += [getattr(part, name, None) for name in names]
@@ -287,7 +305,7 @@ def _mark_items(items: list[bytes], node: _TypeNode, value: Any, is_in_dump: boo
         inner = node.item(position)
         if (field := node.fields.get(position)) is not None:
             inner, part = field.node, getattr(value, field.name, part)
-        marked.append(marks.as_secret(item) if node.lacks(position) else _mark(item, inner, part, is_in_dump))
+        marked.append(marks.as_secret(item) if node.is_undeclared(position) else _mark(item, inner, part, is_in_dump))
     if None in marked or (marked == items and UNKNOWN in values[:1] and not node.fields and _has_hidden(value)):
         return None
     return marks.with_items(filter(None, marked))
@@ -306,7 +324,7 @@ def _mark_pairs(pairs: list[tuple[bytes, bytes]], node: _TypeNode, value: Any, i
         if field is not None and not is_dict:
             part = getattr(value, field.name, UNKNOWN)
         new_key: bytes | None = key
-        if node.lacks(name) or (
+        if node.is_undeclared(name) or (
             field is not None and any(_is_excluded_by(condition, part) for condition in field.conditions)
         ):
             new_key, new_item = marks.as_excluded(key), item
@@ -368,7 +386,7 @@ def _conceal(data: bytes, node: _TypeNode | None, shows_names: bool, is_in_secre
         return data
     is_secret = is_in_secret or marks.is_secret(data)
     if node.is_open and is_secret:
-        if node.takes_text or not (marks.is_map(data) or marks.is_array(data)):
+        if node.accepts_mask or not (marks.is_map(data) or marks.is_array(data)):
             return _MASK
         return marks.with_pairs([(_MASK, _MASK)]) if marks.is_map(data) else marks.with_items([_MASK])
     if (node.is_secret and not node.is_open) or not (is_secret or marks.may_have_marks(data)):

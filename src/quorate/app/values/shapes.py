@@ -33,7 +33,7 @@ from quorate.app.values.generated import is_generated, may_be_generated
 from quorate.app.values.signatures import constant_default
 from quorate.mapping import models
 
-__all__ = ["OldDigestTest", "Shapes", "has_default", "has_varying", "is_stored_by_name"]
+__all__ = ["OldDigestTest", "Shapes", "has_default", "has_varying", "is_comparable_without_shape"]
 
 COLUMNS_MAX: Final = 200
 """The most columns (fields of the arguments) for which a shape stores separate digests.
@@ -98,7 +98,7 @@ class _Shape(msgspec.Struct, array_like=True, frozen=True, gc=False):
     given: bytes = b""
     defaults: bytes = b""
     generated: tuple[bytes, ...] = ()
-    """Identifies the fields of models that had generated values."""
+    """Hashes of the names of the model fields that a ``default_factory`` has filled."""
 
 
 class _FullShape(_Shape, frozen=True, gc=False):
@@ -113,8 +113,11 @@ class _FullShape(_Shape, frozen=True, gc=False):
 _decode: Final = msgspec.msgpack.Decoder(_FullShape).decode
 
 
-def is_stored_by_name(annotation: Any) -> bool:
-    """Return whether stored values of a type can be compared without a shape, even after its classes lose fields."""
+def is_comparable_without_shape(annotation: Any) -> bool:
+    """Return whether stored values of a type can still be decoded and compared after its classes lose fields.
+
+    If so, no shape (a digest for each field) needs to be stored with them.
+    """
     for kinds, is_pydantic in parts(annotation):
         for cls in filter(is_record, map(class_of, kinds)):
             config = getattr(cls, "__struct_config__", None)
@@ -204,7 +207,7 @@ def _is_default(value: Any, default: Any) -> bool:
 
 
 def has_default(record: Any, name: str) -> bool:
-    """Return whether a field has its default value. If so, it does no harm if another version lacks the field."""
+    """Return whether a field has its default value, so that a version of the class without it would lose nothing."""
     fields = [field for field in fields_of(type(record)) if field.name == name]
     return bool(fields) and _is_default(getattr(record, name, NO_DEFAULT), constant_default(fields[0]))
 
@@ -252,11 +255,11 @@ class _TypeNode:
         """Return a tag that distinguishes a class from the others in its union, and the fields of the class."""
         if cls not in self._layouts:
             fields = fields_of(next((kind for kind in self._records if class_of(kind) is cls), cls))
-            variant = self._variant(cls, fields)
+            variant = self._variant_tag(cls, fields)
             self._layouts[cls] = variant, [_layout_of_field(field, variant) for field in fields]
         return self._layouts[cls]
 
-    def _variant(self, cls: Any, fields: Sequence[Field]) -> str:
+    def _variant_tag(self, cls: Any, fields: Sequence[Field]) -> str:
         if issubclass(cls, msgspec.Struct) and cls.__struct_config__.tag is not None:
             return f"<{cls.__struct_config__.tag}>"
         if len(self._records) < 2:
@@ -276,7 +279,7 @@ class _TypeNode:
 
 
 def _layout_of_field(field: Field, variant: str) -> _FieldLayout:
-    # Use a name, because positions shift when a field is removed.
+    # Identify the column by the field's name, not its position, because positions shift when a field is removed.
     name = field.key if isinstance(field.key, str) else field.name
     return _FieldLayout(field, f"{variant}.{name}", constant_default(field), _TypeNode(members(field.annotation)))
 
@@ -289,7 +292,7 @@ def _literal_fields(fields: Sequence[Field]) -> Iterator[tuple[Field, tuple[Any,
 
 
 class _Column(NamedTuple):
-    """The name of a column, and its ``label`` for messages. A label has names from the code, and never a dict's key."""
+    """A column's name, and its ``label`` for error messages, such as ``order.id``. A label never has a dict's key."""
 
     name: str
     label: str
@@ -374,7 +377,10 @@ class _Columns:
     def _add_set(
         self, items: list[tuple[Any, ...]], node: _TypeNode, column: _Column, location: _Location, is_default: bool
     ) -> None:
-        """Add the items of a set. They share the set's location, because any order would depend on their fields."""
+        """Add the items of a set, all at the set's own location.
+
+        They get no positions, because their sort order could change when their class gains or loses a field.
+        """
         self._add_encoded(("set", len(items)), column, location, is_default)
         for item in items:
             first = len(self._encoded_values)
@@ -395,7 +401,7 @@ class _Columns:
         variant, fields = node.layout(cls)
         self._add_encoded(("record", variant), column, location, is_default)
         for field, suffix, default, inner in fields:
-            value = self._value_of(record, field, default)
+            value = self._field_value(record, field, default)
             is_unchanged = value is _ABSENT or _is_default(value, default)
             if field.factory and not is_unchanged and self._is_generated(record, field.name):
                 self._generated.add(_field_key(record, field.name))
@@ -430,10 +436,10 @@ class _Columns:
 
     @property
     def needs_shape(self) -> bool:
-        """Whether a plain digest is not enough, because it may differ for arguments that match."""
+        """Whether a single digest could differ for matching arguments, because they have records or varying bytes."""
         return self.has_records or bool(self._varying)
 
-    def _value_of(self, record: Any, field: Field, default: Any) -> Any:
+    def _field_value(self, record: Any, field: Field, default: Any) -> Any:
         if isinstance(record, dict):
             return record.get(field.key, _ABSENT)
         value = getattr(record, field.name, msgspec.UNSET)
@@ -449,8 +455,9 @@ class _Columns:
         for name, encoded in self._encoded_values:
             columns.setdefault(name, []).append(encoded)
         for name, items in self._set_item_ranges.items():
-            # Columns do not say which values belong to the same item of a set, so add a joint column that does. Its
-            # name lists the columns that it covers, so it is compared only if none of them has been removed.
+            # With one column for each field, the sets {(1, 2), (3, 4)} and {(1, 4), (3, 2)} would look the same. So add
+            # a joint column that keeps each item's fields together. Its name lists those fields, so it is compared
+            # only if none of them has been removed.
             rows = [
                 sorted(encoded for encoded in self._encoded_values[item] if encoded[0] in self._non_default_columns)
                 for item in items
@@ -477,7 +484,7 @@ class _Columns:
 
 @final
 class Shapes:
-    """Makes and compares the shapes of the arguments of one method."""
+    """Makes and compares the shapes of one method's arguments. A shape has a separate digest for each field."""
 
     def __init__(self, codec: Codec, parameters: Sequence[Field]) -> None:
         self._codec = codec
@@ -570,33 +577,33 @@ class Shapes:
                     return None
                 keys = different
             if old_values is not None:
-                omit = _generated_in(new) if not old_shape else lambda record, name: False
+                omit = _generated_field_test(new) if not old_shape else lambda record, name: False
                 before, now = (
                     self._columns(arguments, omit).shape(is_bounded=False) for arguments in (old_values, values)
                 )
                 if (different := self._differences(before, now)) is None:
                     return None
                 keys = different
-            if not old_shape and _varying_of(new) is None and self.had_digest(values, shape, has_old_digest):
+            if not old_shape and _varying_of(new) is None and self.matches_old_digest(values, shape, has_old_digest):
                 return None
         except (*ENCODING_ERRORS, msgspec.DecodeError):
             return ""
         return next((f"{label} differs" for name, label in columns.labels.items() if _column_key(name) in keys), "")
 
-    def had_digest(self, values: Sequence[Any], shape: bytes, has_digest: OldDigestTest) -> bool:
+    def matches_old_digest(self, values: Sequence[Any], shape: bytes, has_digest: OldDigestTest) -> bool:
         """Return whether a stored digest matches these arguments, under the current or an earlier version of the types.
 
         Earlier versions are guessed by leaving out trailing fields that have their default values.
         """
         if has_varying(shape):
             return True  # values such as encrypted ones have no stable digest, so rely on the shape alone
-        generated = _generated_in(_decode(shape)) if shape else is_generated
+        generated = _generated_field_test(_decode(shape)) if shape else is_generated
         guesses = min(max(GUESS_BUDGET_BYTES // len(self._codec.encode(values)), GUESSES_MIN), GUESSES_MAX)
         versions = _earlier_versions(_trailing_default_fields(values, generated))
         return any(has_digest(generated, lacks) for lacks in itertools.islice(versions, guesses))
 
 
-def _generated_in(shape: _Shape) -> models.Omit:
+def _generated_field_test(shape: _Shape) -> models.Omit:
     """Return a predicate for the fields that a ``default_factory`` filled in the process that made ``shape``.
 
     After decoding, these fields look as if the caller had set them.

@@ -46,7 +46,7 @@ async def map(
     may be 0.
     """
     results: list[Any] = list(items)
-    # Allow 0 without items, so that window=len(items) always works.
+    # Allow window=0 if there are no items, so that window=len(items) always works.
     if type(window) is not int or window < min(len(results), 1):
         raise InvalidArgument(f"invalid window={window!r}: expected a whole number of at least 1")
     context = current.get()
@@ -85,7 +85,7 @@ class _Map:
         except GeneratorExit:
             raise
         except BaseException as cause:
-            if (error := await self._end_items(cause)) is cause:
+            if (error := await self._cancel_items(cause)) is cause:
                 raise
             raise error from error.__cause__
 
@@ -118,7 +118,7 @@ class _Map:
         if (self._errors or not self._tasks) and not self._failed_or_finished.done():
             self._failed_or_finished.set_result(None)
 
-    async def _end_items(self, cause: BaseException) -> BaseException:
+    async def _cancel_items(self, cause: BaseException) -> BaseException:
         """Cancel the unfinished items, wait for them, and return the error to raise. ``cause`` has ended the map."""
         self._is_ending, is_canceled = True, not self._errors or cause is not self._errors[0]
         self._errors.clear()

@@ -21,7 +21,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from quorate.postgres.rights import privately
+from quorate.postgres.rights import without_public_rights
 from quorate.postgres.sql import CREATE_SCHEMA, exclusively, has_table
 
 __all__ = ["HISTORY_BYTES", "ROUTINES", "TABLES", "create_statement"]
@@ -507,9 +507,9 @@ def create_statement(max_lease: float) -> str:
     routines = f"{_ERAS}{_READS}{_WRITES}{_SESSIONS}"
     body = f"""
         IF NOT {has_table("quorate_kv_head")} THEN
-            {CREATE_SCHEMA}{privately(_TABLES + routines, TABLES)}{_FIRST_ROWS}
+            {CREATE_SCHEMA}{without_public_rights(_TABLES + routines, TABLES)}{_FIRST_ROWS}
         ELSIF EXISTS (SELECT FROM {{schema}}.quorate_kv_head WHERE version = 1) THEN
-            {privately(routines, TABLES)}{_KEEP_PLACE}
+            {without_public_rights(routines, TABLES)}{_KEEP_PLACE}
         END IF;
     """
     for placeholder, text in (

@@ -81,13 +81,13 @@ class LoopThread:
         self._requests: dict[Reply[Any], asyncio.Task[None]] = {}
         self._is_closed = False
         # gevent turns threads into greenlets, which cannot run a second event loop. So the loop gets a native thread,
-        # and all that it reports returns to the greenlets of this one.
+        # and its callbacks are passed back to gevent's hub in the current thread.
         monkey: Any = sys.modules.get("gevent.monkey")
         is_patched = monkey is not None and monkey.is_module_patched("threading")
         self._hub: Any = sys.modules["gevent"].get_hub() if is_patched else None
 
     def soon(self, call: Callable[[], Any]) -> None:
-        """Run a callback where replies are settled."""
+        """Run a callback in the thread that delivers replies: the loop's thread, or with gevent the hub's thread."""
         if self._hub is None:
             self.call(call)
         else:
@@ -139,7 +139,7 @@ class LoopThread:
         else:
             self.deliver(reply.set, value)
         finally:
-            del self._requests[reply]  # not in a done callback, which would delay the caller by a pass of the loop
+            del self._requests[reply]  # a done callback would delay the caller by one pass of the loop
 
     def start(self, coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         """Run a task until it ends or the thread is closed. Only the loop's own thread may call this."""

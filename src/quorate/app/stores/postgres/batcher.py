@@ -16,6 +16,7 @@ __all__ = ["Batcher"]
 GROUP_REQUESTS_MAX: Final = 512
 GROUP_BYTES_MAX: Final = 1 << 20
 BUSY_REQUESTS: Final = 4
+"""The batcher counts as busy if its latest group and its queue together have this many requests."""
 
 Request = TypeVar("Request")
 Result = TypeVar("Result")
@@ -32,7 +33,7 @@ class Batcher(Generic[Request, Result]):
         self._waiting_bytes = self._group_size = 0
 
     @property
-    def is_gathering(self) -> bool:
+    def is_filling_group(self) -> bool:
         """Whether the batcher is busy enough to group requests, and its next group has room for more."""
         waiting = len(self._waiting)
         is_busy = self._group_size + waiting >= BUSY_REQUESTS

@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import Final
 
 from quorate.app.stores.postgres import schema_indexes as indexes
-from quorate.postgres.rights import privately
+from quorate.postgres.rights import without_public_rights
 from quorate.postgres.sql import CREATE_SCHEMA, exclusively, has_table
 
 __all__ = ["CREATE", "REWRITE", "TABLES", "UPGRADE", "UPGRADES", "VERSION", "WRITER_DAYS"]
@@ -405,7 +405,8 @@ BEGIN
 END $$;
 """.replace("{writer_days}", str(WRITER_DAYS))
 
-# Whichever role runs the upgrade, new objects get the owner and the grants of the existing tables; see `privately`.
+# Whichever role runs the upgrade, new objects get the owner and the grants of the existing tables; see
+# `without_public_rights`.
 _ADOPT: Final = """
 DECLARE
     _heads pg_class := (SELECT c FROM pg_class c WHERE oid = '{schema}.quorate_heads'::regclass);
@@ -446,13 +447,13 @@ CREATE: Final = exclusively(f"""
     IF {has_table("quorate_version")} THEN
         RETURN;
     END IF;
-    {CREATE_SCHEMA}{privately(_TABLES + _CHECK + _READS + _WRITES + _UPGRADE_1 + _UPGRADE_2, TABLES)}
+    {CREATE_SCHEMA}{without_public_rights(_TABLES + _CHECK + _READS + _WRITES + _UPGRADE_1 + _UPGRADE_2, TABLES)}
 """)
 """One statement that creates everything, unless it exists."""
 
 _UPGRADE_ONCE: Final = f"""
-    IF NOT {has_table("quorate_upgrades")} THEN {privately(_UPGRADE_1, TABLES)} END IF;
-    IF NOT {has_table("quorate_indexed")} THEN {privately(_UPGRADE_2, TABLES)} END IF;
+    IF NOT {has_table("quorate_upgrades")} THEN {without_public_rights(_UPGRADE_1, TABLES)} END IF;
+    IF NOT {has_table("quorate_indexed")} THEN {without_public_rights(_UPGRADE_2, TABLES)} END IF;
 """
 
 UPGRADE: Final = " ".join(exclusively(_UPGRADE_ONCE).split())

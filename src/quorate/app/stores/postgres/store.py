@@ -254,7 +254,7 @@ class PostgresStore:
             # Keep the slot in one batcher. The shared locks of two batchers could overlap forever, and so starve the
             # slot's next owner.
             return last[0]
-        return self._lanes[0 if self._lanes[0].is_gathering else hash(slot) % LANES]
+        return self._lanes[0 if self._lanes[0].is_filling_group else hash(slot) % LANES]
 
     async def _commit_group(self, lane: str, commits: list[Commit]) -> list[int | Moved]:
         now = time.time_ns() // 1000 * 2  # keeps versions growing after a tombstone is gone

@@ -126,9 +126,9 @@ class Engine:
         return self._formats.is_finalized
 
     @property
-    def has_newest_forms(self) -> bool:
+    def may_write_newest_format(self) -> bool:
         """Whether the app has ruled out a return to Quorate 0.4, so that runs may store data that 0.4 cannot read."""
-        return self._formats.has_newest_forms
+        return self._formats.may_write_newest_format
 
     def now(self) -> float:
         """Return the time of ``clock``. Every event needs it, so the system clock is read directly, which is faster."""

@@ -60,19 +60,19 @@ class RemoteAttempt(AttemptResult):
         """Ask the other worker to interrupt the attempt, and keep waiting for its result."""
         if not self._is_abandoned:
             self._is_abandoned = True
-            self._interrupt()
+            self._cancel_request()
 
     def stop(self) -> None:
         """Stop waiting. The attempt continues, and the run asks for its result again after it is next loaded."""
         self.is_stopped = True
-        self._interrupt()
+        self._cancel_request()
 
-    def _interrupt(self) -> None:
+    def _cancel_request(self) -> None:
         if self._request_task is not None:
             self._request_task.cancel()
 
     async def run(self) -> None:
-        """Wait until the attempt has ended, or the session of its worker has."""
+        """Wait until the attempt ends, or until its worker loses its session."""
         try:
             await self._wait()
         finally:
@@ -92,7 +92,9 @@ class RemoteAttempt(AttemptResult):
 
     async def _request_result(self) -> Collected:
         request = Collect(self._attempt_token.token, self._is_abandoned)
-        request_task = self._request_task = asyncio.ensure_future(_ask(self._engine, self._attempt_token, request))
+        request_task = self._request_task = asyncio.ensure_future(
+            _ask_worker(self._engine, self._attempt_token, request)
+        )
         try:
             await asyncio.wait([request_task])
         finally:
@@ -104,7 +106,7 @@ class RemoteAttempt(AttemptResult):
         return Collected(is_running=True)
 
 
-async def _ask(engine: Engine, runner: AttemptToken, request: Collect | Forget) -> bytes:
+async def _ask_worker(engine: Engine, runner: AttemptToken, request: Collect | Forget) -> bytes:
     call = Call(0, ADMIN, b"", 0, 0, POLL_SECONDS, msgspec.msgpack.encode(request))
     answer = await engine.caller.ask(runner.worker, call, POLL_SECONDS)
     assert isinstance(answer, Reply), "a request has one answer"
@@ -116,7 +118,7 @@ def forget_attempt(engine: Engine, runner: AttemptToken) -> None:
 
     async def tell() -> None:
         with contextlib.suppress(QuorateError):  # the worker then forgets the attempt when its retention expires
-            await _ask(engine, runner, Forget(runner.token))
+            await _ask_worker(engine, runner, Forget(runner.token))
 
     if runner.token in engine.detached.attempts:
         engine.detached.forget(runner.token)

@@ -166,7 +166,7 @@ class StepTransaction:
         site, attempt = self._site, self._attempt
         stored, commit = site.stored, RunCommit(entries=[(self.mark.key, attempt.entry, False)])
         try:
-            await stored.state.key.slot.storage.formats.require_newest_forms("transaction=")
+            await stored.state.key.slot.storage.formats.require_newest_format("transaction=")
             if not stored.can_write(commit):
                 await stored.prepare(commit)
         except QuorateError as error:

@@ -24,7 +24,7 @@ from quorate.app.workflows.machine.decision import CountEnd, DropAttempts, Forge
 from quorate.app.workflows.machine.events import Turn
 from quorate.app.workflows.machine.run import NO_FAILING_STEPS, RunState
 from quorate.app.workflows.machine.steps import OpenStep, OpenSteps
-from quorate.app.workflows.machine.waits import entry_of
+from quorate.app.workflows.machine.waits import entry_of_wait
 from quorate.app.workflows.replay.replay import Fault, Replay
 
 __all__ = [
@@ -238,7 +238,7 @@ def _seconds_to_linger(run: RunState) -> float:
 def _describe_waits(run: RunState, replay: Replay, queued: Sequence[JournalEntry]) -> dict[str, Any]:
     """Return the fields to change in the record of a run that begins to wait."""
     steps = run.steps
-    shown = itertools.chain(queued, steps.paused.values(), map(entry_of, replay.waits.values()))
+    shown = itertools.chain(queued, steps.paused.values(), map(entry_of_wait, replay.waits.values()))
     timer = min(math.inf if run.waits is None else run.waits.next_time, steps.next_time)
     return {
         "is_waiting": not steps.queued,  # with queued steps, the next owner must load the run to request their permits
@@ -285,7 +285,7 @@ def _restart(run: RunState, input: bytes, rows: ReadRows) -> None:
         known_patches=run.program.patches, cancel="requested" if record.cancel == "requested" else "", timer=None,
         waits=(), reason="", line="", patch_marks={}, generation=0, repairs=(), left_limit_at=None,
         has_ignored_cancel=record.has_ignored_cancel or record.cancel == "raised",
-        waits_for_clean_up=run.surroundings.has_newest_forms,
+        waits_for_clean_up=run.surroundings.may_write_newest_format,
     )  # fmt: skip
     commit.clears_journal = True
     commit.entries.append((INPUT, entry, False))
@@ -293,7 +293,11 @@ def _restart(run: RunState, input: bytes, rows: ReadRows) -> None:
         run.actions.append(Warn(_IGNORED_CANCEL))
     run.unload()
     run.is_past_deadline = False  # a run that caught its cancel and restarted is not canceled a second time
-    if (record.admitted or record.left_limit_at is not None) and run.surroundings.has_newest_forms and must_queue(run):
+    if (
+        (record.admitted or record.left_limit_at is not None)
+        and run.surroundings.may_write_newest_format
+        and must_queue(run)
+    ):
         enqueue(run, run.now)
     else:
         run.phase, run.outcomes = "starting", [(INPUT, entry)]
@@ -403,7 +407,7 @@ def must_queue(run: RunState) -> bool:
 
     A run with a pending cancel need not queue.
     """
-    is_exempt = run.record.cancel == "requested" and run.surroundings.has_newest_forms
+    is_exempt = run.record.cancel == "requested" and run.surroundings.may_write_newest_format
     return run.program.limit is not None and not run.record.limit and not is_exempt
 
 
@@ -419,7 +423,7 @@ def enqueue(run: RunState, since: float) -> None:
 
 def must_leave_limit(run: RunState, replay: Replay) -> bool:
     """Return whether ``run()`` has called ``leave_limit()``, and the run still has its permit."""
-    return replay.left_limit_at is not None and bool(run.record.limit) and run.surroundings.has_newest_forms
+    return replay.left_limit_at is not None and bool(run.record.limit) and run.surroundings.may_write_newest_format
 
 
 def leave_limit(run: RunState) -> None:

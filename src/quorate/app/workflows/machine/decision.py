@@ -1,4 +1,4 @@
-"""The machine's output for an event: a commit, actions and resources. The driver carries them out unchanged."""
+"""What a run's state machine decides after an event: a commit, actions and resources. The driver carries it out."""
 
 from __future__ import annotations
 
@@ -26,11 +26,11 @@ __all__ = [
     "DropAttempts",
     "ForgetAttempt",
     "Holdings",
-    "LoadCode",
+    "LoadReplay",
     "LogStuck",
     "ReadJournal",
     "ReleaseLogs",
-    "RemoveMark",
+    "RemoveStepRow",
     "RetractItems",
     "ScheduleTick",
     "StartAttempt",
@@ -100,13 +100,13 @@ class AskForTurn(Action):
     """
 
 
-class LoadCode(Action):
-    """Read and replay the journal in a turn of the key, and send ``Loaded``.
+class LoadReplay(Action):
+    """Read and replay the journal, with exclusive access to the run, and send ``Loaded``.
 
     ``run()`` has already been executed up to the position ``seen``, so its logging is muted up to there.
 
-    With ``is_in_request``, the replay is part of the delivery of the current reminder. If ``run()`` kills the worker,
-    the crash is then blamed on that reminder; see ``delivery/poison.py``.
+    With ``is_in_request``, the replay happens inside the request that delivers the run's reminder. If ``run()`` kills
+    the worker, the crash is then blamed on that reminder; see ``delivery/poison.py``.
     """
 
     seen: int = -1
@@ -126,8 +126,8 @@ class StoreItems(Action):
 class RetractItems(Action):
     """Retract the output items that a ``resume()`` has made invalid, and send ``ItemsStored``.
 
-    These are the items of all steps whose keys are not in ``kept``, and the items that ``run()`` itself emitted from
-    ``position`` on.
+    A step's items are retracted unless its key is in ``kept``. The items that ``run()`` itself emitted are retracted
+    from the journal position ``position`` on.
     """
 
     position: int
@@ -191,7 +191,7 @@ class ForgetAttempt(Action):
     runner: AttemptToken
 
 
-class RemoveMark(Action):
+class RemoveStepRow(Action):
     """Delete a transactional step's row from ``quorate_marks``, because the row's result is now in the journal."""
 
     database: str
@@ -205,13 +205,13 @@ class Unload(Action):
 
 
 class ReleaseLogs(Action):
-    """Write the log records that ``run()`` made after it received an outcome that was not durable yet, but now is."""
+    """Write the log records of ``run()`` that were held back until the outcome before them was durable."""
 
     lines: list[Callable[[], object]]
 
 
 class DeliverReminder(Action):
-    """Have the run's reminder delivered, so that the run is loaded for its remaining work.
+    """Deliver the run's stored reminder, which loads the run again so that it can do its remaining work.
 
     ``error`` is the error that unloaded the run, if any. The driver may then delay the delivery.
     """
@@ -228,7 +228,7 @@ class LogStuck(Action):
 class Warn(Action):
     """Log a warning about a flaw in the workflow's code that does not stop the run, once for each source line."""
 
-    mistake: Fault
+    flaw: Fault
 
 
 class CountEnd(Action):

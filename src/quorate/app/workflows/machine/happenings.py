@@ -16,7 +16,14 @@ from quorate.app.workflows.journal.records import CHILD
 from quorate.app.workflows.machine import repairing
 from quorate.app.workflows.machine.advancing import advance, is_code_behind, leave, waits_of
 from quorate.app.workflows.machine.commits import commit_turn, drop_steps, is_cancel_due, store_cancel
-from quorate.app.workflows.machine.decision import ForgetAttempt, LoadCode, ReadJournal, ReleaseLogs, RemoveMark, Unload
+from quorate.app.workflows.machine.decision import (
+    ForgetAttempt,
+    LoadReplay,
+    ReadJournal,
+    ReleaseLogs,
+    RemoveStepRow,
+    Unload,
+)
 from quorate.app.workflows.machine.events import (
     Abort,
     AttemptResult,
@@ -123,7 +130,7 @@ def _act_on_commit(run: RunState, event: Committed) -> None:
             run.actions.append(ForgetAttempt(open_step.runner))
             open_step.runner = None
         if open_step.entry.mark is not None and open_step.entry.position and open_step.entry.error is None:
-            run.actions.append(RemoveMark(*open_step.entry.mark))
+            run.actions.append(RemoveStepRow(*open_step.entry.mark))
     if run.phase == "starting":
         _begin_replay(run, outcomes[0][1])
     elif replay is not None and replay.held is not None:
@@ -303,7 +310,7 @@ def _begin_to_close(run: RunState, event: Close) -> None:
     handed over to its next owner, which sends the call again at once.
     """
     run.phase, run.permits = "closing", ()
-    if run.awaits is ASK_FOR_TURN or isinstance(run.awaits, (LoadCode, ReadJournal)):
+    if run.awaits is ASK_FOR_TURN or isinstance(run.awaits, (LoadReplay, ReadJournal)):
         run.awaits = None
     for open_step in run.steps.in_state("running"):
         if open_step.key not in event.executing and (event.hands_over or open_step.kind == "step"):

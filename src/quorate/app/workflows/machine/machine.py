@@ -49,7 +49,7 @@ def wanted_rows(run: RunState) -> WantedRows | None:
     if replay.ending is not None and replay.ending.is_restart:
         return (
             WantedRows(children_bytes=max(run.value_max - replay.ending.size, 0))
-            if run.surroundings.has_newest_forms
+            if run.surroundings.may_write_newest_format
             else None
         )
     if replay.ending is not None:

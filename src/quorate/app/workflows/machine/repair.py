@@ -30,16 +30,18 @@ from quorate.app.workflows.replay.trial import Retries, TrialReplay, find_retrie
 from quorate.errors import InvalidArgument
 
 __all__ = [
-    "RepairBatch", "RepairPlan", "check_deadline", "find_forgotten", "find_repair_position", "find_repeated_starts",
-    "plan_repair",
+    "RepairBatch", "RepairPlan", "check_deadline", "find_journal_changes", "find_repair_position",
+    "find_repeated_starts", "plan_repair",
 ]  # fmt: skip
 
 Entries: TypeAlias = Mapping[str, JournalEntry]
 
 DISPLACED_STEPS_MAX: Final = 20
-"""The most steps that ``resume()`` without ``from_step`` executes again although their outcomes are still valid, only
-because the resumed run reaches them later or under another key (``Retries.displaced``). Once the app's upgrade to
-Quorate 0.5 is finalized, such outcomes are reused instead, and this limit does not apply."""
+"""The most displaced steps that ``resume()`` without ``from_step`` executes again.
+
+A step is *displaced* if its outcome is still valid, but the resumed run reaches it later or under another key. The
+limit applies only until the app is finalized for Quorate 0.5. After that, such outcomes are reused.
+"""
 
 
 @dataclass
@@ -62,35 +64,37 @@ class RepairPlan(NamedTuple):
     batches: list[RepairBatch]
     items_from: int
     """The output items that ``run()`` itself emitted are retracted from this position on."""
-    kept: frozenset[str]
+    steps_keeping_items: frozenset[str]
     """The keys of the steps whose output items stay. The items of all other steps are retracted."""
-    last: str
+    last_key: str
     """The key of the last outcome that stays in the journal, or of the input if there is none."""
 
 
-def check_deadline(shown: str, record: RunRecord, now: float) -> None:
+def check_deadline(run_name: str, record: RunRecord, now: float) -> None:
     """Raise InvalidArgument if a failed run's deadline has passed: resuming it would cancel it for good."""
     if record.status == "failed" and record.deadline is not None and record.deadline <= now:
         raise InvalidArgument(
-            f"the deadline of {shown} has passed at {to_datetime(record.deadline):%Y-%m-%d %H:%M:%S} UTC, so it would "
-            "be canceled: resume it with a new deadline= (--deadline)"
+            f"the deadline of {run_name} has passed at {to_datetime(record.deadline):%Y-%m-%d %H:%M:%S} UTC, so it "
+            "would be canceled: resume it with a new deadline= (--deadline)"
         )
 
 
-def find_repair_position(shown: str, entries: Entries, from_step: int | None, *, has_newest_forms: bool) -> int:
+def find_repair_position(
+    run_name: str, entries: Entries, from_step: int | None, *, may_write_newest_format: bool
+) -> int:
     """Return the position from which ``resume()`` removes outcomes from the journal.
 
     Without ``from_step``, this is the position of the failure that ended the run. :func:`plan_repair` may move it to an
     earlier failure. Raises InvalidArgument if the run cannot be resumed in this way.
     """
-    outcomes = _outcomes(entries)
+    outcomes = _outcomes_in_order(entries)
     if from_step != 1 and any(entry.is_compensation for entry in entries.values()):
         raise InvalidArgument(
-            f"{shown} has run a compensation, so it can only begin again: resume it with from_step=1 (--from-step 1)"
+            f"{run_name} has run a compensation, so it can only begin again: resume it with from_step=1 (--from-step 1)"
         )
     if from_step is not None:
         if not 1 <= from_step <= (last := max((entry.position for _, entry in outcomes), default=0) + 1):
-            raise InvalidArgument(f"invalid from_step={from_step} for {shown}: expected a position from 1 to {last}")
+            raise InvalidArgument(f"invalid from_step={from_step} for {run_name}: expected a position from 1 to {last}")
         return from_step
     error = entries[END].error
     assert error is not None, "the run has failed"
@@ -98,13 +102,13 @@ def find_repair_position(shown: str, entries: Entries, from_step: int | None, *,
         entry.position
         for key, entry in outcomes
         if entry.error and entry.error.kind == error.kind
-        and (has_newest_forms if is_child_failure(key, entry) else error.kind == "StepFailed")
+        and (may_write_newest_format if is_child_failure(key, entry) else error.kind == "StepFailed")
         and (entry.position == error.position or (not error.position and shorten(entry.error.message) == error.message))
     ]  # fmt: skip
     if not failures:
         raise InvalidArgument(
-            f"{shown} has failed with {error.type if error.kind == 'declared' else error.kind}, and not because a step "
-            "ran out of attempts: choose where it continues with from_step= (--from-step)"
+            f"{run_name} has failed with {error.type if error.kind == 'declared' else error.kind}, and not because a "
+            "step ran out of attempts: choose where it continues with from_step= (--from-step)"
         )
     if error.kind != "StepFailed":
         return failures[-1]
@@ -116,13 +120,13 @@ def find_repair_position(shown: str, entries: Entries, from_step: int | None, *,
     return next(position for position in failures if position > succeeded)
 
 
-def find_forgotten(
+def find_journal_changes(
     entries: Entries,
     from_step: int | None,
     position: int,
     create_trial: Callable[[], TrialReplay],
     *,
-    has_newest_forms: bool,
+    may_write_newest_format: bool,
 ) -> Retries:
     """Return what ``resume()`` does with a journal's entries.
 
@@ -136,8 +140,8 @@ def find_forgotten(
             if entry.position >= position or (entry.kind in ATTEMPTED and not entry.position)
         }
         return Retries(set(), forgotten | set(find_unused_outcomes(entries)), {}, set())
-    retries = find_retries(entries, position, create_trial, has_children=has_newest_forms)
-    if retries is not None and has_newest_forms:
+    retries = find_retries(entries, position, create_trial, has_children=may_write_newest_format)
+    if retries is not None and may_write_newest_format:
         return retries
     if retries is not None and len(retries.displaced) <= DISPLACED_STEPS_MAX:
         return retries._replace(forgotten=retries.forgotten | retries.displaced.keys(), displaced={})
@@ -167,7 +171,7 @@ def find_repeated_starts(entries: Entries, forgotten: set[str], from_step: int |
 
 
 def plan_repair(
-    record: RunRecord, entries: Entries, create_trial: Callable[[], TrialReplay], *, has_newest_forms: bool,
+    record: RunRecord, entries: Entries, create_trial: Callable[[], TrialReplay], *, may_write_newest_format: bool,
     entries_max: int, value_max: int,
 ) -> RepairPlan:  # fmt: skip
     """Return the writes for a run's latest ``resume()``. The run must have no attempt under way.
@@ -175,11 +179,11 @@ def plan_repair(
     ``entries_max`` and ``value_max`` limit the size of each commit.
     """
     repair = record.repairs[-1]
-    retries = find_forgotten(
-        entries, repair.from_step, repair.position, create_trial, has_newest_forms=has_newest_forms
+    retries = find_journal_changes(
+        entries, repair.from_step, repair.position, create_trial, may_write_newest_format=may_write_newest_format
     )
     changed = retries.reopened | retries.forgotten | retries.displaced.keys()
-    starts = find_repeated_starts(entries, retries.forgotten, repair.from_step) if has_newest_forms else []
+    starts = find_repeated_starts(entries, retries.forgotten, repair.from_step) if may_write_newest_format else []
     first = RepairBatch(fields={"renewals": record.renewals + 1} if starts else {})
     position = min([repair.position, *(entries[key].position for key in changed if entries[key].position)])
     if position < repair.position:
@@ -187,16 +191,16 @@ def plan_repair(
         first.fields["patch_marks"] = {
             name: mark for name, mark in record.patch_marks.items() if mark.position < position
         }
-    if repair.from_step is None or not has_newest_forms:
+    if repair.from_step is None or not may_write_newest_format:
         children = retries.children
     else:
-        # Ask the children that are not started again for their outcomes: a failed child may have been resumed since.
+        # A failed child may have been resumed meanwhile. So ask each child for its outcome, unless it is started again.
         children = {name[len(CHILD) :] for name in entries if name.startswith(CHILD)} - set(starts)
     renewals = first.fields.get("renewals", record.renewals)
     parts = [
         first,
-        # An earlier resume() may have saved outcomes for reuse. Only the entry of the step that reused one shows that
-        # it is used up. So delete the used outcomes before those entries, or a replay would reuse them again.
+        # An earlier resume() may have saved an outcome that a step has since reused. Only that step's entry records the
+        # reuse. So delete the saved outcome before the step's entry, or a replay would reuse the outcome again.
         *(RepairBatch({name: None}) for name in sorted(_find_used_saved_outcomes(entries))),
         *_plan_rejoins(entries, children, resumes=repair.from_step is None),
         *(_forget_start(key, entries, renewals) for key in starts if key not in entries),
@@ -207,7 +211,7 @@ def plan_repair(
             for key in sorted(changed, key=lambda key: (-(entries[key].position or len(entries) << 20), key))
         ),
     ]
-    staying = [key for key, _ in _outcomes(entries) if key not in changed]
+    staying = [key for key, _ in _outcomes_in_order(entries) if key not in changed]
     last = staying[-1] if staying else INPUT
     # An earlier resume() may have left a gap in the positions, between the last remaining outcome and `position`.
     items_from = min(position, entries[last].position + 1)
@@ -216,7 +220,7 @@ def plan_repair(
     )
 
 
-def _outcomes(entries: Entries) -> list[tuple[str, JournalEntry]]:
+def _outcomes_in_order(entries: Entries) -> list[tuple[str, JournalEntry]]:
     return sorted((item for item in entries.items() if item[1].position), key=lambda item: item[1].position)
 
 
@@ -245,18 +249,19 @@ def _forget_start(key: str, entries: Entries, renewals: int) -> RepairBatch:
 
 
 def _plan_entry_change(key: str, entry: JournalEntry, retries: Retries, record: RunRecord) -> RepairBatch:
-    """Return the writes that take one entry out of its position in the journal."""
+    """Return the writes that remove one outcome from the journal, and save it for reuse if that is needed."""
     batch, step = RepairBatch({key: None}), retries.displaced.get(key)
     if key in retries.reopened:
-        # A step keeps its id. A call gets a new id, because its receiver has recorded the old id as skipped.
+        # A step keeps its entry, without the outcome, and so keeps its id. A call loses its entry and gets a new id,
+        # because its receiver has recorded the old id as skipped.
         if entry.kind == "step":
             batch.entries[key] = JournalEntry(
                 entry.kind, entry.name, entry.started, entry.line, entry.digest, entry.arguments,
                 failures=entry.failures, shape=entry.shape, generation=entry.generation,
             )  # fmt: skip
     elif is_subscription(entry) and entry.value and (step is None or is_workflow(step.reference)):
-        # This call subscribed to a child. Store its result for reuse, so that the call is not sent again: the child may
-        # have been erased since. The child's outcome is in the journal under CHILD + key, or will arrive there.
+        # This call started or followed a child, which may have been erased since. So the call must not be sent again:
+        # store its result for reuse. The child's outcome is in the journal under CHILD + key, or will arrive there.
         kept = JournalEntry("child", entry.name, entry.started, digest=entry.digest, value=entry.value)
         kept.shape = entry.shape if has_varying(entry.shape) else b""
         batch.entries[KEPT + key] = kept

@@ -63,7 +63,8 @@ def plan(run: RunState, entries: Mapping[str, JournalEntry]) -> None:
         return
     batches, items_from, kept, last = plan_repair(
         run.record, entries, lambda: run.surroundings.new_trial(run.program, run.id, run.record),
-        has_newest_forms=run.surroundings.has_newest_forms, entries_max=run.entries_max, value_max=run.value_max,
+        may_write_newest_format=run.surroundings.may_write_newest_format, entries_max=run.entries_max,
+        value_max=run.value_max,
     )  # fmt: skip
     run.repair = deque(functools.partial(_apply_batch, batch) for batch in batches)
     if run.program.outputs:

@@ -175,12 +175,12 @@ def _start(run: RunState, event: Start) -> None:
     run.record = RunRecord(
         surroundings.new_id(12), version=VERSION if surroundings.is_finalized else 1, status="running", started=now,
         digest=event.digest, epoch=run.epoch, headers=event.headers, known_patches=program.patches, shape=event.shape,
-        waits_for_clean_up=surroundings.has_newest_forms,
+        waits_for_clean_up=surroundings.may_write_newest_format,
     )  # fmt: skip
     input = JournalEntry("input", INPUT, now, value=event.input)
     run.phase, run.is_past_deadline = "starting", False
     run.commit = RunCommit(record=run.record, entries=[(INPUT, input, False)])
-    if event.parent is not None and surroundings.has_newest_forms:
+    if event.parent is not None and surroundings.may_write_newest_format:
         run.change(creator=_identify_start(event.parent))
     if event.options is not None or program.limit is not None:
         _apply_options(run, event.options or StartOptions())
@@ -283,7 +283,7 @@ def _cancel_queued(run: RunState, event: CancelRequest | DeadlinePassed) -> None
     finalized. Before that, such a run ends at once too.
     """
     has_begun = run.record.admitted or run.record.repairs
-    if has_begun and run.surroundings.has_newest_forms:
+    if has_begun and run.surroundings.may_write_newest_format:
         # Only the first cancel lets the run skip the queue. Otherwise a run that catches cancels could bypass its
         # limit.
         if not run.record.cancel:
@@ -422,7 +422,7 @@ def _store_outcome_of_child(run: RunState, event: ChildEnded) -> None:
         # The subscription is from before a restart(), or from an erased run with this id. In the first case, store the
         # outcome outside the journal, in case the run asks for it after the child has been erased.
         has_restarted = identity_of(event.incarnation) == identity_of(record.incarnation)
-        if has_restarted and run.surroundings.has_newest_forms:
+        if has_restarted and run.surroundings.may_write_newest_format:
             run.change(earlier=keep_earlier_outcomes(run.write(), record.earlier, {event.subscription: event.outcome}))
         return
     key, renewals = split_subscription(event.subscription)

@@ -46,7 +46,7 @@ from quorate.app.core.records.runs import JournalEntry, RunRecord
 from quorate.app.stats.problems import FailingStep
 from quorate.app.workflows.journal.commit import RunCommit
 from quorate.app.workflows.journal.records import Parent
-from quorate.app.workflows.machine.decision import Action, AskForTurn, Holdings, LoadCode, ScheduleTick, Unload
+from quorate.app.workflows.machine.decision import Action, AskForTurn, Holdings, LoadReplay, ScheduleTick, Unload
 from quorate.app.workflows.machine.events import RunEvent
 from quorate.app.workflows.machine.steps import OpenStep, OpenSteps
 from quorate.app.workflows.machine.waits import Waits
@@ -143,7 +143,7 @@ class Surroundings(Protocol):
         """Whether runs may store data that Quorate 0.3 cannot read. Finalizing an app's upgrade allows that."""
 
     @property
-    def has_newest_forms(self) -> bool:
+    def may_write_newest_format(self) -> bool:
         """Whether runs may store data that Quorate 0.4 cannot read. Finalizing the upgrade to 0.5 allows that."""
 
     @property
@@ -307,7 +307,7 @@ class RunState:
             self.actions.append(SCHEDULE_TICK)
         else:
             self.phase = "loading"
-            self.wait_for(LoadCode(seen, is_in_request))
+            self.wait_for(LoadReplay(seen, is_in_request))
 
     def unload(self) -> None:
         """Drop the execution of ``run()``, if there is one in memory."""

@@ -15,14 +15,14 @@ from quorate.app.workflows.journal.commit import ReadRows, WantedRows
 from quorate.app.workflows.journal.reading import LARGE_BYTES
 from quorate.app.workflows.replay.replay import Replay, Step
 
-__all__ = ["Waits", "entry_of"]
+__all__ = ["Waits", "entry_of_wait"]
 
 Outcomes: TypeAlias = list[tuple[str, JournalEntry]]
 
 _ENCODED_NONE: Final = msgspec.msgpack.encode(None)
 
 
-def entry_of(step: Step) -> JournalEntry:
+def entry_of_wait(step: Step) -> JournalEntry:
     """Return the journal entry of a wait that has no outcome yet."""
     return JournalEntry(step.kind, step.name, step.since, step.line, until=step.until)
 
@@ -39,19 +39,22 @@ class Waits:
     A wait that ``run()`` has abandoned stays in the index until it comes first, and is dropped then.
     """
 
-    def __init__(self, replay: Replay, shown: str) -> None:
+    def __init__(self, replay: Replay, run_name: str) -> None:
         self._replay = replay
-        self._shown = shown
+        self._run_name = run_name
         self._ends: list[tuple[float, int, Step, JournalEntry | None]] = []
         """A heap of (time, order, wait, outcome). The outcome is one that a child has sent, or None for a timeout."""
-        self._order = itertools.count()
+        self._tie_breaker = itertools.count()
         self._waits_by_source: dict[str, deque[Step]] = {}
-        """The waits for each signal name, and for each child by the key of the call that subscribed to the child."""
+        """The waits for signals and children, by ``Step.source``.
+
+        A signal's source is its name. A child's source is the journal key of the call that started or followed it.
+        """
         self._children: dict[str, JournalEntry] = {}
-        """The outcomes that children have sent, by the key of the subscribing call."""
+        """The outcomes that children have sent, by the journal key of the call that started or followed the child."""
 
     def add_child(self, source: str, outcome: JournalEntry) -> None:
-        """Register the stored outcome of the child that the call with the key ``source`` subscribed to.
+        """Register a child's stored outcome. ``source`` is the journal key of the call that started or followed it.
 
         A large value is not kept in memory. It is read from the store again when a wait for the child ends.
         """
@@ -59,30 +62,30 @@ class Waits:
             outcome = msgspec.structs.replace(outcome, value=b"")
         self._children[source] = outcome
         for step in self._waits_by_source.pop(source, ()):
-            self._add_arrival(step, outcome)
+            self._add_child_outcome(step, outcome)
 
-    def _add_arrival(self, step: Step, outcome: JournalEntry) -> None:
+    def _add_child_outcome(self, step: Step, outcome: JournalEntry) -> None:
         # An outcome that arrived after this wait's timeout is left for another wait.
         if step.until is None or outcome.started <= step.until:
-            heapq.heappush(self._ends, (outcome.started, next(self._order), step, outcome))
+            heapq.heappush(self._ends, (outcome.started, next(self._tie_breaker), step, outcome))
 
-    def _update(self) -> None:
+    def _index_new_waits(self) -> None:
         new, self._replay.new_waits = self._replay.new_waits, []
-        for step in filter(self._is_open, new):
+        for step in filter(self._is_awaited, new):
             if step.kind == "child" and step.source in self._children:
-                self._add_arrival(step, self._children[step.source])
+                self._add_child_outcome(step, self._children[step.source])
             elif step.source:
                 self._waits_by_source.setdefault(step.source, deque()).append(step)
             if step.until is not None:
-                heapq.heappush(self._ends, (step.until, next(self._order), step, None))
+                heapq.heappush(self._ends, (step.until, next(self._tie_breaker), step, None))
 
-    def _is_open(self, step: Step) -> bool:
+    def _is_awaited(self, step: Step) -> bool:
         return self._replay.waits.get(step.key) is step
 
     def _peek_next_end(self) -> tuple[float, int, Step, JournalEntry | None] | None:
         if self._replay.new_waits:
-            self._update()
-        while self._ends and not self._is_open(self._ends[0][2]):
+            self._index_new_waits()
+        while self._ends and not self._is_awaited(self._ends[0][2]):
             heapq.heappop(self._ends)
         return self._ends[0] if self._ends else None
 
@@ -92,7 +95,7 @@ class Waits:
             return []
         queues = [self._waits_by_source[name] for name in record.signals if name in self._waits_by_source]
         for queue in queues:
-            while queue and not self._is_open(queue[0]):
+            while queue and not self._is_awaited(queue[0]):
                 queue.popleft()
         return [queue[0] for queue in queues if queue]
 
@@ -123,8 +126,8 @@ class Waits:
         signaled = self._signaled_waits(record)
         for step in signaled:
             signal = rows.signals[step.source]
-            # If run() has reached this wait only since the run last waited, a stored signal wins even if the timeout
-            # has passed.
+            # If this wait is new, that is, the run has not yet been suspended at it, a stored signal wins even if the
+            # timeout has passed.
             if step.position > record.passed:
                 events.append(((min(signal.started, step.since), signal.started), step, signal))
             # Otherwise, a signal that arrived after the timeout is left for another wait.
@@ -133,11 +136,10 @@ class Waits:
         if not events:
             return [], ""
         (ended, _), step, arrival = min(events, key=lambda event: event[0])
-        outcomes = [(step.key, self._outcome(step, arrival, now))]
+        outcomes = [(step.key, self._create_outcome(step, arrival, now))]
         if count_max > 1 and not signaled:
-            # After this outcome, run() may wait for a signal or a child's outcome that is already stored, and that must
-            # be delivered before any later timeout. So if any is stored, add only the timeouts that are no later than
-            # this outcome.
+            # Add more outcomes to the same commit. But run() may next wait for a stored signal or child outcome, which
+            # must come before any later timeout. So if one is stored, add no timeout that is later than `ended`.
             until = min(ended, now) if record.signals or self._children else now
             outcomes += self._take_more(step, until, now, count_max, size_max - outcomes[0][1].size)
         return outcomes, step.source if arrival is not None and step.kind == "signal" else ""
@@ -155,20 +157,20 @@ class Waits:
             if step.key not in taken:
                 if (arrival is None and time > until) or step.kind == "signal" or _is_value_omitted(arrival):
                     break
-                entry = self._outcome(step, arrival, now)
+                entry = self._create_outcome(step, arrival, now)
                 if (room := room - entry.size) < 0:
                     break
                 entry.shares_commit, taken[step.key] = True, entry
             heapq.heappop(self._ends)
         return [(key, entry) for key, entry in taken.items() if entry is not None]
 
-    def _outcome(self, step: Step, arrival: JournalEntry | None, now: float) -> JournalEntry:
-        entry = entry_of(step)
+    def _create_outcome(self, step: Step, arrival: JournalEntry | None, now: float) -> JournalEntry:
+        entry = entry_of_wait(step)
         entry.ended = now
         if arrival is not None:
             entry.value, entry.error, entry.until = arrival.value, arrival.error, None
         elif step.kind == "sleep":
             entry.value = _ENCODED_NONE
         else:
-            entry.error = Error("WaitTimeout", f"{self._shown} timed out waiting for {step.name}")
+            entry.error = Error("WaitTimeout", f"{self._run_name} timed out waiting for {step.name}")
         return entry

@@ -33,7 +33,7 @@ __all__ = ["HOLD_SECONDS", "HeldAnswer", "Waiters", "add_run_identity", "deactiv
 
 HOLD_SECONDS: Final = 1.0
 """The longest time that an answer is held. It is also never held beyond half of the call's timeout."""
-SENDING_SECONDS: Final = 0.1
+DEACTIVATION_DELAY_SECONDS: Final = 0.1
 """How long an ended run with unsent messages stays in memory, so that its outbox need not load it again."""
 
 
@@ -45,16 +45,16 @@ class _RecordFields(msgspec.Struct, gc=False):
 
 
 _encode: Final = msgspec.msgpack.Encoder().encode
-_decode: Final = msgspec.msgpack.Decoder(_RecordFields).decode
+_decode_record_fields: Final = msgspec.msgpack.Decoder(_RecordFields).decode
 
 
 def add_run_identity(answer: JournalEntry, stored: StoredRun) -> JournalEntry:
     """Add to an answer of ``result()`` the facts that tell this run from other runs with the same id.
 
-    The field ``line`` carries the result of ``identity_of()``, and ``digest`` carries the digest of the run's input.
+    Two fields of the entry are reused for this: ``line`` gets the run's identity, and ``digest`` its input's digest.
     """
     # A worker older than Quorate 0.5 changes a run's identity at ``restart()``, so add none while such workers may run.
-    if not stored.state.key.slot.storage.formats.has_newest_forms:
+    if not stored.state.key.slot.storage.formats.may_write_newest_format:
         return answer
     return msgspec.structs.replace(answer, line=identity_of(stored.record.incarnation), digest=stored.record.digest)
 
@@ -64,7 +64,7 @@ def scope_of_signal(head: Head, name: str) -> str:
 
     A run that has replaced an earlier run with the same id gets its own scope, so the earlier run's keys do not apply.
     """
-    record = _decode(head.value[0]) if head.value else None
+    record = _decode_record_fields(head.value[0]) if head.value else None
     return f"{name}/{identity_of(record.incarnation)}" if record is not None and record.has_replaced else name
 
 
@@ -74,7 +74,9 @@ def deactivate_ended(activation: Activation) -> None:
     If the run has unsent messages, wait a moment first. Otherwise its outbox would have to load the run again.
     """
     if activation.state.key.latest.unsent:
-        activation.environment.deadlines.add(time.monotonic() + SENDING_SECONDS, Activation.end_if_idle, activation)
+        activation.environment.deadlines.add(
+            time.monotonic() + DEACTIVATION_DELAY_SECONDS, Activation.end_if_idle, activation
+        )
     else:
         activation.end_if_idle()
 
@@ -82,8 +84,8 @@ def deactivate_ended(activation: Activation) -> None:
 class HeldAnswer:
     """Intercepts the answer to the running ``execute()`` call, and holds it until :meth:`send`.
 
-    An error is sent at once. If the run has already ended, pass its ``outcome``. That is also sent at once, because the
-    run could be erased before the caller asks again. Any middleware still sees the outcome before it is sent.
+    An error is never held. If the run has already ended, pass its ``outcome``. It is sent at once, because the run
+    could be erased before the caller asks again. Middleware, if there is any, still sees the outcome first.
     """
 
     __slots__ = (
@@ -101,7 +103,7 @@ class HeldAnswer:
 
     def __init__(self, call: Incoming, activation: Activation, outcome: JournalEntry | None = None) -> None:
         self.is_sent = False
-        self._send = divert_answer(call, self._hold)
+        self._send = divert_answer(call, self._intercept)
         self._until = call.arrived_at + min(call.timeout / 2, HOLD_SECONDS)
         self._activation, self._deadlines = activation, activation.environment.deadlines
         self._headers, self._has_middleware = call.headers, call.info is not None
@@ -109,7 +111,7 @@ class HeldAnswer:
         self._reply: Reply | None = None
         self._result_invocation: _ResultInvocation | None = None
 
-    def _hold(self, answer: Message) -> None:
+    def _intercept(self, answer: Message) -> None:
         if isinstance(answer, Reply) and (
             self._outcome is not None or (not self.is_sent and time.monotonic() < self._until)
         ):
@@ -173,9 +175,9 @@ class _ResultInvocation(Invocation):
 
     def run(self, component: object, state: object) -> Awaitable[None]:
         """See :class:`Invocation`."""
-        return self.around(self._release)
+        return self.around(self._send_outcome)
 
-    async def _release(self) -> None:
+    async def _send_outcome(self) -> None:
         self._held.release(self._outcome)
 
     def answer(self, result: object, error: QuorateError | None) -> None:
@@ -198,13 +200,14 @@ class Waiters:
 
     def __init__(self) -> None:
         self.results: dict[asyncio.Future[None], None] = {}
+        """One future for each ``result`` stream that is in :meth:`wait`."""
         self.answers: list[HeldAnswer] = []
 
     async def wait(self, seconds: float, deadlines: Deadlines) -> None:
         """Wait for :meth:`wake`, at most ``seconds``."""
         waiter = asyncio.Future[None]()
         self.results[waiter] = None
-        deadlines.add(time.monotonic() + seconds, _release, waiter)
+        deadlines.add(time.monotonic() + seconds, _wake, waiter)
         try:
             await waiter
         finally:
@@ -214,20 +217,20 @@ class Waiters:
     def wake(self) -> None:
         """Wake the streams that are in :meth:`wait`, because the run has ended."""
         for waiter in self.results:
-            _release(waiter)
+            _wake(waiter)
 
     def hold(self, answer: HeldAnswer) -> None:
         """Hold an answer until :meth:`answer` is called."""
         self.answers = [*(held for held in self.answers if not held.is_sent), answer] if self.answers else [answer]
 
     def answer(self, outcome: JournalEntry | None) -> bool:
-        """Send the held answers, and return whether any caller was sent the outcome."""
+        """Send the held answers with ``outcome``, or without one if it is None. Return whether any caller got one."""
         answers, self.answers = self.answers, []
         for answer in answers:
             answer.send(outcome)
         return bool(answers) and outcome is not None
 
 
-def _release(waiter: asyncio.Future[None]) -> None:
+def _wake(waiter: asyncio.Future[None]) -> None:
     if not waiter.done():
         waiter.set_result(None)

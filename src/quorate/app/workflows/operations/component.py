@@ -446,7 +446,7 @@ class Runs(Component[str]):
         """Resume a run with a new deadline, in seconds from now. Added in Quorate 0.5."""
         formats = (await self._load()).stored.state.key.slot.storage.formats
         with _forward_refusals():
-            await formats.require_newest_forms("resume(deadline=)")
+            await formats.require_newest_format("resume(deadline=)")
         await self._resume(from_step, deadline)
 
     @read

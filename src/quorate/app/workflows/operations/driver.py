@@ -37,7 +37,7 @@ from quorate.app.workflows.machine.decision import Decision, Holdings
 from quorate.app.workflows.machine.events import AttemptsEnded, Committed, RunEvent
 from quorate.app.workflows.machine.machine import holdings_of, step, wanted_rows
 from quorate.app.workflows.machine.run import RunState
-from quorate.app.workflows.machine.waits import entry_of
+from quorate.app.workflows.machine.waits import entry_of_wait
 from quorate.app.workflows.operations.answers import Waiters, deactivate_ended
 from quorate.app.workflows.replay.program import Program
 from quorate.app.workflows.replay.replay import Fault, Replay, Step
@@ -134,7 +134,7 @@ class Driver:
                 self._commit = commit
                 self._schedule()
         for action in decision.actions:
-            if type(action) is actions.LoadCode and action.is_in_request:
+            if type(action) is actions.LoadReplay and action.is_in_request:
                 try:
                     await self._load(action)
                 except BaseException as error:
@@ -441,11 +441,11 @@ class Driver:
                     raise
         return code, entries
 
-    def _begin_loading(self, action: actions.LoadCode) -> None:
+    def _begin_loading(self, action: actions.LoadReplay) -> None:
         if not action.is_in_request:
             self._start(self._in_turn(lambda: self._load(action)))
 
-    async def _load(self, action: actions.LoadCode) -> None:
+    async def _load(self, action: actions.LoadReplay) -> None:
         if self.run.awaits is action:
             self._perform(self._decide(events.Loaded(action, *await self.replay(action.seen))))
 
@@ -510,7 +510,7 @@ class Driver:
         if self._may_hand_over() and (entries := self._running.detach()):
             self._events.insert(0, events.Detached(entries))
 
-    def _remove_step_row(self, action: actions.RemoveMark) -> None:
+    def _remove_step_row(self, action: actions.RemoveStepRow) -> None:
         """Delete a transactional step's row in ``quorate_marks``, because its result is now in the journal."""
         if (marks := self._engine.marks.get(action.database)) is not None:
             marks.remove(action.step_id)
@@ -576,7 +576,7 @@ class Driver:
         if attempts is not None:
             yield from ((key, attempt.entry) for key, attempt in attempts.by_key.items())
         if attempts is not None and code is not None:
-            yield from ((key, entry_of(wait)) for key, wait in code.waits.items())
+            yield from ((key, entry_of_wait(wait)) for key, wait in code.waits.items())
             yield from attempts.queued_entries(code.steps)
 
     @property
@@ -597,7 +597,7 @@ class Driver:
 _PERFORMERS: Final[dict[type[actions.Action], Callable[[Driver, Any], object]]] = {
     actions.ScheduleTick: lambda driver, _: driver._send(_TICK),
     actions.AskForTurn: Driver._ask_for_turn,
-    actions.LoadCode: Driver._begin_loading,
+    actions.LoadReplay: Driver._begin_loading,
     actions.ReadJournal: lambda driver, action: driver._start(driver._read_journal(action)),
     actions.StoreItems: lambda driver, action: driver._start(driver._store_items(action)),
     actions.RetractItems: lambda driver, action: driver._start(driver._store_items(action)),
@@ -612,10 +612,10 @@ _PERFORMERS: Final[dict[type[actions.Action], Callable[[Driver, Any], object]]] 
     actions.DropAttempts: lambda driver, _: driver._running.drop(),
     actions.Detach: Driver._detach,
     actions.ForgetAttempt: Driver._forget_attempt,
-    actions.RemoveMark: Driver._remove_step_row,
+    actions.RemoveStepRow: Driver._remove_step_row,
     actions.ReleaseLogs: Driver._release_logs,
     actions.LogStuck: Driver._log_stuck,
-    actions.Warn: lambda driver, action: driver._warn(action.mistake),
+    actions.Warn: lambda driver, action: driver._warn(action.flaw),
     actions.CountEnd: Driver._count_end,
     actions.CountDropped: Driver._count_dropped,
 }

@@ -26,7 +26,7 @@ from quorate.app.workflows.journal.records import CHILD, Parent, find_child, ide
 from quorate.app.workflows.journal.stored import StoredRun
 from quorate.app.workflows.machine.repair import (
     check_deadline,
-    find_forgotten,
+    find_journal_changes,
     find_repair_position,
     find_repeated_starts,
 )
@@ -96,7 +96,7 @@ async def check_repair(driver: Driver, engine: Engine, from_step: int | None, *,
     """
     stored, run, shown = driver.stored, driver.run, driver.run.shown
     entries = await (await stored.reader()).read()
-    position = find_repair_position(shown, entries, from_step, has_newest_forms=engine.has_newest_forms)
+    position = find_repair_position(shown, entries, from_step, may_write_newest_format=engine.may_write_newest_format)
     if not has_deadline:
         check_deadline(shown, stored.record, engine.clock.now())
     await stored.state.key.slot.storage.formats.require_finalized("resuming a failed run or from a step")
@@ -132,16 +132,16 @@ async def preview_repair(driver: Driver, engine: Engine, from_step: int | None) 
     stored, run = driver.stored, driver.run
     if from_step is None and stored.record.status != "failed":
         return RepairPreview()
-    entries, has_newest_forms = await (await stored.reader()).read(), engine.has_newest_forms
+    entries, may_write_newest_format = await (await stored.reader()).read(), engine.may_write_newest_format
     try:
-        position = find_repair_position("", entries, from_step, has_newest_forms=has_newest_forms)
+        position = find_repair_position("", entries, from_step, may_write_newest_format=may_write_newest_format)
     except InvalidArgument:
         return RepairPreview()
     retries = _find_forgotten(driver, engine, entries, from_step, position)
     starts = [
         key
         for key in find_repeated_starts(entries, retries.forgotten, from_step)
-        if has_newest_forms and key in entries
+        if may_write_newest_format and key in entries
     ]
     renewed = msgspec.structs.replace(stored.record, renewals=stored.record.renewals + 1)
 
@@ -175,7 +175,9 @@ def _find_forgotten(
 ) -> Retries:  # fmt: skip
     run = driver.run
     create_trial = functools.partial(engine.new_trial, run.program, run.id, run.record)
-    return find_forgotten(entries, from_step, position, create_trial, has_newest_forms=engine.has_newest_forms)
+    return find_journal_changes(
+        entries, from_step, position, create_trial, may_write_newest_format=engine.may_write_newest_format
+    )
 
 
 async def _ask(engine: Engine, call: JournalEntry, method: str, *arguments: Any) -> Any:

@@ -1,4 +1,4 @@
-"""How the cancel of a run reaches its code.
+"""Raises the cancel of a run in ``run()`` and in its other asyncio tasks.
 
 asyncio's locks, queues and task groups stay consistent only if an interrupted await raises ``CancelledError``. But
 programs catch ``q.Canceled``, which is an ``Exception``. So every asyncio task is canceled as usual, and then resumes
@@ -38,7 +38,7 @@ class Cancellation:
 
     def __init__(self, loop: RunLoop, text: str, tasks: Collection[asyncio.Task[Any]]) -> None:
         self._loop: Final = loop
-        self._text: Final = text
+        self._message: Final = text
         self._tasks_not_resumed: Final = set(tasks)
         """The canceled tasks that have not resumed yet."""
         self._clean_up_steps: Final[list[asyncio.Future[Any]]] = []
@@ -47,8 +47,8 @@ class Cancellation:
         loop.watchers.append(self._replace_cancel)
         if (3, 11) <= sys.version_info < (3, 13):
             _prepare_task_groups(loop)
-        # A task that runs a TaskGroup resumes before the group's child tasks do, and cancels them again. They have not
-        # resumed by then, so they see both cancels as one.
+        # The child tasks of a TaskGroup are canceled twice: here, and by the group when its parent task resumes. That
+        # is harmless. The parent resumes before the children do, so they see both cancels as one.
         for task in list(tasks):
             task.cancel()
             if isinstance(task, RunTask):
@@ -68,7 +68,7 @@ class Cancellation:
         if not (task._must_cancel or awaited.cancelled() or is_cancellation(awaited.exception())):  # type: ignore[attr-defined]
             return arguments  # the task was awaiting another task, and that one has caught the cancel
         failed = self._loop.create_future()
-        failed.set_exception(Canceled(self._text))
+        failed.set_exception(Canceled(self._message))
         return (failed,)
 
     def convert(self, error: BaseException) -> BaseException:
@@ -76,7 +76,7 @@ class Cancellation:
 
         A plain CancelledError, as from awaiting a canceled task, becomes Canceled.
         """
-        return Canceled(self._text) if is_cancellation(error) else error
+        return Canceled(self._message) if is_cancellation(error) else error
 
     def add_clean_up(self, future: asyncio.Future[Any]) -> None:
         """Register the future of a clean-up step, which the end of the run must wait for instead of interrupting it."""

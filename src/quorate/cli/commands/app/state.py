@@ -222,7 +222,7 @@ async def _write(
     key: bytes | None, value: bytes | None, schema: int | None, map_name: str | None, item: str | None, component: str,
     if_value: bytes | None, if_missing: bool, as_json: bool, **target: Any,
 ) -> None:  # fmt: skip
-    from quorate.app.admin.edits import has_masks, keep_hidden
+    from quorate.app.admin.edits import has_masks, restore_hidden_parts
     from quorate.app.admin.requests import Write, WriteIf, digest_of
     from quorate.app.admin.state import find_address
 
@@ -247,7 +247,7 @@ async def _write(
         if before is not None and has_condition:
             _check_expected(subject, before.value, expected)
         if before is not None and value is not None:
-            value = keep_hidden(value, before.value)
+            value = restore_hidden_parts(value, before.value)
         if before is None or not is_conditional:
             await admin.change(Write(address, value, schema, map_name, item))
         else:
