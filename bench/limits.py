@@ -27,7 +27,7 @@ from typing import Any
 from common.commands import main as start
 from peers.durable.common import PATIENCE, python, until, when_ready
 from peers.durable.limited import PLACES, SLOTS, Ask, Count, Counter, Hold, Queued, Speak, app, jobs, model, single
-from quorate.app.limits.records import name_run
+from quorate.app.limits.records import join_run_name
 from quorate.testing import PostgresServer, ProcessCluster
 
 WORKERS = 4
@@ -204,7 +204,7 @@ async def fill_queue(url: str, store: str, count: int) -> None:
             await server.pause(3600)
             await for_each(lambda id: Queued.at(str(id), timeout=PATIENCE).start(None, group="tenant"), range(FEW))
             await wait_for_status(jobs, lambda status: status.queued_runs == FEW)
-            names = (name_run("Queued", new_id()[:8], f"run {number}") for number in range(FEW, count))
+            names = (join_run_name("Queued", new_id()[:8], f"run {number}") for number in range(FEW, count))
             await for_each(lambda name: server.enqueue(name, "tenant", 0, time.time()), names)
 
 

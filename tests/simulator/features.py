@@ -6,12 +6,12 @@ A story with few features uses each of them several times, so rare pairs of feat
 import asyncio
 import random
 
-LEAVES = {
+SIMPLE_STATEMENTS = {
     "step": 6, "call": 2, "read": 0.5, "sleep": 2, "signal": 2, "child": 4, "undo": 2, "emit": 2, "log": 1.5,
     "now": 0.5, "decline": 0.4, "bug": 1, "restart": 1,
 }  # fmt: skip
 """The statements that contain no other statements, with their weights in a random choice."""
-BLOCKS = {
+COMPOUND_STATEMENTS = {
     "repeat": 1, "patch": 3, "try": 2, "finally": 3, "locked": 0.5, "wait_for": 1, "gather": 3, "race": 1,
     "background": 1, "map": 2, **({"timeout": 1.5, "group": 1.5} if hasattr(asyncio, "TaskGroup") else {}),
 }  # fmt: skip
@@ -21,7 +21,7 @@ REQUESTS = {
     "status": 0.5, "read": 2, "check": 0.7, "list_runs": 0.2, "pause_limit": 1, "look_at_limit": 1,
     "drop_for_limits": 0.5, "call": 4, "send": 2, "look": 1, "settle": 0.7,
 }  # fmt: skip
-"""The kinds of request, with their weights. "repair" is a ``resume()`` that may have ``from_step``."""
+"""The kinds of request, with their weights. Unlike "resume", "repair" may pass ``from_step``."""
 FAULTS = {
     "join": 2, "stop": 2, "drain": 1, "kill": 3, "pause": 1.5, "block": 0.7, "jump": 1, "cut_off": 1, "isolate": 1,
     "reset": 1, "lag": 1, "spoil": 6, "fill_store": 1, "fail_reads": 1, "take_store_down": 1, "pass_hours": 0.7,
@@ -48,14 +48,14 @@ THEMES = {
     "requests": "start, signal, result, end, short retention, spoil, isolate, lag, padding, knobs, small store",
 }
 """Groups of related features. A seed enables most features of one or two themes, and a few of the others."""
-NEEDED_BY = {
+KINDS_NEEDING_OPTION = {
     "accounts": (["call", "read"], ["call", "send", "look", "settle"]),
     "outputs": (["emit"], ["read"]),
     "deployments": (["patch"], []),
     "pool": ([], ["look_at_limit"]),
     "gate": ([], ["drop_for_limits"]),
 }
-"""For each of ``OPTIONS`` that others depend on: the statements and the requests that are disabled without it."""
+"""For an option: the kinds of statement and the kinds of request that a story can use only if it is enabled."""
 LONG_SECONDS = 3000
 """A duration that ends only when the simulation makes the clock jump."""
 
@@ -71,10 +71,12 @@ class Features:
         self.themes = [self.pick(theme_weights) for _ in range(2)]
         self._favored = {name for theme in self.themes for name in THEMES[theme].split(", ")}
         self.options = set(self._random_subset(dict.fromkeys(OPTIONS)))
-        self.statements = self._random_subset(LEAVES | BLOCKS) | {"step": LEAVES["step"]}
+        self.statements = self._random_subset(SIMPLE_STATEMENTS | COMPOUND_STATEMENTS) | {
+            "step": SIMPLE_STATEMENTS["step"]
+        }
         self.requests, self.faults = self._random_subset(REQUESTS), self._random_subset(FAULTS)
-        for option in NEEDED_BY.keys() - self.options:
-            for kinds, names in zip((self.statements, self.requests), NEEDED_BY[option], strict=True):
+        for option in KINDS_NEEDING_OPTION.keys() - self.options:
+            for kinds, names in zip((self.statements, self.requests), KINDS_NEEDING_OPTION[option], strict=True):
                 for name in names:
                     kinds.pop(name, None)
         if not self.options & {"pool", "gate"}:
@@ -103,7 +105,7 @@ class Features:
         return self.rng.choices(list(weights), list(weights.values()))[0]
 
     def maybe(self, chance, **choices):
-        """Return a dict that has each keyword with the probability ``chance``, set to one of its listed values."""
+        """Return random options: ``maybe(0.3, x=[1, 2])`` is {"x": 1} or {"x": 2} in 30% of calls, and else {}."""
         return {name: self.rng.choice(values) for name, values in choices.items() if self.happens(chance)}
 
     def between(self, least, most):

@@ -179,7 +179,7 @@ class Ledger:
             if component in self._workflows and key:
                 self._follow_run(component, key.decode(), rows, process, sent_at)
             elif component in schedules.COMPONENTS:
-                self.schedules.follow(component, key.decode(), _read_head(rows).value, process)
+                self.schedules.record_write(component, key.decode(), _read_head(rows).value, process)
             elif not component.startswith(("limit:", "outbox:")) and component not in self._workflows:
                 self._follow_value(f"{component}/{key.decode()}", rows, process)
             world.on_cue("landed", f"{component}/{key.decode()}", process)

@@ -250,7 +250,13 @@ DEPLOYMENTS = (
         "generated-field-refuses-repeated-start",
         "A repeated start is refused as another input if its pydantic model has a field with a default factory.",
         "6b623e06",
-        (Edit("quorate.app.model.methods", "generated_paths(arguments) if self._has_notes else None", "None"),),
+        (
+            Edit(
+                "quorate.app.model.methods",
+                "generated_paths(arguments) if self._sends_generated_paths else None",
+                "None",
+            ),
+        ),
         WORKFLOW_TESTS + "test_changed_input_types.py::test_same_body_with_generated_fields_starts_a_run_once",
     ),
     Mutation(
@@ -387,7 +393,7 @@ REPAIRS = (
         "compensation-leaves-no-entry",
         "A repair continues behind steps that a compensation has partly undone before it gave up.",
         "d7871a40",
-        (Edit(ATTEMPTS, "entry.until = clock.now()  # this gets", "pass  #"),),
+        (Edit(ATTEMPTS, "entry.until = clock.now()\n", "pass\n"),),
         WORKFLOW_TESTS + "test_repair.py::test_compensation_that_gave_up_at_its_first_attempt_counts_as_run",
     ),
     Mutation(
@@ -528,8 +534,8 @@ LIMITS = (
         (
             Edit(
                 ATTEMPTS,
-                "proceed = functools.partial(self._start_tickets, proceed)",
-                "self._start_tickets(lambda: None)",
+                "proceed = functools.partial(self._report_start_and_proceed, proceed)",
+                "self._report_start_and_proceed(lambda: None)",
             ),
         ),
         LIMIT_TESTS + "test_mishaps.py::test_rate_counts_a_step_from_the_start_of_its_code",

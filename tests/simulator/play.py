@@ -187,7 +187,7 @@ class Director:
         if self.story.schedules is None:
             return []
         rows, requests = self.stage.ledger.schedules, self.stage.requests
-        rows.due_until = self.world.now
+        rows.faults_ended_at = self.world.now
         violations = self._wait_until_resolved(lambda: due_times.find_missing_runs(self.judge), 4 * PROGRESS_SECONDS)
 
         def delete_all():
@@ -208,7 +208,7 @@ class Director:
 
     def _await_progress(self):
         violations = self._wait_until_resolved(lambda: progress.find_due_work(self.judge), PROGRESS_SECONDS)
-        self.judge.calm_at = self.judge.calm_at or self.world.now
+        self.judge.first_idle_at = self.judge.first_idle_at or self.world.now
         return violations
 
     def _wait_until_resolved(self, find, seconds):
@@ -259,7 +259,7 @@ class Director:
         return self._await_progress()
 
     def _end_runs(self):
-        while self.stage.ledger.find_rows("message") and self.world.now < self.judge.calm_at + 10_000:
+        while self.stage.ledger.find_rows("message") and self.world.now < self.judge.first_idle_at + 10_000:
             self._skip(61)  # triggers the next retry of each message that a run refuses
         for action in ("cancel", "end", "end", "end"):  # a clean-up may start further runs
             if violations := self._request_for_each_run(action, [history.name for history in self._open_runs()]):

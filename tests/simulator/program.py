@@ -1,7 +1,7 @@
 """Turns the workflows of a story into the Python source that workers and the reference model execute.
 
-Every generated step gets two arguments. ``at`` identifies the round of a loop or the item of a map, so a step's name
-and its ``at`` identify one call of it. ``last`` is the latest value that the calling asyncio task has received, so a
+Every generated step gets two arguments. ``at`` names the round of a loop or the item of a map. Together with the step's
+name, it identifies one call. ``last`` is the latest value that the calling asyncio task has received, so a
 wrong outcome is visible in the arguments of all later steps. All versions of a program have the same line numbers.
 """
 
@@ -41,12 +41,12 @@ class Program:
         """The name of the story's ``@app.task``, or None. The task's only step has the same name in ``steps``."""
         self.transactional = set()
         """The names of the steps that have ``transaction=``."""
-        self.steps_behind_bugs = set()
-        """The steps in each ``finally`` block whose ``try`` block raises ``Bug`` until a later version fixes it."""
+        self.finally_steps_after_bugs = set()
+        """The steps in ``finally`` blocks that follow a ``raise Bug()`` which a later version removes."""
         self._lines = []
         """For each line: its text, the versions that have it, its replacement in other versions, and a comment."""
         self._numbers = itertools.count(1)
-        self._code = {}
+        self._compiled_versions = {}
         self._write_module()
 
     def source(self, version=None):
@@ -57,11 +57,11 @@ class Program:
 
     def execute(self, version, names):
         """Execute a version of the program with ``names`` as globals, and return the resulting globals."""
-        if version not in self._code:
-            self._code[version] = compile(self.source(version), FILE, "exec")
+        if version not in self._compiled_versions:
+            self._compiled_versions[version] = compile(self.source(version), FILE, "exec")
             linecache.cache[FILE] = 0, None, self.source().splitlines(keepends=True), FILE
         names = names | {"__name__": MODULE}
-        exec(self._code[version], names)
+        exec(self._compiled_versions[version], names)
         return names
 
     def _add(self, depth, line, *, since=1, until=99, other=""):
@@ -107,7 +107,7 @@ class Program:
         options, kinds = workflow.options, {node.kind for node in workflow.walk()}
         limit = ", limit=gate" if options.get("limit") and self.story.gate is not None else ""
         limit += f", name=enum_member({name!r})" * bool(options.get("has_enum_name"))
-        self._name, self._methods = name, []
+        self._workflow_name, self._step_names = name, []
         self._add(0, "")
         self._add(0, f"@app.workflow(slots={options.get('slots', 1)}{_keywords(options, ['retention'])}{limit})")
         self._add(0, f"class {name}(q.Workflow[Order, str]):")
@@ -126,25 +126,25 @@ class Program:
             self._add(3, "lock = asyncio.Lock()")
         self._write_block(3, workflow.blocks[0])
         self._add(3, "return order.token + last")
-        for step in self._methods:
+        for step in self._step_names:
             self._write_method(step, self.steps[step])
 
     def _write_task(self, name, task):
         options = self.steps[name] = next((node.options for node in task.blocks[0]), {})
-        policy, connection, body_options = self._describe_step(name, options)
+        policy, connection, body_options = self._step_source_parts(name, options)
         self._add(0, "")
         self._add(0, f"@app.task(slots={task.options.get('slots', 1)}{_keywords(task.options, ['retention'])}{policy})")
         self._add(0, f"async def {name}({connection}order: Order) -> str:")
         self._add(1, f"return await work(None, {name!r}, '0', order.token{body_options})")
 
     def _write_method(self, name, options):
-        policy, connection, body_options = self._describe_step(name, options)
+        policy, connection, body_options = self._step_source_parts(name, options)
         self._add(0, "")
         self._add(1, f"@q.step({policy[2:]})" if policy else "@q.step")
         self._add(1, f"async def {name}(self, {connection}at: str, last: str = '', order: Order | None = None) -> str:")
         self._add(2, f"return await work(self, {name!r}, at, last{body_options})")
 
-    def _describe_step(self, name, options):
+    def _step_source_parts(self, name, options):
         """Return three pieces of a step's source: decorator options, connection parameter, and options for ``work``."""
         policy = _keywords(options, _DECORATOR_OPTIONS)
         if "attempts" in options:
@@ -169,7 +169,7 @@ class Program:
             self._add(depth, "pass")
 
     def _define_step(self, number, options):
-        self._methods.append(f"s{number}")
+        self._step_names.append(f"s{number}")
         self.steps[f"s{number}"] = options
         return f"self.s{number}"
 
@@ -182,23 +182,23 @@ class Program:
             self._add(depth + 1, "return last")
         return [f"{name}(at)" for name in names]
 
-    def _account_call(self, number, options):
+    def _account_call_source(self, number, options):
         """Return two pieces of source for a call of an account: the method, and the arguments.
 
         The first argument is a label that names the calling run and the statement.
         """
-        mark = f'f"{self._name}/{{self.id}} c{number} {{at}}"'
+        mark = f'f"{self._workflow_name}/{{self.id}} c{number} {{at}}"'
         return f"Account.at({options.get('account', 'a')!r}).add", mark + _keywords(
             options, ("seconds", "plan")
         ) + _order_argument(options)
 
-    def _child(self, options):
+    def _child_source_parts(self, options):
         """Return the name of the child workflow, the source of its handle, and the source of its input.
 
         Return None in the story's last workflow, which has no child.
         """
         names = list(self.story.workflows)
-        if (name := next(iter(names[names.index(self._name) + 1 :]), None)) is None:
+        if (name := next(iter(names[names.index(self._workflow_name) + 1 :]), None)) is None:
             return None
         if options.get("is_shared"):
             return name, f"{name}.at({SHARED_ID!r})", f"Order(token={SHARED_INPUT!r})"
@@ -209,7 +209,7 @@ class Program:
 
     def _write_call(self, depth, number, options):
         if self.story.accounts is not None:
-            self._add(depth, "last = await {}({})".format(*self._account_call(number, options)))
+            self._add(depth, "last = await {}({})".format(*self._account_call_source(number, options)))
 
     def _write_read(self, depth, number, options):
         if self.story.accounts is not None:
@@ -223,7 +223,7 @@ class Program:
         self._add(depth, f"last = await self.{options.get('name', 'go')}.wait({timeout})")
 
     def _write_child(self, depth, number, options):
-        if (child := self._child(options)) is None:
+        if (child := self._child_source_parts(options)) is None:
             return
         (name, handle, order), timeout = child, _keywords(options, ["timeout"])
         value = f'f"{{self.id}} g{number} {{at}} {{last}}"'
@@ -236,11 +236,11 @@ class Program:
             "status": f"await {handle}.status()",
         }
         if name == self.task:
-            line |= self._calls_of_task(number, options, handle, order)
+            line |= self._lines_for_task_child(number, options, handle, order)
         self._add(depth, line[options.get("how", "execute")])
 
-    def _calls_of_task(self, number, options, handle, order):
-        """Return the source lines that differ if the child is an ``@app.task``, by the name of the request.
+    def _lines_for_task_child(self, number, options, handle, order):
+        """Return the source line for each way to use a child that is an ``@app.task``, such as "start".
 
         A task takes its start options in ``at()``, and has no signals.
         """
@@ -248,7 +248,7 @@ class Program:
         handle = f"{handle[:-1]}{start})"
         if options.get("is_unnamed"):
             handle = f"{self.task}.at({start[2:]})" if start else self.task
-            order = f'Order(token=f"{self._name}/{{self.id}} starts t{number} {{at}};")'
+            order = f'Order(token=f"{self._workflow_name}/{{self.id}} starts t{number} {{at}};")'
         return {
             "execute": f"last = await {handle}.execute({order})",
             "start": f"await {handle}.start({order})",
@@ -261,8 +261,8 @@ class Program:
             step = self._define_step(number, options | {"how": "step"})
             self._add(depth, f"self.on_failure({step}, at, last)")
         elif how == "call" and self.story.accounts is not None:
-            self._add(depth, "self.on_failure({}, {})".format(*self._account_call(number, options)))
-        elif how == "cancel" and (child := self._child(options)):
+            self._add(depth, "self.on_failure({}, {})".format(*self._account_call_source(number, options)))
+        elif how == "cancel" and (child := self._child_source_parts(options)):
             self._add(depth, f"self.on_failure({child[1]}.cancel)")
 
     def _write_emit(self, depth, number, options):
@@ -324,7 +324,7 @@ class Program:
         before = set(self.steps)
         self._write_block(depth + 1, clean_up)
         if any(node.kind == "bug" and "until" in node.options for outer in block for node in outer.walk()):
-            self.steps_behind_bugs |= self.steps.keys() - before
+            self.finally_steps_after_bugs |= self.steps.keys() - before
 
     def _write_locked(self, depth, number, options, block):
         self._add(depth, "async with lock:")

@@ -33,7 +33,8 @@ class Work:
 def declare(app, retention=0.5, is_task=False):
     """Declare the schedules and ``Tick``, and return them as globals for the program.
 
-    The retention is short, so that a duplicate start creates a second run, which the laws can detect.
+    The retention is short, so an ended run is soon erased. A duplicate start then creates a second run, which the
+    checks can detect.
     """
 
     async def tick(work: Work) -> None:
@@ -57,7 +58,10 @@ def declare(app, retention=0.5, is_task=False):
 async def request(
     names, how="set", name="s", every=2, is_cron=False, missed="once", overlap="skip", jitter=0, seconds=0, fails=False
 ):
-    """Call the method of ``app.schedules()`` that ``how`` names. Each run of the schedule takes ``seconds``."""
+    """Call the method of ``app.schedules()`` that ``how`` names.
+
+    ``names`` holds the program's globals. Each run of the schedule takes ``seconds``.
+    """
     schedules = names["schedules"]
     if how == "list":
         return [schedule.name async for schedule in schedules.list(prefix=name)]
@@ -95,14 +99,12 @@ class ScheduleHistory:
         self.runs = {}
         self.names = set()
         """The names of the schedules that exist."""
-        self.due_until = math.inf
-        """The time at which the faults ended.
-
-        The story waits until the due times before it have their runs, and then deletes the schedules.
-        """
+        self.faults_ended_at = math.inf
+        """The story waits until each due time before this one has started its run. Then it deletes the schedules."""
         self._world = world
 
-    def follow(self, component, key, value, process):
+    def record_write(self, component, key, value, process):
+        """Note that ``process`` has stored ``value`` for a schedule or for a run of ``Tick``."""
         if component == "schedules":
             (self.names.add if value else self.names.discard)(key)
         elif value:
@@ -120,10 +122,10 @@ class ScheduleHistory:
 def add_to(story):
     """Return the story with schedules added.
 
-    They are drawn from a separate random generator, so the rest of the story is unchanged.
+    The schedules are drawn from a separate random generator, so the rest of the story is unchanged.
     """
     rng, events = random.Random(f"schedules {story.seed}"), list(story.events)
-    # After such a jump of the clock, missed="all" would start too many runs.
+    # If the clock jumps by hours, a schedule with missed="all" would start too many runs.
     skips_hours = any(event.action == "pass_hours" for event in events)
 
     def draw(at, how, name):

@@ -1,6 +1,6 @@
 """Generates random statements for a workflow from a seed's features. ``program.py`` turns them into Python."""
 
-from simulator.features import BLOCKS
+from simulator.features import COMPOUND_STATEMENTS
 from simulator.story import Node
 
 CLEAN_UP = {"step": 4, "call": 1, "sleep": 1, "emit": 2, "log": 1}
@@ -42,9 +42,9 @@ class Statements:
         excluded = {"restart"} if "branch" in within else set()
         excluded |= {"locked"} if "lock" in within else set()
         excluded |= {"child"} if self.is_last else set()
-        excluded |= BLOCKS.keys() if depth >= 2 or self._budget < -2 else set()
+        excluded |= COMPOUND_STATEMENTS.keys() if depth >= 2 or self._budget < -2 else set()
         kind = features.pick({kind: weight for kind, weight in features.statements.items() if kind not in excluded})
-        if kind in BLOCKS:
+        if kind in COMPOUND_STATEMENTS:
             return [self._compound(kind, depth + 1, within)]
         if kind == "restart":  # a run must await something before it restarts
             return [self.step(), Node("restart", **features.maybe(0.3, rounds=[2]))]

@@ -163,14 +163,14 @@ def _plan_for_run(apps: Apps, query: Query) -> Action:
 
 
 def _read_deadline(query: Query) -> tuple[int | None, str]:
-    """Return the seconds of a new deadline, if the link has one, and the sentence that says so."""
+    """Return the new deadline in the query, in seconds, and a sentence about it. Return (None, "") if it has none."""
     if not query.get("deadline"):
         return None, ""
     return query.integer("deadline"), f" The new deadline is {query.integer('deadline'):,} s after the repair."
 
 
 async def _describe_effects(apps: Apps, query: Query, from_step: int | None) -> str:
-    """Return sentences about the children that a repair affects, and about the steps that a plain resume repeats."""
+    """Describe which child runs ``resume()`` would affect. Without ``from_step``, also name the steps it repeats."""
     admin, sentences = (await apps.get(query["app"])).admin, ""
     async for effects in read_effects(admin, query["workflow"], [query["id"]], from_step):
         repeated = Counter(step.name for step in effects.repeated if from_step is None)

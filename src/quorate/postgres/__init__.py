@@ -1,4 +1,4 @@
-"""Code that both users of PostgreSQL share: the coordination service in `backends/postgres`, and the store of apps.
+"""PostgreSQL code that is shared by the coordination service in `backends/postgres` and by the store for app state.
 
 ::
 

@@ -52,8 +52,9 @@ class Point(NamedTuple):
     def faults(self) -> Iterator[Fault]:
         """Yield the faults that can happen here.
 
-        "cancel after" comes before "cancel before", so that the first trial to reach a compensation has something to
-        undo. A wait has no "after", because that is the same moment as "before" the next point.
+        A cancel after the point is yielded first, and a cancel before it second. So the first trial that runs a
+        compensation has something to undo. A wait gets no fault after it, because that would equal a fault before the
+        next point.
         """
         is_wait = self.kind in WAIT_KINDS
         for kind in ["cancel"] * self.can_cancel + ["crash"] + ["error"] * (not is_wait):
@@ -65,25 +66,25 @@ class Point(NamedTuple):
 
 @final
 class Injector:
-    """Injects each of ``faults`` once, in their order. It is the ``Engine.probe`` of every worker of a test rig."""
+    """Injects each of ``faults`` once, in order. Each worker of a test rig calls it through ``Engine.probe``."""
 
     def __init__(self, faults: Iterable[Fault]) -> None:
-        self.pending: Final = list(faults)
+        self.pending_faults: Final = list(faults)
         self.points: Final[dict[Hashable, Point]] = {}
-        self.story: Final = Story()
-        self.problems: Final[dict[str, str]] = {}
-        """By run: why it is stuck, or why one of its compensations keeps failing."""
+        self.event_log: Final = Story()
+        self.stuck_reasons: Final[dict[str, str]] = {}
+        """For each run that cannot go on: why it is stuck, or why one of its compensations keeps failing."""
         self.has_been_stuck: Final = asyncio.Event()
-        self.canceled: Final[set[str]] = set()
+        self.canceled_run_ids: Final[set[str]] = set()
         """The id of the run that received the injected cancel, and the ids of the runs that ended because of it."""
-        self._injections: list[asyncio.Task[None]] = []
-        self._attempts: list[asyncio.Task[None]] = []
+        self._injection_tasks: list[asyncio.Task[None]] = []
+        self._lost_attempt_tasks: list[asyncio.Task[None]] = []
         self._name_counts = Counter[str]()
         self._statuses: dict[str, str] = {}
         self._drivers: dict[Activation, Driver] = {}
-        self._delays: dict[Activation, asyncio.Task[None]] = {}
+        self._injections_at_waits: dict[Activation, asyncio.Task[None]] = {}
         self._lost_attempts: dict[Hashable, Callable[[], asyncio.Task[None]]] = {}
-        """Functions that each run a step's attempt, as a worker would that is presumed dead but still running.
+        """Each function starts an attempt at a step. It imitates a worker that is presumed dead, but still runs.
 
         The key is the step's point for the fault "overlap", and the run's name for the fault "late".
         """
@@ -92,7 +93,7 @@ class Injector:
     async def attach(self, rig: AppRig, apps: Iterable[App]) -> AsyncIterator[None]:
         """Watch the workers of a rig during a block."""
         self._rig, rig._probe = rig, self
-        self._context = contextvars.copy_context()
+        self._test_context = contextvars.copy_context()
         for worker in rig.workers:
             if worker.engine is not None:
                 worker.engine.probe = self
@@ -103,12 +104,12 @@ class Injector:
             try:
                 yield
             finally:
-                self.story.is_closed = True
+                self.event_log.is_closed = True
                 self._lost_attempts.clear()
-                for task in self._attempts:
+                for task in self._lost_attempt_tasks:
                     task.cancel()
-                await asyncio.gather(*self._attempts, return_exceptions=True)
-                await asyncio.gather(*self._injections)
+                await asyncio.gather(*self._lost_attempt_tasks, return_exceptions=True)
+                await asyncio.gather(*self._injection_tasks)
 
     # Points
 
@@ -137,32 +138,34 @@ class Injector:
         return self._register_point(_step_identity(run, step), point)
 
     def on_decision(self, activation: Activation, driver: Driver) -> None:
-        """See :class:`Probe`."""
+        """Record the run's new waits and its new status, and inject the faults of those waits. See :class:`Probe`."""
         self._drivers[activation], run = driver, driver.run
         for step in () if run.replay is None else run.replay.waits.values():
             if _step_identity(run, step) not in self.points:
                 point = self._register_step(run, step)
-                self.story.add(f"{point.subject} begins", point.line)
+                self.event_log.add(f"{point.subject} begins", point.line)
                 if (fault := self._take_fault(point)) is not None:
-                    self._delays[activation] = self._start_injection(self._inject(fault, point, activation))
+                    self._injections_at_waits[activation] = self._start_injection(
+                        self._inject(fault, point, activation)
+                    )
         if run.record is not None and self._statuses.get(run.shown) != run.record.status:
             self._note_status(run)
 
     def _note_status(self, run: RunState) -> None:
         record = run.record
         self._statuses[run.shown] = record.status
-        self.problems.pop(run.shown, None)
+        self.stuck_reasons.pop(run.shown, None)
         if record.status == "stuck":
-            self.problems[run.shown] = f"{run.shown} is stuck at {record.line}: {record.reason}"
-            self.story.add(f"{run.shown} is stuck", record.line)
+            self.stuck_reasons[run.shown] = f"{run.shown} is stuck at {record.line}: {record.reason}"
+            self.event_log.add(f"{run.shown} is stuck", record.line)
             self.has_been_stuck.set()
         elif record.ended is not None:
-            self.story.add(f"{run.shown} ends as {record.status}")
-            if any(repr(id) in record.reason for id in self.canceled):
-                self.canceled.add(run.id)
+            self.event_log.add(f"{run.shown} ends as {record.status}")
+            if any(repr(id) in record.reason for id in self.canceled_run_ids):
+                self.canceled_run_ids.add(run.id)
 
     def delay_turn(self, activation: Activation) -> asyncio.Future[Any] | None:
-        """See :class:`Probe`.
+        """Return a future that the run must await before its next commit, or None. See :class:`Probe`.
 
         The delayed attempt of the fault "late" runs here, just before the run's end is stored. So a scenario that waits
         for the run's result always sees that attempt's effect.
@@ -171,24 +174,25 @@ class Injector:
         ending = None if run.replay is None else run.replay.ending
         if ending is not None and not ending.is_restart and run.shown in self._lost_attempts:
             return self._lost_attempts.pop(run.shown)()
-        return self._delays.pop(activation, None)
+        return self._injections_at_waits.pop(activation, None)
 
     async def around(self, activation: Activation, step: Step, proceed: Proceed) -> Any:
-        """See :class:`Probe`."""
+        """Run an attempt at a step, and inject the step's fault if it has one. See :class:`Probe`."""
         run = self._drivers[activation].run
         point = self._register_step(run, step)
         lost = self._lost_attempts.pop(point, None)
         overlapping = None if lost is None else lost()
         if step.is_compensation:
-            self.problems.pop(run.shown, None)
+            self.stuck_reasons.pop(run.shown, None)
         try:
             return await self._run_with_fault(point, activation, proceed, step)
         except Exception as error:
             if step.is_compensation and not isinstance(error, RetryAfter):
-                self.problems[run.shown] = f"{point.subject} at {point.line} keeps raising {describe_error(error)}"
+                self.stuck_reasons[run.shown] = f"{point.subject} at {point.line} keeps raising {describe_error(error)}"
             raise
         finally:
-            if overlapping is not None:  # wait for the lost worker's attempt, or "overlap" would turn into "late"
+            # For the fault "overlap", the lost worker's attempt must end before the run goes on to its next step.
+            if overlapping is not None:
                 await overlapping
 
     async def _around_message(self, call: CallInfo, proceed: Proceed) -> Any:
@@ -234,22 +238,22 @@ class Injector:
         try:
             result = await proceed()
         except Exception as error:
-            self.story.add(f"{point.subject} raises {describe_error(error)}{note}", point.line)
+            self.event_log.add(f"{point.subject} raises {describe_error(error)}{note}", point.line)
             raise
-        self.story.add(f"{point.subject} runs{note}", point.line)
+        self.event_log.add(f"{point.subject} runs{note}", point.line)
         return result
 
     # Faults
 
     def _take_fault(self, point: Point) -> Fault | None:
         """Remove and return the next pending fault, if it belongs to this point."""
-        is_due = self.pending and self.pending[0] in point.faults() and not self.story.is_closed
-        return self.pending.pop(0) if is_due else None
+        is_due = self.pending_faults and self.pending_faults[0] in point.faults() and not self.event_log.is_closed
+        return self.pending_faults.pop(0) if is_due else None
 
     def _start_injection(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         """Start an asyncio task with the test's context variables. ``rig.settle()`` waits until it has ended."""
-        task = self._context.run(asyncio.create_task, work)
-        self._injections.append(task)
+        task = self._test_context.run(asyncio.create_task, work)
+        self._injection_tasks.append(task)
         self._rig._faults.add(task)
         task.add_done_callback(self._rig._faults.discard)
         return task
@@ -260,11 +264,11 @@ class Injector:
         Returns only if that code should continue after the fault. Otherwise it raises, or waits to be interrupted.
         """
         if fault.kind == "error":
-            self.story.add_fault(fault, point.subject, point.line)
+            self.event_log.add_fault(fault, point.subject, point.line)
             raise RetryAfter(0) if step is not None else Refused(Unreachable("explore() has injected this error"))
         injection = self._start_injection(self._inject(fault, point, activation))
-        # The step's code has finished. If the step's timeout cancels this wait while the new worker starts, ignore
-        # that.
+        # The step's timeout may cancel this wait while the new worker starts. Keep waiting, because the delay comes
+        # from the fault, and not from the step's code.
         while step is not None and fault.kind in ("move", "deploy") and not injection.done():
             with contextlib.suppress(asyncio.CancelledError):
                 await asyncio.shield(injection)
@@ -280,12 +284,12 @@ class Injector:
 
     async def _inject(self, fault: Fault, point: Point, activation: Activation) -> None:
         """Cause a fault, and return when it has reached the instance."""
-        self.story.add_fault(fault, point.subject, point.line)
+        self.event_log.add_fault(fault, point.subject, point.line)
         rig, host = self._rig, self._rig._host_of(activation)
         if host is None:  # the scenario itself has just ended the instance, as with rig.crash()
             return
         if fault.kind == "cancel":
-            self.canceled.add(self._drivers[activation].run.id)
+            self.canceled_run_ids.add(self._drivers[activation].run.id)
             with contextlib.suppress(Moved):  # the scenario has just moved the run itself
                 await self._drivers[activation].inject(CancelRequest())
         elif fault.kind in ("move", "deploy"):
@@ -306,8 +310,8 @@ class Injector:
                 await self._run_and_record(point, proceed, " in the lost worker")
 
         def start() -> asyncio.Task[None]:
-            self._attempts.append(variables.run(asyncio.create_task, run()))
-            return self._attempts[-1]
+            self._lost_attempt_tasks.append(variables.run(asyncio.create_task, run()))
+            return self._lost_attempt_tasks[-1]
 
         return start
 

@@ -80,7 +80,7 @@ class _Trial:
             result = f"Result: the scenario raises {type(self.error).__name__} at {place}: {self.error}"
         kind, moment, point = self.plan[-1] if self.plan else ("", "", "")
         only = ", ".join(map(str, self.plan))
-        return Finding(point, kind, moment, self.error, only, f"{self.injector.story}\n{result}")
+        return Finding(point, kind, moment, self.error, only, f"{self.injector.event_log}\n{result}")
 
 
 async def explore(
@@ -138,7 +138,7 @@ async def explore(
         result = await explorer.run(kinds, only, max_trials, seed)
     if not explorer.failures:
         return result
-    explorer.failures.sort(key=lambda trial: len(trial.injector.story.events))
+    explorer.failures.sort(key=lambda trial: len(trial.injector.event_log.events))
     summary = f"{len(explorer.failures)} of {result.trials} trials at {result.points} points have failed"
     if not result.trials:
         summary = "the scenario fails without any fault"
@@ -181,7 +181,7 @@ class _Explorer:
             plan = plans.pop(0 if max_trials is None else sample.randrange(len(plans)))
             self.show_progress(f"trial {trials + 1} of {trials + len(plans) + 1}, {len(self.failures)} failed")
             trial = await self._run_trial(plan, self._before if _is_deployment(plan) else self._app)
-            if trial.error is None and trial.injector.pending:
+            if trial.error is None and trial.injector.pending_faults:
                 if only is not None:
                     raise InvalidArgument(f"invalid only={only!r}: no such fault; the points are {_point_names(trial)}")
                 missed += 1
@@ -274,7 +274,7 @@ class _Explorer:
                 try:
                     trial.value = await self._scenario(rig, **arguments)
                 except (Canceled, RunEnded) as error:
-                    if not any(repr(id) in str(error) for id in injector.canceled):
+                    if not any(repr(id) in str(error) for id in injector.canceled_run_ids):
                         raise
                     trial.is_cut_short = True
                 await rig.settle(self._timeout)
@@ -290,7 +290,7 @@ class _Explorer:
             tasks.append(asyncio.create_task(injector.has_been_stuck.wait()))  # type: ignore[arg-type]
         try:
             ended, _ = await asyncio.wait(tasks, timeout=self._timeout, return_when=asyncio.FIRST_COMPLETED)
-            problems = list(injector.problems.values())
+            problems = list(injector.stuck_reasons.values())
         finally:
             for task in tasks:
                 task.cancel()
@@ -302,7 +302,7 @@ class _Explorer:
             trial.error = AssertionError("; ".join(problems))
         elif scenario_task not in ended:
             trial.error = AssertionError(f"the scenario has not ended within timeout={self._timeout:g} s")
-        elif trial.error is None and trial.plan and not injector.canceled and trial.value not in values:
+        elif trial.error is None and trial.plan and not injector.canceled_run_ids and trial.value not in values:
             trial.error = AssertionError(f"the scenario returns {trial.value!r}, but {values[0]!r} without faults")
 
     def should_log(self, record: logging.LogRecord) -> bool:

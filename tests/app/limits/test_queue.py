@@ -31,10 +31,10 @@ def test_waiters_whose_turn_is_near_are_named_once():
     for number in range(10):
         queue.add(Waiter(str(number), "ab"[number % 2], 0, 0.0, number))
     queue.grant(3, 0.0)
-    assert [waiter.number for waiter in queue.take_upcoming(0.0)] == [3, 4, 5]
+    assert [waiter.number for waiter in queue.take_waiters_to_notify(0.0)] == [3, 4, 5]
     queue.grant(1, 0.1)
-    assert [waiter.number for waiter in queue.take_upcoming(0.1)] == [6, 7]
-    assert queue.take_upcoming(5.0) == []
+    assert [waiter.number for waiter in queue.take_waiters_to_notify(0.1)] == [6, 7]
+    assert queue.take_waiters_to_notify(5.0) == []
 
 
 @pytest.mark.parametrize("seed", range(20))
@@ -68,7 +68,7 @@ def test_bounds_hold_and_no_permit_stays_free(seed):
             queue.holders,
             queue.lanes,
             queue._holders_per_group,
-            queue._turns,
+            queue._lanes_in_turn_order,
             queue._priorities,
             queue._lanes_of_full_groups,
         )
@@ -85,4 +85,4 @@ def test_hundred_thousand_groups_take_turns_and_leave_nothing_behind():
         for waiter in granted:
             queue.remove(waiter)
     assert served == [*groups, "0", "0"]
-    assert not any((queue.lanes, queue._holders_per_group, queue._turns, queue._lanes_of_full_groups))
+    assert not any((queue.lanes, queue._holders_per_group, queue._lanes_in_turn_order, queue._lanes_of_full_groups))

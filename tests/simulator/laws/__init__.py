@@ -53,13 +53,13 @@ def check_history(judge):
     judge.stage.placement.check_sessions()
     violations += judge.stage.placement.violations
     violations += [
-        Violation("progress", "Quorate's own code does not raise", f"{message}: {_describe(error)}")
+        Violation("progress", "Quorate's own code does not raise", f"{message}: {_describe_error(error)}")
         for _, message, error in judge.world.crashes
     ]
     return list(dict.fromkeys(violations))
 
 
-def _describe(error):
+def _describe_error(error):
     locations, trace = [], getattr(error, "__traceback__", None)
     while trace is not None:
         locations.append(f"{trace.tb_frame.f_code.co_filename.rpartition('/')[2]}:{trace.tb_lineno}")

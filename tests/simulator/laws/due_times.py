@@ -126,7 +126,7 @@ def find_missing_runs(judge):
         options, runs = last.options, [run for run in rows.runs.values() if run.name == name]
         every, due_times = options.get("every", 2), set(map(_due_time, runs))
         first = math.ceil((last.ended + stage.clock_spread) / every) * every
-        for due in range(first, int(rows.due_until), every):
+        for due in range(first, int(rows.faults_ended_at), every):
             until = due + every + slack
             is_disturbed = stage.had_fault(due - slack, until) or stage.had_moves(due - slack, until)
             may_be_missed = options.get("missed") != "all" and (is_disturbed or slack > 1.5)

@@ -13,7 +13,7 @@ def check(judge):
         for token in TOKEN.findall(text):
             # A token that begins with "[c" was made by a method of a component in accounts.py.
             if judge.ledger.token_stored_at.get(token, math.inf) > time and not (
-                token[1] == "c" and judge.may_hide_effects
+                token[1] == "c" and judge.may_miss_account_writes
             ):
                 yield Violation(
                     LAW, "what leaves a worker is durable", f"{description} shows {token} before it is durable"

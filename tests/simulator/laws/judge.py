@@ -1,4 +1,4 @@
-"""The queries that the checks of all laws share, about a story's history and the reference model of each journal."""
+"""Helpers for the simulator's checks: they query what happened in a story, and build the reference models."""
 
 from typing import NamedTuple
 
@@ -22,12 +22,12 @@ class Judge:
     def __init__(self, stage):
         self.stage, self.story, self.world, self.program = stage, stage.story, stage.world, stage.program
         self.ledger, self.witness, self.requests = stage.ledger, stage.witness, stage.requests
-        self.calm_at = None
+        self.first_idle_at = None
         """The first time after the end of the faults at which no work was due."""
         self._models = {}
 
     @property
-    def may_hide_effects(self):
+    def may_miss_account_writes(self):
         """Whether a successful write to an account may never be visible in the store.
 
         With ``pipeline=True``, one commit can combine that write with a later ``close()`` that deletes the value.
@@ -36,7 +36,10 @@ class Judge:
         return is_closed and self.story.accounts is not None and self.story.accounts.get("pipeline", False)
 
     def journal_segments(self):
-        """Return all runs' journal segments. A restart, or a ``resume()`` that rewrites the journal, begins one."""
+        """Return the journal segments of all runs.
+
+        A segment is one version of a run's journal. A new one begins at a restart, and when ``resume()`` rewrites it.
+        """
         return [segment for history in self.ledger.histories for segment in history.segments]
 
     def attempts_in(self, segment):
@@ -59,18 +62,18 @@ class Judge:
     def model(self, segment):
         """Return the reference model of a program version that matches the journal segment.
 
-        If no version matches, use that of the last worker. Return None while ``resume()`` is still rewriting the
-        journal, and after an incompatible deployment.
+        If no version matches, use the version that ended the run, or else wrote to it last. Return None while
+        ``resume()`` is still rewriting the journal, and after an incompatible deployment.
         """
         if segment.record.is_repairing or self.has_incompatible_deployment(segment):
             return None
         oldest = max((self.program.patches[name] for name in segment.record.patches), default=1)
-        versions = [version for version in self._versions(segment) if version >= oldest] or [oldest]
+        versions = [version for version in self._writer_versions(segment) if version >= oldest] or [oldest]
         models = (self.model_for_version(segment, version) for version in versions)
         matching = (model for model in models if self.find_difference(model) is None)
         return next(matching, None) or self.model_for_version(segment, versions[0])
 
-    def _versions(self, segment):
+    def _writer_versions(self, segment):
         """Return the program versions that have written to a segment's run.
 
         The version that ended the run comes first. The others follow in the order of their last write, newest first.
@@ -81,12 +84,14 @@ class Judge:
     def has_incompatible_deployment(self, segment):
         """Return whether a deployment has made the code incompatible with this journal segment.
 
-        That happens in three cases. First, the new version fixes a bug, but the run had already continued past that
-        bug. Second, a rollback restores a fixed bug. Third, a version carries out ``resume()`` on a journal that has a
-        patch unknown to that version.
+        That happens in three cases:
+
+        * The run went on after a bug raised its error, and the new version no longer raises that error.
+        * A rollback restores a bug that was fixed.
+        * An old version carries out ``resume()`` on a journal with a patch that it does not know.
         """
         versions, previous = (
-            self._versions(segment),
+            self._writer_versions(segment),
             segment.repair and segment.history.segment_at(segment.since - 1e-9),
         )
         oldest = min(write.process.version for write in segment.writes)
@@ -145,7 +150,7 @@ class Judge:
         )  # fmt: skip
 
     def earliest_begin(self, model, operation):
-        """Return the earliest time at which an operation may begin: when the last outcome before it became durable."""
+        """Return the earliest time at which a step or wait may begin: when the outcome before it became durable."""
         segment = model.segment
         stored = [entry.stored_at for entry in segment.outcomes() if entry.position == operation.position]
         return stored[0] if stored else segment.entries["input"].stored_at
@@ -160,7 +165,7 @@ class Judge:
         models = (
             self.model_for_version(segment, version)
             for segment in self.journal_segments()
-            for version in self._versions(segment)
+            for version in self._writer_versions(segment)
         )
         return starts + [
             (self.earliest_begin(model, operation), operation.options)
@@ -177,13 +182,13 @@ class Judge:
         bounds = getattr(self.story, limit)
         return bounds is not None and bounds.get("since", 1) <= process.version < bounds.get("until", 99)
 
-    def is_declared(self, limit):
+    def is_limit_declared(self, limit):
         """Return whether any living worker declares the limit."""
         return any(self.declares_limit(worker, limit) for worker in self.stage.workers if not worker.is_dead)
 
-    def is_paused(self, limit):
-        """Return whether a limit may be in a pause that lasts too long for the story to wait for its end."""
-        return self.is_declared(limit) and any(
+    def is_limit_paused(self, limit):
+        """Return whether a limit may stay paused for more than another 100 seconds, which is too long to wait for."""
+        return self.is_limit_declared(limit) and any(
             request.action == "pause_limit" and request.options["limit"] == limit
             and self.world.now < request.began + request.options.get("seconds", 0.0) - 100
             for request in self.requests
@@ -217,8 +222,8 @@ class Judge:
     def has_timed_out(self, attempt, until):
         """Return whether an attempt may have reached its step's ``timeout`` before the time ``until``.
 
-        The timeout also covers two kinds of commit: those that retract the output items of earlier attempts, and those
-        that store this attempt's output items.
+        If the step emits output items, their commits also count toward the timeout. So do the commits that retract the
+        items of earlier attempts.
         """
         options, seconds = self.program.steps[attempt.step], min(attempt.until, until) - attempt.began
         if attempt.transaction is not None:  # the time limit covers the whole transaction

@@ -17,7 +17,8 @@ _SHARED_CLASSES = ("App", "Definition", "Extensions", "Limit", "Method", "Progra
 def find_in_store(judge):
     violations = find_leftover_step_rows(judge)
     for (component, key), rows in judge.ledger.rows.items():
-        # A limit and the outbox's relay component keep their stored values. No story erases the daemon Branch.
+        # Two kinds of row may stay: the main row ("head") of a limit or of an outbox's relay, and any row of the daemon
+        # Branch, which no story erases.
         kinds = {kind for kind, _ in rows} - ({"head"} if component.startswith(("limit:", "outbox:")) else set())
         if kinds and component != "Branch":
             text = f"{component}/{key.decode()} still has rows: {', '.join(sorted(kinds))}"

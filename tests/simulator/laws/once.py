@@ -48,7 +48,7 @@ def _check_repeated_attempts(judge):
                 continue
             # A step in a finally block first ran because the try block raised Bug. Once a deployment has fixed the bug,
             # the code reaches that step without an error, so it counts as a new step with a new id.
-            is_new = first.step in judge.stage.program.steps_behind_bugs and _versions_differ(first, second)
+            is_new = first.step in judge.stage.program.finally_steps_after_bugs and _versions_differ(first, second)
             if first.step_id != second.step_id and not is_new:
                 yield Violation(LAW, "a step keeps its id", f"the {second} has another id than the one before it")
             if not _has_cause(judge, first, second):
@@ -119,7 +119,7 @@ def _check_call(judge, model, operation):
     """
     segment, entry = model.segment, operation.entry
     effects = [effect for effect in judge.ledger.effects if effect.mark == operation.arguments[0]]
-    is_stored = judge.may_hide_effects or any(effect.token == entry.value for effect in effects)
+    is_stored = judge.may_miss_account_writes or any(effect.token == entry.value for effect in effects)
     if entry.error is None and entry.value and not is_stored:
         yield Violation(
             LAW, "a call's result is that of its effect", f"{segment.history.name}: {operation} has no effect"
@@ -132,7 +132,7 @@ def _check_call(judge, model, operation):
 
 
 def _check_messages(judge):
-    if judge.calm_at is None or judge.may_hide_effects:
+    if judge.first_idle_at is None or judge.may_miss_account_writes:
         return
     effects, last_sent = {effect.mark: effect for effect in judge.ledger.effects}, {}
     order = {effect.mark: number for number, effect in enumerate(judge.ledger.effects)}
@@ -164,8 +164,10 @@ def _check_message_to_run(judge, request, sent_at, set_aside):
     if how == "start" and not histories and request.value.encode() not in set_aside:
         yield Violation(LAW, "a message takes effect", f"{request} has started no run")
     for history in histories if how == "signal" else ():
-        statuses = history.statuses(sent_at, judge.calm_at)
-        is_open = history.since < sent_at and history.until > judge.calm_at and not statuses & {"completed", "canceled"}
+        statuses = history.statuses(sent_at, judge.first_idle_at)
+        is_open = (
+            history.since < sent_at and history.until > judge.first_idle_at and not statuses & {"completed", "canceled"}
+        )
         # Messages between two keys keep their order, so the signal waits behind a start that the run keeps refusing.
         is_held_up = any(run == request.run and "start" in method for _, run, method in judge.ledger.failed_messages)
         if is_open and not is_held_up and request.value not in history.signals:

@@ -15,7 +15,7 @@ from simulator.laws.judge import Violation
 LAW = "placement"
 FREE_SECONDS_MAX = 10.0
 """How long a slot may be without an owner when there is no fault. It allows for a session's expiry and a retry."""
-PLANS_KEPT = 3
+VALID_PLANS_MAX = 3
 """How many of a component's latest plans count as valid. A worker may follow a plan that was replaced a moment ago."""
 
 
@@ -28,11 +28,11 @@ class Placement:
     def __init__(self, stage):
         self.violations = []
         self.owners = {}
-        self.plans = collections.defaultdict(lambda: collections.deque(maxlen=PLANS_KEPT))
+        self.plans = collections.defaultdict(lambda: collections.deque(maxlen=VALID_PLANS_MAX))
         self._stage = stage
         self._free_since = {}
         self._reassigned_slots = set()
-        """The claimed slots that a recent plan has assigned to a worker other than their owner."""
+        """The slots whose owner may give them up, because a recent plan assigns them to another worker."""
         self._leaving_workers = set()
 
     def on_change(self, event):
@@ -46,7 +46,7 @@ class Placement:
             (self._leaving_workers.add if is_leaving else self._leaving_workers.discard)(names[0])
 
     def check_writer(self, component, key, process):
-        """Check that the writer of a key owns its slot. In the cluster, each commit is conditional on the claim."""
+        """Check that the process that has written a key owns its slot. The cluster should refuse any other commit."""
         if (definition := self._stage.globals_of(1)["app"].definitions.get(component)) and not definition.is_daemon:
             owner = self.owners.get((component, definition.slot_of(key)))
             if owner != process.name:

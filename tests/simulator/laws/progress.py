@@ -247,9 +247,9 @@ def _violation_if_step_is_due(judge, model, operation, name):
 
 
 def _is_full(judge, limit, holders, group):
-    if not judge.is_declared(limit):
+    if not judge.is_limit_declared(limit):
         return False
-    if judge.is_paused(limit):
+    if judge.is_limit_paused(limit):
         return True
     bounds, groups = getattr(judge.story, limit), [holder.group for holder in holders if holder.until > judge.world.now]
     return len(groups) >= bounds.get("concurrency", math.inf) or groups.count(group) >= bounds.get(

@@ -28,10 +28,10 @@ def check(judge):
             and "end" in segment.entries
             and not judge.was_ended_without_code(segment)
         ):
-            yield from _check_items(judge, model)
+            yield from _check_stored_items(judge, model)
 
 
-def _items_of(history):
+def _stored_items(history):
     return {number: item for segment in reversed(history.segments) for number, item in segment.items.items()}
 
 
@@ -42,17 +42,17 @@ def _check_reader(judge, request):
         yield Violation(LAW, "a reader gets each item once, in order", f"{request} has got {numbers}")
     histories = judge.ledger.histories_of(request.run, request.began, request.ended)
     seen = {number: item for _, number, item in request.items}
-    matching = [history for history in histories if seen.items() <= _items_of(history).items()]
+    matching = [history for history in histories if seen.items() <= _stored_items(history).items()]
     if seen and not matching:
         yield Violation(LAW, "readers see the stored items", f"{request} has got {seen}")
     elif isinstance(request.error, Compacted):
         if not any(segment.has_restarted for history in histories for segment in history.segments):
             yield Violation(LAW, "only a restart drops items", f"{request} has raised Compacted")
-    elif request.result and not any(_has_read_all(request, history, numbers) for history in matching):
+    elif request.result and not any(_has_read_to_end(request, history, numbers) for history in matching):
         yield Violation(LAW, "a reader ends with the run", f"{request} has ended after {numbers}")
 
 
-def _has_read_all(request, history, numbers):
+def _has_read_to_end(request, history, numbers):
     last = max(numbers, default=request.options.get("after") or 0)
     return any(
         "end" in segment.entries and segment.entries["end"].stored_at <= request.ended
@@ -61,7 +61,7 @@ def _has_read_all(request, history, numbers):
     )  # fmt: skip
 
 
-def _check_items(judge, model):
+def _check_stored_items(judge, model):
     history, items = model.segment.history, dict(model.segment.items)
     for retried in [item for item in items.values() if isinstance(item, tuple)]:
         for number in retried:

@@ -16,7 +16,7 @@ def check(judge):
             history.since for history in histories
         ]
         text = f"{row.mark!r} for {row.receiver} has taken effect {len(times)} times"
-        may_be_missing = judge.calm_at is None or judge.may_hide_effects or row.mark.encode() in set_aside
+        may_be_missing = judge.first_idle_at is None or judge.may_miss_account_writes or row.mark.encode() in set_aside
         if any(time < row.transaction.committed_at for time in times):
             yield Violation(LAW, "a row that is not committed has no effect", text)
         elif len(times) > 1 or not (times or may_be_missing or row.transaction.committed_at == math.inf):

@@ -21,14 +21,15 @@ def check(judge):
             yield Violation(LAW, "the run follows the model", text)
             continue
         yield from _check_patches(judge, model)
-        yield from _check_signals_win(judge, model)
-        yield from _check_repair(judge, model)
-        yield from _check_log(judge, model)
+        yield from _check_signal_beats_timeout(judge, model)
+        yield from _check_failures_after_resume(judge, model)
+        yield from _check_log_lines(judge, model)
     yield from _check_calls(judge)
     yield from _check_attributes(judge)
 
 
 def _check_patches(judge, model):
+    """Check that ``patched()`` is true in a run that only code with that patch has executed."""
     history = model.segment.history
     versions = {execution.process.version for execution in judge.witness.executions if execution.history is history}
     oldest = min(versions | {write.process.version for write in history.writes})
@@ -40,7 +41,7 @@ def _check_patches(judge, model):
             yield Violation(LAW, "patched() is true for a new run", text)
 
 
-def _check_signals_win(judge, model):
+def _check_signal_beats_timeout(judge, model):
     """Check that a wait receives a signal that was stored in time, instead of timing out.
 
     In time means before the wait began, and before any enclosing timeout passed.
@@ -66,7 +67,7 @@ def _check_signals_win(judge, model):
                 yield Violation(LAW, "a stored signal wins over a timeout", text)
 
 
-def _check_repair(judge, model):
+def _check_failures_after_resume(judge, model):
     """Check that a resumed run neither fails again with an old failure, nor retries a failure that it handled."""
     segment, end = model.segment, model.segment.entries.get("end")
     later = next((other for other in segment.history.segments if other.since == segment.until), None)
@@ -83,10 +84,10 @@ def _check_repair(judge, model):
                 yield Violation(LAW, "one resume() is enough", text)
 
 
-def _check_log(judge, model):
+def _check_log_lines(judge, model):
     """Check that a replay logs nothing, and that no log line is lost.
 
-    The lines since the last outcome may be logged again, but only after a crash, a move of the run or a ``resume()``.
+    One exception: after a crash, a move or a ``resume()``, the run may repeat what it logged since its last outcome.
     """
     segment, stage = model.segment, judge.stage
     until = segment.entries["end"].stored_at + 1.0 if "end" in segment.entries else segment.until
@@ -137,7 +138,7 @@ def _check_calls(judge):
 
 
 def _check_attributes(judge):
-    """Check that no attempt finds the workflow's attribute ``tenant`` cleared before ``run()`` has ended."""
+    """Check that a step can still read ``self.tenant``, which ``run()`` sets, as long as ``run()`` has not ended."""
     for attempt in judge.witness.attempts:
         has_ended = any(
             execution.history is attempt.history and execution.ended <= attempt.ended

@@ -71,7 +71,7 @@ def _rule_broken_by_call(judge, request):
     effects = [effect for effect in judge.ledger.effects if effect.mark.startswith(request.token)]
     direct_effects = [effect for effect in effects if effect.mark == request.token]
     is_stored = any(effect.token == request.result and effect.at <= request.ended for effect in direct_effects)
-    if request.result and not (is_stored or judge.may_hide_effects):
+    if request.result and not (is_stored or judge.may_miss_account_writes):
         return "a result means that the call is stored"
     if isinstance(request.error, (NotHappened, InvalidArgument)) and effects and _has_unique_token(judge, request):
         return "NotHappened means that nothing is stored"

@@ -23,17 +23,18 @@ __all__ = ["CheckReport", "RunCheck", "RunGroup"]
 
 PAGE_KEYS: Final = 256
 IDS_MAX: Final = 5
+"""How many run ids a group lists as examples."""
 IGNORED_GROUPS_MAX: Final = 100
-"""The most groups of runs that a report lists for ignored stored values.
+"""The maximum number of groups in a report for stored values that the new code would ignore.
 
-Each group names a stored field, and there may be any number of those fields.
+There is one group for each ignored field, so their number has no natural bound.
 """
 
 Outcome: TypeAlias = Literal["becomes_stuck", "stays_stuck", "undeclared", "unchecked", "stuck_but_matches", "ignored"]
 
 
 class RunGroup(msgspec.Struct):
-    """The runs of a workflow with the same outcome at one line. ``reason`` and ``ids`` are those of the first runs."""
+    """Runs of one workflow with the same finding at the same line. ``reason`` and ``ids`` are only examples."""
 
     outcome: Outcome
     workflow: str
@@ -60,6 +61,7 @@ class CheckReport(msgspec.Struct):
     unchecked: int = 0
     groups: list[RunGroup] = []
     would_ignore: int = 0
+    """How many runs have stored values that the code would ignore."""
 
 
 @final
@@ -77,8 +79,8 @@ class RunCheck:
         self._programs = {program.name: program for program in programs}
         self._groups: dict[tuple[Outcome, str, str], RunGroup] = {}
         self._definitions = definitions or {}
-        self._ignored: dict[tuple[str, str], RunGroup] = {}
-        self._would_ignore = 0
+        self._ignored_value_groups: dict[tuple[str, str], RunGroup] = {}
+        self._runs_ignoring_values = 0
 
     async def run(self, admin: Admin, reader: Reader) -> CheckReport:
         """Check the runs in the store of an app."""
@@ -89,14 +91,14 @@ class RunCheck:
             elif declaration.kind.startswith("sharded"):
                 await self._find_undeclared(reader, batches)
         order = get_args(Outcome)
-        groups = [*self._groups.values(), *self._ignored.values()]
+        groups = [*self._groups.values(), *self._ignored_value_groups.values()]
         groups.sort(key=lambda group: (order.index(group.outcome), -group.count))
 
         def count(*outcomes: Outcome) -> int:
             return sum(group.count for group in groups if group.outcome in outcomes)
 
         stuck = count("becomes_stuck", "stays_stuck", "undeclared")
-        return CheckReport(self.open_runs, stuck, count("unchecked"), groups, self._would_ignore)
+        return CheckReport(self.open_runs, stuck, count("unchecked"), groups, self._runs_ignoring_values)
 
     async def _check_workflow(self, program: Program, reader: Reader, batches: AsyncIterator[list[Address]]) -> None:
         self.checker = Checker(program, offline_runtime(program.extensions), {})
@@ -105,10 +107,10 @@ class RunCheck:
             for verdict in await self.checker.check(reader, batch):
                 self.open_runs += 1
                 if (result := _classify(verdict, program.cls, resources)) is not None:
-                    self._add(verdict.address, *result)
+                    self._add_to_group(verdict.address, *result)
                 if not verdict.record.is_repairing:
                     reasons = await find_ignored(reader, verdict.address, verdict.journal, program, self._definitions)
-                    self._add_ignored(verdict.address, reasons)
+                    self._report_ignored_values(verdict.address, reasons)
 
     async def _find_undeclared(self, reader: Reader, batches: AsyncIterator[list[Address]]) -> None:
         """Find the open runs of a component that the code does not declare as a workflow."""
@@ -123,18 +125,20 @@ class RunCheck:
                         f"the code declares no workflow {address.component}: keep it until its runs have ended, or, if "
                         f"its class was renamed, declare it with name={address.component!r}"
                     )
-                    self._add(address, "undeclared", "", reason)
+                    self._add_to_group(address, "undeclared", "", reason)
 
-    def _add(self, address: Address, outcome: Outcome, line: str, reason: str) -> None:
+    def _add_to_group(self, address: Address, outcome: Outcome, line: str, reason: str) -> None:
         new = RunGroup(outcome, address.component, line, reason)
         self._groups.setdefault((outcome, address.component, line), new).add(address)
 
-    def _add_ignored(self, address: Address, reasons: list[str]) -> None:
-        self._would_ignore += bool(reasons)
+    def _report_ignored_values(self, address: Address, reasons: list[str]) -> None:
+        self._runs_ignoring_values += bool(reasons)
         for reason in reasons:
             key = address.component, reason
-            if key in self._ignored or len(self._ignored) < IGNORED_GROUPS_MAX:
-                self._ignored.setdefault(key, RunGroup("ignored", address.component, "", reason)).add(address)
+            if key in self._ignored_value_groups or len(self._ignored_value_groups) < IGNORED_GROUPS_MAX:
+                self._ignored_value_groups.setdefault(key, RunGroup("ignored", address.component, "", reason)).add(
+                    address
+                )
 
 
 async def _batches(reader: Reader, component: str, slots: int) -> AsyncIterator[list[Address]]:

@@ -26,7 +26,7 @@ from quorate.app.core.records.call_id import CallId, fingerprint
 from quorate.app.core.records.failures import MovedTo, decode_error
 from quorate.app.core.records.slots import Claim, place_of
 from quorate.app.core.records.wire import CREDITS, Call, End, Extra, Failure, HandOver, Message, Publish, Reply
-from quorate.app.model.context import MAYBE, Context, current, read_only_refusal
+from quorate.app.model.context import MAYBE_WAITING, Context, current, read_only_refusal
 from quorate.app.model.definition import Definition
 from quorate.app.model.extensions import Extensions
 from quorate.app.model.methods import Method
@@ -238,9 +238,9 @@ class Caller(BaseCaller):
             return
         call.chain = context.chain
         if context.task is not None and context.task is not asyncio.current_task():
-            call.chain = tuple(MAYBE + link.removeprefix(MAYBE) for link in context.chain)
+            call.chain = tuple(MAYBE_WAITING + link.removeprefix(MAYBE_WAITING) for link in context.chain)
         elif repr(reference) in context.chain:
-            chain = " → ".join(link.removeprefix(MAYBE) for link in (*context.chain, repr(reference)))
+            chain = " → ".join(link.removeprefix(MAYBE_WAITING) for link in (*context.chain, repr(reference)))
             raise CallCycle(f"{method.shown} would wait for itself: {chain}. Pass the value on, or make it a @cast")
 
     def _check_retry(self, method: Method, error: QuorateError, earlier: QuorateError | None) -> QuorateError:

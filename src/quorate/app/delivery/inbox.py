@@ -1,4 +1,4 @@
-"""Stored work as its receiver sees it. A message is an idempotent call that is recognized by its sequence number."""
+"""Receives messages from outboxes, and calls from runs. A duplicate message is recognized by its sequence number."""
 
 from __future__ import annotations
 
@@ -26,28 +26,31 @@ from quorate.errors import CallFailed, Moved, Overloaded, QuorateError
 
 __all__ = ["Inbox"]
 
-READ_AHEAD: Final = 64
+READ_AHEAD_MESSAGES: Final = 64
 """How many waiting messages of a key have their receipts read at the same time."""
 
 _decode_receipt: Final = msgspec.msgpack.Decoder(Receipt).decode
 
 
-class _Lookup(NamedTuple):
-    """The result of reading a message's receipt, and the counters of its key at that time."""
+class _ReceiptLookup(NamedTuple):
+    """A receipt as it was read from the store, with two counters that show whether it has become out of date."""
 
     state: StateView
     failures: int
+    """How many commits of the key had failed by then."""
     releases: int
+    """How many receipts and results the key had deleted by then."""
     receipt: Receipt
     refusal: str
+    """Why the message must not run, or an empty string."""
 
 
 @final
 class IncomingMessage(BaseIncomingMessage, Incoming):
     """A message from an outbox. Its result says whether it was skipped.
 
-    The messages of a pair take effect in order, so the last sequence number identifies all duplicates.
-    ``delivery/receipts.py`` has the rules for a pair whose receipt may have been released.
+    A *pair* is one sender and one receiver. Its messages take effect in order, so the receiver stores only the last
+    sequence number, in a *receipt*. ``delivery/receipts.py`` has the rules for a receipt that may have been deleted.
 
     A method that ``tolerates_duplicates`` needs no receipt, which saves two reads and a sweep. Its messages are sent
     one at a time, so each first arrives after the one before it has taken effect.
@@ -58,22 +61,23 @@ class IncomingMessage(BaseIncomingMessage, Incoming):
     limit: float
     _poison: PoisonDetector
     _trial: Trial
-    _lookup: _Lookup
+    _lookup: _ReceiptLookup
 
     def _end_trial(self, key: KeyState, has_failed: bool) -> Awaitable[None] | None:
         if has_failed and self._trial.mark.is_alone and self._poison.is_alive():  # the worker has survived the attempt
-            return self._remove_mark(key)
+            return self._remove_crash_mark(key)
         self._release_turn()
         return None
 
-    async def _remove_mark(self, key: KeyState) -> None:
+    async def _remove_crash_mark(self, key: KeyState) -> None:
         try:
             with contextlib.suppress(QuorateError):
-                await self._mark(key, key.slot.epoch, 0)
+                await self._store_crash_mark(key, key.slot.epoch, 0)
         finally:
             self._release_turn()
 
     def _release_turn(self) -> None:
+        """Let other suspected messages run, once this one has been answered and its code has also ended."""
         if self._turn_holders:
             self._turn_holders -= 1
             if not self._turn_holders:
@@ -91,55 +95,59 @@ class IncomingMessage(BaseIncomingMessage, Incoming):
         return error
 
     async def _check_receipt(self, state: StateView) -> bool | None:
+        """Return None if the message may run. For a duplicate, return whether the original was skipped."""
         lookup = getattr(self, "_lookup", None)
         if lookup is None or lookup.state is not state or lookup.failures != state.key.failures:
-            lookup = await self._read_with_others(state)
+            lookup = await self._read_receipts_ahead(state)
         last = self._last = lookup.receipt
         self._releases = lookup.releases
         if self._sequence <= last.sequence:
             return last.is_skipped and self._sequence == last.sequence
-        # A skipped predecessor does not count: its sender may still have to learn that it was skipped.
+        # Also refuse this message if the one before it was skipped. This message would overwrite the receipt, which the
+        # sender may still need in order to learn of the skip.
         if self.extra.after and (last.sequence < self.extra.after or last.is_skipped):
             raise Moved("the message before this one has not been handled")
         if lookup.refusal:
             raise Moved(lookup.refusal)
         if self.extra.inherited and not self._is_skipped:
-            await self._prepare_trial(state.key)
+            await self._begin_crash_trial(state.key)
         return None
 
-    async def _read_with_others(self, state: StateView) -> _Lookup:
+    async def _read_receipts_ahead(self, state: StateView) -> _ReceiptLookup:
         """Read this message's receipt, and at the same time those of the messages that wait behind it.
 
         Otherwise the key would wait for the store before each message.
 
-        Only a message advances the receipt of its pair, so the receipt that is read for the first message of each pair
-        stays valid. A sweep may delete the receipt meanwhile, which ``releases`` detects.
+        Only the first waiting message of each sender reads ahead. No other message can change that sender's receipt
+        before it runs. A background sweep may delete the receipt, but then the key's counter ``releases`` changes.
         """
         first = {self._pair: self}
-        for other in (state.home.messages or ())[:READ_AHEAD] if state.home is not None else ():
+        for other in (state.home.messages or ())[:READ_AHEAD_MESSAGES] if state.home is not None else ():
             if isinstance(other, IncomingMessage):
                 first.setdefault(other._pair, other)
-        others = [other for other in first.values() if other is not self and other._has_to_read(state.key)]
+        others = [other for other in first.values() if other is not self and other._needs_receipt_read(state.key)]
         if not others:
-            return await self._read(state)
+            return await self._read_receipt(state)
         # Ignore the errors of the other messages. Each of them reads again in its turn, and then reports its own error.
-        own, *_ = await asyncio.gather(*(message._read(state) for message in (self, *others)), return_exceptions=True)
+        own, *_ = await asyncio.gather(
+            *(message._read_receipt(state) for message in (self, *others)), return_exceptions=True
+        )
         if isinstance(own, BaseException):
             raise own
         return own
 
-    def _has_to_read(self, key: KeyState) -> bool:
+    def _needs_receipt_read(self, key: KeyState) -> bool:
         return not (
             hasattr(self, "_lookup") or self.method.tolerates_duplicates or key.in_memory("received", self._pair)
         )
 
-    async def _read(self, state: StateView) -> _Lookup:
+    async def _read_receipt(self, state: StateView) -> _ReceiptLookup:
         key = state.key
         failures, releases = key.failures, key.releases
         entry = await key.get("received", self._pair)
         receipt = Receipt(0) if entry is None or entry.value is None else _decode_receipt(entry.value)
         refusal = "" if receipt.sequence or self.extra.after else await self._explain_if_late_copy(key)
-        self._lookup = _Lookup(state, failures, releases, receipt, refusal)
+        self._lookup = _ReceiptLookup(state, failures, releases, receipt, refusal)
         return self._lookup
 
     async def _explain_if_late_copy(self, key: KeyState) -> str:
@@ -155,27 +163,27 @@ class IncomingMessage(BaseIncomingMessage, Incoming):
             return ""
         return "this is a late copy of a message that has left its outbox; it was not run again"
 
-    async def _prepare_trial(self, key: KeyState) -> None:
-        """Store a mark that identifies this attempt if it crashes the worker; see ``poison.py``."""
+    async def _begin_crash_trial(self, key: KeyState) -> None:
+        """Note this attempt in the receipt, so that it is blamed if it crashes the worker; see ``poison.py``."""
         stored = TrialMark(self._last.epoch, self._last.suspect == self._sequence)
         trial = self._poison.prepare(key.slot, f"{self._pair.decode()}/{self._sequence}", stored)
         self._set_deadline(MESSAGE_SECONDS)  # the preparation does not use up the time of the method
         if trial.verdict_at is not None:
             if trial.verdict_at > key.slot.storage.clock.now():
                 raise Overloaded("it was running when a worker lost its slots, and that worker may still be alive")
-            await self._mark(key, self._last.epoch, 0)
+            await self._store_crash_mark(key, self._last.epoch, 0)
             raise worker_lost(f"{key.shown}: {self.name}()")
         await trial.begin()
         self._trial, self._has_trial, self._turn_holders = trial, True, 1 if self.is_answered else 2
         if (trial.mark.epoch, trial.mark.is_alone) != stored[:2]:
-            await self._mark(key, trial.mark.epoch, self._sequence if trial.mark.is_alone else 0)
+            await self._store_crash_mark(key, trial.mark.epoch, self._sequence if trial.mark.is_alone else 0)
         self._set_deadline(self.limit)
 
     def _set_deadline(self, seconds: float) -> None:
         self.deadline = time.monotonic() + seconds
         self._poison.deadlines.move(self, self.deadline)
 
-    async def _mark(self, key: KeyState, epoch: int, suspect: int) -> None:
+    async def _store_crash_mark(self, key: KeyState, epoch: int, suspect: int) -> None:
         await key.load()
         changes = Changes()
         self._add_receipt(key, changes, self._last.sequence, self._last.is_skipped, epoch, suspect)
@@ -191,7 +199,7 @@ class IncomingMessage(BaseIncomingMessage, Incoming):
 
 @final
 class Inbox:
-    """Gives a host the invocations of messages and of calls from runs."""
+    """Creates the objects with which a worker executes incoming messages, and calls from runs."""
 
     message_class = IncomingMessage
 

@@ -1,4 +1,4 @@
-"""The entry of ``INSTALLED_APPS``."""
+"""The Django app that a project lists in ``INSTALLED_APPS``."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ class QuorateConfig(AppConfig):  # type: ignore[misc]
     def ready(self) -> None:
         """Register Quorate's system checks, and Django's checks of task backends.
 
-        Django registers the latter only when its task API is imported, so this method imports it.
+        Django registers its checks only when its task API is imported, so this method imports that API.
         """
         checks.register(check_project)
         with contextlib.suppress(ImportError):  # if the settings have TASKS, check_project() reports the missing API

@@ -62,10 +62,10 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]
 
         Raises ConfigError for an invalid option.
         """
-        return self._tasks.app
+        return self._task_app.app
 
     @property
-    def _tasks(self) -> TaskApp:
+    def _task_app(self) -> TaskApp:
         key = repr((self.alias, type(self), sorted(self.queues, key=str), self.options))
         return _apps.get(key) or _apps.setdefault(key, TaskApp(self))
 
@@ -76,7 +76,7 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]
         JSON, and LimitExceeded if they are too large.
         """
         self.validate_task(task)
-        tasks, now = self._tasks, q.now().timestamp()
+        tasks, now = self._task_app, q.now().timestamp()
         if getattr(tasks.find_task(task.module_path), "func", None) is not task.func:
             raise InvalidTask(
                 f"workers do not import the task {task.module_path}: declare it in the module `tasks` of an installed "
@@ -95,18 +95,18 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]
         Raises Django's ``TaskResultDoesNotExist``, and Unreachable if the task is not in the outbox table and no
         worker answers.
         """
-        state = self._tasks.find_state(result_id)
+        state = self._task_app.find_state(result_id)
         if state is None:
             raise exceptions.TaskResultDoesNotExist(result_id)
-        if (task := self._tasks.find_task(state.enqueued.task)) is None:
+        if (task := self._task_app.find_task(state.enqueued.task)) is None:
             raise exceptions.TaskResultDoesNotExist(f"{result_id}: this process has no task {state.enqueued.task!r}")
         return state.to_result(task, self.alias)
 
     def check(self, **kwargs: Any) -> list[Any]:
         """Return the errors in the options. ``manage.py check`` calls this, and its ``kwargs`` are ignored."""
         try:
-            dialect_of(self._tasks.database.name)
-            self._tasks.import_tasks()
+            dialect_of(self._task_app.database.name)
+            self._task_app.import_tasks()
         except (ConfigError, ImportError) as error:
             return [checks.Error(str(error), obj=f'TASKS["{self.alias}"]', id="quorate.E001")]
         if not apps.is_installed("quorate.app.django"):
@@ -126,7 +126,7 @@ class TaskApp:
         self._modules = options["modules"]
         if not isinstance(self._modules, (list, tuple)) or not all(type(name) is str for name in self._modules):
             raise ConfigError(f'invalid modules={self._modules!r}: expected a list, such as ["shop.mail"]')
-        self._declared: dict[str, Any] = {}
+        self._declared_tasks: dict[str, Any] = {}
         self.concurrency: Final[int] = options["concurrency"]
         self.app: Final = q.App(options["name"])
         self.database: Final = database(self.app, options["database"])
@@ -150,16 +150,18 @@ class TaskApp:
         for name in [*(f"{config.name}.tasks" for config in installed), *self._modules]:
             members = list(vars(importlib.import_module(name)).values())
             # Test the type, because isinstance() would evaluate Django's lazy objects.
-            self._declared.update({task.module_path: task for task in members if issubclass(type(task), base.Task)})
+            self._declared_tasks.update(
+                {task.module_path: task for task in members if issubclass(type(task), base.Task)}
+            )
 
     def find_task(self, path: str) -> Any:
         """Return the declared task with this module path, or None.
 
         The path may come from the database, so it is not trusted: only the modules in the settings are imported.
         """
-        if path not in self._declared:
+        if path not in self._declared_tasks:
             self.import_tasks()
-        return self._declared.get(path)
+        return self._declared_tasks.get(path)
 
     def send(self, enqueued: Enqueued) -> str:
         """Insert the outbox row of a task, and return the task's id.
@@ -168,8 +170,8 @@ class TaskApp:
         """
         queue = enqueued.queue if enqueued.queue in self.queues else "default"
         definition, key = self.queues[queue].__quorate__, f"{queue}-{random_id(15)}".encode()
-        # Build the handle directly. After a fork, at() would reopen the parent's connection, which fails without a
-        # worker.
+        # Do not call at(). In a forked process it would reconnect to the app, and that fails if no worker is running.
+        # Inserting the row needs no such connection.
         run: Any = q.WorkflowHandle(definition, self.app._detached, key, definition.slot_of(key), CALL_TIMEOUT, None)
         after = None if enqueued.run_after is None else enqueued.run_after - enqueued.enqueued_at
         connection = connections[self.database.name]
@@ -177,9 +179,10 @@ class TaskApp:
         return key.decode()
 
     def find_state(self, id: object) -> TaskState | None:
-        """Look for a task in the outbox table, then among the relay's undelivered messages, then among the runs.
+        """Return the state of a task, or None if it does not exist.
 
-        A task moves through them in that order, so the search cannot miss it.
+        A task is first a row in the outbox table, then a message of the component that relays those rows, and then a
+        run. The search follows that order, so it cannot miss a task that moves on meanwhile.
         """
         if not (isinstance(id, str) and (match := _ID_PATTERN.fullmatch(id)) and match[1] in self.queues):
             return None
@@ -190,14 +193,14 @@ class TaskApp:
         if arguments is not None:
             return _undelivered_state(workflow, id, arguments)
         try:
-            return self._call(self._find_delivered(workflow, id))
+            return self._run_blocking(self._find_past_outbox(workflow, id))
         except (NoQuorum, Unreachable) as error:  # on SQLite, the node runs in a worker and stops with it
             raise Unreachable(
                 f"cannot read the result {id}: no worker of the queue {match[1]!r} answers; start one with "
                 "`python manage.py quorate_worker`, and let this process reach its port"
             ) from error
 
-    async def _find_delivered(self, workflow: type[q.Workflow[Enqueued, str]], id: str) -> TaskState | None:
+    async def _find_past_outbox(self, workflow: type[q.Workflow[Enqueued, str]], id: str) -> TaskState | None:
         with contextlib.suppress(q.NoSuchRun):  # most tasks already have a run, so try that before asking the relay
             return await _read_run(workflow.at(id))
         relay: Any = self.database.definition.cls
@@ -207,7 +210,7 @@ class TaskApp:
             return await _read_run(workflow.at(id))
         return None
 
-    def _call(self, call: Coroutine[Any, Any, T]) -> T:
+    def _run_blocking(self, call: Coroutine[Any, Any, T]) -> T:
         """Run a call on this process's worker, or else on a client connection.
 
         The call gets empty context variables. Otherwise, if a step is running in this thread, Quorate would treat the
@@ -222,14 +225,14 @@ class TaskApp:
 
 
 def _undelivered_state(workflow: Any, id: str, arguments: bytes) -> TaskState:
-    """Return the state of a task whose start has not been delivered."""
+    """Return the state of a task that is enqueued, but has no run yet."""
     return TaskState(id, workflow.__quorate__.methods["start_with"].decode_arguments(arguments)[0])
 
 
 async def _read_run(run: q.WorkflowHandle[Enqueued, str]) -> TaskState:
     journal, running_steps = await read_journal(run)
     record, program = journal.record, run._program
-    attempts = await read_attempts(run)  # read after the journal, because attempts are stored before the outcome
+    attempts = await read_attempts(run)  # read second, so it includes the attempt behind any outcome in the journal
     state = TaskState(run.id, program.decode(journal.entries[INPUT].value, Enqueued, "the input"), attempts=attempts)
     if record.ended is None:
         entries = [*(journal.entries | running_steps).values(), *(() if running_steps else record.waits)]

@@ -49,7 +49,7 @@ def check_project(**kwargs: Any) -> list[Any]:
         own_app = find_own_app()
         # Skip the backends that have errors, because Django's own check reports those.
         backends = [backend for backend in find_backends() if not backend.check()]
-        app_aliases = [(backend.app, backend._tasks.database.name) for backend in backends]
+        app_aliases = [(backend.app, backend._task_app.database.name) for backend in backends]
         app_aliases += [] if own_app is None else [(own_app, "default")]
         names = [app.name for app, _ in app_aliases]
         for app, alias in app_aliases:

@@ -99,7 +99,7 @@ class Operation:
 
     @property
     def key_name(self) -> str:
-        """The name of the path parameter for the key or the run's id; empty for a singleton and for a list of runs."""
+        """The path parameter that names the instance: "key" or "id". It is "" if the path needs none."""
         if self.action == "list":
             return ""
         return "id" if self.program else "key" if self.definition.declaration.kind == "sharded" else ""
@@ -114,7 +114,8 @@ class Operation:
     def verbs(self) -> tuple[str, ...]:
         """The HTTP verbs.
 
-        A read or a stream with a parameter named ``key`` has no GET, because ``?key=`` is the component's key.
+        A read or a stream cannot use GET if it has a parameter named ``key``. In a query string, that name is reserved
+        for the component's key.
         """
         if self.action in ("read", "stream"):
             has_clash = self.key_name and any(parameter.name == "key" for parameter in self.parameters)

@@ -44,7 +44,7 @@ def references_for(operation: Operation, at: Callable[..., Any]) -> Callable[...
     """
     if not needs_concealing(operation.result):
         return at
-    method = None if operation.program else operation.definition.methods[operation.name].for_outside()
+    method = None if operation.program else operation.definition.methods[operation.name].with_concealed_results()
 
     def concealing_at(key: Any, **options: Any) -> Any:
         reference = at(key, **options)

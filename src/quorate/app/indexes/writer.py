@@ -83,7 +83,7 @@ class IndexWriter:
                 raise Unsupported(f"the app has indexes, which {type(store).__name__} lacks: implement q.IndexStore")
             return
         records = await read_all(client)
-        if self._binding.record.generation and await self._record_leftovers(store, records):
+        if self._binding.record.generation and await self._record_unknown_indexes(store, records):
             records = await read_all(client)
         for component, (builds, revision) in records.items():
             if component in self._definitions:
@@ -99,10 +99,11 @@ class IndexWriter:
             self._index_client.watcher.listen((changed := asyncio.Event()).set)
             self._tasks.append(self._host.environment.tasks.repeat(builder.advance, wake=changed))
 
-    async def _record_leftovers(self, store: IndexStore, recorded: Container[str]) -> bool:
-        """Give a record to each component whose rows came with an import or an adoption. Returns whether one had any.
+    async def _record_unknown_indexes(self, store: IndexStore, recorded: Container[str]) -> bool:
+        """Write a build record for each component that has index rows but no record. Return whether there was one.
 
-        The scan that removes one index removes all that no worker declares, so the record names only the first.
+        Such rows come from an import, or from adopting a store. The record names only the first index found. That is
+        enough, because the scan that removes it also removes every other index that no worker declares.
         """
         has_any = False
         for component, definition in list(self._definitions.items()):  # a limit may be added meanwhile

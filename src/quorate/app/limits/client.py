@@ -145,7 +145,7 @@ class LocalClient(PermitClient):
     def _grant(self) -> None:
         now = time.monotonic()
         if granted := self._queue.grant(sys.maxsize, now):
-            for waiter in (*granted, *self._queue.take_upcoming(now)):
+            for waiter in (*granted, *self._queue.take_waiters_to_notify(now)):
                 if (ticket := self.tickets.get(waiter.number)) is not None:
                     ticket.notify()
 

@@ -141,7 +141,7 @@ class JointClient(PermitClient):
             self._ask_soon()
             ticket.waiter.state = GRANTED
             ticket.notify()
-            for entry in () if self._free_permits else self._backlog.take_upcoming(time.monotonic()):
+            for entry in () if self._free_permits else self._backlog.take_waiters_to_notify(time.monotonic()):
                 if (upcoming := self.tickets.get(entry.number)) is not None:
                     upcoming.notify()
 

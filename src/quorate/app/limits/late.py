@@ -46,20 +46,22 @@ class LateLimits:
         self._offer_limits = offer
         self._added_limits: list[Definition] = []
         self._seen_worker_changes = -1
-        self._changed = asyncio.Event()
-        self._task = clients.host.environment.tasks.repeat(self._update_offers, after=math.inf, wake=self._changed)
+        self._has_new_limits = asyncio.Event()
+        self._task = clients.host.environment.tasks.repeat(
+            self._update_offers, after=math.inf, wake=self._has_new_limits
+        )
         self._is_closed = False
-        clients.watcher.listen(self._check_table)
-        self._check_table()
+        clients.watcher.listen(self._add_new_limits)
+        self._add_new_limits()
 
     def close(self) -> None:
         """Add no more limits."""
         self._is_closed = True
         self._task.cancel()
 
-    def _check_table(self) -> None:
-        # A message to a limit that this worker does not know would wait until the limit's owner changes.
-        # To avoid that, add each limit as soon as the placement table shows it.
+    def _add_new_limits(self) -> None:
+        # Add each limit as soon as the placement table shows it. Otherwise a message to that limit would find it
+        # unknown here, and would not be retried until the limit's owner changes.
         table = self._clients.watcher.table
         if self._is_closed or self._seen_worker_changes == table.worker_changes:
             return
@@ -69,7 +71,7 @@ class LateLimits:
             self._clients.add(definition, Bounds())
             self._added_limits.append(definition)
         if self._added_limits:
-            self._changed.set()
+            self._has_new_limits.set()
 
     async def _update_offers(self) -> float:
         """Announce the added limits that this worker does not offer yet. Return the seconds until the next try."""

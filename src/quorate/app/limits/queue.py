@@ -26,9 +26,9 @@ GRANT_WINDOW_SECONDS: Final = 10.0
 ADVANCE_NOTICE_SECONDS: Final = 0.25
 """A waiter is notified this long before its expected turn, so that its run is loaded by then."""
 ADVANCE_NOTICES_MAX: Final = 1000
-"""How many waiters at most are told at one time that their permit will come soon."""
+"""The maximum number of waiters that are notified at once that their permit will come soon."""
 
-_since: Final = operator.attrgetter("since")
+_waiting_since: Final = operator.attrgetter("since")
 
 
 @final
@@ -67,10 +67,10 @@ class WaitQueue:
         self.lanes: Final[dict[tuple[str, int], _Lane]] = {}
         """The waiters, by group and priority. The waiters of one group at one priority are called a *lane*."""
         self._holders_per_group: dict[str, int] = {}
-        self._turns: dict[int, OrderedDict[str, _Lane]] = {}
+        self._lanes_in_turn_order: dict[int, OrderedDict[str, _Lane]] = {}
         """For each priority, the waiters of each group. The groups take turns, and the first one is served next."""
         self._priorities: list[int] = []
-        """The keys of ``_turns``, in ascending order."""
+        """The keys of ``_lanes_in_turn_order``, in ascending order."""
         self._lanes_of_full_groups: dict[str, dict[int, _Lane]] = {}
         """The waiters that are passed over because their group has reached ``per_group``, by group and priority."""
         self._recent_grants = Starts()
@@ -99,7 +99,7 @@ class WaitQueue:
             self._join_turns(lane)
         waiter.group = lane.group  # share one string among all waiters of the lane, to save memory
         insert = bisect.insort_left if is_first else bisect.insort_right
-        insert(lane.waiters, waiter, lo=lane.first, key=_since)
+        insert(lane.waiters, waiter, lo=lane.first, key=_waiting_since)
         lane.size += 1
 
     def remove(self, waiter: Waiter) -> None:
@@ -119,7 +119,7 @@ class WaitQueue:
         # A copy, because the lane's list may still contain the original.
         requeued = msgspec.structs.replace(waiter, state=WAITING)
         self.add(requeued, is_first=True)
-        self._turns[waiter.priority].move_to_end(waiter.group, last=False)
+        self._lanes_in_turn_order[waiter.priority].move_to_end(waiter.group, last=False)
         return requeued
 
     def grant(self, count_max: int, now: float) -> list[Waiter]:
@@ -128,7 +128,7 @@ class WaitQueue:
         if self.bounds.concurrency is not None:
             count_max = min(count_max, self.bounds.concurrency - len(self.holders))
         while len(granted) < count_max and self._priorities:
-            turns = self._turns[self._priorities[-1]]
+            turns = self._lanes_in_turn_order[self._priorities[-1]]
             lane = next(iter(turns.values()))
             if self.is_full(lane.group):
                 self._leave_turns(lane)
@@ -153,16 +153,16 @@ class WaitQueue:
         unused = self._unused_grants.count(now, GRANT_WINDOW_SECONDS)
         return max(granted - unused, 0) / GRANT_WINDOW_SECONDS
 
-    def count_unused(self, now: float) -> None:
+    def record_unused_grant(self, now: float) -> None:
         """Note that a grant was returned before its work had begun."""
         self._unused_grants.add(now, 1, shortest=GRANT_WINDOW_SECONDS / 4, longest=GRANT_WINDOW_SECONDS)
 
-    def take_upcoming(self, now: float) -> list[Waiter]:
+    def take_waiters_to_notify(self, now: float) -> list[Waiter]:
         """Return the waiters that will soon get a permit at the current grant rate, except those already notified."""
         if not self.lanes or now < self._last_advance_notice_at + ADVANCE_NOTICE_SECONDS / 5:
             return []
         count = min(self._recent_grants.count(now, ADVANCE_NOTICE_SECONDS), ADVANCE_NOTICES_MAX)
-        upcoming_waiters = list(itertools.islice(self._upcoming(), count))
+        upcoming_waiters = list(itertools.islice(self._waiters_in_grant_order(), count))
         notified, self._given_advance_notice, self._last_advance_notice_at = (
             self._given_advance_notice,
             set(upcoming_waiters),
@@ -170,9 +170,9 @@ class WaitQueue:
         )
         return [waiter for waiter in upcoming_waiters if waiter not in notified]
 
-    def _upcoming(self) -> Iterator[Waiter]:
+    def _waiters_in_grant_order(self) -> Iterator[Waiter]:
         """Yield the waiters in about the order in which they will get permits."""
-        ready = (self._turns[priority].values() for priority in reversed(self._priorities))
+        ready = (self._lanes_in_turn_order[priority].values() for priority in reversed(self._priorities))
         for lanes in itertools.chain(
             ready, [(lane for full in self._lanes_of_full_groups.values() for lane in full.values())]
         ):
@@ -187,7 +187,7 @@ class WaitQueue:
         self._holders_per_group[waiter.group] = self._holders_per_group.get(waiter.group, 0) + 1
 
     def _shrink_lane(self, lane: _Lane) -> None:
-        """Note that one waiter has left a lane, and remove the lane if it is now empty."""
+        """Count one waiter fewer for a group and priority. Remove their lane if it is now empty."""
         lane.size -= 1
         if not lane.size:
             del self.lanes[lane.group, lane.priority]
@@ -204,14 +204,14 @@ class WaitQueue:
             self._join_turns(lane)
 
     def _join_turns(self, lane: _Lane) -> None:
-        if lane.priority not in self._turns:
-            self._turns[lane.priority] = OrderedDict()
+        if lane.priority not in self._lanes_in_turn_order:
+            self._lanes_in_turn_order[lane.priority] = OrderedDict()
             bisect.insort(self._priorities, lane.priority)
-        self._turns[lane.priority][lane.group] = lane
+        self._lanes_in_turn_order[lane.priority][lane.group] = lane
 
     def _leave_turns(self, lane: _Lane) -> None:
-        turns = self._turns[lane.priority]
+        turns = self._lanes_in_turn_order[lane.priority]
         del turns[lane.group]
         if not turns:
-            del self._turns[lane.priority]
+            del self._lanes_in_turn_order[lane.priority]
             del self._priorities[bisect.bisect_left(self._priorities, lane.priority)]

@@ -28,9 +28,9 @@ __all__ = [
     "Waiter",
     "check_group",
     "check_priority",
+    "join_run_name",
     "limit_of_message",
-    "name_run",
-    "split_run",
+    "split_run_name",
 ]  # fmt: skip
 
 VERSION: Final = 1
@@ -69,19 +69,19 @@ def check_priority(priority: int) -> int:
 def limit_of_message(sender: str, receiver: str, components: Container[str]) -> str:
     """Return the name of the limit that sends or receives a message, or "" if there is none.
 
-    ``components`` are the names of the app's components. The result is also "" if the receiver is not among them.
+    Also return "" if the receiver is not in ``components``, the names of the app's components.
     """
     names = [name for name in (sender, receiver) if name.startswith(PREFIX) and receiver in components]
     return names[0].removeprefix(PREFIX) if names else ""
 
 
-def name_run(workflow: str, token: str, id: str) -> str:
+def join_run_name(workflow: str, token: str, id: str) -> str:
     """Return the name of a run in a limit's queue. The run gets a new ``token`` each time it queues."""
     return f"{workflow}/{token}/{id}"
 
 
-def split_run(name: str) -> list[str]:
-    """Split the result of :func:`name_run` into the workflow, the token and the run's id."""
+def split_run_name(name: str) -> list[str]:
+    """Split the result of :func:`join_run_name` into the workflow, the token and the run's id."""
     return name.split("/", 2)
 
 
@@ -121,7 +121,7 @@ class Waiter(msgspec.Struct, array_like=True, gc=False, eq=False):
     """
 
     name: str
-    """For a ticket, the description that operators see. For a run, see :func:`name_run`."""
+    """For a ticket, the description that operators see. For a run, see :func:`join_run_name`."""
     group: str
     priority: int
     since: float
@@ -134,7 +134,7 @@ class Waiter(msgspec.Struct, array_like=True, gc=False, eq=False):
 
 
 class Turns(msgspec.Struct, array_like=True):
-    """The message in which a limit's server tells a worker which of its tickets have their permits."""
+    """A message from a limit's server to a worker: which of the worker's requests for permits are granted."""
 
     granted: list[int] = []
     """The numbers of the tickets that are granted now."""

@@ -51,7 +51,7 @@ from quorate.app.limits.records import (
     LimitStatus,
     Turns,
     Waiter,
-    split_run,
+    split_run_name,
 )
 from quorate.app.limits.starts import Starts
 from quorate.app.model.clock import Alarm
@@ -155,7 +155,7 @@ class LimitServer(Component[None]):
         for run in runs:
             if not unchecked:
                 return
-            if (workflow := split_run(run.name)[0]) not in unchecked:
+            if (workflow := split_run_name(run.name)[0]) not in unchecked:
                 continue
             if await self._run_exists(run):
                 unchecked.remove(workflow)
@@ -167,7 +167,7 @@ class LimitServer(Component[None]):
                 self._grant_soon()
 
     async def _run_exists(self, run: Waiter) -> bool:
-        workflow, token, id = split_run(run.name)
+        workflow, token, id = split_run_name(run.name)
         definition, key = self.clients.host.definitions[workflow], id.encode()
         reference = self.clients.caller.reference(definition, key, definition.slot_of(key), RUN_CHECK_SECONDS)
         while run.name in self._runs:
@@ -206,7 +206,7 @@ class LimitServer(Component[None]):
         for session in self._links.keys() - {worker.session for worker in table.workers.values()}:
             self._drop_link(session)
         if removed := self._runs_per_workflow.keys() - table.declarations.keys():
-            for name in [name for name in self._runs if split_run(name)[0] in removed]:
+            for name in [name for name in self._runs if split_run_name(name)[0] in removed]:
                 self._remove_run(name)
         self._update_from_links()
 
@@ -263,7 +263,7 @@ class LimitServer(Component[None]):
                 self._count_start(ticket)
             for ticket in filter(None, (link.tickets.pop(released, None) for released in releases)):
                 if ticket.state == GRANTED:
-                    self._queue.count_unused(time.monotonic())
+                    self._queue.record_unused_grant(time.monotonic())
                 self._unstarted_holders.discard(ticket)
                 self._queue.remove(ticket)
             self._grant()
@@ -340,14 +340,14 @@ class LimitServer(Component[None]):
 
     def _add_run(self, run: Waiter) -> None:
         self._runs[run.name] = run
-        self._runs_per_workflow[split_run(run.name)[0]] += 1
+        self._runs_per_workflow[split_run_name(run.name)[0]] += 1
         self._queue.add(run)
         if run.state == GRANTED:
             self._unstarted_holders.add(run)
 
     def _remove_run(self, name: str) -> None:
         run = self._runs.pop(name)
-        self._runs_per_workflow[workflow := split_run(name)[0]] -= 1
+        self._runs_per_workflow[workflow := split_run_name(name)[0]] -= 1
         if not self._runs_per_workflow[workflow]:
             del self._runs_per_workflow[workflow]
         self._unstarted_holders.discard(run)  # a run that has started has sent ``confirm`` before ``leave``
@@ -356,7 +356,7 @@ class LimitServer(Component[None]):
 
     def _admit(self, run: Waiter) -> None:
         """Store that a run has its permit, and send it ``admit`` in the same commit."""
-        workflow, token, id = split_run(run.name)
+        workflow, token, id = split_run_name(run.name)
         if not self._queue.bounds.rates:
             self._count_start(run)
         changes, arguments = self._changes_for_run(run), _encode((token, run.state == GRANTED))
@@ -479,7 +479,7 @@ class LimitServer(Component[None]):
             for link, number in tickets:
                 link.turns.granted.append(number)
                 link.wakeup.set()
-            for ticket in self._queue.take_upcoming(time.monotonic()):
+            for ticket in self._queue.take_waiters_to_notify(time.monotonic()):
                 if ticket.session:
                     self._links[ticket.session].turns.soon.append(ticket.number)
                     self._links[ticket.session].wakeup.set()
@@ -553,5 +553,5 @@ class LimitServer(Component[None]):
 
 
 def _describe_run(name: str) -> str:
-    workflow, _, id = split_run(name)
+    workflow, _, id = split_run_name(name)
     return f"{workflow} {id!r}"

@@ -14,7 +14,7 @@ BUCKETS_PER_WINDOW: Final = 100
 
 @final
 class Starts:
-    """Recent starts, grouped into buckets. A bucket expires with its last start, so no start expires too early.
+    """Counts recent starts in buckets of time. A bucket leaves the window only when its latest start does.
 
     >>> starts = Starts()
     >>> for now in (0.0, 0.001, 0.5):

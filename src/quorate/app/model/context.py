@@ -16,15 +16,15 @@ from quorate.app.model.extensions import Extensions
 from quorate.app.model.threads import ThreadPool
 from quorate.errors import AccessDenied, InvalidArgument, LimitExceeded
 
-__all__ = ["MAYBE", "READ_ONLY", "Context", "Runtime", "current", "headers", "read_only_refusal"]
+__all__ = ["MAYBE_WAITING", "READ_ONLY", "Context", "Runtime", "current", "headers", "read_only_refusal"]
 
-MAYBE: Final = "?"
-"""Marks a component in a call chain that might not be waiting for the call, because a separate task made the call."""
+MAYBE_WAITING: Final = "?"
+"""Prefix of a caller in a call chain. It made the call from a separate asyncio task, so it may not be waiting."""
 READ_ONLY: Final = "quorate-read-only"
 """The header of a read or a stream that must not change anything. Nested calls inherit it, as they do all headers."""
 HEADERS_MAX: Final = 64
 HEADER_BYTES_MAX: Final = 8192
-"""The size of all names and values together."""
+"""The maximum total size of all header names and values."""
 TRACE_HEADERS: Final = ("traceparent", "tracestate", "baggage")
 TRACE_BYTES_MAX: Final = 16384
 """Trace headers have a separate limit, because the W3C allows 8,192 bytes of baggage alone."""

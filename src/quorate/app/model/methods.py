@@ -59,9 +59,9 @@ Kind: TypeAlias = Literal["call", "read", "cast", "stream"]
 
 CAST_SECONDS: Final = 600.0
 RETENTION_SECONDS: Final = 24 * 3600.0
-_MARK: Final = "__quorate_method__"
-_STARTS_RUN: Final = "__quorate_starts_run__"
-_TOLERATES_DUPLICATES: Final = "__quorate_tolerates_duplicates__"
+_MARK_ATTRIBUTE: Final = "__quorate_method__"
+_STARTS_RUN_ATTRIBUTE: Final = "__quorate_starts_run__"
+_TOLERATES_DUPLICATES_ATTRIBUTE: Final = "__quorate_tolerates_duplicates__"
 
 _log = logging.getLogger("quorate.app")
 
@@ -98,7 +98,7 @@ def _mark(function: Callable[..., Any], mark: Mark) -> Any:
         function = _as_coroutine_function(function)
     elif kind == "stream" and not inspect.isasyncgenfunction(inspect.unwrap(function, stop=inspect.isasyncgenfunction)):
         raise ConfigError(f"{function.__qualname__} does not yield: a @stream is an `async def` with `yield`")
-    setattr(function, _MARK, mark)
+    setattr(function, _MARK_ATTRIBUTE, mark)
     return function
 
 
@@ -195,14 +195,14 @@ def stream(function: Callable[P, AsyncIterator[R]], /) -> Callable[P, AsyncItera
 
 
 def starts_run(function: Callable[P, R], /) -> Callable[P, R]:
-    """Mark the ``start`` of a workflow. Its callers say which fields of the input a model has generated."""
-    setattr(function, _STARTS_RUN, True)
+    """Mark a method that starts a run. Its callers also send which input fields came from a default factory."""
+    setattr(function, _STARTS_RUN_ATTRIBUTE, True)
     return function
 
 
 def tolerates_duplicates(function: Callable[P, R], /) -> Callable[P, R]:
     """Mark one of Quorate's own methods as safe to receive a message twice, even late; see ``delivery/inbox.py``."""
-    setattr(function, _TOLERATES_DUPLICATES, True)
+    setattr(function, _TOLERATES_DUPLICATES_ATTRIBUTE, True)
     return function
 
 
@@ -217,7 +217,7 @@ def without_parameters(function: Callable[..., Any], names: Container[str]) -> A
 
 def get_mark(function: object) -> Mark | None:
     """Return the mark of a method; None if other processes cannot call it."""
-    mark: Mark | None = getattr(function, _MARK, None)
+    mark: Mark | None = getattr(function, _MARK_ATTRIBUTE, None)
     return mark
 
 
@@ -229,8 +229,11 @@ def _type_hints(function: Callable[..., Any], names: list[str]) -> dict[str, Any
     return get_type_hints(SimpleNamespace(__annotations__=chosen), inspect.unwrap(function).__globals__)
 
 
-class _Notes(msgspec.Struct):
-    """Follows the arguments of a method that :func:`starts_run`. Earlier versions of Quorate ignore it."""
+class _GeneratedFields(msgspec.Struct):
+    """The paths of the fields that default factories have filled. It is sent after the arguments that start a run.
+
+    Earlier versions of Quorate ignore it.
+    """
 
     generated: list[str]
 
@@ -254,8 +257,10 @@ class Method(BaseMethod):
         mark = get_mark(function)
         assert mark is not None, "only marked functions are methods"
         self.component = component
-        self.name = "start" if hasattr(function, _STARTS_RUN) else name  # middleware sees one way to start a run
-        self.tolerates_duplicates = hasattr(function, _TOLERATES_DUPLICATES)
+        self.name = (
+            "start" if hasattr(function, _STARTS_RUN_ATTRIBUTE) else name
+        )  # middleware sees one way to start a run
+        self.tolerates_duplicates = hasattr(function, _TOLERATES_DUPLICATES_ATTRIBUTE)
         self.kind, self.idempotent, self.timeout, self.retention, self.retry, self.uses_thread = mark
         self.encode: Final = codec.encode
         self.codec: Final = codec
@@ -307,21 +312,24 @@ class Method(BaseMethod):
         self._has_factories: Final = any(
             one.factory for cls in classes if models.is_model(cls) for one in fields_of(cls)
         )
-        self._starts_run: Final = hasattr(function, _STARTS_RUN)
-        self._has_notes: Final = self._starts_run and self._has_factories
-        self.signature = signature_of(self.parameters, codec, has_notes=self._has_notes)
+        self._starts_run: Final = hasattr(function, _STARTS_RUN_ATTRIBUTE)
+        self._sends_generated_paths: Final = self._starts_run and self._has_factories
+        self.signature = signature_of(self.parameters, codec, has_notes=self._sends_generated_paths)
         """Sent with the arguments, so that another version of this method can detect the values that it would drop."""
         self._shapes: Final = Shapes(codec, self.parameters)
         self.match_varying: Final = self._shapes.match_varying
+        """Compares two shapes whose values are encoded differently each time, such as encrypted ones."""
         self._may_have_records: Final = self._has_records or any(map(has_untyped_parts, types))
         self.needs_shape_if_stored: Final = not (self._has_records and all(map(is_stored_by_name, types)))
-        """False if arguments that are stored themselves can be compared as well without a shape."""
-        self._encode_plain: Final = self._encode_arguments
-        if self._has_notes:
-            self._encode_arguments = lambda arguments: self._add_notes(self._encode_plain(arguments), arguments)
+        """Whether a replay needs :meth:`shape` to compare arguments, even if the journal stores them in full."""
+        self._encode_without_paths: Final = self._encode_arguments
+        if self._sends_generated_paths:
+            self._encode_arguments = lambda arguments: self._append_generated_paths(
+                self._encode_without_paths(arguments), arguments
+            )
         self._has_warned = self._has_passed_check = False
 
-    def for_outside(self) -> Method:
+    def with_concealed_results(self) -> Method:
         """Return a variant of this method that masks secrets and drops excluded fields in results, for display."""
         if not needs_concealing(self.result_type):
             return self
@@ -330,14 +338,14 @@ class Method(BaseMethod):
         return method
 
     def mark_arguments(self, type_of: Callable[..., Any]) -> None:
-        """Mark secrets and excluded fields in arguments by the type ``type_of(*arguments)``, not by annotations."""
+        """Flag secrets and excluded fields in encoded arguments, using ``type_of(*arguments)`` as their type."""
         encode, mark_encoded = self._encode_arguments, Checks(self.codec).mark_encoded
         self._encode_arguments = lambda arguments: mark_encoded(encode(arguments), type_of(*arguments))
 
     def check_types(self) -> None:
-        """Warn about each parameter or result that cannot be encoded, or is ambiguous. All codecs must be declared.
+        """Warn about each parameter or result that cannot be encoded, or is ambiguous. Declare all codecs first.
 
-        The program may still work: it may never call the method, or always leave that field empty.
+        These are not errors, because the program may never call the method, or always leave the field empty.
         """
         if self._has_passed_check:  # tests start many workers, and this check takes most of each start
             return
@@ -389,21 +397,21 @@ class Method(BaseMethod):
         The message would otherwise wait forever for a version that takes them.
         """
         if not is_equal(decoded, arguments):
-            plain = self._encode_plain(arguments) if self._has_notes else data
+            plain = self._encode_without_paths(arguments) if self._sends_generated_paths else data
             if dropped := dropped_arguments(self._names, decoded, plain):
                 self._warn_of_dropped(dropped)
                 data, marker = self.encode(decoded), marker_for(self._arguments_type)
-                return self._add_notes(data if marker is None else marker(data, decoded), decoded)
+                return self._append_generated_paths(data if marker is None else marker(data, decoded), decoded)
         return data
 
-    def _add_notes(self, data: bytes, arguments: tuple[Any, ...]) -> bytes:
-        paths = generated_paths(arguments) if self._has_notes else None
-        return self.encode((*_split(data), _Notes(paths))) if paths else data
+    def _append_generated_paths(self, data: bytes, arguments: tuple[Any, ...]) -> bytes:
+        paths = generated_paths(arguments) if self._sends_generated_paths else None
+        return self.encode((*_split(data), _GeneratedFields(paths))) if paths else data
 
-    def _read_notes(self, data: msgspec.Raw | bytes, arguments: tuple[Any, ...]) -> None:
+    def _read_generated_paths(self, data: msgspec.Raw | bytes, arguments: tuple[Any, ...]) -> None:
         for raw in _split(data)[len(arguments) :][-1:]:
             with contextlib.suppress(msgspec.DecodeError):  # an argument of another version
-                mark_generated(arguments, msgspec.msgpack.decode(raw, type=_Notes).generated)
+                mark_generated(arguments, msgspec.msgpack.decode(raw, type=_GeneratedFields).generated)
 
     def encode_broadcast(self, value: Any) -> bytes:
         """Encode a value for this subscription. Raises one of ENCODING_ERRORS."""
@@ -458,7 +466,7 @@ class Method(BaseMethod):
         return values
 
     def shape(self, arguments: tuple[Any, ...], named: dict[str, Any], is_nested: bool = False) -> bytes:
-        """Return what it takes to compare arguments after their types have changed; empty if they have no records."""
+        """Return a summary by which the arguments can be compared after their classes change, or b"" if not needed."""
         if not (self._may_have_records or self.codec.varying):
             return b""
         # The caller of a nested call goes on with its own generated values, so the receiver must have had the same.
@@ -568,8 +576,8 @@ class Method(BaseMethod):
             arguments = msgspec.structs.astuple(self._arguments.decode(data))
         except msgspec.DecodeError as error:
             raise InvalidArgument(f"{self.shown}: {self._name_parameter(str(error))}") from None
-        if self._has_notes:
-            self._read_notes(data, arguments)
+        if self._sends_generated_paths:
+            self._read_generated_paths(data, arguments)
         return arguments
 
     def start(self, component: Any, arguments: tuple[Any, ...]) -> Any:

@@ -39,8 +39,10 @@ from quorate.errors import ConfigError, InvalidArgument, Moved, Overloaded, Quor
 __all__ = ["Host"]
 
 PARK_SECONDS: Final = 0.1
-"""How long a call waits for its claim to arrive here, if the caller has seen the claim earlier than this worker, or for
-the next owner of a slot that is being handed over."""
+"""How long a call is held back (*parked*) while the owner of its slot is unclear.
+
+Either the caller has seen this worker's claim before this worker has, or the slot is being handed over.
+"""
 CAST_PARKS: Final = 100
 """A cast waits this many times as long, because no caller would resend it."""
 PARKED_MAX: Final = 10_000
@@ -52,7 +54,7 @@ IDLE_SLACK_SECONDS: Final = 1.0
 CLOSE_KEYS_MAX: Final = 500
 """How many keys closing slots may deactivate in one pass of the event loop."""
 DEACTIVATE_BATCH: Final = 32
-"""Beyond that, keys go in batches so small that their short-lived objects start no garbage collection."""
+"""The batch size for keys beyond ``CLOSE_KEYS_MAX``. A batch this small does not trigger a garbage collection."""
 EVICT_TRIES: Final = 64
 """How many active keys are checked to find an idle one when ``max_active`` is reached."""
 RESTART_SECONDS: Final = 1.0
@@ -66,12 +68,16 @@ class StoredWork(Protocol):
 
     def own(self, owned: OwnedSlot) -> None: ...
     def disown(self, owned: OwnedSlot) -> None: ...
-    def written(self, owned: OwnedSlot, key: bytes, entries: Iterable[Entry], is_certain: bool) -> None: ...
-    def doubted(self, owned: OwnedSlot, key: bytes) -> None: ...
+
+    def written(self, owned: OwnedSlot, key: bytes, entries: Iterable[Entry], is_certain: bool) -> None:
+        """Schedule the work in a commit that has been stored, or may have been."""
+
+    def doubted(self, owned: OwnedSlot, key: bytes) -> None:
+        """Note that it is unknown whether a commit of the key has been stored."""
 
 
 class StoredWorkReceiver(Protocol):
-    """Turns calls that carry stored work of other keys into invocations; see ``delivery/inbox.py``."""
+    """Creates the invocations for incoming messages, and for calls from runs; see ``delivery/inbox.py``."""
 
     message_class: Any
     poison: Any
@@ -100,11 +106,10 @@ class Host(BaseHost):
         self.active: Final[dict[str, int]] = {}
         """Number of active keys of each component."""
         self._lost: dict[SlotId, tuple[int, Claim | None]] = {}
-        """The last epoch of each slot that this worker has owned and lost, and the claim of the next owner if it is
-        known."""
+        """For each slot that this worker has lost: its last epoch here, and the next owner's claim if known."""
         self.environment: Final = environment
         self.orphans: Final[dict[SlotId, bool]] = {}
-        """The slots of daemons that are gone, with whether this worker should own them; see ``orphans.py``."""
+        """For each slot of a daemon whose worker or node is gone: whether to claim it here; see ``orphans.py``."""
         self._stored_work = stored_work
         self._inbox = inbox
         self.storage: Final = storage
@@ -113,13 +118,16 @@ class Host(BaseHost):
         self.definitions: Final = definitions
         """Shared by the parts of this worker. Components may be added while the worker runs; see ``limits/late.py``."""
         self._ending: dict[tuple[SlotId, bytes], asyncio.Future[None]] = {}
-        """Deactivations and repairs in progress. A key waits for its own, even if its slot was lost and regained."""
+        """By key, the deactivation or operator's change that is in progress.
+
+        The key's next activation waits for it, even if the slot was lost and regained meanwhile.
+        """
         self._forwarding: set[asyncio.Task[None]] = set()
         self._parked: dict[SlotId, list[Incoming]] = {}
         self._activation_limits: dict[str, asyncio.Semaphore] = {}
         self._idle_checks: dict[str, TimerHeap[bytes]] = {}
-        """When each active key may have become idle. The garbage collector skips timers that hold only a key."""
-        self._end_activation: Final = self._deactivate  # one object for all activations
+        """When to check each active key for idleness. A timer holds only the key, so the garbage collector skips it."""
+        self._end_activation: Final = self._deactivate  # bind the method once, instead of once for each activation
         for definition in definitions.values():
             self.add_component(definition)
 

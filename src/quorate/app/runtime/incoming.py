@@ -125,7 +125,7 @@ class Stream(Incoming):
         super().__init__(call, method, line, send, arrived_at)
         self.is_stream, self.is_transaction = True, False
         self._credits = CREDITS
-        self._room: asyncio.Future[None] | None = None
+        self._has_credits: asyncio.Future[None] | None = None
 
     def run(self, component: Component[Any], state: StateView) -> Awaitable[Any]:
         """See :class:`Invocation`."""
@@ -140,21 +140,21 @@ class Stream(Incoming):
                     data = self.seal(value)
                     await state.wait_until_durable()  # the value may come from an attribute that a call has just set
                     while self._credits <= 0:
-                        self._room = asyncio.Future()
-                        await self._room
+                        self._has_credits = asyncio.Future()
+                        await self._has_credits
                     self._credits -= 1
                     self.send(Reply(self.call.id, data))
         except QuorateError as error:
             # Also re-raise the AccessDenied that a read-only request gets when it tries to write.
             if state.refusal is None or type(error) is type(self.refusal) is AccessDenied:
                 raise
-            raise Refused(Indeterminate(str(error))) from None  # a write that it has waited for was dropped
+            raise Refused(Indeterminate(str(error))) from None  # the stream waited for a write that was then lost
 
     def add_credit(self, values: int) -> None:
         """Allow the stream to send this many more values."""
         self._credits = min(self._credits + values, CREDITS)
-        if self._room is not None and not self._room.done():
-            self._room.set_result(None)
+        if self._has_credits is not None and not self._has_credits.done():
+            self._has_credits.set_result(None)
 
     def answer(self, result: Any, error: QuorateError | None) -> None:
         """See :class:`Invocation`."""

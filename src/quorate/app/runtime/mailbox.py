@@ -13,7 +13,7 @@ from typing import Any, Final
 from quorate.app.core._core import QUEUE_MAX, BaseActivation, Line
 from quorate.app.core.flood import FLOOD_SHARE, Flood
 from quorate.app.model.component import Component
-from quorate.app.model.context import MAYBE
+from quorate.app.model.context import MAYBE_WAITING
 from quorate.app.model.extensions import Extensions
 from quorate.app.runtime.environment import Environment
 from quorate.app.runtime.invocation import Invocation
@@ -76,11 +76,11 @@ class Mailbox(BaseActivation):
 
     def _note_chain(self, invocation: Invocation) -> None:
         """Prevent two ways in which a nested call could wait for its own caller."""
-        if MAYBE + self._chain[0] in invocation.chain:
+        if MAYBE_WAITING + self._chain[0] in invocation.chain:
             seconds = (invocation.start_by - time.monotonic()) / 2
             self.environment.tasks.loop.call_later(seconds, self._refuse_cycle, invocation, list(self._running))
         name = self.state.definition.name
-        if any(link.removeprefix(MAYBE).partition(" ")[0] == name for link in invocation.chain):
+        if any(link.removeprefix(MAYBE_WAITING).partition(" ")[0] == name for link in invocation.chain):
             self._thread_waiter = invocation  # its callers may hold all threads, so this key does not wait for one
             if self._line is not None and self._line.threads is not None:
                 self._leave_line()
@@ -199,7 +199,7 @@ class Mailbox(BaseActivation):
         if invocation in self.waiting and any(blocker in self._running for blocker in blockers):
             self.waiting.remove(invocation)
             self._leave_line()
-            chain = " → ".join(link.removeprefix(MAYBE) for link in invocation.chain + self._chain)
+            chain = " → ".join(link.removeprefix(MAYBE_WAITING) for link in invocation.chain + self._chain)
             invocation.fail(
                 CallCycle(f"{invocation.name}() would wait for itself: {chain}. Pass the value on, or make it a @cast")
             )

@@ -28,17 +28,21 @@ class OwnedSlot(BaseOwnedSlot):
         slot: Slot,
         epoch: int,
         storage: Storage,
-        written: Callable[[OwnedSlot, bytes, Iterable[Entry], bool], None],
-        doubted: Callable[[OwnedSlot, bytes], None],
+        on_commit: Callable[[OwnedSlot, bytes, Iterable[Entry], bool], None],
+        on_uncertain_commit: Callable[[OwnedSlot, bytes], None],
     ) -> None:
         self.definition = definition
         self.slot_id: SlotId = (definition.name, slot)
         self.epoch = epoch
         self.state = SlotState(
-            storage, self.slot_id, epoch, functools.partial(written, self), functools.partial(doubted, self)
+            storage,
+            self.slot_id,
+            epoch,
+            functools.partial(on_commit, self),
+            functools.partial(on_uncertain_commit, self),
         )
         self.is_adopted = False
-        """Whether it is the slot of a daemon that is gone, which this worker owns only to empty its outbox."""
+        """Whether this worker has taken the slot over from a daemon that is gone, only to empty its outbox."""
         self.closing = False
         self.nested_from = math.inf
         """While the slot is closing, it still serves calls that are nested at least this deeply."""

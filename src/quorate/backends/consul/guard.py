@@ -48,7 +48,7 @@ def _operation(verb: str, key: bytes, value: bytes = b"", **more: Any) -> dict[s
 
 @final
 class Guard:
-    """The reservations of one session."""
+    """Keeps the keys and permits of one session reserved for a while if that session is lost."""
 
     def __init__(
         self, lease: Lease, renewer: SessionRenewer, agents: Agents, reader: KeyReader, layout: Layout
@@ -58,7 +58,7 @@ class Guard:
         self._agents = agents
         self._reader = reader
         self._layout = layout
-        self._companion: Lease | None = None  # opened for the first permit
+        self._companion: Lease | None = None  # a second session that owns the guard key; opened for the first permit
         self._has_key = False  # whether the companion owns the guard key
         self._reserved: dict[bytes, None] = {}  # keys that the session may own, and that its end would reserve
         lease.release = self._release_keys

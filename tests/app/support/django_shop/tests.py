@@ -100,7 +100,7 @@ class Tasks(TransactionTestCase):
             until(lambda: not WaitingRow.objects.exists())
             try:
                 with self.assertRaises(q.NoSuchRun):
-                    rig.call(default_task_backend._tasks.queues["default"].at(result.id).status())
+                    rig.call(default_task_backend._task_app.queues["default"].at(result.id).status())
                 self.assertEqual(tasks.add.get_result(result.id), result)
             finally:
                 release.set()
@@ -213,7 +213,7 @@ class Tasks(TransactionTestCase):
         with worker() as rig:
             result = tasks.add.using(run_after=q.now() + datetime.timedelta(hours=1)).enqueue(1)
             rig.settle()
-            rig.call(default_task_backend._tasks.queues["default"].at(result.id).cancel())
+            rig.call(default_task_backend._task_app.queues["default"].at(result.id).cancel())
             rig.settle()
             self.assertEqual((fresh(result).status, result.errors[0].exception_class), ("FAILED", q.Canceled))
 
@@ -228,7 +228,7 @@ class Tasks(TransactionTestCase):
             mail = tasks.add.using(queue_name="mail").enqueue(1)
             until(lambda: fresh(mail).is_finished)
             parking = rig.aio.running.engine.parking
-            until(lambda: sum(len(client.tickets) for client in list(parking._by_step.values())) == 5)
+            until(lambda: sum(len(client.tickets) for client in list(parking._client_of_step.values())) == 5)
             self.assertEqual({fresh(result).status for result in waiting}, {"READY"})
             tasks.gate.set()
             rig.settle()
@@ -275,7 +275,7 @@ class Tasks(TransactionTestCase):
         marker = settings.BASE_DIR / "touched"
         (settings.BASE_DIR / "stranger.py").write_text(f"open({str(marker)!r}, 'w').close()\nrun = print\n")
         names = ["stranger.run", "os.mkdir", "shop.tasks.os.mkdir", "shop.tasks.Group", "shop.extra.greet", ""]
-        sender, arguments = default_task_backend._tasks, f'[["{marker}"], {{}}]'
+        sender, arguments = default_task_backend._task_app, f'[["{marker}"], {{}}]'
         ids = [sender.send(Enqueued(1, name, arguments, "default", 0, 0.0, None)) for name in names]
         self.assertRaises(exceptions.TaskResultDoesNotExist, default_task_backend.get_result, ids[0])
         with worker() as rig:
@@ -288,8 +288,8 @@ class Tasks(TransactionTestCase):
 
     def test_task_that_is_deployed_later_waits_for_its_worker(self):
         with worker(workers=1) as rig:
-            sender = default_task_backend._tasks
-            with mock.patch.dict(sender._declared, clear=True), mock.patch.object(tasks, "add"):
+            sender = default_task_backend._task_app
+            with mock.patch.dict(sender._declared_tasks, clear=True), mock.patch.object(tasks, "add"):
                 id = sender.send(Enqueued(1, "shop.tasks.add", "[[1], {}]", "default", 0, 0.0, None))
                 rig.settle()
                 self.assertEqual(rig.call(sender.queues["default"].at(id).status()).status, "stuck")

@@ -76,7 +76,7 @@ class Head(msgspec.Struct, array_like=True, frozen=True, gc=False, omit_defaults
     has_sweep: bool = False
     """Whether a sweep is scheduled for the time at which the results expire."""
     has_bundle: bool = False
-    """Whether an entry holds changes of reminders that did not fit into one commit."""
+    """Whether some changes to reminders did not fit into their commit, and wait in one entry (the *bundle*)."""
     spilled_until: float = 0.0
     """The time until which results that did not fit into the head may exist as entries."""
     generations: dict[str, int] | None = None
@@ -96,10 +96,10 @@ class Head(msgspec.Struct, array_like=True, frozen=True, gc=False, omit_defaults
     indexed: tuple[bytes, ...] = ()
     """The names of the key's index rows."""
     journal: tuple[msgspec.Raw, ...] = ()
-    """The first entries of a workflow's run; see ``workflows/journal/short_journal.py``."""
+    """The first entries of a run's journal; see ``workflows/journal/short_journal.py``."""
 
     def generation(self, map: str) -> int:
-        """Return the generation of a map's current items."""
+        """Return the number under which a map's current items are stored. Clearing the map increases it."""
         return self.generations.get(map, self.incarnation) if self.generations else self.incarnation
 
     @property

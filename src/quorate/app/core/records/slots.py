@@ -37,7 +37,7 @@ class Offer(msgspec.Struct, frozen=True, omit_defaults=True):
     signals: tuple[str, ...] = ()
     """For a workflow: the signals that the worker declares. Workers of Quorate 0.4 and earlier announce none."""
     is_standby: bool = False
-    """Whether the worker takes slots even if it does not match ``where``, as long as no other worker can."""
+    """Whether the worker takes slots as a last resort, when no worker has the labels in ``where``."""
 
 
 class Declaration(msgspec.Struct, frozen=True, omit_defaults=True):

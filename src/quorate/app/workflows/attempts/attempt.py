@@ -50,14 +50,17 @@ FAILURES_KEPT_MAX: Final = 10
 PREVENTED_PAUSE_SECONDS_MAX: Final = 10.0
 """The longest pause before a retry, if something outside of the step's code has prevented the attempt."""
 BUSY_KEY_WAIT_SECONDS: Final = HOLD_SECONDS / 2
-"""How long a call may wait behind other calls to the same key. The receiver keeps results for longer than this, so a
-duplicate of the call still finds the result of the first copy."""
+"""How long a call may wait behind other calls to the same key.
+
+It is shorter than ``HOLD_SECONDS``, the time for which the receiver keeps a result. So a duplicate that has waited this
+long still finds the result of the original call.
+"""
 _ENCODED_NONE: Final = msgspec.msgpack.encode(None)
 _UNSTORABLE_ERRORS: Final = (CallFailed, *ENCODING_ERRORS)
 
 
 class Site:
-    """The parts of a loaded run that its attempts use. ``RunningAttempts`` in ``running.py`` implements the methods."""
+    """Gives attempts access to their run, and is told when they end. Its subclass is in ``running.py``."""
 
     __slots__ = ("activation", "engine", "extensions", "program", "stored")
 
@@ -115,7 +118,8 @@ class Attempt(AttemptResult):
         self._site = site
         self._id = (record.incarnation, step.key, entry.generation)
         self._tickets = tickets
-        self._is_abandoned = step.is_abandoned  # a copy, because unloading the run also sets the step's flag
+        # Copy the flag. Unloading the run also sets ``step.is_abandoned``, and that must not abandon this attempt.
+        self._is_abandoned = step.is_abandoned
         self._is_interruptible = False
         """Whether ``stop()`` and ``abandon()`` may cancel the asyncio task at this moment."""
         self._acquired_pool: Any = None
@@ -142,9 +146,8 @@ class Attempt(AttemptResult):
     def add_digest(self) -> None:
         """Add the digest of the step's arguments to the journal entry.
 
-        Every entry needs the digest, except that of a step with scalar arguments whose first attempt succeeds. So
-        ``__init__`` leaves the digest out of such an entry, and this method adds it if the attempt takes another
-        course.
+        A step with scalar arguments needs no digest if its first attempt succeeds, so ``__init__`` leaves it out. Call
+        this method before the entry is stored for any other reason, such as a failure.
         """
         self.entry.digest = self.step.digest
 
@@ -159,7 +162,7 @@ class Attempt(AttemptResult):
     def abandon(self) -> None:
         """Interrupt the attempt, because the run no longer awaits its step. Further calls do nothing.
 
-        Unlike after :meth:`stop`, the attempt still produces a result.
+        An abandoned attempt still produces a result. A stopped one does not; see :meth:`stop`.
         """
         if not self._is_abandoned:
             self._is_abandoned = True
@@ -199,13 +202,13 @@ class Attempt(AttemptResult):
             if not entry.value or self._is_abandoned:
                 self.add_digest()
             if not entry.value and not self.is_stopped:
-                await self._settle_failure()
+                await self._finish_failed_attempt()
             if entry.until is None and (entry.value or (entry.error and not self.is_stopped)):
                 entry.ended = site.engine.now()
             self.has_result = entry.ended is not None or entry.until is not None
             if self._trial is not None or (entry.level and entry.ended is not None):
                 # The attempt has not crashed the worker, so remove the crash mark from its journal entry.
-                self.end_trial()
+                self.end_crash_trial()
                 if not self.has_result and site.stored.record.ended is None:
                     await self._store_crash_mark()
         except QuorateError as error:
@@ -215,8 +218,8 @@ class Attempt(AttemptResult):
                 ticket.release()
             site.on_end(self)
 
-    async def _settle_failure(self) -> None:
-        """Decide what becomes of an attempt without a value.
+    async def _finish_failed_attempt(self) -> None:
+        """Finish an attempt that has not returned a result.
 
         If the step is about to end with an error, first make sure that its call or its SQL transaction has not taken
         effect, and never will.
@@ -227,11 +230,11 @@ class Attempt(AttemptResult):
         if entry.error is not None and self.step.kind == "call":
             await self._skip_call(entry.error)
         elif entry.error is not None and entry.mark is not None:
-            await self._settle_transaction()
+            await self._check_transaction_outcome()
         elif entry.error is not None:
             entry.until = None
 
-    async def _settle_transaction(self) -> None:
+    async def _check_transaction_outcome(self) -> None:
         """Ask the database whether any attempt at the step has committed its transaction.
 
         If one has, its result replaces the entry's error. If none has and none still can, the error becomes the step's
@@ -240,7 +243,7 @@ class Attempt(AttemptResult):
         try:
             value = await StepTransaction(self._site, self, self.step_id).find_result()
         except Obstacle as obstacle:
-            self._record_prevented(obstacle)
+            self._record_prevented_attempt(obstacle)
         except StepMistake as mistake:
             self.entry.until = self._site.engine.now()
             self._make_stuck(str(mistake))
@@ -275,12 +278,13 @@ class Attempt(AttemptResult):
         )
         return now
 
-    def _record_prevented(self, error: QuorateError | Obstacle) -> None:
-        """Pause the step without counting the attempt, because something outside of its code has prevented it."""
+    def _record_prevented_attempt(self, error: QuorateError | Obstacle) -> None:
+        """Schedule a retry after an error that is not the fault of the step's code. It uses up no attempt."""
         self.entry.prevented += 1
         pause = backoff(self.entry.prevented, 1.0, PREVENTED_PAUSE_SECONDS_MAX)
         if self._site.engine.probe is not None and self.entry.prevented == 1:
-            pause = 0.0  # retry at once: a test may have injected the fault, and would not know to advance its clock
+            # A test is injecting faults. It does not expect this pause, so it would never advance its clock past it.
+            pause = 0.0
         text = f"{BLOCKED}{error}" if isinstance(error, Obstacle) else f"prevented: {error}"
         self.entry.until = self._record_failure(text) + pause
 
@@ -302,7 +306,8 @@ class Attempt(AttemptResult):
             return
         entry.attempts += 1
         if (is_declared or is_last) and step.is_compensation:
-            entry.until = clock.now()  # this gets the entry stored, so resume() sees that a compensation has run
+            # An entry with ``until`` is stored. That tells a later resume() that a compensation has run.
+            entry.until = clock.now()
             self._make_stuck(
                 f"the compensation {step.name} raised {name}: {text}; remove the cause, and resume the run"
             )
@@ -337,7 +342,8 @@ class Attempt(AttemptResult):
     async def _wait_for_start(self) -> bool:
         """Wait until the step's code may start. Return False if it must not run in this attempt.
 
-        The step may need a free thread. If it is suspected of crashing workers, it also waits for other suspects.
+        The step may need a free thread. If it is suspected of crashing workers, it may also have to wait until other
+        suspected steps have run.
         """
         site = self._site
         if self.step.method.uses_thread:
@@ -361,9 +367,8 @@ class Attempt(AttemptResult):
             entry.until = trial.verdict_at
             return False
         if trial.verdict_at is not None:
-            self._set_crash_mark(
-                trial.mark._replace(epoch=0, cause=0)
-            )  # the step remains suspected of crashing workers
+            # The last attempt is blamed for the crash. Count it as failed, and keep suspecting the step.
+            self._set_crash_mark(trial.mark._replace(epoch=0, cause=0))
             self._fail(worker_lost(self.step.name), self.step.policy.retry)
             return False
         if mark.is_alone:
@@ -374,11 +379,11 @@ class Attempt(AttemptResult):
             if self.is_stopped or self._is_abandoned:
                 return False
         await trial.begin(is_patient=True)
-        self._trial, trial.on_cleared = trial, self._store_cleared_crash_mark
+        self._trial, trial.on_cleared = trial, self._store_end_of_suspicion
         try:
             await self._store_crash_mark_uninterrupted()
         except BaseException:
-            self.end_trial()
+            self.end_crash_trial()
             raise
         return not (self.is_stopped or self._is_abandoned or site.engine.is_stopping)
 
@@ -393,7 +398,7 @@ class Attempt(AttemptResult):
             self._set_crash_mark(self._trial.mark)
         await self._site.stored.write(RunCommit(entries=[(self.key, self.entry, False)]))
 
-    async def _store_cleared_crash_mark(self) -> None:
+    async def _store_end_of_suspicion(self) -> None:
         """Store that the step is no longer a suspect, because its code has run for a while without a crash."""
         try:
             if self._trial is not None:
@@ -401,7 +406,7 @@ class Attempt(AttemptResult):
         except QuorateError as error:
             self._site.on_error(self, error)
 
-    def end_trial(self) -> None:
+    def end_crash_trial(self) -> None:
         """Stop watching this attempt for a crash: clear the entry's crash mark, and let other suspected steps run."""
         if self._trial is not None:
             self._trial.end()
@@ -468,11 +473,11 @@ class Attempt(AttemptResult):
         if context.mistake is not None:
             self._make_stuck(*context.mistake)
         elif isinstance(error, Obstacle):
-            self._record_prevented(error)
+            self._record_prevented_attempt(error)
         elif isinstance(error, RetryAfter):
             self.entry.until = engine.now() + error.seconds
         elif failure._is_prevented:
-            self._record_prevented(failure)
+            self._record_prevented_attempt(failure)
         else:
             if not (is_declared or failure._declared):
                 text = f"{step.name}: {failure.original.type}: {failure.original.text}"
@@ -482,13 +487,13 @@ class Attempt(AttemptResult):
     def _start_code(self, context: StepContext) -> Awaitable[Any]:
         site, step = self._site, self.step
         if site.engine.probe is not None:
-            return self._start_wrapped(context)
+            return self._start_wrapped_code(context)
         if self._tickets or site.program.outputs or site.extensions.middleware or site.extensions.observers:
-            return self._start_wrapped(context)
+            return self._start_wrapped_code(context)
         started: Awaitable[Any] = step.method.start_encoded(self.instance, step.arguments)
         return started
 
-    def _start_wrapped(self, context: StepContext) -> Awaitable[Any]:
+    def _start_wrapped_code(self, context: StepContext) -> Awaitable[Any]:
         """Start the step's code with the middleware, observers, outputs, permits and injected faults that apply."""
         site, step = self._site, self.step
         program, extensions = site.program, site.extensions
@@ -498,9 +503,9 @@ class Attempt(AttemptResult):
         if context.transaction is not None:
             context.transaction.tickets = self._tickets
         elif self._tickets:
-            # Report the start to the limit only just before the step's code runs. A rate counts from that report, and
-            # middleware or the emitter may wait before they call the code.
-            proceed = functools.partial(self._start_tickets, proceed)
+            # A rate limit counts a start from when it is reported. Middleware or the emitter may wait before they
+            # call the step's code, so report the start inside them, just before the code runs.
+            proceed = functools.partial(self._report_start_and_proceed, proceed)
         if program.outputs:
             emitter = Emitter(site.engine, site.stored, step, context, lambda: self.is_stopped)
             proceed = functools.partial(emitter.run, proceed)
@@ -509,7 +514,7 @@ class Attempt(AttemptResult):
         self._observer_callbacks = extensions.observe(call)
         return resolve(extensions.around(call, proceed)) if extensions.middleware else proceed()
 
-    def _start_tickets(self, proceed: Callable[[], Awaitable[Any]]) -> Awaitable[Any]:
+    def _report_start_and_proceed(self, proceed: Callable[[], Awaitable[Any]]) -> Awaitable[Any]:
         for ticket in self._tickets:
             ticket.start()
         return proceed()
@@ -548,20 +553,21 @@ class Attempt(AttemptResult):
                 answer = await self._send(arguments)
             else:
                 answer = await probe.around(self._site.activation, step, functools.partial(self._send, arguments))
-        except RetryAfter as error:  # only a fault that a test injects raises it here
+        except RetryAfter as error:  # raised here only by a test that injects a fault
             self.entry.until = self._site.engine.now() + error.seconds
         except CallFailed as failure:
             if failure._has_run and not failure._is_prevented:
                 self._fail(failure, policy)
             else:
-                self._record_prevented(failure)
+                self._record_prevented_attempt(failure)
         except InvalidArgument as error:
-            is_final = is_workflow(step.reference)  # the receiving run has another input, has ended, or does not exist
+            # A run refuses a request if it has another input, has ended, or does not exist. A retry would not help.
+            is_final = is_workflow(step.reference)
             refusal = CallFailed(str(error), type="InvalidArgument", text=str(error))
             if is_final and refused_signal(error) in step.reference.definition.cls.__quorate_program__.signals:
                 # The receiver has refused a signal that this worker's code declares. So the receiver runs another
                 # version of the code, and a later attempt may succeed.
-                self._record_prevented(error)
+                self._record_prevented_attempt(error)
             elif is_final and step.is_compensation and step.method.name == "start":
                 self._make_stuck(f"the compensation {step.name} was refused: {error}")
             elif is_final and step.is_compensation:
@@ -569,7 +575,7 @@ class Attempt(AttemptResult):
             else:
                 self._fail(refusal, Retry(attempts=1) if is_final else policy)
         except QuorateError as error:
-            self._record_prevented(error)
+            self._record_prevented_attempt(error)
         else:
             self.entry.attempts += 1
             self._record_answer(answer)
@@ -583,7 +589,7 @@ class Attempt(AttemptResult):
         try:
             answer = await self._send(msgspec.msgpack.encode(error), skip=True)
         except QuorateError as problem:
-            self._record_prevented(problem)
+            self._record_prevented_attempt(problem)
         else:
             self._record_answer(answer)
 
@@ -612,14 +618,14 @@ class Attempt(AttemptResult):
         seconds = (method.timeout or MESSAGE_SECONDS) + (BUSY_KEY_WAIT_SECONDS if step.kind == "call" else 0.0)
         call = Call(0, method.path, reference.key, reference.slot, 0, seconds, arguments)
         call.signature = method.signature
-        call.extra = extra = Extra(step.headers)
+        call.extra = extra = Extra(step.headers)  # the fields that most calls do not need
         if step.kind == "call":
             address, entry = site.stored.state.key.address, self.entry
             call.idempotency_key = (caller_of(address, self.step_id), 0, 0)
             extra.retention, extra.digest, extra.message, extra.skip = HOLD_SECONDS, step.digest, STEP, skip
             extra.shape = step.shape
             extra.sender, extra.after = (address.component, address.slot, b""), site.activation.owned.epoch
-            # Whether an earlier attempt may have crashed the receiver.
+            # ``inherited`` warns the receiver that an earlier attempt at this call may have crashed its worker.
             extra.inherited = int(self.is_inherited or entry.prevented + entry.attempts > 0)
 
         def note_answer(answer: object) -> None:

@@ -42,9 +42,9 @@ OnPermit: TypeAlias = Callable[[str], None]
 
 @final
 class Parking:
-    """Holds the permit client of each step in this worker, and the tickets of its parked runs.
+    """Keeps this worker's *parked* runs in line: the runs that were unloaded while their steps wait for permits.
 
-    A run is *parked* if it was unloaded while its steps wait for permits.
+    It holds their tickets, and for each step method the client that requests its permits.
     """
 
     def __init__(self, host: Host, dispatcher: Dispatcher, clients: LimitClients | None) -> None:
@@ -54,16 +54,16 @@ class Parking:
         self.clock: Final = host.environment.runtime.clock
         self._host = host
         self._dispatcher = dispatcher
-        self._waking: set[tuple[OwnedSlot, bytes]] = set()
+        self._runs_being_loaded: set[tuple[OwnedSlot, bytes]] = set()
         self._clients = clients
-        self._by_step: dict[object, PermitClient] = {}
+        self._client_of_step: dict[object, PermitClient] = {}
         host.listen(self._forget_slot)
 
     def client_of(self, policy: StepPolicy) -> PermitClient:
         """Return the client that grants all permits of a step."""
-        client = self._by_step.get(policy.function)
+        client = self._client_of_step.get(policy.function)
         if client is None:
-            client = self._by_step[policy.function] = self._new_client(policy)
+            client = self._client_of_step[policy.function] = self._new_client(policy)
         return client
 
     def _new_client(self, policy: StepPolicy) -> PermitClient:
@@ -84,16 +84,16 @@ class Parking:
             permits.release_all(keys_to_keep)
 
     def wake(self, owned: OwnedSlot, key: bytes) -> None:
-        """Load a run. If that fails, trigger its reminder, which keeps retrying."""
+        """Load a run. If that fails, make its reminder due now, because a reminder is retried until it succeeds."""
 
         def check(outcome: asyncio.Future[QuorateError | None] | None) -> None:
-            self._waking.discard((owned, key))
+            self._runs_being_loaded.discard((owned, key))
             if (outcome is None or outcome.result() is not None) and not owned.closing:
                 for name in (RUNNING, TIMER):
                     self._dispatcher.take(self._dispatcher.scheduler.find(owned, key, "reminder", name))
 
-        if (owned, key) not in self._waking:
-            self._waking.add((owned, key))
+        if (owned, key) not in self._runs_being_loaded:
+            self._runs_being_loaded.add((owned, key))
             call = InternalCall("reminder", "on_reminder", LIMIT_SECONDS, lambda _, run, state: run.on_reminder(""))
             call.outcome.add_done_callback(check)
             try:
@@ -110,8 +110,8 @@ class Parking:
 class RunPermits:
     """The tickets (requests for permits) of one run's waiting steps.
 
-    While the run is loaded, the callback that was passed to :meth:`adopt` is called with the key of each step whose
-    permit is granted. It is called with "" if no permit was granted, but ``expects_grant`` may have changed.
+    A loaded run passes a callback to :meth:`adopt`. When a step gets its permit, the callback receives the step's key.
+    When only ``expects_grant`` may have changed, it receives "".
     """
 
     __slots__ = ("_alarm", "_key", "_on_permit", "_owned", "_parking", "_tickets", "expects_grant", "inherited")
@@ -143,8 +143,8 @@ class RunPermits:
         """
         self._parking.deadlines.remove(self)
         if timer is not None:
-            # Use an alarm in memory. The run has only one stored reminder, and that is in use: it makes the slot's next
-            # owner load the run.
+            # Use an alarm in memory, not a stored reminder. A run has only one of those, and it is already set so that
+            # the next owner of the slot loads the run.
             self._alarm = self._parking.clock.call_later(min(timer - self._parking.clock.now(), 86_400.0), self._wake)
         self._on_permit = None
         self._parking.parked.setdefault(self._owned.slot_id, {})[self._key] = self
@@ -197,13 +197,13 @@ class RunPermits:
 
     def _expect_grant(self) -> None:
         self.expects_grant = True
-        self._replace_timer(self._parking.unload_seconds, RunPermits._stop_expecting)
+        self._replace_timer(self._parking.unload_seconds, RunPermits._stop_expecting_grant)
 
     def _replace_timer(self, seconds: float, function: Callable[[RunPermits], None]) -> None:
         self._parking.deadlines.remove(self)
         self._parking.deadlines.add(time.monotonic() + seconds, function, self)
 
-    def _stop_expecting(self) -> None:
+    def _stop_expecting_grant(self) -> None:
         self.expects_grant = False
         if self._on_permit is not None:
             self._on_permit("")

@@ -119,7 +119,7 @@ class RunningAttempts(Site):
         for key in self.executing():
             attempt = self.by_key.pop(key)
             assert isinstance(attempt, Attempt), "it is executing here"
-            attempt.end_trial()
+            attempt.end_crash_trial()
             attempt.add_digest()
             entries[key] = msgspec.structs.replace(attempt.entry, runner=self.engine.detach(attempt))
             self._dropped.append(attempt)

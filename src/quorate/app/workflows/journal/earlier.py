@@ -27,7 +27,7 @@ def _map_name(number: int) -> str:
 
 
 def _child_of(subscription: str) -> str:
-    """Return the child that a subscription is for: ``Bill.start@address#1`` becomes ``Bill@address``."""
+    """Turn the key of a call to a child into the child's name: ``Bill.start@address#1`` into ``Bill@address``."""
     method, _, address = subscription.rpartition("#")[0].rpartition("@")
     return f"{method.rpartition('.')[0]}@{address}"
 
@@ -65,10 +65,10 @@ def earlier_map_names(count: int) -> tuple[str, ...]:
 
 
 async def add_earlier_outcome(state: StateView, record: RunRecord, step: Step) -> bytes:
-    """Return the arguments to send for a call, with the child's outcome from before ``restart()`` added if needed.
+    """Return the encoded arguments of a call. To a ``follow`` call, add the child's outcome from before ``restart()``.
 
-    That applies only to the ``follow`` call that a parent sends when it awaits the ``result()`` of a child without
-    starting it. If the child has been erased, the parent gets this outcome back.
+    A parent sends ``follow`` when it awaits the ``result()`` of a child without starting it. If the child has been
+    erased meanwhile, the parent gets the added outcome back.
     """
     key, arguments = step.key, step.arguments
     if not (record.earlier and ".follow@" in key and step.reference.definition.is_workflow):

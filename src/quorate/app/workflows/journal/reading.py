@@ -13,7 +13,7 @@ from quorate.app.state.store import Entry, Kind
 from quorate.app.workflows.journal import short_journal
 from quorate.app.workflows.journal.records import CHILD
 
-__all__ = ["LARGE_BYTES", "JournalReader", "ReadingBudget", "has_rows"]
+__all__ = ["LARGE_BYTES", "JournalReader", "ReadingBudget", "has_journal_rows"]
 
 Scan: TypeAlias = Callable[[Kind, bytes, bytes, int], Awaitable[list[Entry]]]
 ScanPage: TypeAlias = Callable[[bytes, bytes, int], Awaitable[tuple[list[Entry], bool]]]
@@ -22,14 +22,14 @@ FIRST_PAGE_ROWS: Final = 8
 PAGE_ROWS: Final = 512
 PAGE_BYTES: Final = 2 << 20
 BUDGET_BYTES: Final = 16 << 20
-"""The total bytes of large results that a worker may hold for all the journals that it is reading."""
+"""How many bytes of large results a worker may keep in memory while it reads journals, summed over all runs."""
 LARGE_BYTES: Final = 2048
 """A value above this size counts as large."""
 
 _decode: Final = msgspec.msgpack.Decoder(JournalEntry).decode
 
 
-def has_rows(head: Head, record: RunRecord) -> bool:
+def has_journal_rows(head: Head, record: RunRecord) -> bool:
     """Return whether a run may have journal entries in rows of their own, and not only in its key's main row."""
     return record.version == 1 or JOURNAL in (head.generations or ())
 
@@ -64,8 +64,8 @@ class JournalReader:
         return short_journal.unpack(self._head.journal, self._record)
 
     async def pages(self, after: str | None = None) -> AsyncIterator[dict[str, JournalEntry]]:
-        """Yield the entries that have rows of their own, sorted by name. If rows are small, later pages have more."""
-        if not has_rows(self._head, self._record):
+        """Yield the entries that have rows of their own, sorted by name. Pages grow longer if the rows are small."""
+        if not has_journal_rows(self._head, self._record):
             return
         prefix, skip = self._prefix, len(self._prefix)
         start, limit, largest = prefix if after is None else prefix + after.encode() + b"\0", FIRST_PAGE_ROWS, 1
@@ -93,7 +93,7 @@ class JournalReader:
         for name, entry in page.items():
             if (size := len(entry.value)) <= LARGE_BYTES or entry.kind == "cancel":
                 continue
-            if name.startswith(CHILD):  # the value is read again when the wait for this child ends
+            if name.startswith(CHILD):  # drop a child's result; it is read again when run() is about to receive it
                 entry.value = b""
             elif not entry.position:
                 continue

@@ -17,7 +17,7 @@ from quorate.app.workflows.journal import short_journal
 from quorate.app.workflows.journal.commit import PARENTS, SIGNALS, ReadRows, RunCommit, WantedRows
 from quorate.app.workflows.journal.earlier import find_outcomes
 from quorate.app.workflows.journal.output_log import OutputLog
-from quorate.app.workflows.journal.reading import JournalReader, ReadingBudget, has_rows
+from quorate.app.workflows.journal.reading import JournalReader, ReadingBudget, has_journal_rows
 from quorate.app.workflows.journal.records import CHILD, Parent
 from quorate.errors import QuorateError, Unsupported
 
@@ -39,7 +39,7 @@ class StoredRun(BaseStoredRun):
         BaseStoredRun.__init__(self, state, retention, clock)
         self.outputs: Final = OutputLog(state) if has_outputs else None
         self.last_entry: JournalEntry | None = None
-        """The outcome of the run, if this instance has written it."""
+        """The journal entry with the run's result or error, if this object has written it."""
 
     # Reading
 
@@ -72,7 +72,7 @@ class StoredRun(BaseStoredRun):
         return entry or await self.state.map(JOURNAL, JournalEntry).get(name)
 
     async def outcome(self) -> JournalEntry:
-        """Return the last entry of a run that has ended."""
+        """Return the journal entry with the result or error of a run that has ended."""
         outcome = self.last_entry or await self.entry(END)
         assert outcome is not None, "it is stored together with the end"
         return outcome
@@ -89,32 +89,31 @@ class StoredRun(BaseStoredRun):
         if wanted.parents:
             parents = [row async for row in self.state.map(PARENTS, Parent).items(limit=wanted.parents)]
         children = {}
-        if wanted.children_bytes and has_rows(self.state.key.latest, self.record):
+        if wanted.children_bytes and has_journal_rows(self.state.key.latest, self.record):
             children = await find_outcomes(self.state, self.entries_max - 4, wanted.children_bytes)
         return ReadRows(signals, child, parents, await self.outcome() if wanted.outcome else None, children)
 
     # Writing
 
     async def write(self, commit: RunCommit) -> None:
-        """Add a commit to the running call's transaction. If there is no transaction, write it and wait until
-        durable."""
+        """Add a commit to the running call's transaction. Without one, write the commit and wait for the store."""
         try:
             if commit.erases:
                 await self.state.erase()
                 return
             if not self.can_write(commit):
                 await self.prepare(commit)
-            changes = self._encode(commit)
+            changes = self._build_changes(commit)
             if changes is not self.state.transaction():
                 await self.state.save(changes)
         except BaseException:
-            if commit.record is not None:  # the machine's state already assumes the new record
+            if commit.record is not None:  # the state machine has already moved on to this record, so reload the run
                 self.state.mark_stale()
             raise
 
     def submit(self, commit: RunCommit) -> Batch:
-        """Queue a commit for which :meth:`can_write` is true."""
-        return self.state._submit(self._encode(commit))
+        """Queue a commit for writing. :meth:`can_write` must be true for it."""
+        return self.state._submit(self._build_changes(commit))
 
     def can_write(self, commit: RunCommit) -> bool:
         """Return whether a commit can be written at once, without awaiting :meth:`prepare`."""
@@ -136,10 +135,10 @@ class StoredRun(BaseStoredRun):
             await self.state.prepare(value_bytes=sum(map(len, key.latest.value)) + len(JOURNAL))
         while not self.is_prepared():
             await self.state.prepare()
-            if key.latest.has_bundle:  # an earlier erasure left changes of reminders that are not applied yet
+            if key.latest.has_bundle:  # an earlier erasure stored changes to reminders in one row; apply them
                 await key.unbundle()
 
-    def _encode(self, commit: RunCommit) -> Changes:
+    def _build_changes(self, commit: RunCommit) -> Changes:
         changes = self.state.edit()
         if commit.clears_journal:
             self._clear_journal(changes)
@@ -148,7 +147,7 @@ class StoredRun(BaseStoredRun):
         if commit.record is not None:
             self.add_record(changes, commit.record)
         for name, replacement in commit.replaced:
-            self._replace(changes, name, replacement)
+            self._replace_entry(changes, name, replacement)
         for name, entry, has_scalars in commit.entries:
             self.add(changes, name, entry, has_scalars)
             if name == END:
@@ -166,7 +165,7 @@ class StoredRun(BaseStoredRun):
 
     def _clear_journal(self, changes: Changes) -> None:
         head = self.state.key.latest
-        if has_rows(head, self.record):
+        if has_journal_rows(head, self.record):
             self._clear_map(changes, JOURNAL)
         changes.fields["journal"], self._last_line, self.last_entry = (), "", None
         if self.outputs is not None and (row := self.outputs.restart()) is not None:
@@ -181,7 +180,7 @@ class StoredRun(BaseStoredRun):
         changes.add(Entry("sweep", f"{map}/{generation}/".encode(), b"", 0.0))
         changes.generations[map] = generation + 1
 
-    def _replace(self, changes: Changes, name: str, entry: JournalEntry | None) -> None:
+    def _replace_entry(self, changes: Changes, name: str, entry: JournalEntry | None) -> None:
         items = changes.fields.get("journal", self.state.key.latest.journal)
         entries = short_journal.unpack(items, self.record)
         if entries.pop(name, None) is not None:

@@ -2,8 +2,8 @@
 
 Nothing in this package awaits, reads a clock or touches the store. The driver, ``operations/driver.py``, does all that.
 A run is *loaded* while an execution of the workflow's ``run()`` method, a ``Replay`` object, is in memory. The *key's
-turn* is the time in which one caller has exclusive access to the run. A *repair* is a ``resume()`` that removes
-outcomes from the journal, so that their steps run again.
+turn* is the time in which one caller has exclusive access to the run. A *repair* is what ``resume()`` does to a stuck
+or failed run. It may remove outcomes from the journal, so that their steps run again.
 
 ::
 

@@ -16,7 +16,7 @@ import msgspec
 
 from quorate.app.core._core import Ending
 from quorate.app.core.records.runs import END, INPUT, Error, JournalEntry
-from quorate.app.limits.records import PREFIX, name_run
+from quorate.app.limits.records import PREFIX, join_run_name
 from quorate.app.workflows.journal.commit import DEADLINE, PARENTS, SIGNALS, START, Message, ReadRows, RunCommit
 from quorate.app.workflows.journal.earlier import keep_earlier_outcomes
 from quorate.app.workflows.journal.records import STEPS_MAX, Parent, identity_of
@@ -394,7 +394,7 @@ def send_outcome(run: RunState, parent: Parent, outcome: JournalEntry) -> None:
 
 def send_to_limit(run: RunState, method: str, *arguments: object) -> None:
     """Send a message about this run to the server of its limit."""
-    name = name_run(run.program.name, run.record.token, run.id)
+    name = join_run_name(run.program.name, run.record.token, run.id)
     run.write().messages += (Message(PREFIX + run.record.limit, b"", method, (name, *arguments)),)
 
 

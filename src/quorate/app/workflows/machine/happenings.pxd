@@ -7,4 +7,4 @@ from quorate.app.workflows.machine.steps cimport OpenStep, OpenSteps
 
 cdef _begin_replay(RunState run, JournalEntry input)
 cdef _end_turn(RunState run)
-cdef _note_result(RunState run, OpenStep open_step, AttemptResult result)
+cdef _note_attempt_result(RunState run, OpenStep open_step, AttemptResult result)

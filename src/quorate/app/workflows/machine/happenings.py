@@ -1,4 +1,4 @@
-"""How a run handles, in each phase, the events that report a fact and cannot be refused (*happenings*).
+"""How a run handles *happenings* in each phase. These are events that report a fact, so they cannot be refused.
 
 After such an event, the run advances as ``advancing.py`` says. An event that reports the end of a commit or an action
 carries that commit or action, and is ignored unless the run still awaits it.
@@ -49,17 +49,17 @@ from quorate.app.workflows.replay.replay import Replay
 
 __all__: list[str] = []
 
-_IDLE: Final[tuple[Phase, ...]] = ("absent", *QUEUED, "asleep", "stuck", *TERMINAL, "closed")
+_INACTIVE_PHASES: Final[tuple[Phase, ...]] = ("absent", *QUEUED, "asleep", "stuck", *TERMINAL, "closed")
 """The phases that are not ``ACTIVE``."""
 
 
-def _active_except(*phases: Phase) -> tuple[Phase, ...]:
+def _active_phases_except(*phases: Phase) -> tuple[Phase, ...]:
     return tuple(phase for phase in ACTIVE if phase not in phases)
 
 
-# Time, and the key's turn
+# Ticks, and turns (periods of exclusive access to the run's key)
 
-ignore(Tick, *_IDLE)
+ignore(Tick, *_INACTIVE_PHASES)
 
 
 @on(Tick, *ACTIVE)
@@ -92,9 +92,9 @@ def _use_turn_for_cancel(run: RunState, event: Turn) -> None:
         _end_turn(run)
 
 
-@on(Turn, *_IDLE, "starting", "loading", "settling", "reopening")
+@on(Turn, *_INACTIVE_PHASES, "starting", "loading", "settling", "reopening")
 def _skip_turn(run: RunState, event: Turn) -> None:
-    """Give the key's turn back unused: a request has changed the phase since the run asked for the turn."""
+    """Commit nothing in this turn, because a request has changed the phase since the run asked for it."""
     if run.awaits is ASK_FOR_TURN:
         _end_turn(run)
 
@@ -108,9 +108,9 @@ def _end_turn(run: RunState) -> None:
 # Commits
 
 
-@on(Committed, *ACTIVE, *_IDLE)
+@on(Committed, *ACTIVE, *_INACTIVE_PHASES)
 def _act_on_commit(run: RunState, event: Committed) -> None:
-    """Act on a commit that has become durable. Every effect of an outcome begins here."""
+    """Act on a commit that has become durable. An outcome has no visible effect before this point."""
     if run.awaits is not event.commit:
         return
     stored, outcomes, replay = run.storing, run.outcomes, run.replay
@@ -150,7 +150,7 @@ def _begin_replay(run: RunState, input: JournalEntry) -> None:
     replay.begin(input)
 
 
-@on(ItemsStored, *ACTIVE, *_IDLE)
+@on(ItemsStored, *ACTIVE, *_INACTIVE_PHASES)
 def _advance_after_items(run: RunState, event: ItemsStored) -> None:
     if run.awaits is event.action:
         run.awaits = None
@@ -159,13 +159,14 @@ def _advance_after_items(run: RunState, event: ItemsStored) -> None:
         advance(run)
 
 
-@on(Abort, *ACTIVE, *_IDLE)
+@on(Abort, *ACTIVE, *_INACTIVE_PHASES)
 def _abort(run: RunState, event: Abort) -> None:
     """Drop the run's state in memory, because it may now differ from the store. The run will be loaded again."""
-    if run.phase in _IDLE and run.awaits is None:
+    if run.phase in _INACTIVE_PHASES and run.awaits is None:
         return
-    # An attempt may continue in a worker that no longer owns the run, and its entry tells the next owner where. If that
-    # entry may not have been stored, tell the worker to drop the result. The next owner repeats the step.
+    # An attempt may keep running in a former owner of the run. Its journal entry names that worker (``runner``), so
+    # that the next owner can fetch the result. If the entry may not have been stored, the next owner repeats the step
+    # instead. So tell that worker to drop the result.
     for open_step in run.steps.in_state("finished", "storing"):
         if open_step.entry.runner is not None and (open_step.state == "finished" or event.error is not None):
             run.actions.append(ForgetAttempt(open_step.entry.runner))
@@ -177,13 +178,13 @@ def _abort(run: RunState, event: Abort) -> None:
 # Loading
 
 
-@on(Loaded, *_IDLE, *_active_except("loading"))
+@on(Loaded, *_INACTIVE_PHASES, *_active_phases_except("loading"))
 def _discard_replay(run: RunState, event: Loaded) -> None:
     run.actions.append(Unload(event.replay))
 
 
 @on(Loaded, "loading")
-def _adopt_replay(run: RunState, event: Loaded) -> None:
+def _continue_from_replay(run: RunState, event: Loaded) -> None:
     if run.awaits is not event.action:
         _discard_replay(run, event)
         return
@@ -222,7 +223,7 @@ def _restore_steps(run: RunState, replay: Replay, entries: dict[str, JournalEntr
                 steps.due.append(open_step)
 
 
-ignore(JournalRead, *_IDLE, *_active_except("repairing"))
+ignore(JournalRead, *_INACTIVE_PHASES, *_active_phases_except("repairing"))
 
 
 @on(JournalRead, "repairing")
@@ -235,19 +236,19 @@ def _plan_repair(run: RunState, event: JournalRead) -> None:
 
 # Attempts
 
-ignore(AttemptsEnded, *_IDLE, "starting", "loading")  # in these phases, the run has dropped its attempts
-ignore(PermitsChanged, *_IDLE, "starting", "loading")
+ignore(AttemptsEnded, *_INACTIVE_PHASES, "starting", "loading")  # in these phases, the run has dropped its attempts
+ignore(PermitsChanged, *_INACTIVE_PHASES, "starting", "loading")
 
 
-@on(AttemptsEnded, *_active_except("starting", "loading"))
-def _note_results(run: RunState, event: AttemptsEnded) -> None:
+@on(AttemptsEnded, *_active_phases_except("starting", "loading"))
+def _note_attempt_results(run: RunState, event: AttemptsEnded) -> None:
     result: AttemptResult
     for result in event.results:
-        _note_result(run, run.steps.by_key[result.key], result)
+        _note_attempt_result(run, run.steps.by_key[result.key], result)
     advance(run)
 
 
-def _note_result(run: RunState, open_step: OpenStep, result: AttemptResult) -> None:
+def _note_attempt_result(run: RunState, open_step: OpenStep, result: AttemptResult) -> None:
     steps, entry, fault = run.steps, result.entry, result.fault
     if fault is not None and run.replay is not None:
         run.replay.refuse(fault.reason, fault.line)
@@ -276,7 +277,7 @@ def _describe_failing_step(entry: JournalEntry) -> FailingStep:
     return FailingStep(entry.failures[-1].text, entry.attempts + entry.prevented, entry.until)
 
 
-@on(PermitsChanged, *_active_except("starting", "loading"))
+@on(PermitsChanged, *_active_phases_except("starting", "loading"))
 def _note_permits(run: RunState, event: PermitsChanged) -> None:
     steps = run.steps
     steps.expects_grant = event.expects_grant
@@ -290,12 +291,12 @@ def _note_permits(run: RunState, event: PermitsChanged) -> None:
 
 # Deactivation, as when the slot moves
 
-ignore(Close, *_IDLE, "closing")
-ignore(Detached, *_IDLE, *_active_except("closing"))
-ignore(CloseOverdue, *_IDLE, *_active_except("closing"))
+ignore(Close, *_INACTIVE_PHASES, "closing")
+ignore(Detached, *_INACTIVE_PHASES, *_active_phases_except("closing"))
+ignore(CloseOverdue, *_INACTIVE_PHASES, *_active_phases_except("closing"))
 
 
-@on(Close, *_active_except("closing"))
+@on(Close, *_active_phases_except("closing"))
 def _begin_to_close(run: RunState, event: Close) -> None:
     """Stop the attempts that need not finish before the key is deactivated.
 
@@ -312,8 +313,8 @@ def _begin_to_close(run: RunState, event: Close) -> None:
 
 
 @on(Detached, "closing")
-def _store_tokens(run: RunState, event: Detached) -> None:
-    """Have the entries stored that tell the next owner where to find the attempts that continue in this worker."""
+def _store_detached_attempts(run: RunState, event: Detached) -> None:
+    """Queue the entries of attempts that continue here after the run has moved. The next owner finds them that way."""
     for key, entry in event.entries.items():
         run.steps.finish(run.steps.by_key[key], entry)
     advance(run)

@@ -11,7 +11,7 @@ from typing import Final
 
 from quorate.app.core._core import TooLarge
 from quorate.app.core.records.runs import END, INPUT, VERSION, Error, JournalEntry, Repair, RunRecord
-from quorate.app.limits.records import PREFIX, name_run
+from quorate.app.limits.records import PREFIX, join_run_name
 from quorate.app.workflows.journal.commit import DEADLINE, PARENTS, SIGNALS, START, Message, RunCommit
 from quorate.app.workflows.journal.earlier import earlier_map_names, keep_earlier_outcomes
 from quorate.app.workflows.journal.records import CHILD, Parent, StartOptions, identity_of, split_subscription
@@ -236,7 +236,7 @@ def _return_stray_permit(run: RunState, event: Admit) -> None:
     """
     is_stray = run.phase == "absent" or run.record.token != event.token
     if is_stray and event.limit:
-        name = name_run(run.program.name, event.token, run.id)
+        name = join_run_name(run.program.name, event.token, run.id)
         run.write().messages += (Message(PREFIX + event.limit, b"", "leave", (name,)),)
 
 

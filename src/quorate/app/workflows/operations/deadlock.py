@@ -16,7 +16,7 @@ from typing import Any, Final, final
 
 from quorate.app.calling.caller import Caller
 from quorate.app.core.records.runs import RunRecord
-from quorate.app.limits.records import PREFIX, split_run
+from quorate.app.limits.records import PREFIX, split_run_name
 from quorate.app.model.definition import Definition
 from quorate.app.model.methods import Method, read
 from quorate.app.values.codec import Codec
@@ -62,7 +62,7 @@ class DeadlockFinder:
             for name, holders in await self._ask(PREFIX + limit, b"", "rivals", group):
                 self._seen = {(PREFIX + limit, name)}
                 if await self._are_blocked(holders):
-                    workflow, _, id = split_run(holders[0])
+                    workflow, _, id = split_run_name(holders[0])
                     return (
                         f"deadlock: the places of the limit {limit}{name and f' for the group {name!r}'} are held by "
                         f"runs that wait for queued runs, such as {workflow} {id!r}; give parents and children "
@@ -80,7 +80,7 @@ class DeadlockFinder:
         return await self._caller.call(reference, chosen, arguments, {})
 
     async def _are_blocked(self, holders: list[str]) -> bool:
-        for workflow, _, id in map(split_run, holders):
+        for workflow, _, id in map(split_run_name, holders):
             if not await self._is_blocked(workflow, id, is_holder=True):
                 return False
         return True

@@ -31,15 +31,15 @@ from quorate.errors import QuorateError
 __all__ = ["Retries", "TrialReplay", "find_retries"]
 
 EXACT_TRIALS: Final = 6
-"""How many trial replays find only one unhandled failure each.
+"""The number of trial replays that each find at most one unhandled failure.
 
-To finish sooner, each later trial that finds a failure also counts as unhandled all other failures that the code has
-handled in the same way.
+Later trials generalize, to finish sooner. When one finds an unhandled failure, every failure that the code treated in
+the same way counts as unhandled too.
 """
 TRIALS_MAX: Final = 24
 """The maximum number of trial replays that look for unhandled failures in one journal."""
 PLACEHOLDER_ROUNDS_MAX: Final = 20
-"""How many times at most one trial replay gives made-up results to all steps that it is waiting for."""
+"""The maximum number of rounds in a trial replay. In each round, the awaited steps get made-up results."""
 PLACEHOLDERS_MAX: Final = 5000
 """A trial replay stops early once this many steps have received a made-up result."""
 _PLACEHOLDERS: Final = tuple(map(msgspec.msgpack.encode, ("?", True, 1, [], {}, None)))
@@ -63,14 +63,14 @@ class Retries(NamedTuple):
 
 
 class _TrialLoop(RunLoop):  # type: ignore[misc]
-    """A run's event loop that also records, for each asyncio task, the exception in whose handler it was created."""
+    """A run's event loop that records which exception was being handled when each asyncio task was created."""
 
     @functools.cached_property
     def _inherited_errors(self) -> dict[object, BaseException | None]:
         return {}
 
     def handled_error(self) -> BaseException | None:
-        """Return the exception that the running code is handling, or else the one in whose handler its task began."""
+        """Return the exception that is being handled now, or else when the current asyncio task was created."""
         error = sys.exc_info()[1]
         is_own = error is not None and error is not self._outer_error
         return error if is_own else self._inherited_errors.get(asyncio.current_task(self))
@@ -151,12 +151,14 @@ class _RetrySearch:
     ) -> None:
         self._create_trial = create
         self._stored_entries = entries
-        self._outcomes = sorted((key for key in entries if entries[key].position), key=lambda k: entries[k].position)
+        self._outcome_keys = sorted(
+            (key for key in entries if entries[key].position), key=lambda k: entries[k].position
+        )
         """The keys of the entries that have an outcome, in the order of their positions."""
-        self._failures = [
+        self._failure_keys = [
             key
             for key in (
-                *self._outcomes,
+                *self._outcome_keys,
                 *find_unused_outcomes(entries),
                 *sorted(k for k in entries if k.startswith(CHILD)),
             )
@@ -167,9 +169,9 @@ class _RetrySearch:
         self._tagged_entries = dict(entries)
         """A copy of the entries in which each failure is tagged, so that it is recognized when ``run()`` raises it.
 
-        The tag is ``error.position``, which here holds the failure's number in ``_failures``, counted from 1.
+        The tag is ``error.position``, which here holds the failure's number in ``_failure_keys``, counted from 1.
         """
-        for number, key in enumerate(self._failures, 1):
+        for number, key in enumerate(self._failure_keys, 1):
             error = entries[key].error
             assert error is not None, "it is a failure"
             self._tagged_entries[key] = msgspec.structs.replace(
@@ -177,7 +179,7 @@ class _RetrySearch:
             )
         self._steps: dict[str, Step] = {}
         """By key, the steps that the code begins when it replays the unchanged journal."""
-        self._handled_failures: dict[str, set[str]] = {}
+        self._failures_handled_by_step: dict[str, set[str]] = {}
         """For each step that began in an exception handler, the keys of the failures that were being handled.
 
         Cancels do not count as failures.
@@ -186,7 +188,7 @@ class _RetrySearch:
         """The keys of the steps that began in the clean-up of a canceled asyncio task."""
         self._handling_signatures: dict[str, Hashable] = {}
         """For each failure, a summary of how the code handled it. Failures with equal summaries were handled alike."""
-        self._unhandled: set[str] = set()
+        self._unhandled_keys: set[str] = set()
         """The keys of the failures that have been found to be unhandled so far."""
 
     @contextlib.contextmanager
@@ -205,25 +207,27 @@ class _RetrySearch:
         Return whether the code matches the journal.
         """
         with self._start_trial() as trial:
-            for key in self._outcomes:
+            for key in self._outcome_keys:
                 trial.deliver(key, self._tagged_entries[key])
                 if trial.fault is not None and not trial.can_cancel_bug():
                     return False
             self._steps = {key: step for key, (step, _) in trial.begun_steps.items()}
-            raised = {key: error for key in self._failures if (error := _raised_by(self._steps.get(key))) is not None}
+            raised = {
+                key: error for key in self._failure_keys if (error := _raised_by(self._steps.get(key))) is not None
+            }
             keys = {id(error): key for key, error in raised.items()}
             handlers = defaultdict(list)
             for key, (step, errors) in trial.begun_steps.items():
                 if errors:
-                    self._handled_failures[key] = {keys[id(error)] for error in errors if id(error) in keys}
-                    if _is_cancel(errors):
+                    self._failures_handled_by_step[key] = {keys[id(error)] for error in errors if id(error) in keys}
+                    if _indicates_cancel(errors):
                         self._steps_after_cancel.add(key)
-                    for failure in self._handled_failures[key]:
+                    for failure in self._failures_handled_by_step[key]:
                         handlers[failure].append(
                             (step.line, key in self._stored_entries and self._stored_entries[key].error is None)
                         )
             awaited = {step.source for key, step in self._steps.items() if key in self._stored_entries}
-            for key in self._failures:
+            for key in self._failure_keys:
                 lines = [line for _, line in traceback.walk_tb(raised[key].__traceback__)] if key in raised else []
                 self._handling_signatures[key] = self._stored_entries[key].line, tuple(lines), tuple(handlers[key])
                 if (
@@ -232,16 +236,16 @@ class _RetrySearch:
                 ):
                     self._handling_signatures[key] = start.line, source in awaited
                 if key in self._steps and key not in raised and self._stored_entries[key].kind in ATTEMPTED:
-                    self._unhandled.add(key)  # the code never received this failure, so it cannot have handled it
-            self._unhandled.update(self._find_cause(trial, self._outcomes)[:1])
+                    self._unhandled_keys.add(key)  # the code never received this failure, so it cannot have handled it
+            self._unhandled_keys.update(self._find_cause(trial, self._outcome_keys)[:1])
         return True
 
     def _find_cause(self, trial: TrialReplay, delivered: list[str]) -> list[str]:
         """Return the keys of the failures that may have ended ``run()`` in ``trial``, the most likely one first."""
         if (raised := trial.raised) is None:
             return []
-        if raised.kind == "StepFailed" and 0 < raised.position <= len(self._failures):
-            return [self._failures[raised.position - 1]]
+        if raised.kind == "StepFailed" and 0 < raised.position <= len(self._failure_keys):
+            return [self._failure_keys[raised.position - 1]]
         return [
             key
             for key in reversed(delivered)
@@ -252,11 +256,11 @@ class _RetrySearch:
 
     def find(self, position: int) -> Retries:
         """Return how ``resume()`` must change the journal of a run that has failed at ``position``."""
-        self._unhandled.update(key for key in self._failures if self._stored_entries[key].position == position)
+        self._unhandled_keys.update(key for key in self._failure_keys if self._stored_entries[key].position == position)
         for number in range(TRIALS_MAX):
             if not (found := self._find_unhandled(position, is_exact=number < EXACT_TRIALS)):
                 break
-            self._unhandled |= found
+            self._unhandled_keys |= found
         with self._start_trial() as trial:
             undelivered = self._replay_without_unhandled(trial, [])
             attempted = [key for key in undelivered if self._stored_entries[key].kind in ATTEMPTED]
@@ -264,27 +268,30 @@ class _RetrySearch:
         displaced = {key: self._steps[key] for key in undelivered if self._is_reusable(key)}
         children = {
             self._subscription_key_of(key)
-            for key in self._unhandled
+            for key in self._unhandled_keys
             if is_child_failure(key, self._stored_entries[key])
         }
-        saved = {key for key in self._unhandled if not (self._stored_entries[key].position or key.startswith(CHILD))}
+        saved = {
+            key for key in self._unhandled_keys if not (self._stored_entries[key].position or key.startswith(CHILD))
+        }
         return Retries(reopened, set(undelivered) - reopened - displaced.keys() | saved, displaced, children)
 
     def _subscription_key_of(self, key: str) -> str:
-        """Return the key of the call that has subscribed to the child run whose outcome is stored under ``key``."""
+        """Given the key of a child run's outcome, return the key of the call that started or followed that child."""
         return key[len(CHILD) :] if key.startswith(CHILD) else self._steps[key].source
 
     def _find_unhandled(self, position: int, *, is_exact: bool) -> set[str]:
-        """Replay without the failures known to be unhandled, and return further failures that would end the run.
+        """Replay without the unhandled failures found so far, and return further failures that would end the run.
 
-        With ``is_exact``, return only the failure that ends this replay. Otherwise add all that the code handles alike.
+        With ``is_exact``, return only the failure that ends this replay. Otherwise also return every other failure that
+        the code treated in the same way.
         """
-        others = [key for key in self._failures if key not in self._unhandled]
+        others = [key for key in self._failure_keys if key not in self._unhandled_keys]
         if not others:
             return set()
         with self._start_trial() as trial:
             delivered: list[str] = []
-            self._look_ahead(trial, self._replay_without_unhandled(trial, delivered), delivered)
+            self._simulate_rest_of_run(trial, self._replay_without_unhandled(trial, delivered), delivered)
             causes, is_inconclusive = self._find_cause(trial, delivered), trial.fault is not None
         if causes and is_exact:
             return {causes[0]}
@@ -292,20 +299,20 @@ class _RetrySearch:
             return {key for key in others if self._handling_signatures[key] == self._handling_signatures[causes[0]]}
         if not is_inconclusive:
             return set()
-        # A made-up result has made the code stuck, so this replay shows nothing. Fall back to the later failures to
-        # which the code did not react by beginning a step. It is safe to retry those failures.
+        # The code got stuck on a made-up result, so this replay proves nothing. Instead, pick the failures after
+        # ``position`` that led to no step other than clean-up. Nothing depends on them, so they are safe to retry.
         acted_on = {step.position for key, step in self._steps.items() if not self._is_clean_up(key)}
         outcomes = {key: self._stored_entries[key] for key in others if self._stored_entries[key].kind in ATTEMPTED}
         return {key for key, entry in outcomes.items() if position < entry.position and entry.position not in acted_on}
 
     def _is_clean_up(self, key: str) -> bool:
         """Return whether a step began in an ``except`` or ``finally`` block for one of the unhandled failures."""
-        return not self._unhandled.isdisjoint(self._handled_failures.get(key, ()))
+        return not self._unhandled_keys.isdisjoint(self._failures_handled_by_step.get(key, ()))
 
     def _needs_retry(self, key: str) -> bool:
         """Return whether the outcome under ``key`` is an unhandled failure, or says that its step was canceled."""
         entry = self._stored_entries[key]
-        return key in self._unhandled or bool(
+        return key in self._unhandled_keys or bool(
             entry.kind in ATTEMPTED and entry.error and entry.error.kind == "Canceled"
         )
 
@@ -326,16 +333,16 @@ class _RetrySearch:
         if key not in self._steps or key not in trial.begun_steps:  # a timer
             return True
         return has_same_arguments(step, self._steps[key]) and bool(trial.begun_steps[key][1]) == (
-            key in self._handled_failures
+            key in self._failures_handled_by_step
         )
 
     def _replay_without_unhandled(self, trial: TrialReplay, delivered: list[str]) -> list[str]:
-        """Deliver to ``trial`` the outcomes that its code still awaits once the unhandled failures are left out.
+        """Replay the journal in ``trial``. Skip the unhandled failures, and outcomes that the code no longer awaits.
 
-        Append their keys to ``delivered``, and return the keys of the outcomes that were not delivered.
+        Append the keys of the delivered outcomes to ``delivered``, and return the keys of the skipped ones.
         """
         undelivered = []
-        for key in self._outcomes:
+        for key in self._outcome_keys:
             step, entry = trial.find_open(key), self._tagged_entries[key]
             is_awaited = step is not None and not step.is_abandoned
             if entry.kind == "cancel" or (
@@ -347,7 +354,7 @@ class _RetrySearch:
                 undelivered.append(key)
         return undelivered
 
-    def _look_ahead(self, trial: TrialReplay, undelivered: list[str], delivered: list[str]) -> None:
+    def _simulate_rest_of_run(self, trial: TrialReplay, undelivered: list[str], delivered: list[str]) -> None:
         """Continue ``trial`` as the resumed run would continue if no further step failed.
 
         Each step gets a stored outcome that it can reuse, or else a made-up result. The keys of the reused outcomes are
@@ -358,11 +365,11 @@ class _RetrySearch:
             if self._is_reusable(key):
                 saved[self._steps[key].target, self._steps[key].digest].append(key)
         for key in reversed(find_unused_outcomes(self._stored_entries)):
-            if key not in self._unhandled:
+            if key not in self._unhandled_keys:
                 saved[self._stored_entries[key].name, self._stored_entries[key].digest].append(key)
         resumed = {
             self._subscription_key_of(key)
-            for key in self._unhandled
+            for key in self._unhandled_keys
             if is_child_failure(key, self._stored_entries[key])
         }
 
@@ -376,7 +383,7 @@ class _RetrySearch:
             name = find_saved(step, saved, lambda key: self._steps.get(key) or self._stored_entries[key])
             return keys.pop() if (keys := saved.get(name)) else None
 
-        position = max((self._stored_entries[key].position for key in self._outcomes), default=0)
+        position = max((self._stored_entries[key].position for key in self._outcome_keys), default=0)
         rounds = placeholders = 0
         while not trial.is_over and rounds < PLACEHOLDER_ROUNDS_MAX and placeholders < PLACEHOLDERS_MAX:
             steps = [*trial.steps.values(), *trial.waits.values()]
@@ -403,7 +410,7 @@ class _RetrySearch:
                     trial.deliver(step.key, entry)
 
 
-def _is_cancel(errors: list[BaseException]) -> bool:
+def _indicates_cancel(errors: list[BaseException]) -> bool:
     """Return whether these errors mean that an asyncio task is being canceled.
 
     asyncio also implements a timeout by canceling the task, but a timeout does not count here.

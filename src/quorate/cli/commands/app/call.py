@@ -64,7 +64,7 @@ def call(
         async with aio.connect(url, timeout=timeout) as client, program.connect(client):
             reference = definition.reference(**destination, timeout=timeout, idempotency_key=idempotency_key)
             send = reference.caller.stream if method.is_stream else reference.caller.call
-            outcome = send(reference, method if reveal else method.for_outside(), arguments, {})
+            outcome = send(reference, method if reveal else method.with_concealed_results(), arguments, {})
             if method.is_stream:
                 async for value in outcome:
                     show(value)

@@ -30,7 +30,7 @@ _log = logging.getLogger("quorate.app")
 
 
 class Command(BaseCommand):  # type: ignore[misc]
-    """The command."""
+    """The management command ``quorate_worker``."""
 
     help = "Run Django's tasks, and the app in the setting QUORATE_APP, until SIGTERM or Ctrl-C."
 
@@ -69,7 +69,7 @@ def _create_workers(options: dict[str, Any]) -> list[tuple[Running, str]]:
     """Return each worker, with the alias of the database from which its URL is derived."""
     shared_options = {name: options[name] for name in ("name", "advertise", "listen", "stop_seconds")}
     shared_options |= {} if options["threads"] is None else {"threads": options["threads"]}
-    task_apps, own_app, workers = [backend._tasks for backend in find_backends()], find_own_app(), []
+    task_apps, own_app, workers = [backend._task_app for backend in find_backends()], find_own_app(), []
     queues = {queue for tasks in task_apps for queue in tasks.queues}
     if unknown := set(options["queue"]) - queues:
         raise ConfigError(f"unknown queue {min(unknown)!r}: TASKS has {', '.join(sorted(queues)) or 'none'}")
@@ -115,4 +115,4 @@ async def _serve(workers: list[Running], exit_timer: threading.Timer) -> None:
     for outcome in await asyncio.gather(*map(serve, workers), return_exceptions=True):
         if outcome is not None:
             raise outcome
-    exit_timer.start()  # a thread cannot be canceled, and asyncio.run() would wait for it
+    exit_timer.start()  # force the exit later, because asyncio.run() waits for tasks that still run in threads
