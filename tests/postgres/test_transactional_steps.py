@@ -166,7 +166,7 @@ async def test_canceled_task_has_completed_exactly_if_it_has_committed(name, req
             await early.cancel()
             if not team.is_async:  # a thread goes on, but must not commit
                 [driver] = rig.workers[0].engine.busy
-                await until(lambda: all(attempt.is_interrupted for attempt in driver._running.by_key.values()))
+                await until(lambda: all(attempt.is_interrupted for attempt in driver._running_attempts.by_key.values()))
                 proceed.set()
             with pytest.raises(q.Canceled):
                 await early.result()

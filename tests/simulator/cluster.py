@@ -26,10 +26,10 @@ NORMAL_STORE_BYTES = 1 << 32
 
 
 class Cluster:
-    """The store, with the interface that ``RigSession`` of ``quorate.testing`` expects of its ``rig``.
+    """The simulated cluster: one real store. The sessions of ``quorate.testing`` use it as their ``rig``.
 
-    ``on_rows(rows, process, sent_at)`` is called with the rows of components that a commit has changed, its sender, and
-    the time of sending. ``fate_of(command, process)`` returns the fault to inject into a commit, or None.
+    ``on_rows(rows, process, sent_at)`` is called for each commit that changes rows of components. ``process`` sent the
+    commit at ``sent_at``. ``fate_of(command, process)`` returns the fault to inject into a commit, or None.
     """
 
     def __init__(self, world, latency, commit_latency, on_rows, fate_of):
@@ -38,7 +38,7 @@ class Cluster:
         self.commit_latency = commit_latency
         self.fate_of = fate_of
         self.store = Store(known_version=STORE_VERSION)
-        self.index = self._sessions = 0
+        self.index = self._last_session_id = 0
         self.sender = None
         """A pair for the command being applied: the process that sent it, and the wall time of sending."""
         self.watchers = []
@@ -63,8 +63,8 @@ class Cluster:
         return Client(Core(Backend(connection)), waker=Runner(connection))
 
     def next_session_id(self):
-        self._sessions += 1
-        return self._sessions
+        self._last_session_id += 1
+        return self._last_session_id
 
     def apply(self, command):
         self.index += 1
@@ -86,6 +86,7 @@ class Cluster:
             self.apply(commands.session_end(session.session, reason))
 
     def set_full(self, is_full):
+        """Make the store refuse writes for lack of space, or give it its normal size again."""
         size = max(self.store.figures()["bytes"] - 2000, 1) if is_full else NORMAL_STORE_BYTES
         self.apply(commands.set_limits({Limit.STORE_BYTES: size}))
 
@@ -105,7 +106,7 @@ def _decode_row(event):
     if folder == b"entries":
         kind, key, name = rest.split(b"/", 2)
         return component.decode(), unquote(key), kind.decode(), name, value
-    if folder == b"search":  # a deleted row does not say where its name ends
+    if folder == b"search":  # an index row; after a deletion, its key cannot be split off, so leave the key empty
         return component.decode(), b"", "index", rest, value
     return None
 
@@ -146,6 +147,7 @@ class Connection:
                 callback(state)
 
     def _end_sessions(self, is_noticed):
+        """End the sessions of a dead process early, if a node on its machine has seen it exit."""
         for session in self.sessions if is_noticed else ():
             self.rig.world.after(self.rig.latency, self.rig.end_session, session, SessionEnd.PROCESS_EXIT)
 
@@ -157,6 +159,7 @@ class Command(Sent):
     is_answer_lost = False
 
     def tell(self, value=None, error=None):
+        """Deliver the command's answer or error, unless it already has one."""
         if not self.told:
             super().tell(value, error)
             if self.on_answer is not None:
@@ -189,10 +192,11 @@ class Session(RigSession):
             self._world.after(self.ttl / 10, self._renew)
 
     def lose(self, why):
+        """Make the client consider the session lost, and record when."""
         self.lost_at = min(self.lost_at, self.rig.now, self.deadline)
         super().lose(why)
 
-    def skip(self, seconds):
+    def extend_deadlines(self, seconds):
         """Extend the session's deadlines by ``seconds``, so that a clock jump of that length does not end it."""
         self.deadline, self.expires, self.most = self.deadline + seconds, self.expires + seconds, self.most + seconds
 
@@ -209,14 +213,15 @@ class Session(RigSession):
         seconds = process.latency(self.rig.commit_latency)
         if fate is None or fate.kind not in ("refused", "failed", "lost"):
             self.line.append(sent)
-            world.after(seconds + (fate.seconds if fate else 0.0), self._arrive, sent)
+            world.after(seconds + (fate.seconds if fate else 0.0), self._on_arrival, sent)
             world.at(sent.until, self._time_out, sent)
         if fate is not None and fate.kind != "slow":
             sent.is_answer_lost = True
-            world.after(2 * seconds, self._fail, sent, fate.kind)
+            world.after(2 * seconds, self._fail_command, sent, fate.kind)
         return sent
 
-    def _fail(self, sent, kind):
+    def _fail_command(self, sent, kind):
+        """Answer a command with the error of an injected fault. ``kind`` is a key of ``faults.FATES``."""
         if kind == "refused":
             sent.tell(error=NoQuorum("the cluster has no leader"))
             return
@@ -228,26 +233,28 @@ class Session(RigSession):
         if not sent.told:
             self.expire()
 
-    def _arrive(self, sent):
+    def _on_arrival(self, sent):
+        """Let a command reach the cluster, or retry later if its process is cut off. Commands are applied in order."""
         if sent not in self.line:
             return
         sent.sent |= not (self.client.cut_off or self.client.dead)
         if not sent.sent and not self.client.dead:
-            self._world.after(RETRY_SECONDS, self._arrive, sent)
+            self._world.after(RETRY_SECONDS, self._on_arrival, sent)
         sent.has_arrived = sent.sent
         while self.line and getattr(self.line[0], "has_arrived", False):
             self.deliver()
-            self._world.after(self.client.process.latency(self.rig.latency), self._answer)
+            self._world.after(self.client.process.latency(self.rig.latency), self._send_answer)
 
     def deliver(self):
         self.rig.sender = self.client.process, self.line[0].sent_at
         super().deliver()
 
-    def _answer(self):
+    def _send_answer(self):
+        """Pass the result of the oldest applied command to its client, once that client can receive it."""
         if not self.applied or self.client.dead:
             return
         if self.client.cut_off or not self.client.runs:
-            self._world.after(RETRY_SECONDS, self._answer)
+            self._world.after(RETRY_SECONDS, self._send_answer)
         elif self.applied[0].is_answer_lost:
             self.applied.popleft()
         else:
@@ -290,6 +297,7 @@ class Runner:
             return end.value
 
     def launch(self, flow, step=None):
+        """Run a flow in the background, through callbacks instead of an asyncio task."""
         try:
             step = next(flow) if step is None else _resume(flow, step)
         except StopIteration:

@@ -80,7 +80,7 @@ class Faults:
         if process := self._choose_worker(worker):
             self._world.note(f"is drained for {seconds} s", process)
             self.all_ended_at = max(self.all_ended_at, self._world.now + seconds)
-            self._stage.note_move(seconds)
+            self._stage.note_slot_move(seconds)
             caller.spawn(set_drained(False))
             self._world.after(seconds, lambda: caller.spawn(set_drained(True)))
 

@@ -25,7 +25,7 @@ KNOBS = {
     "stores.cluster.BUSY_LOADS": 0,
     "delivery.receipts.RELEASE_SECONDS": 2.0,
 }
-"""Constants of ``quorate.app`` that a story may override, with values at which a small story reaches rare paths."""
+"""Constants of ``quorate.app`` that a story may override. These low values let a small story reach rare code paths."""
 IDIOM_SHARE = 0.75
 """The share of workflows that are built around a pattern of ``idioms.py``. The others have only random statements."""
 
@@ -41,7 +41,7 @@ def generate(seed):
 def _draw_story(seed):
     features = Features(seed, {theme: len(idioms) for theme, idioms in sorted(IDIOMS.items())})
     plot = Plot(features, features.one_of(8.0, 10.0, 15.0))
-    settings = {"seed": seed, "seconds": plot.seconds} | _draw_world(features)
+    settings = {"seed": seed, "seconds": plot.seconds} | _draw_settings(features)
     names, workflows, events = "ABC", {}, []
     for name in names:
         runs = [f"{name}/r{len(plot.runs) + number + 1}" for number in range(features.one_of(2, 3, 4))]
@@ -61,7 +61,7 @@ def _draw_story(seed):
     return schedules.add_to(story) if seed >= schedules.SEEDS.start and not seed % schedules.SEEDS.step else story
 
 
-def _draw_world(features):
+def _draw_settings(features):
     settings = {"workers": features.one_of(1, 2, 2, 3)}
     settings |= features.maybe(0.5, store=["database"], commit_latency=[0.01, 0.05, 0.15])
     settings |= features.maybe(0.2, latency=[0.01, 0.03], stop_seconds=[0.5, 2.0], pass_seconds=[0.001, 0.003])
@@ -105,7 +105,7 @@ def _make_consistent(settings, features, workflows, events):
     """Add the settings that the program needs, and remove combinations of options that the manual does not allow."""
     for name in ("pool", "gate"):
         if features.has(name) and name not in settings:
-            settings[name] = _draw_bounds(features)
+            settings[name] = _draw_limit_options(features)
     if features.has("accounts"):
         options = features.maybe(0.35, pipeline=[True], passivate=[0.5], expire=[40_000], max_active=[1])
         options |= features.maybe(0.35, has_others=[True], slots=[1, 4])
@@ -114,10 +114,9 @@ def _make_consistent(settings, features, workflows, events):
     has_large_values = features.has("accounts") or any("padding" in node.options for node in nodes)
     if features.has("small store") and not has_large_values:
         settings |= {"store": "database", "value_max": 2048}
-    # With is_behind_flag, the old code contains a patched() call that it never executes. The next owner of the run
-    # learns that the old code has passed that point only if the run is handed over to it.
-    # So keep the option only if every move of a slot is planned and the workflow makes no call, because calls are not
-    # handed over.
+    # With is_behind_flag, the old code contains a patched() call that it never executes. Only an orderly handover tells
+    # the run's next owner that the old code has passed that point. There is no handover after a crash, or during a call
+    # to a component or child. So remove the option from stories with unplanned moves, and from workflows with calls.
     is_planned = not any(event.action in FAULTS.keys() - {"join", "stop", "drain"} for event in events)
     is_planned &= "stop_seconds" not in settings and "crash" not in repr((nodes, events))
     for workflow in workflows.values():
@@ -126,7 +125,7 @@ def _make_consistent(settings, features, workflows, events):
                 node.options.pop("is_behind_flag", None)
 
 
-def _draw_bounds(features):
+def _draw_limit_options(features):
     """Return random options for a limit; see ``spelling.BOUNDS``."""
     bounds = features.maybe(0.45, concurrency=[1, 1, 2], per_group=[1], rate=[(1, 1.0), (2, 2.0)]) or {"concurrency": 1}
     changes = [{"since": 2}, {"until": 2}, *[{"rate_since": 2}] * 2 * ("rate" in bounds and len(bounds) > 1)]

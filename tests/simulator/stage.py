@@ -66,9 +66,9 @@ class Worker(Process):
 
 
 class Stage:
-    """The processes, stores and records of one running story.
+    """The processes, stores and records of one running test case, or *story*.
 
-    It patches the clocks, so it needs a real process of its own.
+    A stage patches Python's clocks, so each one needs its own operating system process.
     """
 
     def __init__(self, story):
@@ -86,43 +86,46 @@ class Stage:
         _capture_logs(self.witness)
         self.fate = None
         """The fault to inject into the commit that is being sent, or None. ``Faults.spoil`` sets it."""
-        timing = story.latency, story.commit_latency, self._note_rows, self._fate_of
+        timing = story.latency, story.commit_latency, self._note_rows, self._choose_commit_fault
         self.network, self.cluster = Network(world, story.latency), Cluster(world, *timing)
         self.store_database = Database(world, *timing, story.value_max) if story.store == "database" else None
         """The simulated PostgreSQL that holds Quorate's state, or None if the cluster holds it."""
         self.app_database = None if story.outbox is None else AppDatabase(world, story.latency, **story.outbox)
         """The app's own SQL database, for the outbox and transactional steps, or None."""
         self.sent_rows = []
+        """The messages that callers have written to the outbox table of the app's SQL database."""
         self.version = story.version
         """The version of the program that workers run if they start from now on."""
         self.workers, self.fault_intervals, self.moves, self.requests = [], [], [], []
         self.clock_errors = [0.0]
-        self._names = {}
-        self._numbers = itertools.count(1)
+        self._globals_by_version = {}
+        self._worker_numbers = itertools.count(1)
         self.caller = self.admin = None
         self.placement = Placement(self)
         self.cluster.on_placement = self.placement.on_change
 
     def _note_rows(self, rows, process, sent_at):
+        """Record the rows of a commit in the ledger, and check that the process was allowed to write them."""
         for component, key, kind, _, _ in rows if self.store_database is None else ():
             if kind == "head" and process is not self.caller:  # the caller writes only to remove a component
                 self.placement.check_writer(component, key, process)
         self.ledger.record_commit(rows, process, sent_at)
 
-    def _fate_of(self, command, process):
+    def _choose_commit_fault(self, command, process):
+        """Return the fault to inject into a commit, or None. Events that wait for a commit run here, and may set it."""
         self.fate = None
         self.world.on_cue("commit", command, process)
         return self.fate
 
     def globals_of(self, version):
         """Return the globals of one version of the program. All processes with that version share them."""
-        if version not in self._names:
+        if version not in self._globals_by_version:
             app, witness = q.App(APP, version=str(version)), self.witness
             app.error(library.Declined)
             if self.story.is_observed:
                 app.middleware(lambda call, proceed: proceed())
                 app.statistics()
-            names = self._names[version] = {}
+            names = self._globals_by_version[version] = {}
             if self.app_database is not None:
                 names |= outbox.declare(app)
             helpers = {
@@ -133,24 +136,25 @@ class Stage:
             names |= self.program.execute(version, library.NAMES | names | helpers)
             if self.story.schedules is not None:
                 names |= schedules.declare(app, **self.story.schedules)
-        return self._names[version]
+        return self._globals_by_version[version]
 
     # Processes
 
     def _boot(self, process):
+        """Give a new process its clock skew and its network, and return its client of the cluster."""
         process.clock_error = self.story.skew * process.rng.uniform(-1, 1)
         self.clock_errors.append(process.clock_error)
         self.network.attach(process)
         return self.cluster.connect(process)
 
     def start_worker(self):
-        self.workers.append(worker := Worker(self, f"w{next(self._numbers)}", self.version))
+        self.workers.append(worker := Worker(self, f"w{next(self._worker_numbers)}", self.version))
         self.world.note(f"starts with version {worker.version}", worker)
-        worker.on_death.append(lambda _: self._replace(worker))
-        worker.task = worker.spawn(self._work(worker, self._boot(worker)))
+        worker.on_death.append(lambda _: self._on_worker_exit(worker))
+        worker.task = worker.spawn(self._run_worker(worker, self._boot(worker)))
         return worker
 
-    async def _work(self, worker, client):
+    async def _run_worker(self, worker, client):
         app, store = self.globals_of(worker.version)["app"], self.store_database and Store(self.store_database, worker)
         library.set_precision()
         try:
@@ -161,9 +165,9 @@ class Stage:
             ) as worker.running:  # fmt: skip
                 worker.ready_at = self.world.now
                 if self.caller is not None:
-                    self.note_move(0.0)
+                    self.note_slot_move(0.0)
                 await worker.stopping.wait()
-                self.note_move(self.story.stop_seconds)
+                self.note_slot_move(self.story.stop_seconds)
         except QuorateError as error:
             self.world.note(f"exits: {error}")
         except Exception as error:
@@ -171,7 +175,8 @@ class Stage:
         worker.has_left = worker.stopping.is_set()
         worker.kill(is_noticed=True)
 
-    def _replace(self, worker):
+    def _on_worker_exit(self, worker):
+        """Record a worker's exit, and schedule a replacement unless the worker was told to stop."""
         self.world.note("has left" if worker.has_left else "is dead", worker)
         if not worker.has_left:
             self.note_fault("death", worker, 6.0)
@@ -210,11 +215,11 @@ class Stage:
             for fault in self.fault_intervals
         )  # fmt: skip
 
-    def had_moves(self, begin, end):
+    def had_slot_moves(self, begin, end):
         """Return whether a planned move of slots may have happened between ``begin`` and ``end``."""
         return any(since <= end and until >= begin for since, until in self.moves)
 
-    def note_move(self, seconds):
+    def note_slot_move(self, seconds):
         """Record that slots may move as planned for the next ``seconds`` plus ``MOVE_SECONDS``."""
         self.moves.append((self.world.now, self.world.now + seconds + MOVE_SECONDS))
 
@@ -232,7 +237,7 @@ class Stage:
         self.note_fault("skip", None, seconds + 1)
         for connection in self.cluster.clients:
             for session in connection.sessions:
-                session.skip(seconds)
+                session.extend_deadlines(seconds)
         self.world.now += seconds
 
 

@@ -63,7 +63,7 @@ class Request(Reply[tuple[int, bytes]]):
         super().__init__(timeout)
         self.command = command
         self._link = link
-        self.turn = Slot(True)  # taken by the session that starts it or by the caller that gives up
+        self.turn = Slot(True)  # taken once: by the session to send the request, or by expire() to drop it
 
     def expire(self) -> None:
         if self.turn.take():
@@ -98,13 +98,13 @@ class ServiceSession:
         self._use = use
         self._is_active = False
         self._activated: Reply[None] = Reply()
-        self._process = os.getpid()
+        self._owner_pid = os.getpid()
         self._session: Session | None = None
-        self._latest_deadline = math.inf  # an upper bound that renewals cannot extend, by `lease_clock`
+        self._latest_deadline = math.inf  # set by limit(), in lease_clock() time; renewals cannot extend it
         self._is_expired = False  # stays true, even if a late renewal succeeds
         self._requests: deque[Request] = deque()
-        self._current: dict[Request, Command] = {}  # commands that are being run
-        self._idle = Slot(True)  # taken while commands are run
+        self._running_commands: dict[Request, Command] = {}  # commands that are being run
+        self._idle = Slot(True)  # a lock that is taken while commands are being run
         self._closing: Reply[None] | None = None
         # Ctrl-C may interrupt this thread, and other threads may share the session, so open it in the background.
         link.background.call(lambda: carry(self._open(), link.at).then(self._opened))
@@ -138,6 +138,7 @@ class ServiceSession:
         return time.monotonic() + min(self._session.deadline, self._latest_deadline) - lease_clock()
 
     def limit(self, seconds: float | None) -> None:
+        """Lose the session after ``seconds``, even if it is renewed. None removes that limit."""
         latest = math.inf if seconds is None else lease_clock() + seconds_of(seconds)
         self._check_deadline()  # the previous deadline may have passed already
         self._latest_deadline = latest
@@ -146,7 +147,8 @@ class ServiceSession:
             self._link.at(self.deadline, weakly(self._check_deadline))
 
     def held(self) -> bool:
-        return self.state == "open" and not self._has_expired() and self._process == os.getpid()
+        """Return whether the session is certainly alive, by the local clock."""
+        return self.state == "open" and not self._has_expired() and self._owner_pid == os.getpid()
 
     def _has_expired(self) -> bool:
         assert self._session is not None, "the session is open"
@@ -157,7 +159,7 @@ class ServiceSession:
 
     def submit(self, command: bytes, timeout: float) -> Request:
         request = Request(self._link, command, timeout)
-        if self._process != os.getpid():
+        if self._owner_pid != os.getpid():
             raise NodeFailed(
                 "this client belongs to the parent process; connect again in the child",
                 outcome=NotHappened("nothing was sent"),
@@ -280,7 +282,7 @@ class ServiceSession:
             self.executor.transactions.loss = why
         if self._session is not None:
             self._session.close()  # so that others need not wait until it expires
-        for request in self._current:
+        for request in self._running_commands:
             request.fail(SessionLost(f"the session was lost: {why}", outcome=Indeterminate("it may have been applied")))
         self._refuse()
         lost = SessionLost(f"the session was lost: {why}", outcome=NotHappened("nothing was sent"))
@@ -314,7 +316,7 @@ class ServiceSession:
             carry(self._work(), self._link.at).then(self._finish_work)
 
     def _finish_work(self, worked: Reply[None]) -> None:
-        current, self._current = self._current, {}
+        current, self._running_commands = self._running_commands, {}
         if worked.error is not None:  # a bug in this package
             _log.error("a command failed unexpectedly", exc_info=worked.error)
             for request in current:
@@ -329,9 +331,9 @@ class ServiceSession:
         except QuorateError:
             return  # lose() has failed the requests
         while requests := self._next_batch():
-            self._current = requests
+            self._running_commands = requests
             yield from self._run(executor, requests)
-            self._current = {}
+            self._running_commands = {}
         if self._closing is not None and self.state == "open":
             self.state = "closing"
             self._refuse()

@@ -27,7 +27,7 @@ END IF;
 _SETTINGS: Final = """LANGUAGE plpgsql SET plan_cache_mode = force_generic_plan SET jit = off SET enable_seqscan = off
     SET enable_bitmapscan = off SET enable_sort = off"""
 
-# A procedure that commits cannot have SET clauses, so it applies these settings to each transaction.
+# Makes the planner use indexes. A procedure that commits cannot have SET clauses, so it runs this in each transaction.
 BY_INDEX: Final = """PERFORM set_config('enable_seqscan', 'off', true), set_config('enable_bitmapscan', 'off', true),
         set_config('jit', 'off', true);"""
 
@@ -46,7 +46,7 @@ _DURABLY: Final = """PERFORM set_config('lock_timeout', '5s', true), set_config(
 
 
 def exclusively(body: str) -> str:
-    """Return one statement that runs ``body`` under a lock on the schema, because clients may start together.
+    """Return one statement that runs ``body`` under a lock, so that only one client at a time changes the schema.
 
     Routines in ``body`` replace existing ones, and may use ``{settings}``, ``{by_index}``, ``{read_committed}`` and
     ``{durably}``.

@@ -34,9 +34,9 @@ _ALIASES: Final = {
     "ApplicationName": "application_name", "connectTimeout": "connect_timeout", "loginTimeout": "connect_timeout",
     "socketTimeout": "timeout", "sslNegotiation": "sslnegotiation",
 }  # fmt: skip
-_TIMEOUTS: Final = ("connect_timeout", "socket_timeout", "connectTimeout", "loginTimeout", "socketTimeout")
+_TIMEOUT_OPTIONS: Final = ("connect_timeout", "socket_timeout", "connectTimeout", "loginTimeout", "socketTimeout")
 """For other clients, 0 in these options means no limit. Quorate limits every wait, so it uses its default instead."""
-_IGNORED: Final = (
+_IGNORED_OPTIONS: Final = (
     "async_fallback", "client_encoding", "gssdelegation", "load_balance_hosts", "max_cacheable_statement_size",
     "max_cached_statement_lifetime", "max_connection_lifetime", "max_idle_connection_lifetime", "max_protocol_version",
     "pgbouncer", "prepare_threshold", "prepared_statement_cache_size", "sslcompression", "statement_cache_size",
@@ -54,25 +54,28 @@ _IGNORED: Final = (
     "reWriteBatchedInserts", "stringtype", "tcpKeepAlive",
 )  # fmt: skip
 """Options for a pool, cache or feature that Quorate does not have. They are dropped, as are all ``pool_*`` options."""
-_UNSUPPORTED: Final[dict[str, tuple[str, ...]]] = {
+_UNSUPPORTED_OPTIONS: Final[dict[str, tuple[str, ...]]] = {
     "channel_binding": ("disable", "prefer"), "gssencmode": ("disable", "prefer"), "sslcertmode": ("allow",),
     "channelBinding": ("disable", "prefer"), "gssEncMode": ("disable", "allow", "prefer"), "sslsni": ("1",),
     "ssl_renegotiation_limit": ("0",),
 }  # fmt: skip
-"""Security options that asyncpg lacks, each with the values that do not require the feature.
+"""Security options that asyncpg lacks, each with its harmless values: those that do not insist on the feature.
 
 For example, asyncpg's SCRAM never uses channel binding.
 """
 _SECURITY_OPTION: Final = re.compile(r"(?i)(ssl|tls|gss|krb|require|channel|auth|oauth|scram|socketFactory)\w*")
-_ENFORCED: Final = (
+_ENFORCED_OPTIONS: Final = (
     "gsslib", "krbsrvname", "ssl_max_protocol_version", "ssl_min_protocol_version", "sslcert", "sslcrl", "sslkey",
     "sslmode", "sslnegotiation", "sslpassword", "sslrootcert",
 )  # fmt: skip
-"""The security options that asyncpg enforces. It would send any other as a setting, which a pooler may ignore."""
+"""The security options that asyncpg enforces.
+
+asyncpg would send any other option to the server as a setting, and a connection pooler may silently ignore it.
+"""
 _SCHEMA_ADVICE: Final = (
     "write schema=NAME to put Quorate's tables into that schema, or remove it to use the schema quorate"
 )
-_REFUSED: Final[dict[str, tuple[tuple[str, ...], str]]] = {
+_REFUSED_OPTIONS: Final[dict[str, tuple[tuple[str, ...], str]]] = {
     "hostaddr": ((), "remove it, and give the address as the host"),
     "currentSchema": ((), _SCHEMA_ADVICE),
     "schema_search_path": ((), _SCHEMA_ADVICE),
@@ -115,17 +118,19 @@ class DatabaseUrl:
     text: str = field(repr=False)
     """The whole URL. A connection string in another form is converted to a URL."""
     hosts: tuple[tuple[str, int], ...]
-    """The servers that are reached over TCP, as far as the URL and PGHOST name them."""
+    """The host and port of each TCP server that the URL or PGHOST names."""
     max_lease: float
     client_options: dict[str, str]
     """The options that all Quorate clients take.
 
-    A store ignores these and ``max_lease``, so one URL serves both uses.
+    An app's store ignores these and ``max_lease``. So the same URL works for both ``connect()`` and ``store=``.
     """
 
 
 def parse_url(text: str, invalid: str = "invalid store: expected 'cluster' or") -> DatabaseUrl:
-    """Separate the options of Quorate from those of asyncpg. ``invalid`` begins the error for text that is not a URL.
+    """Parse a PostgreSQL URL, and separate the options of Quorate from those of asyncpg.
+
+    If ``text`` is not such a URL, the error message begins with ``invalid``.
 
     >>> parse_url(" Postgres://anna:secret@db:5432/shop?sslmode=require&password=secret ").shown
     'postgresql://db:5432/shop?schema=quorate'
@@ -139,7 +144,7 @@ def parse_url(text: str, invalid: str = "invalid store: expected 'cluster' or") 
             "percent-encoded (%40 for @, %2F for /, %3F for ?, %23 for #), or host=HOST dbname=DATABASE user=USER"
         )
     options = _read_options(match["query"] or "")
-    _refuse_conflicts(match, options)
+    _check_conflicts(match, options)
     schema = options.pop("schema", "quorate")
     if not re.fullmatch(r"[\w .-]+", schema) or len(schema.encode()) > 63:
         raise ConfigError("invalid schema in the PostgreSQL URL: use 1 to 63 letters, digits, spaces, '_', '-' and '.'")
@@ -159,7 +164,7 @@ def parse_url(text: str, invalid: str = "invalid store: expected 'cluster' or") 
     if len(hosts) > 1 and options.get("target_session_attrs", os.environ.get("PGTARGETSESSIONATTRS")) != "read-write":
         options["target_session_attrs"] = "primary"  # Quorate cannot use a standby
     for name in options.keys() & {"sslrootcert", "sslcert", "sslkey", "sslcrl", "passfile"}:
-        options[name] = os.path.expanduser(options[name])  # no shell does that inside a URL
+        options[name] = os.path.expanduser(options[name])  # the shell does not expand "~" inside a URL
     options.setdefault("application_name", "quorate")
     dsns = tuple(f"postgresql://{match['user'] or ''}{host}{path}?{urlencode(options)}" for host in hosts)
     files = {name: options[name] for name in ("sslrootcert", "sslcert", "sslkey", "sslcrl") if options.get(name)}
@@ -184,10 +189,15 @@ def _tcp_address(address: str, options: dict[str, str]) -> tuple[str, int] | Non
 def _read_options(query: str) -> dict[str, str]:
     options: dict[str, str] = {}
     for name, value in parse_qsl(query, keep_blank_values=True):
-        _refuse_option(name, value)
+        _check_option(name, value)
         is_list = name in ("host", "port") and name in options  # SQLAlchemy repeats them
-        is_unlimited = name in _TIMEOUTS and value == "0"
-        if name not in _IGNORED and name not in _REFUSED and not name.startswith("pool_") and not is_unlimited:
+        is_unlimited = name in _TIMEOUT_OPTIONS and value == "0"
+        if (
+            name not in _IGNORED_OPTIONS
+            and name not in _REFUSED_OPTIONS
+            and not name.startswith("pool_")
+            and not is_unlimited
+        ):
             options[name] = f"{options[name]},{value}" if is_list else value
     for alias, name in _ALIASES.items():
         if alias in options:
@@ -195,8 +205,8 @@ def _read_options(query: str) -> dict[str, str]:
     return options
 
 
-def _refuse_option(name: str, value: str) -> None:
-    """Raise ConfigError if an option cannot be honored, or if a message of the server could quote a password in it."""
+def _check_option(name: str, value: str) -> None:
+    """Raise ConfigError if an option cannot be honored, or contains a password that a server error could reveal."""
     # In `options`, a custom server setting such as app.token= does not count as a credential.
     visible = re.sub(r"\w+\.\w+=", "", value) if name == "options" else value
     if has_credential(name) or (name not in PASSWORDS and has_credential(visible)):
@@ -204,11 +214,11 @@ def _refuse_option(name: str, value: str) -> None:
             "invalid options in the PostgreSQL URL: one of them contains a password, token or key. Separate options "
             "with '&', and give a key as the path of its file"
         )
-    if name in _REFUSED and value not in _REFUSED[name][0]:
-        raise ConfigError(f"invalid option {name} in the PostgreSQL URL: {_REFUSED[name][1]}")
+    if name in _REFUSED_OPTIONS and value not in _REFUSED_OPTIONS[name][0]:
+        raise ConfigError(f"invalid option {name} in the PostgreSQL URL: {_REFUSED_OPTIONS[name][1]}")
 
 
-def _refuse_conflicts(match: re.Match[str], options: dict[str, str]) -> None:
+def _check_conflicts(match: re.Match[str], options: dict[str, str]) -> None:
     """Raise ConfigError if the URL gives a value both before the "?" and as an option.
 
     libpq would use the option, but asyncpg would use the value before the "?".
@@ -248,8 +258,8 @@ def _pop_socket_options(options: dict[str, str]) -> tuple[tuple[int, int, int], 
 def _translate_security(options: dict[str, str]) -> None:
     """Translate the TLS options into asyncpg's. If several options set a mode, the strictest applies."""
     for name in [name for name in options if _SECURITY_OPTION.fullmatch(name)]:
-        is_known = name in _ENFORCED or name in _SSL_SPELLINGS
-        if not is_known and options.pop(name) not in ("", *_UNSUPPORTED.get(name, ())):
+        is_known = name in _ENFORCED_OPTIONS or name in _SSL_SPELLINGS
+        if not is_known and options.pop(name) not in ("", *_UNSUPPORTED_OPTIONS.get(name, ())):
             raise ConfigError(
                 f"invalid option {name} in the PostgreSQL URL: the driver, asyncpg, cannot enforce it. To authenticate "
                 "the server by its certificate, replace it with sslrootcert=system if a public authority has signed "

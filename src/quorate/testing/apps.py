@@ -129,30 +129,30 @@ class AppRig:
         self.store: Final = store
         self.workers: Final[list[Running]] = []
         self.clock: Final = ManualClock(start, self.settle)
-        self._outside = outside
-        """With ``workers=``, this makes the calls of the test, so that they and their references outlive any worker."""
+        self._test_connection = outside
+        """With ``workers=``, the test's own connection to the app. Its calls and references outlive any worker."""
         self._app = app
         """The app that the next worker to start will run."""
-        self._run = run
-        self._replays = replays
+        self._create_worker = run
+        self._always_replays = replays
         self._probe: Probe | None = None
         self._faults: set[asyncio.Task[Any]] = set()
         """The faults that :func:`explore` is injecting."""
         self._numbers = itertools.count(1)
-        self._used: dict[Activation, None] = {}
+        self._maybe_busy_keys: dict[Activation, None] = {}
         """The keys that may be busy. Workers and alarms add them, and they are removed when they are found idle."""
-        self._streaming: dict[Activation, None] = {}
+        self._streaming_keys: dict[Activation, None] = {}
         """The keys with open streams. The end of a stream is a use of its key."""
-        self._limited: dict[Activation, None] = {}
+        self._keys_awaiting_permits: dict[Activation, None] = {}
         """The keys whose calls wait in ``acquire()``, which may need the clock to advance."""
         self._has_worked = False
-        self._uses: weakref.WeakKeyDictionary[Activation, tuple[float, float]] = weakref.WeakKeyDictionary()
+        self._last_uses: weakref.WeakKeyDictionary[Activation, tuple[float, float]] = weakref.WeakKeyDictionary()
         """The last use of each key, by the system's clock and by the test's."""
         self._has_alarm: weakref.WeakSet[Activation] = weakref.WeakSet()
 
     @property
     def _callers(self) -> list[Running]:
-        return self.workers if self._outside is None else [self._outside, *self.workers]
+        return self.workers if self._test_connection is None else [self._test_connection, *self.workers]
 
     # Waiting
 
@@ -192,21 +192,23 @@ class AppRig:
     def _find_work(self) -> object:
         if self._faults:
             return "an injected fault"
-        for activation in [one for one in self._limited if not any(map(self._waits_for_limit, one._running))]:
-            self._used[activation] = self._limited.pop(activation)
-        for activation in [activation for activation in self._streaming if not activation._streams]:
-            self._used[activation] = self._streaming.pop(activation)
-        while self._used:
-            self._has_worked, activation = True, next(reversed(self._used))
+        for activation in [
+            one for one in self._keys_awaiting_permits if not any(map(self._waits_for_limit, one._running))
+        ]:
+            self._maybe_busy_keys[activation] = self._keys_awaiting_permits.pop(activation)
+        for activation in [activation for activation in self._streaming_keys if not activation._streams]:
+            self._maybe_busy_keys[activation] = self._streaming_keys.pop(activation)
+        while self._maybe_busy_keys:
+            self._has_worked, activation = True, next(reversed(self._maybe_busy_keys))
             if (host := self._host_of(activation)) is not None:
                 if activation._running and all(map(self._waits_for_limit, activation._running)):
-                    self._limited[activation] = None
+                    self._keys_awaiting_permits[activation] = None
                 elif activation._running or activation.has_waiting or activation._uncommitted or not activation.is_open:
                     return activation
                 self._passivate(host, activation)
                 if activation._streams:
-                    self._streaming[activation] = None
-            del self._used[activation]
+                    self._streaming_keys[activation] = None
+            del self._maybe_busy_keys[activation]
         return next(filter(None, map(find_work, self._callers)), None)
 
     def _host_of(self, activation: Activation) -> Host | None:
@@ -221,9 +223,9 @@ class AppRig:
         definition, now = activation.owned.definition, self.clock.now()
         if definition.is_always_active:
             return
-        used_at, since = self._uses.get(activation, (None, now))
+        used_at, since = self._last_uses.get(activation, (None, now))
         if used_at != activation.used_at:
-            _, since = self._uses[activation] = activation.used_at, now
+            _, since = self._last_uses[activation] = activation.used_at, now
         elif now >= since + definition.passivate and not activation.is_busy:
             host._deactivate(activation, "idle")
             return
@@ -235,7 +237,7 @@ class AppRig:
     def _check_again(self, reference: weakref.ref[Activation]) -> None:
         if (activation := reference()) is not None:
             self._has_alarm.discard(activation)
-            self._used[activation] = None
+            self._maybe_busy_keys[activation] = None
 
     async def journal(self, run: AnyHandle) -> bytes:
         """Return the stored form of a run as JSON, for :func:`quorate.testing.replay`.
@@ -285,12 +287,12 @@ class AppRig:
         ``worker`` is one of ``rig.workers``. Raises InvalidArgument for any other, and ConfigError unless
         :func:`run_app` was given ``workers``.
         """
-        if self._outside is None:
+        if self._test_connection is None:
             raise ConfigError("cannot kill the worker that makes the test's calls: pass workers=1 or more to run_app()")
         if worker not in self.workers:
             raise InvalidArgument(f"cannot kill {worker!r}: expected one of rig.workers, such as rig.worker_of(key)")
         self.workers.remove(worker)
-        self.running = self.workers[-1] if self.workers else self._outside
+        self.running = self.workers[-1] if self.workers else self._test_connection
         await kill_worker(worker)
         await self._wait_for_placement()
 
@@ -302,21 +304,23 @@ class AppRig:
 
     async def _start_worker(self) -> Running:
         name = "test" if (number := next(self._numbers)) == 1 else f"test-{number}"
-        worker = self._run(self._app, name)
-        worker.clock, worker.used, worker.on_engine = self.clock, self._used, self._set_up_engine
-        self.workers.append(worker)  # before it starts, because its first keys may be active by then
+        worker = self._create_worker(self._app, name)
+        worker.clock, worker.used, worker.on_engine = self.clock, self._maybe_busy_keys, self._set_up_engine
+        self.workers.append(worker)  # list it first: it may activate keys before __aenter__() returns
         try:
             await worker.__aenter__()
         except BaseException:
             self.workers.remove(worker)
             raise
-        if self._outside is not None:  # only code outside of components and jobs uses this attribute
-            worker.runtime = dataclasses.replace(worker.runtime, reference=self._outside.caller.reference)
+        if (
+            self._test_connection is not None
+        ):  # send the test's own calls through its connection, not through this worker
+            worker.runtime = dataclasses.replace(worker.runtime, reference=self._test_connection.caller.reference)
         self.running = worker
         return worker
 
     def _set_up_engine(self, engine: Engine) -> None:
-        engine.replays_always, engine.probe = self._replays, self._probe
+        engine.replays_always, engine.probe = self._always_replays, self._probe
 
     async def _replace_workers(self, workers: list[Running]) -> None:
         """Start a successor for each of these workers, and let them hand their slots over, as a deployment does."""
@@ -392,11 +396,13 @@ async def run_app(
         raise InvalidArgument(f"invalid start={start!r}: expected a datetime with a time zone")
     if workers is not None and (isinstance(workers, bool) or not isinstance(workers, int) or workers < 1):
         raise InvalidArgument(f"invalid workers={workers!r}: expected a number of workers, at least 1")
-    resources = list(provide) if isinstance(provide, Iterator) else provide or ()  # each worker reads them
+    resources = (
+        list(provide) if isinstance(provide, Iterator) else provide or ()
+    )  # an iterator would be used up by the first worker
 
     def run(app: App, name: str) -> Running:
         labels = sorted({label for definition in app.definitions.values() for label in definition.where})
-        # The long session survives a breakpoint.
+        # With a lease of one hour, the worker keeps its session while a debugger pauses the process.
         worker = app.run(client, name=name, node=name, labels=labels, provide=resources, ttl=3600.0, store=own_store)
         if not (provide is None if lifespan is None else lifespan):
             worker.lifespans = []

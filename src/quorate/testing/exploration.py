@@ -247,7 +247,7 @@ class _Explorer:
                 resources = await stack.enter_async_context(resources)
             rig = await stack.enter_async_context(run_app(app, provide=resources, **options))
             if app is not self._app:
-                rig._outside = await stack.enter_async_context(self._app.connect(rig.client))
+                rig._test_connection = await stack.enter_async_context(self._app.connect(rig.client))
                 rig._app = self._app if plan else app
             await stack.enter_async_context(trial.injector.attach(rig, {app, self._app}))
             await self._run_scenario(trial, rig, self._arguments(resources))

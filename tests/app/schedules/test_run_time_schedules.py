@@ -61,7 +61,7 @@ async def deploy(world, version):
     """Replace the workers by one with another version of the program."""
     await stop_workers(world)
     worker = version.app.run(world.rig.client, ttl=3600)
-    worker.clock, worker.used = world.rig.clock, world.rig._used
+    worker.clock, worker.used = world.rig.clock, world.rig._maybe_busy_keys
     world.rig.workers.append(await worker.__aenter__())
     table = worker.watcher.table
     await until(lambda: len(table.claims.get("schedules", ())), component.SLOTS)

@@ -49,7 +49,7 @@ def test_generated_values_show_nothing_hidden_and_lose_nothing(first):
 def test_mark_keeps_the_meaning_and_is_never_written_by_chance(value):
     data = msgspec.msgpack.encode(value)
     assert not marks.is_secret(data)
-    assert marks.is_secret(marked := marks.as_secret(data))
+    assert marks.is_secret(marked := marks.mark_secret(data))
     assert msgspec.msgpack.decode(marked) == value
 
 

@@ -98,7 +98,7 @@ async def test_child_is_erased_by_one_commit_that_leaves_only_the_mark_of_its_st
 async def test_usual_run_starts_no_task(world, patient_answers, monkeypatch, driver_class):
     await world.run(three_steps, "first")
     started, world.scripts["run"] = [], three_steps
-    monkeypatch.setattr(driver_class, "_start", lambda driver, work: started.append(work))
+    monkeypatch.setattr(driver_class, "_start_task", lambda driver, work: started.append(work))
     assert await world.Flow.at("run", timeout=PATIENCE).execute(None) == ["A", "B", "C"]
     assert not started
 
@@ -277,7 +277,7 @@ async def test_ended_runs_are_erased_in_batches_without_an_activation(world, ste
     async def script(self, input):
         await asyncio.gather(*(self.do("a") for _ in range(steps)))
 
-    monkeypatch.setattr(retention, "BATCH_RUNS", 4)
+    monkeypatch.setattr(retention, "RUNS_PER_BATCH", 4)
     before, host = await count_rows(world), world.rig.running.host
     for number in range(12):
         await world.run(script, f"run {number}")

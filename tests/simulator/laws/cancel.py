@@ -1,4 +1,4 @@
-"""Checks that a run's code gets the cancel if it is acknowledged, or the deadline passes, before ``run()`` has ended.
+"""Checks that ``run()`` is interrupted if a cancel is acknowledged, or the deadline passes, before it has ended.
 
 ``same_story.py`` checks how the code reacts, by comparing it with the reference model.
 """
@@ -22,13 +22,13 @@ def check(judge):
                 yield Violation(LAW, "an acknowledged cancel is stored", f"{request} has left nothing in the store")
     for history in judge.ledger.histories:
         requested_at = next((write.at for write in history.writes if write.record.cancel), math.inf)
-        yield from _check_cause(judge, history, requested_at)
-        yield from _check_bugs(judge, history)
+        yield from _check_cancel_has_cause(judge, history, requested_at)
+        yield from _check_cancel_overrides_bug(judge, history)
         yield from _check_early_return(judge, history, requested_at)
         record = next((write.record for write in history.writes if write.status == "running"), None)
         if record and not record.repairs and (record.deadline or math.inf) <= max(record.started, record.admitted):
             yield Violation(LAW, "a deadline ends a run that has not begun", f"{history.name} has begun after it")
-        yield from _check_effect(judge, history, _acknowledged_at(judge, history, requested_at))
+        yield from _check_run_is_interrupted(judge, history, _acknowledged_at(judge, history, requested_at))
 
 
 def _acknowledged_at(judge, history, requested_at):
@@ -49,7 +49,7 @@ def _acknowledged_at(judge, history, requested_at):
     return min((time for time in times if time >= requested_at), default=math.inf)
 
 
-def _check_cause(judge, history, requested_at):
+def _check_cancel_has_cause(judge, history, requested_at):
     """Check that a stored cancel was caused by a request or by the run's deadline."""
     write = next((write for write in history.writes if write.at == requested_at), None)
     has_parent = history.workflow != next(iter(judge.story.workflows))
@@ -66,8 +66,11 @@ def _check_cause(judge, history, requested_at):
         )
 
 
-def _check_bugs(judge, history):
-    """Check that a run with a pending cancel does not get stuck if its code raises ``Bug`` after the last outcome."""
+def _check_cancel_overrides_bug(judge, history):
+    """Check that a pending cancel takes precedence over a bug.
+
+    If ``run()`` raises ``Bug`` after its last stored outcome while a cancel is pending, the run must not become stuck.
+    """
     if len({write.process.version for write in history.writes}) == 1:
         for before, write in itertools.pairwise(history.writes):
             has_run_code = before.status == "running" or before.record.epoch != write.record.epoch
@@ -93,8 +96,8 @@ def _check_early_return(judge, history, requested_at):
             yield Violation(LAW, "a run that has returned in time completes", f"{history.name} was canceled afterwards")
 
 
-def _check_effect(judge, history, acknowledged_at):
-    """Check that the code got a cancel or deadline that came before ``run()`` ended."""
+def _check_run_is_interrupted(judge, history, acknowledged_at):
+    """Check that ``run()`` was interrupted if a cancel was acknowledged, or the deadline passed, before it ended."""
     for segment in history.segments:
         if "cancel" in segment.entries and segment.has_restarted:
             return  # run() has caught the cancel, and restarted the run
@@ -111,7 +114,8 @@ def _check_effect(judge, history, acknowledged_at):
         if not ends:  # only a replay reached the end of run(), and judge.witness does not record that
             continue
         first = min(ends, key=lambda execution: execution.ended)
-        # If earlier outcomes make run() raise, no await is left at which the cancel could arrive. So the run may fail.
+        # If run() raised, compare with the time of its last outcome instead of its end. A cancel that comes after that
+        # outcome finds no await to interrupt, so the run may fail instead of being canceled.
         has_returned, deadline = first.how_ended == "returns", segment.record.deadline or math.inf
         seen = [entry for entry in segment.outcomes() if entry.stored_at <= first.ended]
         ended_at = first.ended if has_returned else max((entry.stored_at for entry in seen), default=0.0)
@@ -133,5 +137,6 @@ def _check_effect(judge, history, acknowledged_at):
 
 
 def _largest_backward_jump(judge):
+    """Return the most, in seconds, by which a wall clock may have been set back during the story."""
     has_jumps = any(event.action == "jump" for event in judge.story.events)
     return judge.stage.clock_spread if has_jumps else 1e-3

@@ -128,7 +128,7 @@ def find_missing_runs(judge):
         first = math.ceil((last.ended + stage.clock_spread) / every) * every
         for due in range(first, int(rows.due_until), every):
             until = due + every + slack
-            is_disturbed = stage.had_fault(due - slack, until) or stage.had_moves(due - slack, until)
+            is_disturbed = stage.had_fault(due - slack, until) or stage.had_slot_moves(due - slack, until)
             may_be_missed = options.get("missed") != "all" and (is_disturbed or slack > 1.5)
             # A run counts as active from its due time until the schedule learns that it has ended.
             may_be_skipped = options.get("overlap", "skip") == "skip" and any(

@@ -11,7 +11,8 @@ LAW = "durable first"
 def check(judge):
     for time, description, text in judge.witness.exposed_values:
         for token in TOKEN.findall(text):
-            # A token that begins with "[c" was made by a method of a component in accounts.py.
+            # A token that begins with "[c" comes from an account (accounts.py). Its write may never appear in the
+            # store, if the same commit also closes the account.
             if judge.ledger.token_stored_at.get(token, math.inf) > time and not (
                 token[1] == "c" and judge.may_hide_effects
             ):

@@ -13,7 +13,7 @@ from simulator.laws import rows
 from simulator.laws.judge import Violation
 
 LAW = "once"
-FAILED_ENDINGS = ("fail", "crash", "retry later", "pause the pool", "error")
+ENDINGS_THAT_ALLOW_RETRY = ("fail", "crash", "retry later", "pause the pool", "error")
 """The values of ``Attempt.how_ended`` that justify another attempt."""
 
 
@@ -51,7 +51,7 @@ def _check_repeated_attempts(judge):
             is_new = first.step in judge.stage.program.steps_behind_bugs and _versions_differ(first, second)
             if first.step_id != second.step_id and not is_new:
                 yield Violation(LAW, "a step keeps its id", f"the {second} has another id than the one before it")
-            if not _has_cause(judge, first, second):
+            if not _is_repeat_justified(judge, first, second):
                 text = f"the {second} follows one that has ended with '{first.how_ended}'"
                 yield Violation(LAW, "a repeated attempt has a cause", text)
 
@@ -60,15 +60,15 @@ def _versions_differ(first, second):
     return first.process.version != second.process.version
 
 
-def _has_cause(judge, first, second):
+def _is_repeat_justified(judge, first, second):
     """Return whether there is a valid reason why the attempt ``second`` repeats the attempt ``first``."""
     process = first.process
-    # If all workers stop together, no worker may be left to store the outcome of an attempt that ended in time.
+    # If all workers stop together, even a finished attempt may be repeated: no worker is left to store its result.
     is_outage = (
         process.has_left and first.how_ended != "canceled" and not judge.stage.had_serving_worker(process.died_at)
     )
     return (
-        first.how_ended in FAILED_ENDINGS
+        first.how_ended in ENDINGS_THAT_ALLOW_RETRY
         or (first.transaction is not None and _may_be_rolled_back(judge, first, second))
         or judge.has_timed_out(first, second.began)
         or is_outage
@@ -83,15 +83,15 @@ def _has_cause(judge, first, second):
 def _may_be_rolled_back(judge, first, second):
     """Return whether the first attempt's transaction may have been rolled back without a stored outcome.
 
-    Before Quorate stores the error of a transactional step, it looks in quorate_marks for the row that proves a commit.
-    If the run is moving to another worker, there may be too little time for that query.
+    Before Quorate stores the error of a transactional step, it queries quorate_marks to rule out that the step has
+    committed. If the run moves to another worker before that query ends, the error is not stored, and the step repeats.
     """
     has_raised = first.how_ended not in ("succeed", "linger", "canceled")
-    return first.transaction.has_failed or (has_raised and judge.stage.had_moves(first.until, second.began))
+    return first.transaction.has_failed or (has_raised and judge.stage.had_slot_moves(first.until, second.began))
 
 
 def _check_effects(judge):
-    """Check that each call or message writes to its account once.
+    """Check that each call or message to the test's account component writes to it only once.
 
     A run's call may be repeated after ``resume()`` has rewritten the journal, and in each new run with the same id.
     """
@@ -113,9 +113,9 @@ def _check_effects(judge):
 
 
 def _check_call(judge, model, operation):
-    """Check that a call's outcome says whether the call took effect.
+    """Check that a call with a stored result took effect, and that a call with a stored error did not.
 
-    If it did not say so, a compensation could run before the write that it has to undo.
+    If a call could take effect after its error was stored, a compensation could run before the write that it undoes.
     """
     segment, entry = model.segment, operation.entry
     effects = [effect for effect in judge.ledger.effects if effect.mark == operation.arguments[0]]
@@ -136,16 +136,16 @@ def _check_messages(judge):
         return
     effects, last_sent = {effect.mark: effect for effect in judge.ledger.effects}, {}
     order = {effect.mark: number for number, effect in enumerate(judge.ledger.effects)}
-    set_aside = b"".join(judge.ledger.set_aside_messages)
+    undeliverable = b"".join(judge.ledger.set_aside_messages)
     sent = [request for request in judge.requests if request.token in effects]
     for request in sorted(sent, key=lambda request: order[request.token]):
         if request.action == "send":
-            yield from _check_message_to_run(judge, request, effects[request.token].at, set_aside)
+            yield from _check_message_to_run(judge, request, effects[request.token].at, undeliverable)
         if request.options.get("method") != "forward":
             continue
         to, count, _ = request.options["arguments"]
         for mark in (f"{request.token} message {number}" for number in range(count)):
-            if mark.encode() in set_aside:
+            if mark.encode() in undeliverable:
                 continue
             if mark not in effects:
                 yield Violation(LAW, "a message takes effect", f"{mark!r} was sent, and has no effect")
@@ -159,16 +159,18 @@ def _check_messages(judge):
             yield Violation(LAW, "a message belongs to its commit", f"{effect.mark!r} has no stored sender {sender!r}")
 
 
-def _check_message_to_run(judge, request, sent_at, set_aside):
+def _check_message_to_run(judge, request, sent_at, undeliverable):
     how, histories = request.options.get("how", "start"), judge.ledger.histories_of(request.run, sent_at)
-    if how == "start" and not histories and request.value.encode() not in set_aside:
+    if how == "start" and not histories and request.value.encode() not in undeliverable:
         yield Violation(LAW, "a message takes effect", f"{request} has started no run")
     for history in histories if how == "signal" else ():
         statuses = history.statuses(sent_at, judge.calm_at)
         is_open = history.since < sent_at and history.until > judge.calm_at and not statuses & {"completed", "canceled"}
         # Messages between two keys keep their order, so the signal waits behind a start that the run keeps refusing.
-        is_held_up = any(run == request.run and "start" in method for _, run, method in judge.ledger.failed_messages)
-        if is_open and not is_held_up and request.value not in history.signals:
+        is_behind_refused_start = any(
+            run == request.run and "start" in method for _, run, method in judge.ledger.failed_messages
+        )
+        if is_open and not is_behind_refused_start and request.value not in history.signals:
             text = f"{history.name} has not kept the signal of {request}"
             yield Violation(LAW, "a signal that is sent as a message is kept", text)
 
@@ -187,7 +189,7 @@ def _check_signals(judge):
             if segment.has_restarted or segment is history.segments[-1]:
                 read.update(entry.value for entry in segment.outcomes() if entry.kind == "signal" and not entry.error)
         for value in history.signals:
-            # A parent run may send its signal again after a resume() or a new start.
+            # Only a parent run sends a value without a leading "[". It may resend it after a resume() or a new start.
             is_from_run = not value.startswith("[")
             if not 1 <= read[value] <= (math.inf if is_from_run else 1):
                 yield Violation(LAW, "a signal is read once", f"{history.name} has {value!r} {read[value]} times")

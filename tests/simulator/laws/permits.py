@@ -46,7 +46,7 @@ def _check_reported_holders(judge):
     for request in judge.requests:
         if request.action == "look_at_limit" and request.options["limit"] == "pool" and request.has_succeeded:
             begin = request.began - 1.5 - 10 * judge.story.commit_latency
-            if judge.stage.had_fault(begin, request.ended) or judge.stage.had_moves(begin, request.ended):
+            if judge.stage.had_fault(begin, request.ended) or judge.stage.had_slot_moves(begin, request.ended):
                 continue
             for history in judge.ledger.histories:
                 is_named = any(name.startswith(f"{history.workflow} {history.id!r}:") for name in request.result[0])

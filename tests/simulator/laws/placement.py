@@ -73,7 +73,7 @@ class Placement:
                 self._report("a slot has one owner", f"{name} has claimed {slot_id} beside another owner")
         since = stage.world.now - FREE_SECONDS_MAX
         is_late = self._free_since.pop(slot_id, since) < since and not slot_id[0].startswith("limit:")
-        is_disturbed = stage.had_fault(since, stage.world.now) or stage.had_moves(since, stage.world.now)
+        is_disturbed = stage.had_fault(since, stage.world.now) or stage.had_slot_moves(since, stage.world.now)
         if is_late and not is_disturbed:
             self._report("a free slot gets an owner", f"{slot_id} has had none for over {FREE_SECONDS_MAX:g} s")
         self.owners[slot_id] = name
@@ -84,7 +84,7 @@ class Placement:
         worker, now = self.owners.pop(slot_id), self._stage.world.now
         self._free_since[slot_id] = now
         has_reason = (
-            slot_id in self._reassigned_slots or worker in self._leaving_workers or self._stage.had_moves(now, now)
+            slot_id in self._reassigned_slots or worker in self._leaving_workers or self._stage.had_slot_moves(now, now)
         )
         if event.kind is not EventKind.EXPIRE and not has_reason:
             self._report("a slot moves only by a plan", f"{worker} has given {slot_id} away")

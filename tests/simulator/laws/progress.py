@@ -13,12 +13,12 @@ from simulator.model import WAITS
 
 LAW = "progress"
 SOON_SECONDS = 40.0
-"""A timer counts as due, and has to fire, if it ends within this time. The long timers of 50 minutes do not count."""
+"""The checks expect a timer to fire if it ends within this time. That exempts the 50-minute timers of some stories."""
 LATE_SECONDS = 2.0
 """How late a timer may fire without faults, in addition to clock skew and the time of a few commits."""
 PAIR_BYTES = 32
-"""The length of the prefix of a message's row name that identifies the pair of its sender and receiver."""
-ENDED = ("completed", "failed", "canceled")
+"""The name of a message's row begins with this many bytes that identify its sender and its receiver."""
+ENDED_STATUSES = ("completed", "failed", "canceled")
 
 
 def check(judge):
@@ -27,7 +27,7 @@ def check(judge):
             is_new = before is None or (before.status, before.record.reason) != (write.status, write.record.reason)
             if write.status == "stuck" and write.record.is_repairing:
                 yield Violation(LAW, "a repair is carried out", f"{segment.history.name} is stuck again without it")
-            elif write.status == "stuck" and is_new and not _has_valid_reason(judge, segment, write):
+            elif write.status == "stuck" and is_new and not _is_stuck_for_valid_reason(judge, segment, write):
                 record = write.record
                 text = f"{segment.history.name} is stuck at {record.line}: {record.reason[:300]}"
                 yield Violation(LAW, "a run is stuck only for a reason of the manual", text)
@@ -43,16 +43,16 @@ def _check_lateness(judge, model, operation):
     began, late = judge.earliest_begin(model, operation), entry.ended - operation.since - operation.seconds
     if late < LATE_SECONDS + judge.stage.clock_spread + 20 * (story.latency + story.commit_latency) or segment.repair:
         return
-    is_undisturbed = not judge.stage.had_fault(began, entry.stored_at) and not judge.stage.had_moves(
+    is_undisturbed = not judge.stage.had_fault(began, entry.stored_at) and not judge.stage.had_slot_moves(
         began, entry.stored_at
     )
-    if is_undisturbed and segment.history.statuses(began, entry.stored_at) <= {"running", *ENDED}:
+    if is_undisturbed and segment.history.statuses(began, entry.stored_at) <= {"running", *ENDED_STATUSES}:
         yield Violation(
             LAW, "a timer fires on time", f"{segment.history.name}: {operation} has ended {late:.1f} s late"
         )
 
 
-def _has_valid_reason(judge, segment, write):
+def _is_stuck_for_valid_reason(judge, segment, write):
     """Return whether the run, which ``write`` stores as stuck, is stuck for a reason that the manual allows."""
     history, version, reason = segment.history, write.process.version, write.record.reason
     if any(judge.program.patches[name] > version for name in write.record.patches):
@@ -63,7 +63,7 @@ def _has_valid_reason(judge, segment, write):
             for execution in judge.witness.executions
         ) or any(judge.model_for_version(segment, version).bug_at is not None for segment in history.segments)
     if "emits at most" in reason:
-        return _count_items(judge, segment) >= judge.story.knobs["workflows.journal.output_log.ITEMS_MAX"]
+        return _count_output_items(judge, segment) >= judge.story.knobs["workflows.journal.output_log.ITEMS_MAX"]
     if "erased" in reason:
         return any(request.options.get("method") == "close" or request.action == "erase" for request in judge.requests)
     if "compensation" in reason and "raised" in reason:
@@ -84,7 +84,7 @@ def _was_abandoned(judge, segment, attempt):
     model, positions = judge.model(segment), {entry.position: entry.stored_at for entry in segment.outcomes()}
     is_disturbed = any(
         had_disturbance(attempt.began, attempt.until)
-        for had_disturbance in (judge.stage.had_fault, judge.stage.had_moves)
+        for had_disturbance in (judge.stage.had_fault, judge.stage.had_slot_moves)
     )
     return not is_disturbed and any(
         (operation.name, *operation.arguments[:1]) == (attempt.step, attempt.at)
@@ -93,7 +93,7 @@ def _was_abandoned(judge, segment, attempt):
     )
 
 
-def _count_items(judge, segment):
+def _count_output_items(judge, segment):
     """Return an upper bound on the output items that a run has emitted.
 
     The count begins at the run's latest start, restart or ``resume(from_step=1)``.
@@ -126,11 +126,13 @@ def find_due_work(judge):
 
 
 def _may_wait_in_acquire(judge, attempt):
+    """Return whether an attempt may be blocked in ``acquire()``, because the limit has no free permit."""
     waits = judge.program.steps[attempt.step].get("acquires") and not attempt.has_acquired
-    return waits and _is_full(judge, "pool", permits.holders_of_pool(judge), "")
+    return waits and _is_limit_full(judge, "pool", permits.holders_of_pool(judge), "")
 
 
 def _find_due_rows(judge):
+    """Yield a candidate violation for each stored message or reminder that should have been delivered by now."""
     wall_time = judge.stage.caller.wall_time()
     for (component, key), rows in judge.ledger.rows.items():
         refused = set()
@@ -159,11 +161,16 @@ def _find_due_rows(judge):
 
 
 def _find_due_requests(judge):
+    """Yield a candidate violation for each open request, unless it is waiting for a run that has not ended."""
     for request in judge.requests:
         if request.ended < math.inf or request.process.is_dead:
             continue
         history = judge.ledger.history(*request.run.split("/", 1)) if request.run else None
-        if request.action not in ("execute", "result", "read") or history is None or history.last.status in ENDED:
+        if (
+            request.action not in ("execute", "result", "read")
+            or history is None
+            or history.last.status in ENDED_STATUSES
+        ):
             yield Violation(LAW, "a request is answered", f"{request} is open after {len(request.items)} items")
 
 
@@ -174,11 +181,11 @@ def _find_due_in_run(judge, history):
     name = f"{history.name}, after {len(segment.writes)} commits,"
     if record.is_queued:
         if (
-            record.deadline or math.inf
-        ) < now + SOON_SECONDS and record.cancel != "raised":  # a run is canceled only once
+            (record.deadline or math.inf) < now + SOON_SECONDS and record.cancel != "raised"
+        ):  # a run that has already received a cancel ignores its deadline
             return [Violation("cancel", "a deadline ends a queued run", f"{name} is still queued")]
         if record.limit:
-            is_full = _is_full(judge, "gate", permits.holders_of_gate(judge), record.group)
+            is_full = _is_limit_full(judge, "gate", permits.holders_of_gate(judge), record.group)
             violation = Violation("permits", "a queued run is admitted", f"{name} is queued")
             return [] if is_full else [violation]
         return [Violation(LAW, "after= ends", f"{name} is queued")] if record.begins < now + SOON_SECONDS else []
@@ -212,7 +219,7 @@ def _violation_if_operation_is_due(judge, model, operation, name, now):
         rule = "a stored signal is read"
     elif operation.kind == "child":
         child = judge.ledger.history(*operation.target.split("/", 1))
-        rule = (child is None or child.last.status in ENDED) and "a parent wakes when its child has ended"
+        rule = (child is None or child.last.status in ENDED_STATUSES) and "a parent wakes when its child has ended"
     return rule and Violation(LAW, rule, f"{name} waits for {operation}")
 
 
@@ -234,7 +241,7 @@ def _violation_if_step_is_due(judge, model, operation, name):
     if any(attempt in running for attempt in attempts):
         return None
     uses_pool = options.get("limit") and judge.declares_limit(judge.stage, "pool")
-    if uses_pool and _is_full(judge, "pool", permits.holders_of_pool(judge), history.last.record.group):
+    if uses_pool and _is_limit_full(judge, "pool", permits.holders_of_pool(judge), history.last.record.group):
         return None
     for worker in judge.stage.live_workers():
         if sum((attempt.process, attempt.step) == (worker, operation.name) for attempt in running) >= options.get(
@@ -246,7 +253,7 @@ def _violation_if_step_is_due(judge, model, operation, name):
     return Violation(LAW, "an open step is attempted", text)
 
 
-def _is_full(judge, limit, holders, group):
+def _is_limit_full(judge, limit, holders, group):
     if not judge.is_declared(limit):
         return False
     if judge.is_paused(limit):

@@ -109,7 +109,9 @@ def _check_log(judge, model):
     for position, text in model.logged:
         is_old = any(entry.position > position and entry.stored_at < segment.since for entry in segment.outcomes())
         if counts[text] > (
-            0 if is_old else expected[text] * (1 if owners == 1 and not stage.had_moves(segment.since, until) else 9)
+            0
+            if is_old
+            else expected[text] * (1 if owners == 1 and not stage.had_slot_moves(segment.since, until) else 9)
         ):
             yield Violation(LAW, "a replay is silent", f"{name} has logged {text!r} {counts[text]} times")
         has_ended_by_itself = (

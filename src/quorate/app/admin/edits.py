@@ -42,17 +42,17 @@ def _restore_hidden(new: bytes, stored: bytes | None) -> bytes:
     if _is_unchanged(new, stored):
         return stored
     if marks.is_secret(stored):
-        return marks.as_secret(_refuse_masks(new)) or new
+        return marks.mark_secret(_refuse_masks(new)) or new
     if marks.is_map(new) and marks.is_map(stored):
         before = {_without_hiding_flags(key): (key, item) for key, item in marks.pairs_of(stored)}
-        return marks.with_pairs(
+        return marks.build_map(
             [_restore_field(item, *before.get(key, (key, None))) for key, item in marks.pairs_of(new)]
         )
     if marks.is_array(new) and marks.is_array(stored):
         items, old_items = marks.items_of(new), marks.items_of(stored)
         if len(items) == len(old_items):
             # A changed item may have moved here from another position, so it must not get the secrets of the old item.
-            return marks.with_items(
+            return marks.build_array(
                 old if _is_unchanged(item, old) else _restore_hidden(_refuse_masks(item), old)
                 for item, old in zip(items, old_items, strict=True)
             )
@@ -71,11 +71,11 @@ def _is_unchanged(new: bytes, stored: bytes) -> bool:
 
 def _without_hiding_flags(data: bytes) -> bytes:
     if marks.is_map(data):
-        return marks.with_pairs(
+        return marks.build_map(
             [(_without_hiding_flags(key), _without_hiding_flags(item)) for key, item in marks.pairs_of(data)]
         )
     if marks.is_array(data):
-        return marks.with_items(map(_without_hiding_flags, marks.items_of(data)))
+        return marks.build_array(map(_without_hiding_flags, marks.items_of(data)))
     return msgspec.msgpack.encode(msgspec.msgpack.decode(data))
 
 

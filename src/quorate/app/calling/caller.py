@@ -142,9 +142,9 @@ class Caller(BaseCaller):
         if isinstance(error, CallFailed) and error._has_run:
             raise error
         if not (outgoing.refusal and isinstance(error, Overloaded) and outgoing.call.seconds < 2 * MOVED_SECONDS):
-            # Otherwise earlier attempts have used up the time, and their error names the cause.
+            # If a retry was refused as Overloaded with almost no time left, keep the earlier error: it names the cause.
             outgoing.refusal = self._check_retry(outgoing.method, error, outgoing.refusal)
-        outgoing.call = copy.copy(outgoing.call)  # the worker in this process may still use the first one
+        outgoing.call = copy.copy(outgoing.call)  # a worker in this process may still be using the original
         if isinstance(error, MovedTo) and error.claim.epoch > outgoing.owner.epoch:
             outgoing.successor = error.claim
         else:
@@ -159,8 +159,12 @@ class Caller(BaseCaller):
     def _change_name(self) -> None:
         """Switch to a new caller name. The calls in flight keep the old one.
 
-        Later calls must not declare a call finished while a part of it may still be running, or its nested calls would
-        be refused as late copies. And too many slow calls would keep keys from dropping the results of later ones.
+        Each idempotent call tells its receiver which earlier calls under the same name are finished. The receiver then
+        drops their stored results, and refuses late copies. A new name is needed in two cases:
+
+        * A call has ended in doubt, and may still be running. If it were reported as finished, the calls that it makes
+          in turn would be refused.
+        * More slow calls are open than a call can list, so receivers could not drop the results of later calls.
         """
         self._name, self._idempotent_calls = random_id(8), {}
 
@@ -258,7 +262,7 @@ class Caller(BaseCaller):
         self, reference: Reference, claim: Claim | None, refusal: QuorateError | None, deadline: float,
         first_deadline: float,
     ) -> float:  # fmt: skip
-        """Wait briefly for a new claim of the slot, and return the new deadline. Raises the last error at the deadline.
+        """Wait briefly for the slot's owner to change, and return the call's new deadline. Raises once it has passed.
 
         A default timeout restarts after each wait for a new owner. The default is no longer than a worker's lease, so
         without the restart, the call would time out before a dead worker is replaced.

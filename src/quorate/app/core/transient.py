@@ -8,7 +8,7 @@ from quorate.errors import Indeterminate, Moved, NoQuorum, NotHappened, NotLeade
 
 __all__ = ["is_transient"]
 
-_TRANSIENT: Final = (Indeterminate, Moved, NoQuorum, NotLeader, Overloaded, Unreachable)
+_TRANSIENT_ERRORS: Final = (Indeterminate, Moved, NoQuorum, NotLeader, Overloaded, Unreachable)
 
 
 def is_transient(error: BaseException) -> bool:
@@ -18,4 +18,4 @@ def is_transient(error: BaseException) -> bool:
     plain ``NotHappened`` for an outage. The other subclasses of ``NotHappened`` are refusals, which need a person to
     act.
     """
-    return isinstance(error, _TRANSIENT) or type(error) is NotHappened
+    return isinstance(error, _TRANSIENT_ERRORS) or type(error) is NotHappened

@@ -15,7 +15,7 @@ from quorate.app.django.connections import dialect_of, manage_connections, url
 from quorate.client.urls import is_postgres
 from quorate.errors import ConfigError
 
-__all__ = ["check_project", "find_backends", "find_own_app"]
+__all__ = ["check_project", "find_backends", "find_configured_app"]
 
 
 def find_backends() -> list[Any]:
@@ -28,7 +28,7 @@ def find_backends() -> list[Any]:
     return [backend for backend in task_backends.all() if isinstance(backend, Backend)]
 
 
-def find_own_app() -> App | None:
+def find_configured_app() -> App | None:
     """Import the app that the setting ``QUORATE_APP`` names, if there is one. Raises ConfigError."""
     if (target := getattr(settings, "QUORATE_APP", None)) is None:
         return None
@@ -44,9 +44,9 @@ def find_own_app() -> App | None:
 
 
 def check_project(**kwargs: Any) -> list[Any]:
-    """Check for settings that would keep a worker from starting, or make transactions fail while a worker writes."""
+    """Report settings that would keep a worker from starting, or let its writes make other transactions fail."""
     try:
-        own_app = find_own_app()
+        own_app = find_configured_app()
         # Skip the backends that have errors, because Django's own check reports those.
         backends = [backend for backend in find_backends() if not backend.check()]
         app_aliases = [(backend.app, backend._tasks.database.name) for backend in backends]

@@ -27,19 +27,19 @@ _KINDS: Final = {
     **dict.fromkeys(("call", "read", "stream"), SpanKind.SERVER),
     **dict.fromkeys(("cast", "message", "broadcast"), SpanKind.CONSUMER),
 }
-ORIGINS_MAX: Final = 1024
+CACHED_CONTEXTS_MAX: Final = 1024
 """How many parsed sets of headers are cached. A run looks up its headers for each step and each commit."""
 
 
 @final
-class _Origin:
+class _ParentContext:
     """The trace context that was extracted from a set of headers."""
 
     __slots__ = ("_fields", "context", "headers", "is_unsampled", "propagator")
 
     def __init__(self, headers: Mapping[str, str]) -> None:
         self.headers = headers
-        self.propagator = propagate.get_global_textmap()  # kept alive, because its id is a key of the cache
+        self.propagator = propagate.get_global_textmap()  # keeps its id(), a cache key, from being reused
         self.context = self.propagator.extract(headers, context.Context())
         self.is_unsampled = _is_unsampled(self.context)
         self._fields: dict[str, str] | None = None
@@ -53,15 +53,15 @@ class _Origin:
         return self._fields
 
 
-@functools.lru_cache(maxsize=ORIGINS_MAX)
-def _cached_origin(propagator_id: int, headers: tuple[tuple[str, str], ...]) -> _Origin:
-    return _Origin(dict(headers))
+@functools.lru_cache(maxsize=CACHED_CONTEXTS_MAX)
+def _cached_parent_context(propagator_id: int, headers: tuple[tuple[str, str], ...]) -> _ParentContext:
+    return _ParentContext(dict(headers))
 
 
-_received: Final[ContextVar[Mapping[str, str] | None]] = ContextVar("quorate.app received", default=None)
+_received_headers: Final[ContextVar[Mapping[str, str] | None]] = ContextVar("quorate.app received", default=None)
 """The headers that the running invocation has received."""
-_origin: Final[ContextVar[_Origin | None]] = ContextVar("quorate.app origin", default=None)
-"""The trace context that ``_attach`` last made current. Other code may have attached another one since."""
+_attached_context: Final[ContextVar[_ParentContext | None]] = ContextVar("quorate.app origin", default=None)
+"""The trace context that ``_attach_context`` last made current. Other code may have attached another one since."""
 
 
 @final
@@ -75,7 +75,7 @@ class Tracing(Observer):
 
     def _sampler_drops_children(self) -> bool:
         """Return whether the sampler drops every child of an unsampled span."""
-        if self._drops_children is None:  # the program may set the global provider late
+        if self._drops_children is None:  # decided on first use: the provider may be set after this object exists
             sampler = getattr(self._provider or trace.get_tracer_provider(), "sampler", None)
             if sampler is None:
                 return False
@@ -83,35 +83,35 @@ class Tracing(Observer):
         return self._drops_children
 
     def _would_drop_child(self, parent: context.Context) -> bool:
-        origin = _origin.get()
+        origin = _attached_context.get()
         is_unsampled = origin.is_unsampled if origin is not None and origin.context is parent else _is_unsampled(parent)
         return is_unsampled and (self._drops_children or self._sampler_drops_children())
 
     def invoke(self, call: CallInfo) -> Finish | None:
         """See :class:`Observer`."""
-        _received.set(call.headers)
-        origin = _attach(call.headers)
+        _received_headers.set(call.headers)
+        origin = _attach_context(call.headers)
         if origin.is_unsampled and (self._drops_children or self._sampler_drops_children()):
             return None
         span = self._tracer.start_span(
             f"{call.component or call.kind}.{call.method}",
             origin.context,
             _KINDS.get(call.kind, SpanKind.INTERNAL),
-            _attributes(call.kind, call.component, call.method),
+            _span_attributes(call.kind, call.component, call.method),
         )
-        # No detach: the invocation has its own context variables.
+        # context.detach() is not needed, because the invocation has its own copy of the context variables.
         context.attach(trace.set_span_in_context(span, origin.context))
-        return functools.partial(_end, span)
+        return functools.partial(_end_span, span)
 
     def resume(self, headers: Mapping[str, str]) -> None:
         """See :class:`Observer`."""
-        _attach(headers)
+        _attach_context(headers)
 
     def commit(self, component: str) -> Finish | None:
         """See :class:`Observer`."""
         if self._would_drop_child(context.get_current()):
             return None
-        return functools.partial(_end, self._tracer.start_span(f"commit {component}", kind=SpanKind.CLIENT))
+        return functools.partial(_end_span, self._tracer.start_span(f"commit {component}", kind=SpanKind.CLIENT))
 
     def send(self, kind: str, component: str, method: str) -> Outgoing | None:
         """See :class:`Observer`."""
@@ -120,18 +120,24 @@ class Tracing(Observer):
             return None
         # A caller without a span may pass a trace on with q.headers().
         headers = current_headers.get()
-        if headers and _received.get() is None and not trace.get_current_span(parent).get_span_context().is_valid:
+        if (
+            headers
+            and _received_headers.get() is None
+            and not trace.get_current_span(parent).get_span_context().is_valid
+        ):
             parent = propagate.extract(headers, parent)
         span_kind = SpanKind.PRODUCER if kind == "cast" else SpanKind.CLIENT
-        span = self._tracer.start_span(f"{component}.{method}", parent, span_kind, _attributes(kind, component, method))
+        span = self._tracer.start_span(
+            f"{component}.{method}", parent, span_kind, _span_attributes(kind, component, method)
+        )
         token = context.attach(trace.set_span_in_context(span, parent))
-        return functools.partial(context.detach, token), functools.partial(_end_call, span)
+        return functools.partial(context.detach, token), functools.partial(_end_call_span, span)
 
     def inject(self, headers: dict[str, str]) -> None:
         """See :class:`Observer`."""
         # The received fields are in the context now. User code may have cleared them there, and a propagator never
         # removes headers, so remove them here.
-        received, origin, propagator = _received.get(), _origin.get(), propagate.get_global_textmap()
+        received, origin, propagator = _received_headers.get(), _attached_context.get(), propagate.get_global_textmap()
         if received:
             for name in propagator.fields:
                 if name in headers and headers[name] == received.get(name):
@@ -142,13 +148,15 @@ class Tracing(Observer):
             propagator.inject(headers)
 
 
-def _attach(headers: Mapping[str, str]) -> _Origin:
-    """Make the context of some headers the current one."""
-    origin = _origin.get()
+def _attach_context(headers: Mapping[str, str]) -> _ParentContext:
+    """Extract the trace context from ``headers``, and make it the current OpenTelemetry context."""
+    origin = _attached_context.get()
     if not headers:  # not cached, because some propagators begin a new trace for empty headers
-        _origin.set(origin := _Origin(headers))
+        _attached_context.set(origin := _ParentContext(headers))
     elif origin is None or origin.headers != headers:
-        _origin.set(origin := _cached_origin(id(propagate.get_global_textmap()), tuple(headers.items())))
+        _attached_context.set(
+            origin := _cached_parent_context(id(propagate.get_global_textmap()), tuple(headers.items()))
+        )
     context.attach(origin.context)
     return origin
 
@@ -170,16 +178,16 @@ def _drops_children(sampler: Any) -> bool:
     return all(delegate is sampling.ALWAYS_OFF for delegate in delegates)
 
 
-def _attributes(kind: str, component: str, method: str) -> dict[str, str]:
+def _span_attributes(kind: str, component: str, method: str) -> dict[str, str]:
     return {"rpc.system.name": "quorate", "rpc.method": f"{component or kind}/{method}", "quorate.kind": kind}
 
 
-def _end_call(span: Span, error: BaseException | None) -> None:
+def _end_call_span(span: Span, error: BaseException | None) -> None:
     cause = None if error is None else error.__cause__
-    _end(span, cause if isinstance(cause, CallFailed) and outcome_of(cause) == "declared" else error)
+    _end_span(span, cause if isinstance(cause, CallFailed) and outcome_of(cause) == "declared" else error)
 
 
-def _end(span: Span, error: BaseException | None) -> None:
+def _end_span(span: Span, error: BaseException | None) -> None:
     if error is not None:
         name = error.type if isinstance(error, CallFailed) else type(error).__name__
         span.set_attribute("error.type", name)

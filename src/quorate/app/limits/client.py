@@ -302,7 +302,7 @@ class HostedServer(Protocol):
     @property
     def is_busy(self) -> bool: ...
     def summary(self) -> LimitStatus: ...
-    def check_table(self) -> None: ...
+    def apply_placement_changes(self) -> None: ...
 
 
 @final
@@ -348,4 +348,4 @@ class LimitClients:
 
     def _notify_servers(self) -> None:
         for server in list(self.servers):
-            server.check_table()
+            server.apply_placement_changes()

@@ -67,21 +67,21 @@ __all__ = ["LimitServer"]
 
 GRANTS_PER_PASS_MAX: Final = 200
 """How many permits are granted in one pass of the event loop."""
-LISTED_MAX: Final = 100
+LIST_LENGTH_MAX: Final = 100
 """The maximum length of each list that ``look()`` and ``rivals()`` return."""
 BLOCKING_RUNS_MAX: Final = 1000
 """The search for deadlocks, ``rivals()``, skips a group that is blocked by more runs than this."""
 RUN_CHECK_SECONDS: Final = 2.0
 """The timeout of a request that checks whether a run exists, and the pause before a retry."""
-_RUNS: Final = "runs"
+_RUNS_MAP: Final = "runs"
 _RETRY_FOREVER: Final = Retry(attempts=None)
 
 _encode: Final = msgspec.msgpack.Encoder().encode
 
 
 @dataclass(eq=False)
-class _Link:
-    """The latest stream on which the server sends grants to one worker's session, and that worker's tickets."""
+class _WorkerLink:
+    """The server's view of one worker: its latest stream for grants, and its requests for permits (*tickets*)."""
 
     number: int
     bounds: Bounds
@@ -89,7 +89,7 @@ class _Link:
     sequence: int = 0
     """The number of the last update that was applied."""
     turns: Turns = field(default_factory=Turns)
-    """The grants and advance notices that have not been sent yet."""
+    """The next message for the worker: which of its tickets are granted, and which will probably be granted soon."""
     wakeup: asyncio.Event = field(default_factory=asyncio.Event)
     is_open: bool = True
     sent: int = 0
@@ -115,7 +115,7 @@ class LimitServer(Component[None]):
             environment.runtime.clock,
         )
         self._queue = WaitQueue(Bounds())
-        self._links: dict[int, _Link] = {}
+        self._links: dict[int, _WorkerLink] = {}
         """The stream of each worker, by the worker's session."""
         self._runs: dict[str, Waiter] = {}
         self._runs_per_workflow = Counter[str]()
@@ -131,7 +131,7 @@ class LimitServer(Component[None]):
         self._record = await state.get(LimitRecord, default=LimitRecord(VERSION))
         self._starts = Starts(self._record.starts)
         runs = []
-        async for name, run in state.map(_RUNS, Waiter).items():
+        async for name, run in state.map(_RUNS_MAP, Waiter).items():
             run.name = name
             runs.append(run)
         # Two stable sorts, because one combined key would allocate a tuple for each run.
@@ -142,14 +142,14 @@ class LimitServer(Component[None]):
         self._last_queued_run = runs[-1] if runs else None
         self._removed_runs_check = environment.tasks.start(self._forget_removed_runs(runs))
         self.clients.servers[self] = None
-        self._hold = self._activation.hold(self)  # must come last, because it may call close() at once
-        self.check_table()
+        self._hold = self._activation.hold(self)  # may call close() at once, so set all attributes before this
+        self.apply_placement_changes()
 
     async def _forget_removed_runs(self, runs: list[Waiter]) -> None:
         """Free the permits of runs that were removed with their workflow while no server ran.
 
         ``runs`` is sorted oldest first. A workflow of the same name may have been declared again since, but its runs
-        are all newer than the removed ones. So the check of a workflow ends at its first run that still exists.
+        are all newer than the removed ones. So once a run of a workflow is found to exist, its later runs are skipped.
         """
         unchecked = self._runs_per_workflow.keys() & self.clients.host.definitions.keys()
         for run in runs:
@@ -159,7 +159,7 @@ class LimitServer(Component[None]):
                 continue
             if await self._run_exists(run):
                 unchecked.remove(workflow)
-            elif run.name in self._runs and self._owns_limit():
+            elif run.name in self._runs and self._may_grant():
                 # Count a start to be safe: the run may have just ended normally, with its ``confirm`` still in flight.
                 self._count_start(run)
                 self._remove_run(run.name)
@@ -197,7 +197,7 @@ class LimitServer(Component[None]):
         is_sending = any(link.wakeup.is_set() or link.sent > link.received for link in links)
         return self._is_grant_scheduled or is_sending or bool(self._activation.state.key.queue)
 
-    def check_table(self) -> None:
+    def apply_placement_changes(self) -> None:
         """Free the permits of the sessions that have ended, and of the workflows that were removed."""
         table = self._table
         if self._seen_placement_changes == table.placement_changes or self._activation.ending is not None:
@@ -208,7 +208,7 @@ class LimitServer(Component[None]):
         if removed := self._runs_per_workflow.keys() - table.declarations.keys():
             for name in [name for name in self._runs if split_run(name)[0] in removed]:
                 self._remove_run(name)
-        self._update_from_links()
+        self._apply_worker_reports()
 
     # Called by the clients in workers
 
@@ -224,9 +224,9 @@ class LimitServer(Component[None]):
             if self._links[session].number >= number:
                 raise Refused(Unsupported(f"{self._name} has had a later stream of this worker"))
             self._drop_link(session)
-        link = self._links[session] = _Link(number, bounds)
+        link = self._links[session] = _WorkerLink(number, bounds)
         self._add_tickets(link, session, tickets)
-        self._update_from_links()
+        self._apply_worker_reports()
         deadlines = self._activation.environment.deadlines
         try:
             while self._links.get(session) is link:
@@ -266,16 +266,16 @@ class LimitServer(Component[None]):
                     self._queue.count_unused(time.monotonic())
                 self._unstarted_holders.discard(ticket)
                 self._queue.remove(ticket)
-            self._grant()
-            # Store that all granted tickets have started. Otherwise the next server would count them again.
-            if self._record.unstarted and not self._unstarted_holders and self._owns_limit():
+            self._grant_permits()
+            # Store that no holder is still to start. Otherwise the next server would count those starts a second time.
+            if self._record.unstarted and not self._unstarted_holders and self._may_grant():
                 self._write(self._add_record_to(Changes()))
         return True
 
-    def _add_tickets(self, link: _Link, session: int, tickets: list[Waiter]) -> None:
+    def _add_tickets(self, link: _WorkerLink, session: int, tickets: list[Waiter]) -> None:
         for ticket in tickets:
-            # Skip tickets that are already released. A request that is sent again has each ticket's current state, and
-            # the worker may have released the ticket in the meantime.
+            # Skip released tickets. They occur if the worker releases a ticket before it resends the request, because
+            # the resent request has each ticket's current state.
             if ticket.state <= STARTED:
                 ticket.session, link.tickets[ticket.number] = session, ticket
                 self._queue.add(ticket)
@@ -283,14 +283,15 @@ class LimitServer(Component[None]):
                     self._unstarted_holders.add(ticket)
 
     def _drop_link(self, session: int) -> None:
+        """Forget a worker's stream, and free all permits of its session."""
         link = self._links.pop(session)
         for ticket in link.tickets.values():
-            self._count_start(ticket)  # its work may have started without the report having arrived
+            self._count_start(ticket)  # to be safe: its work may have started before the worker could report it
             self._queue.remove(ticket)
         link.tickets.clear()
         link.wakeup.set()
 
-    def _update_from_links(self) -> None:
+    def _apply_worker_reports(self) -> None:
         """Apply the strictest bounds that any worker declares, and check whether all have reported their holders."""
         workers = [worker for worker in self._table.workers.values() if self._name in worker.offers]
         self._queue.set_bounds(Bounds.strictest(link.bounds for link in self._links.values()))
@@ -299,8 +300,8 @@ class LimitServer(Component[None]):
             if not self._missing_workers:
                 self._knows_all_holders = True
                 # The former server stored how many holders had not reported their start. Each may have started since,
-                # so count them all as starting now. A holder that still has not started was also reported again by its
-                # worker.
+                # so count them all against the rate now. A holder that has not started yet thus counts twice, because
+                # its worker has reported it again. That errs on the safe side.
                 self._add_starts(self._record.unstarted)
         self._grant_soon()
 
@@ -350,7 +351,7 @@ class LimitServer(Component[None]):
         self._runs_per_workflow[workflow := split_run(name)[0]] -= 1
         if not self._runs_per_workflow[workflow]:
             del self._runs_per_workflow[workflow]
-        self._unstarted_holders.discard(run)  # a run that has started has sent ``confirm`` before ``leave``
+        self._unstarted_holders.discard(run)  # if it had started, its ``confirm`` would have counted the start
         self._queue.remove(run)
         self._write(self._changes_for_run(run))
 
@@ -376,7 +377,7 @@ class LimitServer(Component[None]):
             raise Refused(self._activation.state.key.discarded())
         self._grant_soon()
         try:
-            await batch.wait()  # the call's own transaction is empty, so its answer would not wait for this commit
+            await batch.wait()  # this commit is outside the call's transaction, so the reply would not wait for it
         except QuorateError as error:
             raise Refused(error) from None
 
@@ -386,10 +387,10 @@ class LimitServer(Component[None]):
         workers, now = {worker.session: worker.name for worker in self._table.workers.values()}, self._clock.now()
         holders = (
             LimitHolder(one.name if one.session else _describe_run(one.name), one.group, one.priority, worker)
-            for one in itertools.islice(self._queue.holders, LISTED_MAX)
+            for one in itertools.islice(self._queue.holders, LIST_LENGTH_MAX)
             for worker in [workers.get(one.session, "")]
         )
-        first = heapq.nlargest(LISTED_MAX, self._queue.lanes.values(), key=lambda lane: (lane.priority, lane.size))
+        first = heapq.nlargest(LIST_LENGTH_MAX, self._queue.lanes.values(), key=lambda lane: (lane.priority, lane.size))
         lanes = (Lane(lane.group, lane.priority, lane.size, max(now - lane.oldest.since, 0.0)) for lane in first)
         return msgspec.structs.replace(self.summary(), holders=tuple(holders), lanes=tuple(lanes))
 
@@ -414,12 +415,12 @@ class LimitServer(Component[None]):
         )
         return [
             (one, [holder.name for holder in holders])
-            for one, holders in itertools.islice(blocked, LISTED_MAX if queue.bounds.per_group else 1)
+            for one, holders in itertools.islice(blocked, LIST_LENGTH_MAX if queue.bounds.per_group else 1)
             if len(holders) <= BLOCKING_RUNS_MAX and not any(holder.session for holder in holders)
         ]
 
     def summary(self) -> LimitStatus:
-        """Return the status without ``holders`` and ``lanes``."""
+        """Return the limit's status with only its totals, and no lists of holders or waiting groups."""
         queue, now = self._queue, self._clock.now()
         running = sum(holder.session != 0 for holder in queue.holders)
         admitted, tickets = len(queue.holders) - running, sum(len(link.tickets) for link in self._links.values())
@@ -434,7 +435,7 @@ class LimitServer(Component[None]):
 
     @property
     def _paused_until(self) -> float:
-        """When the pause ends. A limit that no worker declares any more ignores its pause, and admits its runs."""
+        """When the pause ends. If no worker declares the limit any more, this is 0, so that queued runs can start."""
         is_retired = self._knows_all_holders and self._queue.bounds == Bounds()
         return 0.0 if is_retired else self._record.paused_until
 
@@ -445,11 +446,11 @@ class LimitServer(Component[None]):
 
     def _run_scheduled_grant(self) -> None:
         self._is_grant_scheduled = False
-        self._grant()
+        self._grant_permits()
 
-    def _grant(self) -> None:
+    def _grant_permits(self) -> None:
         queue, now = self._queue, self._clock.now()
-        if not (queue.lanes and self._knows_all_holders and self._owns_limit()):
+        if not (queue.lanes and self._knows_all_holders and self._may_grant()):
             return
         if now < self._paused_until:
             self._set_alarm(self._paused_until)
@@ -474,7 +475,7 @@ class LimitServer(Component[None]):
         elif (batch := self._write(self._add_record_to(Changes()))) is not None:
             batch.callbacks.append(send)
 
-    def _send_grants(self, tickets: list[tuple[_Link, int]], error: QuorateError | None) -> None:
+    def _send_grants(self, tickets: list[tuple[_WorkerLink, int]], error: QuorateError | None) -> None:
         if error is None:
             for link, number in tickets:
                 link.turns.granted.append(number)
@@ -487,7 +488,7 @@ class LimitServer(Component[None]):
     def _set_alarm(self, at: float) -> None:
         def ring() -> None:
             self._alarm = None
-            self._grant()
+            self._grant_permits()
 
         if at < (math.inf if self._alarm is None else self._alarm[0]):
             if self._alarm is not None:
@@ -495,12 +496,14 @@ class LimitServer(Component[None]):
             self._alarm = at, self._clock.call_later(min(at - self._clock.now(), 86_400.0), ring)
 
     def _count_start(self, waiter: Waiter) -> None:
+        """Count a permit holder's start against the limit's rates, unless it is already counted."""
         if waiter.state == GRANTED:
             waiter.state = STARTED
             self._unstarted_holders.discard(waiter)
             self._add_starts(1)
 
     def _add_starts(self, count: int) -> None:
+        """Count ``count`` starts against the limit's rates, as of now."""
         if not self._knows_all_holders:  # the rate may not be known yet
             self._record.unstarted += count
         elif count and (windows := [per for _, per in self._queue.bounds.rates]):
@@ -508,7 +511,7 @@ class LimitServer(Component[None]):
 
     # Storing
 
-    def _owns_limit(self) -> bool:
+    def _may_grant(self) -> bool:
         """Return whether this instance may still grant permits: it is active, and its worker has a session."""
         # The placement table may show the end of this worker's session before the worker notices it. The server then
         # drops that session's stream, and the bounds that came with it, so the limit could seem to have no bounds.
@@ -518,11 +521,11 @@ class LimitServer(Component[None]):
     def _changes_for_run(self, run: Waiter) -> Changes:
         """Return the changes that store a run's request, or that delete the request if the run has left."""
         head = self._activation.state.key.latest
-        generation = head.generation(_RUNS)
+        generation = head.generation(_RUNS_MAP)
         value = _encode(msgspec.structs.replace(run, name="")) if run.name in self._runs else None
-        changes = Changes(Entry("item", f"{_RUNS}/{generation}/{run.name}".encode(), value))
-        if _RUNS not in (head.generations or ()):
-            changes.generations[_RUNS] = generation
+        changes = Changes(Entry("item", f"{_RUNS_MAP}/{generation}/{run.name}".encode(), value))
+        if _RUNS_MAP not in (head.generations or ()):
+            changes.generations[_RUNS_MAP] = generation
         return changes
 
     def _add_record_to(self, changes: Changes) -> Changes:

@@ -36,8 +36,8 @@ class Declarer(NamedTuple):
     name: str
     extensions: Extensions
     runtime: Callable[[], Runtime]
-    for_references: Callable[[], Any] | None = None
-    """If set, ``at()`` calls this instead of ``runtime``. Its result needs only the attribute ``reference``."""
+    runtime_for_references: Callable[[], Any] | None = None
+    """If set, ``at()`` calls this instead of ``runtime``. It may return any object with a ``reference()`` method."""
 
 
 @final
@@ -66,7 +66,7 @@ class Definition(BaseDefinition):
             raise ConfigError(f"{cls.__name__} has an invalid name={name!r}: use 1 to 100 letters, digits, '-' and '_'")
         self.app: Declarer = app
         self._app_extensions = app.extensions
-        self._find_runtime = app.for_references or app.runtime
+        self._find_runtime = app.runtime_for_references or app.runtime
         self.cls: Final = cls
         self.name = str.__str__(name or cls.__name__)  # a member of an Enum would be formatted with its class
         self.declaration: Final = declaration
@@ -103,9 +103,10 @@ class Definition(BaseDefinition):
         self.has_reminders: Final = cls.on_reminder is not Component.on_reminder
         self.is_workflow: Final = hasattr(cls, "__quorate_program__")
         self.key_scopes: dict[str, Callable[..., str]] = {}
-        """By method name, a function that returns the scope of a call's ``idempotency_key``.
+        """For some methods, by name, a function that returns the scope within which an ``idempotency_key`` is unique.
 
-        It takes the instance's stored head record, followed by the call's arguments.
+        For example, the scope of a run's ``signal`` method is the signal's name. The function takes the instance's main
+        stored row (its head), followed by the call's arguments.
         """
         self._warnings: set[str] = set()
 

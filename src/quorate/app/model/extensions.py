@@ -50,7 +50,7 @@ ThreadMiddleware: TypeAlias = Callable[[CallInfo, Callable[[], Any]], Any]
 Finish: TypeAlias = Callable[[BaseException | None], None]
 """Called once when an observed operation ends, with its error. It may run in a different context than the start did."""
 Outgoing: TypeAlias = tuple[Callable[[], None], Finish]
-"""Two functions for an outgoing call. The first restores the caller's context, and the second ends the call."""
+"""What ``Observer.send`` returns: a function that restores the caller's context, and one to call when the call ends."""
 
 
 def outcome_of(error: BaseException | None) -> str:
@@ -111,7 +111,7 @@ class Extensions(BaseExtensions):
         self.exceptions: Final = Exceptions(self.codec)
         self._thread_middleware: Final[list[ThreadMiddleware]] = []
         self.injectors: Final[list[Observer]] = []
-        """The observers that add headers. Without one, outgoing calls need no extra work."""
+        """The observers that add headers to outgoing calls. If there are none, calls skip all work on headers."""
 
     def add_observer(self, observer: Observer) -> None:
         """Add an observer, or replace the one of the same class."""
@@ -123,7 +123,7 @@ class Extensions(BaseExtensions):
         self._thread_middleware.append(middleware)
         self.add_observer(_CallRecorder())
 
-    def in_thread_middleware(self, function: Callable[[], Any], default: CallInfo) -> Callable[[], Any]:
+    def apply_thread_middleware(self, function: Callable[[], Any], default: CallInfo) -> Callable[[], Any]:
         """Wrap a function in all thread middleware.
 
         The middleware receives the ``CallInfo`` of the current invocation, or ``default`` if none has been recorded.

@@ -61,7 +61,7 @@ async def _run_in_thread(function: Callable[[], Any]) -> Any:
     if context is None or context.runtime.loop is not asyncio.get_running_loop():  # as when a unit test calls a method
         return await asyncio.to_thread(function)
     threads, component = context.runtime.threads, _component_of(context)
-    function = context.runtime.extensions.in_thread_middleware(
+    function = context.runtime.extensions.apply_thread_middleware(
         function, CallInfo("call", component, None, context.name, {})
     )
     place = current_place.get()

@@ -1,4 +1,7 @@
-"""A worker's part in finalizing its app: it finishes when the last older worker has left, and reports that."""
+"""Completes a request to *finalize* an app, that is, to switch it to a newer storage format for good.
+
+The switch has to wait until the last worker of an older Quorate release has left.
+"""
 
 from __future__ import annotations
 
@@ -22,31 +25,32 @@ _log = logging.getLogger("quorate.app")
 
 @final
 class Finalizer:
-    """Create it before the worker joins. Call :meth:`update` afterward, and whenever ``changed`` is set."""
+    """Switches the app to the requested storage format once no older worker is left, and logs the progress.
+
+    Create it before the worker joins. Call :meth:`update` afterward, and whenever ``changed`` is set.
+    """
 
     def __init__(self, guard: FormatGuard, watcher: TableWatcher, binding: Binding) -> None:
         self.changed: Final = asyncio.Event()
         self._guard = guard
         self._table = table = watcher.table
         self._binding = binding
-        self._handled_changes = -1
+        self._seen_placement_changes = -1
         self._format_in_store = 0
-        self._known_format = table.finalized_format if table.declarations else NEWEST_FORMAT
-        self._known_older: list[str] = []
-        """The finalized format and the older workers as of the last update, so that only changes are logged.
+        self._last_format = table.finalized_format if table.declarations else NEWEST_FORMAT
+        """The app's format at the last update. A new app starts at the newest format, so no switch is logged for it."""
+        self._last_older_workers: list[str] = []
+        """The workers of older releases at the last update. They are logged only when this list changes."""
+        watcher.listen(self._on_table_change)
 
-        A new app starts at the newest format, so nothing is logged for it.
-        """
-        watcher.listen(self._notice)
-
-    def _notice(self) -> None:
-        if self._table.placement_changes != self._handled_changes and self._table.requested_format:
+    def _on_table_change(self) -> None:
+        if self._table.placement_changes != self._seen_placement_changes and self._table.requested_format:
             self.changed.set()
 
     async def update(self) -> float:
         """Finalize the app if that is requested and possible. Returns the seconds until the next attempt."""
         table, app = self._table, self._binding.app
-        self._handled_changes = table.placement_changes
+        self._seen_placement_changes = table.placement_changes
         try:
             older = await self._guard.finish_finalizing(table.requested_format) if table.requested_format else []
             if (format := table.finalized_format) > self._format_in_store:
@@ -55,10 +59,10 @@ class Finalizer:
         except QuorateError as error:
             _log.warning("cannot finish finalizing the app %s, and will try again: %s", app, error)
             return RETRY_SECONDS
-        if format > self._known_format:
+        if format > self._last_format:
             release = RELEASES[format - 1]
             _log.warning("the app %s is now finalized: workers of Quorate %s and earlier cannot start", app, release)
-        if older and older != self._known_older:
+        if older and older != self._last_older_workers:
             _log.info("the app %s will be finalized when these older workers have left: %s", app, ", ".join(older))
-        self._known_format, self._known_older = format, older
+        self._last_format, self._last_older_workers = format, older
         return math.inf

@@ -53,8 +53,9 @@ CHECK_TIMEOUT_SECONDS: Final = 0.5
 RECHECK_SECONDS: Final = 600.0
 """While a schedule waits for a run to end, it checks this often that the run still exists."""
 REMINDER: Final = b"due"
+"""The name of the reminder that wakes a schedule at its next due time."""
 NO_RUN_ERROR: Final = "its start was set aside or dropped"
-"""The error in the history for a run that does not exist, because its start message was never applied."""
+"""The error that a schedule's history shows for a run whose start message never took effect."""
 
 
 @contextlib.contextmanager
@@ -88,9 +89,9 @@ class ScheduleKey(Component[str]):
             await self._activation.state.key.slot.storage.formats.require_finalized("a schedule")
             schedule = await self.look()
             if schedule is None:
-                await self._advance(StoredSchedule(self.key, terms, Record(self._now())))
+                await self._start_due_runs(StoredSchedule(self.key, terms, Record(self._now())))
             elif schedule.terms != terms:
-                await self._advance(msgspec.structs.replace(schedule, terms=terms))
+                await self._start_due_runs(msgspec.structs.replace(schedule, terms=terms))
 
     @call(idempotent=True)
     async def set_paused(self, paused: bool) -> None:
@@ -99,7 +100,7 @@ class ScheduleKey(Component[str]):
             record = (schedule := await self._load_existing()).record
             if paused != record.paused:
                 record.paused, record.after = paused, max(record.after, self._now())
-                await self._advance(schedule)
+                await self._start_due_runs(schedule)
 
     @call(idempotent=True)
     async def trigger(self) -> str | None:
@@ -111,8 +112,8 @@ class ScheduleKey(Component[str]):
             schedule.triggered_us = max(round(self._now() * 1e6), schedule.triggered_us + 1)
             moment = datetime(1970, 1, 1) + timedelta(microseconds=schedule.triggered_us)
             id, record = f"{self.key}@{moment:%Y-%m-%dT%H:%M:%S.%f}Z by hand", schedule.record
-            trigger(record, id, _policy(schedule), self._now())
-            await self._advance(schedule)
+            trigger(record, id, _effective_policy(schedule), self._now())
+            await self._start_due_runs(schedule)
             return id if any(run.id == id for run in record.active + record.waiting) else None
 
     @call(idempotent=True)
@@ -135,7 +136,7 @@ class ScheduleKey(Component[str]):
             # If no run is active or waiting, there is nothing to start, and the stored reminder needs no update.
             is_idle = not (schedule.record.active or schedule.record.waiting)
             with _passing_errors_to_caller():
-                await (self._store(schedule) if is_idle else self._advance(schedule))
+                await (self._store(schedule) if is_idle else self._start_due_runs(schedule))
 
     async def on_reminder(self, name: str) -> None:
         """Start the runs that are due. Unlike an idempotent call, a reminder has to open its own transaction."""
@@ -146,7 +147,7 @@ class ScheduleKey(Component[str]):
         assert context is not None, "a reminder is an invocation"
         state.begin(context)
         try:
-            await self._advance(schedule)
+            await self._start_due_runs(schedule)
             state.commit()
         except BaseException:
             state.abort()
@@ -190,20 +191,22 @@ class ScheduleKey(Component[str]):
         runs = dict(itertools.islice(schedule.started.items(), RUNS_PER_UPDATE_MAX))
         for id, name in runs.items():
             is_declared = name in self.definitions or name in workflows_of(self.table)
-            # Give up on a run whose workflow no worker declares. The start message of the next run then waits in the
-            # outbox, where the health check reports it. Do not give up on that next run while its message waits and the
-            # schedule has the same target. Otherwise more start messages would pile up.
+            # If no worker declares a run's workflow, count the run as ended. The schedule then starts a new run, whose
+            # start message is stuck in the outbox, where the health check reports it. One such message is enough. So
+            # while the outbox is not empty, runs of the schedule's current workflow continue to count as active.
             if not is_declared and (is_outbox_empty or name != schedule.terms.workflow):
                 self._note_run_ended(schedule, id, f"no worker declares {name}")
         if is_outbox_empty:
             known = [(id, self.definitions[name]) for id, name in runs.items() if name in self.definitions]
             await asyncio.gather(*itertools.starmap(check_run, known))
 
-    async def _advance(self, schedule: StoredSchedule) -> None:
+    async def _start_due_runs(self, schedule: StoredSchedule) -> None:
         """Start the runs that are due, store the schedule, and set its next reminder. Must run in a transaction."""
         state, terms, record, now = self._activation.state, schedule.terms, schedule.record, self._now()
         rule, since = rule_of(terms.timing), self._activation.owned.state.since
-        due_runs, wake_at = advance(record, self.key, rule, _policy(schedule), now, {}, schedule.started.keys(), since)
+        due_runs, wake_at = advance(
+            record, self.key, rule, _effective_policy(schedule), now, {}, schedule.started.keys(), since
+        )
         for run in due_runs[RUNS_PER_UPDATE_MAX:]:
             run.begun, wake_at = False, now
         for run in due_runs[:RUNS_PER_UPDATE_MAX]:
@@ -224,7 +227,7 @@ class ScheduleKey(Component[str]):
         await self.state.put(schedule)
 
 
-def _policy(schedule: StoredSchedule) -> JobPolicy:
+def _effective_policy(schedule: StoredSchedule) -> JobPolicy:
     """Return the schedule's policy, but with ``overlap="skip"`` in place of "allow" if too many runs are active.
 
     Otherwise runs that never end would make the stored schedule grow without bound.

@@ -16,7 +16,7 @@ from quorate.app.workflows.journal.records import StartOptions, to_datetime
 __all__ = ["SCHEDULES", "ScheduleStatus", "StoredSchedule", "Terms", "status_of"]
 
 SCHEDULES: Final = "schedules"
-"""The name of the hidden component."""
+"""The name of the internal component that stores and runs the schedules."""
 
 
 class Terms(msgspec.Struct, frozen=True):

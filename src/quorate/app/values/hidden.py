@@ -261,7 +261,7 @@ def _mark(data: bytes, node: _TypeNode, value: Any, is_in_dump: bool) -> bytes |
     if (cls in SCALARS and not node.is_secret) or marks.is_secret(data):
         return data
     if (node.is_secret and data != _NONE) or _is_secret(cls):
-        return marks.as_secret(data)
+        return marks.mark_secret(data)
     if value is not UNKNOWN and cls not in _CONTAINERS and _is_record(cls):
         if models.is_model(cls) and cls in node.classes and not is_in_dump:
             return data
@@ -276,7 +276,7 @@ def _mark(data: bytes, node: _TypeNode, value: Any, is_in_dump: bool) -> bytes |
         marked = _mark_items(marks.items_of(data), node, value, is_in_dump)
     else:  # a serializer may have turned a record with secrets into text
         marked = None if _has_hidden(value) else data
-    return marked or marks.as_secret(data)
+    return marked or marks.mark_secret(data)
 
 
 def _mark_items(items: list[bytes], node: _TypeNode, value: Any, is_in_dump: bool) -> bytes | None:
@@ -287,10 +287,10 @@ def _mark_items(items: list[bytes], node: _TypeNode, value: Any, is_in_dump: boo
         inner = node.item(position)
         if (field := node.fields.get(position)) is not None:
             inner, part = field.node, getattr(value, field.name, part)
-        marked.append(marks.as_secret(item) if node.lacks(position) else _mark(item, inner, part, is_in_dump))
+        marked.append(marks.mark_secret(item) if node.lacks(position) else _mark(item, inner, part, is_in_dump))
     if None in marked or (marked == items and UNKNOWN in values[:1] and not node.fields and _has_hidden(value)):
         return None
-    return marks.with_items(filter(None, marked))
+    return marks.build_array(filter(None, marked))
 
 
 def _mark_pairs(pairs: list[tuple[bytes, bytes]], node: _TypeNode, value: Any, is_in_dump: bool) -> bytes | None:
@@ -309,18 +309,18 @@ def _mark_pairs(pairs: list[tuple[bytes, bytes]], node: _TypeNode, value: Any, i
         if node.lacks(name) or (
             field is not None and any(_is_excluded_by(condition, part) for condition in field.conditions)
         ):
-            new_key, new_item = marks.as_excluded(key), item
+            new_key, new_item = marks.mark_excluded(key), item
         elif field is None and part is UNKNOWN and is_in_dump and _has_hidden(value):
             # A serializer has added this key, which may hold a hidden value.
             return None
         elif (inner := _mark(item, node.item(1) if field is None else field.node, part, is_in_dump)) is not None:
             new_item = inner
         else:
-            new_key, new_item = key if marks.is_excluded(key) else marks.as_name_of_secret(key), item
+            new_key, new_item = key if marks.is_excluded(key) else marks.mark_name_of_secret(key), item
         if new_key is None:
             return None
         marked.append((new_key, new_item))
-    return marks.with_pairs(marked)
+    return marks.build_map(marked)
 
 
 def _is_excluded_by(condition: Callable[[Any], Any] | None, value: Any) -> bool:
@@ -352,9 +352,9 @@ def conceal_encoded(data: bytes) -> bytes:
     if not marks.may_have_marks(data):
         return data
     if marks.is_array(data):
-        return marks.with_items(map(conceal_encoded, marks.items_of(data)))
+        return marks.build_array(map(conceal_encoded, marks.items_of(data)))
     if marks.is_map(data):
-        return marks.with_pairs([(key, conceal_encoded(item)) for key, item in marks.pairs_of(data)])
+        return marks.build_map([(key, conceal_encoded(item)) for key, item in marks.pairs_of(data)])
     try:
         inner = msgspec.msgpack.decode(data, type=bytes)
         msgspec.msgpack.decode(inner, type=msgspec.Raw)
@@ -370,12 +370,12 @@ def _conceal(data: bytes, node: _TypeNode | None, shows_names: bool, is_in_secre
     if node.is_open and is_secret:
         if node.takes_text or not (marks.is_map(data) or marks.is_array(data)):
             return _MASK
-        return marks.with_pairs([(_MASK, _MASK)]) if marks.is_map(data) else marks.with_items([_MASK])
+        return marks.build_map([(_MASK, _MASK)]) if marks.is_map(data) else marks.build_array([_MASK])
     if (node.is_secret and not node.is_open) or not (is_secret or marks.may_have_marks(data)):
         return data
     if marks.is_array(data):
         items = enumerate(marks.items_of(data))
-        return marks.with_items(
+        return marks.build_array(
             _conceal(item, _inner_node(node, position, position), shows_names, is_secret) for position, item in items
         )
     if not marks.is_map(data):
@@ -387,7 +387,7 @@ def _conceal(data: bytes, node: _TypeNode | None, shows_names: bool, is_in_secre
             pairs.append((key, _conceal(item, inner, shows_names, is_secret or marks.is_name_of_secret(key))))
         elif shows_names:
             pairs.append((key, _MASK))
-    return marks.with_pairs(pairs)
+    return marks.build_map(pairs)
 
 
 def _inner_node(node: _TypeNode, key: Any, position: int) -> _TypeNode | None:

@@ -1,4 +1,4 @@
-"""Marks secrets and excluded fields in MessagePack data, so that they can be hidden without knowing its type. Pure.
+"""Marks secrets and excluded fields in MessagePack data, so that they can be hidden without knowing its type.
 
 MessagePack has several forms for most values, and msgspec always writes the shortest. A *mark* is a longer form, so
 every decoder, and every release of Quorate, reads a marked value like any other:
@@ -9,7 +9,7 @@ every decoder, and every release of Quorate, reads a marked value like any other
 
 Marks are stored, so their meaning must never change.
 
->>> data = as_secret(msgspec.msgpack.encode("swordfish"))
+>>> data = mark_secret(msgspec.msgpack.encode("swordfish"))
 >>> msgspec.msgpack.decode(data), is_secret(data)
 ('swordfish', True)
 """
@@ -23,8 +23,21 @@ from typing import Final
 import msgspec
 
 __all__ = [
-    "as_excluded", "as_name_of_secret", "as_secret", "copy_marks", "is_array", "is_excluded", "is_map",
-    "is_name_of_secret", "is_secret", "items_of", "may_have_marks", "name_of", "pairs_of", "with_items", "with_pairs",
+    "build_array",
+    "build_map",
+    "copy_marks",
+    "is_array",
+    "is_excluded",
+    "is_map",
+    "is_name_of_secret",
+    "is_secret",
+    "items_of",
+    "mark_excluded",
+    "mark_name_of_secret",
+    "mark_secret",
+    "may_have_marks",
+    "name_of",
+    "pairs_of",
 ]  # fmt: skip
 
 _TEXT_16: Final = b"\xda"
@@ -33,27 +46,31 @@ _BYTES_32: Final = b"\xc6"
 _ARRAY_32: Final = b"\xdd"
 _MAP_32: Final = b"\xdf"
 _INT_64: Final = b"\xd3"
-_INTEGERS: Final = frozenset([*range(0x80), *range(0xCC, 0xD4), *range(0xE0, 0x100)])
-_HEADERS: Final = {
+_INTEGER_FIRST_BYTES: Final = frozenset([*range(0x80), *range(0xCC, 0xD4), *range(0xE0, 0x100)])
+_HEADER_BY_FIRST_BYTE: Final = {
     **dict.fromkeys(range(0xA0, 0xC0), (_TEXT_32, 0)), 0xD9: (_TEXT_32, 1), 0xDA: (_TEXT_32, 2), 0xDB: (_TEXT_32, 4),
     0xC4: (_BYTES_32, 1), 0xC5: (_BYTES_32, 2), 0xC6: (_BYTES_32, 4),
     **dict.fromkeys(range(0x90, 0xA0), (_ARRAY_32, 0)), 0xDC: (_ARRAY_32, 2), 0xDD: (_ARRAY_32, 4),
     **dict.fromkeys(range(0x80, 0x90), (_MAP_32, 0)), 0xDE: (_MAP_32, 2), 0xDF: (_MAP_32, 4),
 }  # fmt: skip
-"""For each first byte of a value with a length: the first byte of its longest form, and the size of its length field.
+"""Maps the first byte of a string, bytes, array or map to a pair.
+
+The pair has the byte for the same type with a 32-bit length, and the number of length bytes that follow the first byte.
 """
 _SECRET: Final = re.compile(rb"[\xdb\xc6\xdd\xdf]\0\0|\xd3(?:[\0-\x7f]|\xff{4}[\x80-\xff])")
+"""Matches the start of a value that is marked as secret, that is, encoded in a longer form than it needs."""
 _ANY_MARK: Final = re.compile(_SECRET.pattern + rb"|\xda\0")
 
-_split: Final = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
+_split_array: Final = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
 
 
 def _parse(data: bytes) -> tuple[bytes, int, bytes]:
-    """Return the first byte of a value's longest MessagePack form, the value's length, and its contents.
+    """Split an encoded value into (type byte, length, contents).
 
-    The byte is empty for a value that has no length, such as a number.
+    The type byte is the one that MessagePack uses for that type with a 32-bit length: ``_TEXT_32`` for any string, for
+    example. It is ``b""`` for a type without a length, such as a number.
     """
-    form, size = _HEADERS.get(data[0], (b"", 0))
+    form, size = _HEADER_BY_FIRST_BYTE.get(data[0], (b"", 0))
     length = int.from_bytes(data[1 : 1 + size], "big") if size else data[0] & (0x1F if form == _TEXT_32 else 0x0F)
     return form, length, data[1 + size :]
 
@@ -70,7 +87,7 @@ def is_map(data: bytes) -> bool:
 
 def items_of(array: bytes) -> list[bytes]:
     """Return the encoded items of an array."""
-    return list(map(bytes, _split(array)))
+    return list(map(bytes, _split_array(array)))
 
 
 def pairs_of(data: bytes) -> list[tuple[bytes, bytes]]:
@@ -86,13 +103,13 @@ def name_of(key: bytes) -> str | None:
     return contents.decode() if form == _TEXT_32 else None
 
 
-def with_items(items: Iterable[bytes]) -> bytes:
-    """Return an array of encoded items."""
+def build_array(items: Iterable[bytes]) -> bytes:
+    """Return the MessagePack array of items that are already encoded."""
     return msgspec.msgpack.encode(list(map(msgspec.Raw, items)))
 
 
-def with_pairs(pairs: list[tuple[bytes, bytes]]) -> bytes:
-    """Return a map of encoded keys and values."""
+def build_map(pairs: list[tuple[bytes, bytes]]) -> bytes:
+    """Return the MessagePack map of keys and values that are already encoded."""
     count = len(pairs)
     if count < 16:
         header = bytes([0x80 | count])
@@ -106,12 +123,12 @@ def may_have_marks(data: bytes) -> bool:
     return _ANY_MARK.search(data) is not None
 
 
-def as_secret(data: bytes) -> bytes | None:
+def mark_secret(data: bytes) -> bytes | None:
     """Re-encode a value in its longest MessagePack form, which marks it as secret.
 
-    Returns None if the value has no such form that can be told from its normal one, as for a float.
+    Returns None if the value has no form longer than its normal one, such as a float.
     """
-    if data[0] in _INTEGERS:
+    if data[0] in _INTEGER_FIRST_BYTES:
         number: int = msgspec.msgpack.decode(data)
         return _INT_64 + number.to_bytes(8, "big", signed=True) if -(1 << 31) <= number < 1 << 63 else None
     form, length, contents = _parse(data)
@@ -119,16 +136,16 @@ def as_secret(data: bytes) -> bytes | None:
 
 
 def is_secret(data: bytes) -> bool:
-    """Return whether an encoded value is marked as secret; see :func:`as_secret`."""
+    """Return whether an encoded value is marked as secret; see :func:`mark_secret`."""
     return _SECRET.match(data) is not None
 
 
-def as_excluded(name: bytes) -> bytes | None:
+def mark_excluded(name: bytes) -> bytes | None:
     """Re-encode the map key ``name`` so that it marks its field as excluded.
 
     Returns None if the key is not a string, or is too long to be marked.
     """
-    return as_secret(name) if _parse(name)[0] == _TEXT_32 else None
+    return mark_secret(name) if _parse(name)[0] == _TEXT_32 else None
 
 
 def is_excluded(name: bytes) -> bool:
@@ -136,7 +153,7 @@ def is_excluded(name: bytes) -> bool:
     return name.startswith(_TEXT_32 + b"\0\0")
 
 
-def as_name_of_secret(name: bytes) -> bytes | None:
+def mark_name_of_secret(name: bytes) -> bytes | None:
     """Re-encode the map key ``name`` so that it marks its value as secret.
 
     Returns None if the key is not a string, or is too long to be marked.
@@ -158,13 +175,13 @@ def copy_marks(data: bytes, old_data: bytes) -> bytes:
     if is_secret(data) or not may_have_marks(old_data):
         return data
     if is_secret(old_data):
-        return as_secret(data) or data
+        return mark_secret(data) or data
     if is_array(data) and is_array(old_data) and len(items := items_of(data)) == len(old_items := items_of(old_data)):
-        return with_items(map(copy_marks, items, old_items))
+        return build_array(map(copy_marks, items, old_items))
     if not (is_map(data) and is_map(old_data)):
         return data
     by_name, pairs = {name_of(key) or key: (key, item) for key, item in pairs_of(old_data)}, []
     for key, item in pairs_of(data):
         old_key, old_item = by_name.get(name_of(key) or key, (key, item))
         pairs.append((max(key, old_key, key=len), copy_marks(item, old_item)))
-    return with_pairs(pairs)
+    return build_map(pairs)

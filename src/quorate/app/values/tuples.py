@@ -57,9 +57,9 @@ def _shorten(data: bytes, kinds: list[Any]) -> bytes:
     if marks.is_array(data):
         lengths = [len(fields_of(kind)) for kind in kinds if _is_named_tuple(kind)]
         items = enumerate(marks.items_of(data)[: max(lengths, default=None)])
-        return marks.with_items(_shorten(item, fields.get(at) or item_kinds(kinds, at)) for at, item in items)
+        return marks.build_array(_shorten(item, fields.get(at) or item_kinds(kinds, at)) for at, item in items)
     keys, values = item_kinds(kinds, 0), item_kinds(kinds, 1)
-    return marks.with_pairs([
+    return marks.build_map([
         (_shorten(key, keys), _shorten(item, fields.get(marks.name_of(key), values)))
         for key, item in marks.pairs_of(data)
     ])  # fmt: skip

@@ -51,7 +51,7 @@ Out = TypeVar("Out")
 STEP_SECONDS: Final = 600.0
 """The default timeout of one attempt at a step."""
 ID_BYTES_MAX: Final = 256
-"""The maximum length of a run's id, which becomes part of the storage keys for the results of the run's calls."""
+"""The maximum length of a run's id. Components that the run calls store their results under keys that contain it."""
 
 
 class Workflow(Generic[In, Out]):

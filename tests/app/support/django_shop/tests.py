@@ -24,7 +24,7 @@ from quorate.app.delivery.outbox import Outbox
 from quorate.app.django import url
 from quorate.app.django.management.commands import quorate_worker
 from quorate.app.django.models import WaitingRow
-from quorate.app.django.project import find_own_app
+from quorate.app.django.project import find_configured_app
 from quorate.app.django.queues import Enqueued
 from quorate.errors import ConfigError, LimitExceeded, StepFailed
 from quorate.testing import run_app_sync
@@ -323,7 +323,7 @@ class OwnApp(TransactionTestCase):
     @with_one_child
     @override_settings(QUORATE_APP="shop.bare:app")
     def test_connections_are_closed_although_the_app_declares_no_database(self):
-        with run_app_sync(find_own_app()) as rig:
+        with run_app_sync(find_configured_app()) as rig:
             for task in 2 * [bare.in_thread, bare.in_child]:
                 self.assertFalse(rig.call(task.execute()), task)
 

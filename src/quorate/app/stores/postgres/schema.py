@@ -16,6 +16,7 @@ __all__ = ["CREATE", "REWRITE", "TABLES", "UPGRADE", "UPGRADES", "VERSION", "WRI
 
 VERSION: Final = 1
 UPGRADES: Final = 2
+"""How many upgrades of the schema this release knows."""
 WRITER_DAYS: Final = 30
 """How long a row of ``quorate_writers`` stays after its last write."""
 
@@ -405,8 +406,9 @@ BEGIN
 END $$;
 """.replace("{writer_days}", str(WRITER_DAYS))
 
-# Whichever role runs the upgrade, new objects get the owner and the grants of the existing tables; see `privately`.
-_ADOPT: Final = """
+# Gives new objects the owner and the grants of the existing tables, whichever role runs the upgrade. See also
+# privately() in postgres/rights.py.
+_COPY_OWNER_AND_GRANTS: Final = """
 DECLARE
     _heads pg_class := (SELECT c FROM pg_class c WHERE oid = '{schema}.quorate_heads'::regclass);
     _command text;
@@ -433,12 +435,12 @@ INSERT INTO {{schema}}.quorate_upgrades VALUES (1);
 CREATE TABLE {{schema}}.quorate_writers (
     writer text COLLATE "C" PRIMARY KEY, number bigint NOT NULL, written_at timestamptz NOT NULL
 ) WITH (fillfactor = 20);
-{_UPGRADED}{_ADOPT.replace("{tables}", "['quorate_upgrades', 'quorate_writers']")}
+{_UPGRADED}{_COPY_OWNER_AND_GRANTS.replace("{tables}", "['quorate_upgrades', 'quorate_writers']")}
 """
 
 _UPGRADE_2: Final = f"""
 INSERT INTO {{schema}}.quorate_upgrades VALUES (2);
-{indexes.TABLES}{indexes.ROUTINES}{_ADOPT.replace("{tables}", "['quorate_indexed', 'quorate_seals']")}
+{indexes.TABLES}{indexes.ROUTINES}{_COPY_OWNER_AND_GRANTS.replace("{tables}", "['quorate_indexed', 'quorate_seals']")}
 """
 
 

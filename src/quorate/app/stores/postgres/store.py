@@ -37,25 +37,28 @@ from quorate.postgres.database import Database
 
 __all__ = ["PostgresStore"]
 
-LANES: Final = 2
-"""How many batchers (*lanes*) send groups of commits at the same time."""
+COMMIT_BATCHERS: Final = 2
+"""How many groups of commits may be in flight at the same time. Each has its own batcher."""
 COMMIT_BYTES_MAX: Final = 64 << 20
 PAGE_BYTES: Final = 2 << 20
-_FIRST_BYTES: Final = f"""
+_LIMIT_TO_PAGE_BYTES: Final = f"""
 SELECT name, value, total FROM (
     SELECT *, count(*) OVER () AS total, sum(length(value)) OVER (ORDER BY name) - length(value) AS bytes FROM (%s) r
 ) r WHERE bytes < {PAGE_BYTES} ORDER BY name
 """
-"""The first rows of a scan, each with the number of all. The server knows the length of a value without reading it."""
+"""Wraps a scan so that it returns about ``PAGE_BYTES`` of values. The column ``total`` counts the rows before that cut.
+
+This is cheap, because the server knows the length of a value without reading it.
+"""
 DUE_PAGE_ROWS: Final = 250
 PURGE_ROWS: Final = 1000
 _NO_EPOCH: Final = -1
-"""Below every stored epoch."""
+"""A value below every stored epoch."""
 _HEAD_ARRAYS: Final = ("text", "text", "bytea", "bigint", "bigint", "bigint", "")
 """The columns of heads that are sent as text."""
 _ENTRY_ARRAYS: Final = ("bigint", "text", "bytea", "text", "text", "bytea", "", "")
 _INDEX_ARRAYS: Final = ("bigint", "text", "bytea", "text", "text", "bytea", "bytea", "")
-"""Likewise for entries. The values of index rows are empty, so they are sent as text too."""
+"""Like ``_HEAD_ARRAYS``, for entries and index rows. The values of index rows are empty, so they are sent as text."""
 
 _Columns: TypeAlias = tuple[Any, ...]
 
@@ -70,21 +73,21 @@ class PostgresStore:
     def __init__(self, database: Database, app: int, cluster: str) -> None:
         self.continuity: Final = Continuity(database, app, cluster)
         self._database = database
-        self._upkeep = asyncio.Lock()
+        self._upkeep_lock = asyncio.Lock()
         """Serializes seals and purges, which share a lane."""
         self._takes: Batcher[tuple[str, str, int], None] = Batcher(self._take_group)
         self._loads: Batcher[_Columns, tuple[int, bytes]] = Batcher(self._load_group)
         self._gets: Batcher[_Columns, Entry | None] = Batcher(self._get_group)
         self._scans: Batcher[_Columns, list[Entry]] = Batcher(self._scan_group)
-        self._lanes: list[Batcher[Commit, int]] = [
-            Batcher(functools.partial(self._commit_group, f"commit {lane}")) for lane in range(LANES)
+        self._commit_batchers: list[Batcher[Commit, int]] = [
+            Batcher(functools.partial(self._commit_group, f"commit {lane}")) for lane in range(COMMIT_BATCHERS)
         ]
         self._last_commits: dict[Slot, tuple[Batcher[Commit, int], asyncio.Future[int]]] = {}
         """The batcher and the result of each slot's latest commit."""
 
     async def close(self) -> None:
         """Fail all requests that have no result yet."""
-        batchers: list[Batcher[Any, Any]] = [self._takes, self._loads, self._gets, self._scans, *self._lanes]
+        batchers: list[Batcher[Any, Any]] = [self._takes, self._loads, self._gets, self._scans, *self._commit_batchers]
         await asyncio.gather(*(batcher.close() for batcher in batchers), self.continuity.close())
 
     async def _select(self, function: str, *arguments: object) -> list[Any]:
@@ -156,7 +159,7 @@ class PostgresStore:
     async def _scan_page(self, address: Address, start: bytes, end: bytes, limit: int) -> tuple[list[Entry], bool]:
         """See :func:`scan_page`."""
         columns = zip((*_entry_prefix(address, "item"), start, end, MEASURED_PAGE_ENTRIES))
-        rows = await self.continuity.select("scan", *columns, within=_FIRST_BYTES)
+        rows = await self.continuity.select("scan", *columns, within=_LIMIT_TO_PAGE_BYTES)
         has_more = len(rows) == MEASURED_PAGE_ENTRIES or (bool(rows) and len(rows) < rows[0][2])
         return [Entry("item", name, value) for name, value, _ in rows], has_more
 
@@ -207,7 +210,7 @@ class PostgresStore:
 
     async def seal(self, component: str, index: str, seal: bytes) -> None:
         """See :class:`IndexStore`."""
-        async with self._upkeep:
+        async with self._upkeep_lock:
             await self.continuity.write("seal", "upkeep", lambda: (component, index, seal))
 
     # Writing
@@ -217,7 +220,7 @@ class PostgresStore:
         commit."""
         deleted = PURGE_ROWS
         while deleted == PURGE_ROWS:
-            async with self._upkeep:
+            async with self._upkeep_lock:
                 deleted = await self.continuity.write("purge", "upkeep", lambda: (now, PURGE_ROWS))
 
     def commit(self, commit: Commit) -> asyncio.Future[int]:
@@ -231,7 +234,7 @@ class PostgresStore:
                 size += len(entry.value)
                 largest = max(largest, len(entry.value))
         if largest <= self.value_max and size <= COMMIT_BYTES_MAX and len(commit.entries) <= self.entries_max:
-            lane = self._lane_of(address.slot)
+            lane = self._choose_commit_batcher(address.slot)
             result = lane.submit(commit, (address.component, address.key), size)
             self._last_commits[address.slot] = lane, result
             return result
@@ -244,20 +247,20 @@ class PostgresStore:
         )
         return refusal
 
-    def _lane_of(self, slot: Slot) -> Batcher[Commit, int]:
+    def _choose_commit_batcher(self, slot: Slot) -> Batcher[Commit, int]:
         """Return the batcher for a commit.
 
         Under light load, using two batchers cuts latency. Under heavy load, using one is cheaper.
         """
         last = self._last_commits.get(slot)
         if last is not None and not last[1].done():
-            # Keep the slot in one batcher. The shared locks of two batchers could overlap forever, and so starve the
-            # slot's next owner.
+            # Keep the slot in one batcher. Each group of commits takes a shared lock on the slot. With two batchers,
+            # one might always have that lock, and the slot's next owner would never get its exclusive lock.
             return last[0]
-        return self._lanes[0 if self._lanes[0].is_gathering else hash(slot) % LANES]
+        return self._commit_batchers[0 if self._commit_batchers[0].is_gathering else hash(slot) % COMMIT_BATCHERS]
 
     async def _commit_group(self, lane: str, commits: list[Commit]) -> list[int | Moved]:
-        now = time.time_ns() // 1000 * 2  # keeps versions growing after a tombstone is gone
+        now = time.time_ns() // 1000 * 2  # versions follow the clock, so they grow even if a key's row was purged
         heads: list[_Columns] = []
         results: list[int | Moved] = []
         for index, commit in enumerate(commits):

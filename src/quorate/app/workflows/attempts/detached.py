@@ -36,7 +36,7 @@ class Forget(msgspec.Struct, tag=True):
 
 
 class Collected(msgspec.Struct):
-    """The reply to :class:`Collect`: the attempt is still running, has ended with an ``entry``, or has no result."""
+    """The reply to :class:`Collect`. If no field is set, the attempt is unknown or has ended without a result."""
 
     is_running: bool = False
     entry: JournalEntry | None = None
@@ -98,6 +98,6 @@ class DetachedAttempts:
             attempt.stop()
 
     def forget_all(self) -> None:
-        """Interrupt all attempts, because this worker's session has ended, so their runs no longer wait for them."""
+        """Interrupt and drop all attempts. Once this worker's session has ended, no run waits for their results."""
         for token in list(self.attempts):
             self.forget(token)

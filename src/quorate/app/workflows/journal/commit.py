@@ -52,7 +52,7 @@ class RunCommit:
         self.cleared = cleared
         """The names of maps, other than the journal, whose rows are all dropped."""
         self.record = record
-        """The new record, or None if it is unchanged. To change the record, the writer must have the key to itself."""
+        """The new record, or None if it is unchanged. A change needs exclusive access to the run's key."""
         self.replaced = replaced
         """Journal entries to overwrite, by name, even if they already have an outcome. None deletes the entry."""
         self.entries = [] if entries is None else entries
@@ -71,10 +71,9 @@ class WantedRows(NamedTuple):
     signals: tuple[str, ...] = ()
     """For each of these signal names, read the oldest unread signal."""
     child: str = ""
-    """The key of a call that subscribed to a child. Read that child's outcome, which was too large to keep in
-    memory."""
+    """Read one child's outcome, which was too large to keep in memory. This is the key of the call that awaits it."""
     parents: int = 0
-    """Read up to this many of the waiting parents."""
+    """Read up to this many of the runs that wait for this run's outcome."""
     outcome: bool = False
     """Whether to read the run's own outcome."""
     children_bytes: int = 0

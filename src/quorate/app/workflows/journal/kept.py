@@ -1,4 +1,4 @@
-"""Outcomes that ``resume()`` has taken out of the journal's order, but whose steps must not run again. No I/O.
+"""Preserves the outcomes of steps that must not run again, although ``resume()`` goes back to before them. No I/O.
 
 When the resumed code reaches such a step, it reuses the stored outcome. There are two ways to store one. The start of a
 child is *kept*: it is stored under the key of its call. Any other outcome is *saved*: it is found by the step's name
@@ -20,8 +20,8 @@ from quorate.app.values.shapes import has_varying
 __all__ = [
     "KEPT",
     "SAVED",
-    "find_kept",
-    "find_saved",
+    "find_preserved_outcomes",
+    "find_saved_key",
     "find_unused_outcomes",
     "has_same_arguments",
     "reuse",
@@ -29,14 +29,15 @@ __all__ = [
 ]
 
 KEPT: Final = "kept/"
-"""The prefix of the entry that ``resume()`` leaves when it forgets a call that started or followed a child.
+"""The prefix of the journal entry that replaces a call which ``resume()`` removes, if the call started or subscribed
+to a child.
 
-If the entry has a value, that value is reused as the call's result. If it has none, the call is made again, and the
-entry's ``generation`` holds the run's ``renewals`` at that time. An outcome that a child sends for a subscription with
-a lower ``renewals`` is out of date, and is dropped.
+If the entry has a value, that value is reused as the call's result. Otherwise the call is made again, and the entry's
+``generation`` is the lowest valid subscription number (see ``RunRecord.renewals``). If the child sends its outcome for
+an older subscription, that outcome is dropped.
 """
 SAVED: Final = "saved/"
-"""The prefix of the entries that :func:`save_outcome` returns."""
+"""The prefix of a journal entry that preserves the outcome of a step across ``resume()``, for the step to reuse."""
 
 
 def has_same_arguments(step: Step, other: Step | JournalEntry) -> bool:
@@ -44,7 +45,7 @@ def has_same_arguments(step: Step, other: Step | JournalEntry) -> bool:
     return step.digest == other.digest or bool(step.shape and step.method.match_varying(other.shape, step.shape))
 
 
-def find_saved(step: Step, saved: Mapping[Any, list[Any]], source_of: Callable[[Any], Step | JournalEntry]) -> Any:
+def find_saved_key(step: Step, saved: Mapping[Any, list[Any]], source_of: Callable[[Any], Step | JournalEntry]) -> Any:
     """Return the key of ``saved`` under which to look for a reusable outcome of ``step``.
 
     The key is (target, digest of the arguments). Arguments that encode differently each time, such as encrypted ones,
@@ -61,7 +62,7 @@ def find_saved(step: Step, saved: Mapping[Any, list[Any]], source_of: Callable[[
 def save_outcome(outcome: JournalEntry, step: Step, generation: int) -> tuple[str, JournalEntry]:
     """Return the name and the journal entry that preserve an outcome across ``resume()``, for its step to reuse.
 
-    The entry has the kind "child" and no position, whatever the step was, because a replay ignores such entries.
+    A replay must skip the entry. So the entry always has the kind "child" and no position, which replays ignore.
     """
     saved = JournalEntry(
         "child", step.target, outcome.started, digest=step.digest, value=outcome.value, error=outcome.error,
@@ -76,7 +77,7 @@ def find_unused_outcomes(entries: Mapping[str, JournalEntry]) -> list[str]:
     return sorted(saved - {entry.saved_as for entry in entries.values()}) if saved else []
 
 
-def find_kept(entries: Mapping[str, JournalEntry]) -> dict[Any, list[JournalEntry]]:
+def find_preserved_outcomes(entries: Mapping[str, JournalEntry]) -> dict[Any, list[JournalEntry]]:
     """Return the outcomes that ``resume()`` has preserved in a journal, in the form that :func:`reuse` takes.
 
     A call that started or followed a child is listed under its key. Other outcomes are listed under (target, digest of
@@ -94,12 +95,12 @@ def find_kept(entries: Mapping[str, JournalEntry]) -> dict[Any, list[JournalEntr
 def reuse(kept: dict[Any, list[JournalEntry]], step: Step, entry: JournalEntry) -> None:
     """If ``resume()`` has preserved an outcome for ``step``, move it into ``entry``, so that the step is not run.
 
-    Call this before the step's first attempt. ``kept`` is the result of :func:`find_kept`.
+    Call this before the step's first attempt. ``kept`` is the result of :func:`find_preserved_outcomes`.
     """
     if entry.attempts or entry.prevented or entry.error or entry.value:
         return
     is_for_child = step.kind == "call" and step.key in kept and step.reference.definition.is_workflow
-    name = step.key if is_for_child else find_saved(step, kept, lambda outcome: outcome)
+    name = step.key if is_for_child else find_saved_key(step, kept, lambda outcome: outcome)
     if name not in kept:
         return
     outcome = kept[name].pop()

@@ -43,10 +43,10 @@ ITEMS_MAX: Final = 100_000
 ITEM_BYTES_MAX: Final = 64 << 10
 BATCH_BYTES: Final = 64 << 10
 """A batch is full once its items add up to more than this many bytes."""
-BATCH_OUTPUTS: Final = 8
+OUTPUTS_PER_COMMIT_MAX: Final = 8
 """The most outputs whose items are stored in one commit."""
 RETRIED_NUMBERS_MAX: Final = 10_000
-"""The maximum count of item numbers in one ``Retried``."""
+"""How many items one ``Retried``, the notice that tells readers to discard items, may list."""
 PAGE_BATCHES: Final = 64
 PAGE_BYTES: Final = 512 << 10
 RECENT_BATCHES: Final = 8
@@ -74,6 +74,7 @@ class _Batch(msgspec.Struct, array_like=True, gc=False):
     step: str
     """The key of the step that emitted the items. Empty if ``run()`` itself emitted them, and for a ``Retried``."""
     position: int
+    """If ``run()`` itself emitted the items, the journal position of the last outcome before them. Otherwise 0."""
 
     @property
     def numbers(self) -> range:
@@ -92,6 +93,8 @@ class _AttemptProgress(msgspec.Struct, array_like=True):
 
 
 class _Summary(msgspec.Struct, omit_defaults=True):
+    """The one row that describes all outputs of a run. Each commit of items rewrites it."""
+
     version: int
     ends: dict[str, int] = {}
     """The last item number of each output."""
@@ -122,7 +125,7 @@ def take_batch(items: Iterable[Emitted]) -> list[Emitted]:
         batch.append(item)
         names.add(item[0])
         size += len(item[1]) + 5
-        if size > BATCH_BYTES or len(names) == BATCH_OUTPUTS:
+        if size > BATCH_BYTES or len(names) == OUTPUTS_PER_COMMIT_MAX:
             break
     return batch
 
@@ -140,9 +143,10 @@ class OutputLog:
         self._state = state
         self._rows = state.map(_MAP, _Batch)
         self._summary = _Summary(VERSION)
-        self._durable: dict[str, int] = {}
+        self._durable_ends: dict[str, int] = {}
         """For each output, the number of the last durable item. Readers see no later one."""
-        self._recent: dict[str, deque[_Batch]] = {}
+        self._recent_batches: dict[str, deque[_Batch]] = {}
+        """For each output that has had a waiting reader, its newest batches. They save reads from the store."""
         self._readers: dict[asyncio.Future[None], None] = {}
 
     async def load(self) -> None:
@@ -150,7 +154,7 @@ class OutputLog:
         self._summary = await self._state.map(_MAP, _Summary).get(_SUMMARY) or self._summary
         if self._summary.version > VERSION:
             raise Unsupported(f"a later version of Quorate has stored the outputs of {self._state.key.shown}: upgrade")
-        self._durable = dict(self._summary.ends)
+        self._durable_ends = dict(self._summary.ends)
 
     # Writing
 
@@ -159,7 +163,7 @@ class OutputLog:
         if self._summary.marks:
             self._summary.marks = {key: progress for key, progress in self._summary.marks.items() if key in open_steps}
 
-    async def store_emitted(self, emitted: list[RunItem]) -> str:
+    async def store_run_items(self, emitted: list[RunItem]) -> str:
         """Store the output items that ``run()`` itself has emitted, except those that are already stored.
 
         Returns the source line of the first item that exceeds ``ITEMS_MAX``, or an empty string.
@@ -169,7 +173,7 @@ class OutputLog:
         for position, group in itertools.groupby(new, key=lambda emit: emit[0][0]):
             emits = deque(group)
             while emits:
-                await self._prepare()
+                await self._prepare_write()
                 if summary.count >= ITEMS_MAX:
                     return emits[0][3] or "?"
                 items = take_batch(emit[1:3] for emit in itertools.islice(emits, ITEMS_MAX - summary.count))
@@ -183,7 +187,7 @@ class OutputLog:
         Skips the items that are already stored, and does nothing if a later attempt has begun. Returns False if the run
         would exceed ``ITEMS_MAX`` items.
         """
-        await self._prepare()
+        await self._prepare_write()
         progress = self._summary.marks.get(step) or _AttemptProgress(attempt, 0, {})
         if progress.attempt != attempt or self.attempts.get(step, attempt) != attempt or index > progress.count:
             return True
@@ -208,7 +212,7 @@ class OutputLog:
             batches = self._scan(name, first - 1)
             await self._retract(name, [n async for batch in batches if batch.step == step for n in batch.numbers])
         self._summary.marks.pop(step, None)
-        await self._prepare()
+        await self._prepare_write()
         await self._store({})
 
     async def retract_forgotten(self, position: int, kept: Container[str]) -> None:
@@ -229,7 +233,7 @@ class OutputLog:
                     is_kept.update(dict.fromkeys(batch.numbers, stays))
             await self._retract(name, [number for number, stays in is_kept.items() if not stays])
             count += sum(is_kept.values())
-        await self._prepare()
+        await self._prepare_write()
         summary.count, summary.marks, summary.last_emit = count, {}, min(summary.last_emit, (position, 0))
         await self._store({})
 
@@ -245,13 +249,14 @@ class OutputLog:
         return _MAP, _SUMMARY, _encode(self._summary)
 
     async def _retract(self, name: str, numbers: list[int]) -> None:
+        """Append ``Retried`` items to the output ``name``, which tell readers to discard the items ``numbers``."""
         for start in range(0, len(numbers), RETRIED_NUMBERS_MAX):
-            await self._prepare()
+            await self._prepare_write()
             number = self._summary.ends[name] = self._summary.ends[name] + 1
             await self._store({name: _Batch(number, [tuple(numbers[start : start + RETRIED_NUMBERS_MAX])], "", 0)})
 
-    async def _prepare(self) -> None:
-        """Load the key, and raise if it may not be written. Await nothing between this and :meth:`_store`."""
+    async def _prepare_write(self) -> None:
+        """Load the run's state, and raise if it refuses writes. Await nothing between this and :meth:`_store`."""
         if not self._state.key.is_loaded:
             await self._state.prepare()
         if (refusal := self._state.refusal) is not None:
@@ -277,9 +282,9 @@ class OutputLog:
             changes.add(Entry("item", f"{_MAP}/{generation}/{name}".encode(), value))
         await self._state.save(changes)
         for name, batch in batches.items():
-            self._durable[name] = max(self._durable.get(name, 0), batch.numbers[-1])
-            if name in self._recent:
-                self._recent[name].append(batch)
+            self._durable_ends[name] = max(self._durable_ends.get(name, 0), batch.numbers[-1])
+            if name in self._recent_batches:
+                self._recent_batches[name].append(batch)
         self.wake_readers()
 
     # Reading
@@ -301,9 +306,9 @@ class OutputLog:
 
     async def wait(self, name: str, after: int, seconds: float, deadlines: Deadlines) -> None:
         """Wait at most ``seconds`` for an item that follows the number ``after``. May return without one."""
-        if self._durable.get(name, 0) <= after:
-            if name not in self._recent:
-                self._recent[name] = deque(maxlen=RECENT_BATCHES)
+        if self._durable_ends.get(name, 0) <= after:
+            if name not in self._recent_batches:
+                self._recent_batches[name] = deque(maxlen=RECENT_BATCHES)
             reader = asyncio.Future[None]()
             self._readers[reader] = None
             deadlines.add(time.monotonic() + seconds, _release, reader)
@@ -315,8 +320,8 @@ class OutputLog:
 
     async def read(self, name: str, after: int, started: float, has_ended: bool) -> OutputPage:
         """Return the next page of durable items that follow the number ``after``."""
-        page = OutputPage(started, after, list(_items_after(after, self._recent.get(name, ()))))
-        if not page.items and self._summary.dropped.get(name, 0) <= after < self._durable.get(name, 0):
+        page = OutputPage(started, after, list(_items_after(after, self._recent_batches.get(name, ()))))
+        if not page.items and self._summary.dropped.get(name, 0) <= after < self._durable_ends.get(name, 0):
             rows = self._rows.items(f"{name}/", after=_row_name(name, after), limit=PAGE_BATCHES)
             page.items = list(_items_after(after, [batch async for _, batch in rows]))
         if not page.items:
@@ -326,7 +331,7 @@ class OutputLog:
 
     async def read_last(self, name: str, count: int) -> OutputPage:
         """Return the last ``count`` durable items, or fewer if they do not fit into a page."""
-        after = max(self._durable.get(name, 0) - count, self._summary.dropped.get(name, 0))
+        after = max(self._durable_ends.get(name, 0) - count, self._summary.dropped.get(name, 0))
         page = await self.read(name, after, 0.0, False)
         if sum(map(len, page.items)) >= PAGE_BYTES and count > 1:
             return await self.read_last(name, count // 2)

@@ -36,14 +36,15 @@ from quorate.errors import Moved, QuorateError
 __all__ = ["Retention"]
 
 ERASURE_POLICY: Final = QueuePolicy(8, 1)
-BATCH_RUNS: Final = 128
+"""The limits of the queue in which the erasures of slots wait to run."""
+RUNS_PER_BATCH: Final = 128
 ERASURE_DELAY_FRACTION: Final = 0.2
 ERASURE_DELAY_SECONDS_MAX: Final = 30.0
 """To erase a slot's runs in batches, an erasure may be delayed by ``ERASURE_DELAY_FRACTION`` of the retention, but
 at most by this many seconds. Keep it well below one minute, after which health reports an erasure as overdue."""
-BUSY_SECONDS: Final = 5.0
+BUSY_RUN_SECONDS: Final = 5.0
 """How long an erasure waits for a run that is busy."""
-SWEEP_SECONDS: Final = 60.0
+EXPIRY_MARGIN_SECONDS: Final = 60.0
 """If the stored result of an idempotent call expires within this time, a background sweep may be changing its row.
 The erasure then deletes none of the run's rows itself, and leaves them all to sweeps."""
 CALLERS_MAX: Final = 10_000
@@ -78,7 +79,7 @@ class Retention(WorkKind):
 
         The caller will not repeat those calls. So erasing their runs need not leave tombstones to detect duplicates.
         """
-        # A name with "/" belongs to a nested call. Such a name is rarely used again, and not worth remembering.
+        # A caller name with "/" is made up for the calls within one other call. It rarely recurs, so do not store it.
         if lowest > self._answered_below.get(caller, 0) and "/" not in caller:
             if len(self._answered_below) >= CALLERS_MAX:
                 self._answered_below.clear()
@@ -110,7 +111,7 @@ class Retention(WorkKind):
                 next_due = min(next_due, row.due)
             elif row.kind == "reminder" and is_erasure(row.name):
                 batch.append(row)
-            if len(batch) == BATCH_RUNS:
+            if len(batch) == RUNS_PER_BATCH:
                 errors, batch = (errors + await self._erase_all(owned, batch, retention))[:1], []
         if errors := errors + await self._erase_all(owned, batch, retention):
             raise errors[0]
@@ -124,21 +125,23 @@ class Retention(WorkKind):
         try:
             loads = [state.load() for state in states if not state.prefetch()]
             await asyncio.gather(*loads, return_exceptions=True)
-            errors, slow_jobs = list[BaseException | None](), []
+            errors, slow_erasures = list[BaseException | None](), []
             note_outcome = errors.append
             for state, row in zip(states, rows, strict=True):
                 try:
                     if not state.is_loaded:
                         await state.load()
                     if row.key in owned.activations or _may_have_rows(state.latest):
-                        slow_jobs.append(functools.partial(self._erase_with_rows, owned, state, row.name, retention))
+                        slow_erasures.append(
+                            functools.partial(self._erase_with_rows, owned, state, row.name, retention)
+                        )
                     else:
                         self._erase(state, row.name, retention, []).callbacks.append(note_outcome)
                 except QuorateError as error:  # noqa: PERF203
                     errors.append(error)
-            errors += await asyncio.gather(*(erase() for erase in slow_jobs), return_exceptions=True)
-            # Most erasures share one transaction. Wait for the last one first: the others are then usually complete,
-            # and need no future to wait on.
+            errors += await asyncio.gather(*(erase() for erase in slow_erasures), return_exceptions=True)
+            # Most erasures share one transaction. So wait for the last erasure first: by then the others are usually
+            # complete, which saves creating a future for each.
             for state in reversed(states):
                 if state.queue:
                     with contextlib.suppress(QuorateError):
@@ -161,7 +164,7 @@ class Retention(WorkKind):
             if _record_of(state.latest).has_results:
                 rows += await state.scan("result", b"", b"\xff", limit)
             await state.load()
-            soon = self._clock.now() + SWEEP_SECONDS
+            soon = self._clock.now() + EXPIRY_MARGIN_SECONDS
             can_delete_rows = len(rows) < limit and not any(
                 row.kind == "result" and (row.due or 0.0) < soon for row in rows
             )
@@ -169,7 +172,7 @@ class Retention(WorkKind):
 
         await state.load()
         if self._is_due(state.latest, retention):
-            await self._host.between_instances(owned, state.address.key, erase, time.monotonic() + BUSY_SECONDS)
+            await self._host.between_instances(owned, state.address.key, erase, time.monotonic() + BUSY_RUN_SECONDS)
         else:
             await self._erase(state, name, retention, None).wait()
 
@@ -186,24 +189,28 @@ class Retention(WorkKind):
         head, now = state.latest, self._clock.now()
         record, changes = _record_of(head), Changes(Entry("reminder", name, None))
         changes.may_use_reserve = True
-        # The run has been resumed since, or has parents to notify. Delete only the reminder: the run gets a new one
-        # when it is finished.
+        # The run was resumed after this reminder was set, or it still has to send its outcome to a parent. Keep the
+        # run, and delete only the reminder. The run sets a new one when it has ended and notified its parents.
         if record.ended is None or record.parents:
             return state.submit(changes)
         if (erase_at := record.ended + retention) > now:  # the workflow's retention is now longer
             changes.add(Entry("reminder", erasure_name(erase_at), b"", erase_at))
             return state.submit(changes)
         # A tombstone is a call's result without its contents. It keeps a duplicate of that call from running again.
-        tombstones = tuple([result.without_contents() for result in head.results if self._may_be_repeated(result, now)])
+        tombstones = tuple(
+            [result.without_contents() for result in head.results if self._call_may_be_repeated(result, now)]
+        )
         generations = head.generations
         has_leftovers = head.incarnation or head.spilled_until or (generations and any(generations.values()))
-        # compact() drops a key's message counters only if no message is unsent, receipts can be released, and no
-        # message is stored as failed. A run never stores a message as failed, so only the first two are checked here.
+        # The counters that number the key's messages must stay if a message is still unsent. They must also stay if the
+        # receivers' receipts cannot be released yet: a new numbering would leave a second set of receipts behind.
+        # Unlike compact(), this need not look for failed messages, because a run never stores any.
         needs_counters = head.unsent or (head.sent and not state.slot.storage.formats.releases_receipts)
         if rows is None or has_leftovers or needs_counters:
             erasure = Changes(results=tombstones)
             erasure.erase(head)
-            # Skip the deletion of the key's other reminders. The run has none, and searching would read the whole slot.
+            # Changes.erase() has also asked for a search for the key's other reminders, to delete them. Withdraw that:
+            # an ended run has no other reminders, and the search would read the whole slot.
             del erasure.entries["bundle", BUNDLE]
             erasure.fields.update(is_erasing=False, has_bundle=False)
             state.submit(erasure, merge=True)
@@ -216,11 +223,13 @@ class Retention(WorkKind):
                     changes.add(erased)
         return state.submit(changes)
 
-    def _may_be_repeated(self, result: Result, now: float) -> bool:
+    def _call_may_be_repeated(self, result: Result, now: float) -> bool:
+        """Return whether a duplicate of the call that produced ``result`` may still arrive."""
         return result.expires > now and result.number >= self._answered_below.get(result.caller, 0)
 
 
 def _may_have_rows(head: Head) -> bool:
+    """Return whether a run may have stored rows besides its head."""
     return bool(head.generations or head.has_bundle or _record_of(head).has_results)
 
 

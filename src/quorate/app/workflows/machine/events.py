@@ -1,4 +1,4 @@
-"""The events that the machine handles.
+"""The events that a run's state machine handles.
 
 A *request* arrives in the key's turn, that is, with exclusive access to the run, and may be refused. A *happening*
 reports a fact, and cannot be refused.
@@ -47,7 +47,7 @@ __all__ = [
 
 
 class RunEvent(msgspec.Struct, eq=False, gc=False):
-    """An input of the machine."""
+    """An input of a run's state machine."""
 
 
 class Request(RunEvent):
@@ -61,7 +61,10 @@ class Request(RunEvent):
 
 
 class Start(Request):
-    """A call of ``start()`` or ``execute()``. ``input`` is encoded, and ``parent`` is the calling run, if any."""
+    """A call of ``start()`` or ``execute()``. ``input`` is encoded, and ``parent`` is the calling run, if any.
+
+    ``digest`` and ``shape`` describe the input, so that a repeated start can be compared with the first one.
+    """
 
     input: bytes
     digest: bytes
@@ -106,9 +109,8 @@ class Admit(Request):
 class Resume(Request):
     """A call of ``resume()``.
 
-    The outcomes from ``position`` on are to be removed from the journal. If it is 0, the journal stays as it is. For a
-    waiting run, ``position`` is set only if this worker's code does not match the journal. ``deadline`` is in seconds
-    from now.
+    ``position`` is the first outcome to remove from the journal, or 0 to remove none. If the run is only waiting, it is
+    0 unless this worker's code does not match the journal. ``deadline`` is in seconds from now.
     """
 
     from_step: int | None
@@ -128,9 +130,9 @@ class Follow(Request):
 
 
 class ReturnOutcome(Request):
-    """A parent asks again for the outcome of a child that had this id, but has been erased.
+    """A resumed parent asks again for the outcome of its child, but that child has been erased.
 
-    ``outcome`` is the copy that the parent included in its request. That copy is sent back to the parent.
+    The parent's request includes the ``outcome`` that it received earlier, and that copy is sent back as the answer.
     """
 
     parent: Parent
@@ -140,9 +142,9 @@ class ReturnOutcome(Request):
 class ChildEnded(Request):
     """A child sends its outcome to this run, which has subscribed to it.
 
-    ``incarnation`` is the id that this run had at that time; each ``restart()`` changes it. The name ``subscription``
-    includes a count, the record's ``renewals`` at that time. If that count is below ``forgotten_before``, a
-    ``resume()`` has since discarded the subscription, and the outcome is dropped.
+    ``incarnation`` is this run's incarnation when it subscribed; each ``restart()`` begins a new one. ``subscription``
+    consists of the key of the subscribing call and a number, the value of ``RunRecord.renewals`` when it was made.
+    ``resume()`` has discarded the subscriptions with a number below ``forgotten_before``. Their outcomes are dropped.
     """
 
     incarnation: str
@@ -184,7 +186,7 @@ class Committed(RunEvent):
 class ItemsStored(RunEvent):
     """A ``StoreItems`` or ``RetractItems`` action has ended.
 
-    If the run has emitted too many output items, ``excess`` is the source line that emitted the first one too many.
+    If the run has emitted too many output items, ``excess`` is the source line that first exceeded the limit.
     """
 
     action: object
@@ -207,7 +209,7 @@ class JournalRead(RunEvent):
 
 
 class AttemptResult:
-    """How an attempt has ended. With ``has_result``, its entry has an outcome or the time of the next attempt."""
+    """How an attempt at a step has ended."""
 
     __slots__ = ("entry", "fault", "has_result", "is_inherited", "key")
 
@@ -217,6 +219,7 @@ class AttemptResult:
         self.key = key
         self.entry = entry
         self.has_result = has_result
+        """Whether ``entry`` has something to store: the step's outcome, or the time of its next attempt."""
         self.fault = fault
         """If set, the reason why the run must become stuck."""
         self.is_inherited = is_inherited
@@ -224,7 +227,7 @@ class AttemptResult:
 
 
 class AttemptsEnded(RunEvent):
-    """Attempts have ended in one pass of the event loop."""
+    """One or more attempts have ended. Those that end in the same pass of the event loop share one event."""
 
     results: Sequence[AttemptResult]
 
@@ -267,7 +270,7 @@ class CloseOverdue(RunEvent):
 class Abort(RunEvent):
     """The run can write nothing more: a commit was refused or is in doubt, a read failed, or the slot was lost.
 
-    ``is_retried`` says that the reminder that was loading the run will be delivered again.
+    ``is_retried`` says that the error occurred while a reminder was loading the run. That reminder will come again.
     """
 
     error: BaseException | None

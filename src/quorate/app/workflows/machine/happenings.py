@@ -10,7 +10,7 @@ from typing import Final
 
 from quorate.app.core.records.runs import JournalEntry
 from quorate.app.stats.problems import FailingStep
-from quorate.app.workflows.journal.kept import find_kept
+from quorate.app.workflows.journal.kept import find_preserved_outcomes
 from quorate.app.workflows.journal.output_log import TOO_MANY_ITEMS
 from quorate.app.workflows.journal.records import CHILD
 from quorate.app.workflows.machine import repairing
@@ -206,7 +206,7 @@ def _adopt_replay(run: RunState, event: Loaded) -> None:
 def _restore_steps(run: RunState, replay: Replay, entries: dict[str, JournalEntry]) -> None:
     """Rebuild the open steps after a replay, from the journal and from the steps that ``run()`` now awaits."""
     steps = run.steps
-    steps.reusable_outcomes = find_kept(entries)
+    steps.reusable_outcomes = find_preserved_outcomes(entries)
     for key, entry in entries.items():
         if entry.runner is not None:
             if key not in replay.steps:
@@ -229,7 +229,7 @@ ignore(JournalRead, *_IDLE, *_active_except("repairing"))
 def _plan_repair(run: RunState, event: JournalRead) -> None:
     if run.awaits is event.action:
         run.awaits = None
-        repairing.plan(run, event.entries)
+        repairing.plan_commits(run, event.entries)
         advance(run)
 
 

@@ -20,7 +20,7 @@ from quorate.app.workflows.machine.decision import Action, ReadJournal, RetractI
 from quorate.app.workflows.machine.repair import RepairBatch, plan_repair
 from quorate.app.workflows.machine.run import ASK_FOR_TURN, NO_FAILING_STEPS, RunState
 
-__all__ = ["advance_repair", "commit_next", "plan"]
+__all__ = ["advance_repair", "commit_next", "plan_commits"]
 
 
 def advance_repair(run: RunState) -> None:
@@ -48,7 +48,7 @@ def commit_next(run: RunState) -> None:
     change(run)
 
 
-def plan(run: RunState, entries: Mapping[str, JournalEntry]) -> None:
+def plan_commits(run: RunState, entries: Mapping[str, JournalEntry]) -> None:
     """Plan the commits of a ``resume()``. If attempts are running in other workers, cancel them, and plan later."""
     steps, repair = run.steps, run.record.repairs[-1]
     run.position = max(entry.position for entry in entries.values())
@@ -68,7 +68,7 @@ def plan(run: RunState, entries: Mapping[str, JournalEntry]) -> None:
     run.repair = deque(functools.partial(_apply_batch, batch) for batch in batches)
     if run.program.outputs:
         run.repair.append(RetractItems(items_from, kept))
-    run.repair.append(functools.partial(_finish, last, entries[last]))
+    run.repair.append(functools.partial(_finish_repair, last, entries[last]))
 
 
 def _requeue_for_limit(run: RunState) -> None:
@@ -83,18 +83,19 @@ def _requeue_for_limit(run: RunState) -> None:
 
 
 def _apply_batch(batch: RepairBatch, run: RunState) -> None:
+    """Add one batch of the changes that ``resume()`` has planned to the run's next commit."""
     if batch.fields:
         run.change(**batch.fields | (pending_cancel_fields(run) if "cancel" in batch.fields else {}))
     if batch.entries:
         run.write().replaced += tuple(batch.entries.items())
     for outcome in batch.unread:
-        _unread_signal(run, outcome)
+        _put_signal_back(run, outcome)
     for workflow, key, source, outcome, resumes in batch.rejoins:
         arguments = Parent.of(run.program.name, run.id, run.record, source), outcome, resumes
         run.write().messages += (Message(workflow, key, "rejoin", arguments, run.record.headers),)
 
 
-def _unread_signal(run: RunState, outcome: JournalEntry) -> None:
+def _put_signal_back(run: RunState, outcome: JournalEntry) -> None:
     """Put a signal that a wait has consumed back at the front of the unread signals."""
     name, signals = outcome.name.partition(" ")[2], run.record.signals
     first, last = signals.get(name, (0, 0))
@@ -102,7 +103,7 @@ def _unread_signal(run: RunState, outcome: JournalEntry) -> None:
     run.change(signals={**signals, name: (first - 1, last)}).rows += ((SIGNALS, f"{name}/{first - 1}", signal),)
 
 
-def _finish(last: str, entry: JournalEntry, run: RunState) -> None:
+def _finish_repair(last: str, entry: JournalEntry, run: RunState) -> None:
     """Make the last commit of a ``resume()``, which also drops the ``patched()`` calls after the resume point.
 
     ``entry`` is the last entry that stays in the journal, and ``last`` is its key.
@@ -111,8 +112,8 @@ def _finish(last: str, entry: JournalEntry, run: RunState) -> None:
     marks, seen = record.patch_marks, repair.position - 1
     if repair.from_step is not None:
         marks = {name: mark for name, mark in marks.items() if mark.position < seen}
-        # Move the clock of run() forward, so that a wait that timed out does not time out again at once. Time spent in
-        # a limit's queue must not count toward the new wait either.
+        # Move q.now() forward to the time of resume(), so that a wait that timed out does not time out again at once.
+        # If the run has waited in a limit's queue since then, move it to the present, so that the wait starts afresh.
         has_queued = bool(record.limit) and record.queued_at >= repair.at
         resumed = run.now if has_queued else repair.at
         run.write().replaced += ((last, msgspec.structs.replace(entry, resumed=resumed)),)

@@ -78,18 +78,18 @@ class Driver:
 
     __slots__ = (
         "_activation",
+        "_activation_hold",
         "_alarm",
         "_attempts",
         "_became_inactive",
-        "_commit",
         "_engine",
         "_events",
         "_extensions",
         "_has_turn",
-        "_held",
-        "_hold",
+        "_holdings",
         "_is_closing",
         "_is_scheduled",
+        "_request_commit",
         "_wants_turn",
         "run",
         "stored",
@@ -108,13 +108,17 @@ class Driver:
         self._activation = activation
         self._events: list[RunEvent] = []
         self._is_scheduled = self._is_closing = self._has_turn = self._wants_turn = False
-        self._commit: RunCommit | None = None
-        """A commit that was added to a request's transaction, and whose ``Committed`` event the machine awaits. It
-        stays here until :meth:`advance` starts to watch it."""
+        self._request_commit: RunCommit | None = None
+        """The commit that a request has made, if the machine is waiting for it to become durable.
+
+        :meth:`advance` takes it from here, and arranges for the ``Committed`` event.
+        """
         self._became_inactive: asyncio.Future[None] | None = None
-        # The resources that the machine last said the run holds, and the objects that implement them.
-        self._held = holdings_of(self.run)
-        self._hold: Hold | None = None
+        """Created by :meth:`finish`, and resolved when the run has no more work in memory."""
+        self._holdings = holdings_of(self.run)
+        """The resources that the run needs in this worker, according to the machine's latest decision."""
+        self._activation_hold: Hold | None = None
+        """Keeps the run's key in memory while the run is active."""
         self._attempts: RunningAttempts | None = None
         self._alarm: Alarm | None = None
 
@@ -131,12 +135,12 @@ class Driver:
             await self.stored.write(commit)
             self._after_write(commit)
             if self.run.awaits is commit:
-                self._commit = commit
-                self._schedule()
+                self._request_commit = commit
+                self._schedule_advance()
         for action in decision.actions:
             if type(action) is actions.LoadCode and action.is_in_request:
                 try:
-                    await self._load(action)
+                    await self._load_replay(action)
                 except BaseException as error:
                     self._perform(self._decide(events.Abort(error, is_retried=True)))
                     raise
@@ -147,23 +151,23 @@ class Driver:
 
     # Events
 
-    def _schedule(self) -> None:
+    def _schedule_advance(self) -> None:
         if not self._is_scheduled:
             self._is_scheduled = True
             self._engine.schedule(self)
 
-    def _send(self, event: RunEvent) -> None:
+    def _queue_event(self, event: RunEvent) -> None:
         self._events.append(event)
-        self._schedule()
+        self._schedule_advance()
 
     def advance(self) -> None:
         """Pass all pending events to the state machine. Call this only outside of any asyncio task."""
         if self._extensions.injectors:
             self._extensions.resume(self.run.record.headers)
-        if self._commit is not None:
+        if self._request_commit is not None:
             self._watch_request_commit()
         while (event := self._next_event()) is not None:
-            # The key has stayed blocked until this event is handled, so that no request reaches the machine before it.
+            # Give up exclusive access to the key only now, so that no request reaches the machine before `Committed`.
             if self._has_turn and type(event) is Committed:
                 self._engine.failing_since = None
                 self._end_turn()
@@ -207,10 +211,10 @@ class Driver:
         if self.stored.state.refusal is None:
             self._is_closing = True
             return events.Close(attempts.executing(), self._may_hand_over())
-        ends = [event for event in self._events if isinstance(event, (events.Abort, Committed))]
-        if type(self.run.awaits) is RunCommit and not ends:
+        commit_results = [event for event in self._events if isinstance(event, (events.Abort, Committed))]
+        if type(self.run.awaits) is RunCommit and not commit_results:
             return None
-        return next((event for event in ends if isinstance(event, events.Abort)), events.Abort(None))
+        return next((event for event in commit_results if isinstance(event, events.Abort)), events.Abort(None))
 
     def _decide(self, event: RunEvent) -> Decision:
         try:
@@ -221,20 +225,20 @@ class Driver:
             raise
 
     def _perform(self, decision: Decision) -> None:
-        holds = decision.holds
-        if holds.is_active and self._attempts is None:
+        holdings = decision.holds
+        if holdings.is_active and self._attempts is None:
             self._attempts = RunningAttempts(
-                self._engine, self.run.program, self._activation, self.stored, self._schedule
+                self._engine, self.run.program, self._activation, self.stored, self._schedule_advance
             )
-            self._hold = self._activation.hold(self)
+            self._activation_hold = self._activation.hold(self)
         if self._engine.probe is not None:
             self._engine.probe.on_decision(self._activation, self)
         for action in decision.actions:
-            _PERFORMERS[type(action)](self, action)
-        if holds is not self._held:
-            self._update_holdings(holds)
+            _ACTION_HANDLERS[type(action)](self, action)
+        if holdings is not self._holdings:
+            self._update_holdings(holdings)
 
-    def _start(self, work: Coroutine[Any, Any, object]) -> None:
+    def _start_task(self, work: Coroutine[Any, Any, object]) -> None:
         """Run a coroutine in an asyncio task. If it fails, send ``Abort`` to the state machine."""
 
         async def run() -> None:
@@ -243,11 +247,10 @@ class Driver:
                 await work
             except BaseException as error:
                 is_closing = self._activation.ending is not None and self.stored.state.refusal is None
-                # Moved during an orderly deactivation only means that the work did not get access to the key. Ignore
-                # it.
+                # In an orderly deactivation, ignore Moved: it only means that the work did not get access to the key.
                 if not (is_closing and isinstance(error, Moved)):
                     self._log_failure(error)
-                    self._send(events.Abort(error))
+                    self._queue_event(events.Abort(error))
 
         self._engine.environment.tasks.start(run())
 
@@ -257,28 +260,28 @@ class Driver:
 
     # The resources that the run holds in this worker
 
-    def _update_holdings(self, holds: Holdings) -> None:
-        """Acquire the resources that ``holds`` lists, and release those that the run no longer holds."""
-        held, self._held = self._held, holds
+    def _update_holdings(self, holdings: Holdings) -> None:
+        """Acquire the resources that ``holdings`` lists, and release all others."""
+        previous, self._holdings = self._holdings, holdings
         engine, activation = self._engine, self._activation
-        if holds.is_busy and not held.is_busy:
+        if holdings.is_busy and not previous.is_busy:
             engine.busy[self] = None
-        elif held.is_busy and not holds.is_busy:
+        elif previous.is_busy and not holdings.is_busy:
             engine.busy.pop(self, None)
-        if holds.alarm != held.alarm:
-            self._set_alarm(holds.alarm)
-        if holds.permits is not held.permits and holds.permits is not None:
+        if holdings.alarm != previous.alarm:
+            self._set_alarm(holdings.alarm)
+        if holdings.permits is not previous.permits and holdings.permits is not None:
             if engine.parking.parked:
-                engine.parking.release(activation.owned, activation.key, holds.permits)
+                engine.parking.release(activation.owned, activation.key, holdings.permits)
             if self._attempts is not None:
-                self._attempts.keep_permits(holds.permits)
-        if holds.failing_steps is not held.failing_steps and holds.failing_steps is not None:
-            engine.environment.problems.set_steps(activation.owned, activation.key, holds.failing_steps)
-        if not holds.is_active and self._attempts is not None and self._hold is not None:
+                self._attempts.keep_permits(holdings.permits)
+        if holdings.failing_steps is not previous.failing_steps and holdings.failing_steps is not None:
+            engine.environment.problems.set_steps(activation.owned, activation.key, holdings.failing_steps)
+        if not holdings.is_active and self._attempts is not None and self._activation_hold is not None:
             if self._attempts.permits is not None:
-                self._attempts.park_permits(holds.permits or ())
-            self._activation.release_hold(self._hold)
-            self._attempts = self._hold = None  # break the reference cycle
+                self._attempts.park_permits(holdings.permits or ())
+            self._activation.release_hold(self._activation_hold)
+            self._attempts = self._activation_hold = None  # break the reference cycle
             if self._became_inactive is not None and not self._became_inactive.done():
                 self._became_inactive.set_result(None)
             if self.waiters is not None and self.waiters.answer(self._durable_outcome()):
@@ -294,17 +297,19 @@ class Driver:
         self._alarm = None if due == math.inf else self._engine.clock.call_later(seconds, self._on_alarm)
 
     def _on_alarm(self) -> None:
-        held = self._held
-        self._alarm, self._held = None, Holdings(held.is_active, True, math.inf, held.permits, held.failing_steps)
+        previous = self._holdings
+        self._alarm = None
+        self._holdings = Holdings(previous.is_active, True, math.inf, previous.permits, previous.failing_steps)
         self._engine.busy[self] = None
-        self._send(_TICK)
+        self._queue_event(_TICK)
 
     # Commits, and turns (exclusive access to the run's key)
 
     def _submit(self, commit: RunCommit) -> None:
+        """Start to store a commit. The state machine later receives ``Committed`` or ``Abort``."""
         try:
             if not self.stored.can_write(commit):
-                self._start(self._write(commit))
+                self._start_task(self._prepare_and_write(commit))
                 return
             self.stored.submit(commit).callbacks.append(partial(self._on_commit, commit))
         except BaseException:
@@ -312,13 +317,16 @@ class Driver:
             raise
         self._after_write(commit)
 
-    async def _write(self, commit: RunCommit) -> None:
+    async def _prepare_and_write(self, commit: RunCommit) -> None:
         await self.stored.write(commit)
         self._after_write(commit)
         self._on_commit(commit, None)
 
     def _after_write(self, commit: RunCommit) -> None:
-        # It is safe to wake the streams before this commit is durable, because they wait for that before they answer.
+        """If the commit ends the run, wake the callers that wait for its result or read its outputs.
+
+        The commit need not be durable yet, because each caller is answered only once it is.
+        """
         if commit.record is not None and commit.record.ended is not None:
             if self.waiters is not None:
                 self.waiters.wake()
@@ -328,7 +336,7 @@ class Driver:
                 self.stored.outputs.wake_readers()
 
     def _on_commit(self, commit: RunCommit, error: BaseException | None) -> None:
-        self._send(Committed(commit) if error is None else events.Abort(error))
+        self._queue_event(Committed(commit) if error is None else events.Abort(error))
 
     def _watch_request_commit(self) -> None:
         """Send ``Committed`` to the state machine once the commit that a request has made is durable."""
@@ -337,22 +345,23 @@ class Driver:
             await state.wait_until_durable()
             self._on_commit(commit, None)
 
-        commit, self._commit, state = self._commit, None, self.stored.state
+        commit, self._request_commit, state = self._request_commit, None, self.stored.state
         assert commit is not None, "a request has made it"
         if state.pending is not None and not state.key.transaction:
             state.pending.callbacks.append(partial(self._on_commit, commit))
         elif self.stored.is_durable():
             self._on_commit(commit, None)
         else:
-            self._start(wait(commit))
+            self._start_task(wait(commit))
 
     def _ask_for_turn(self, action: actions.AskForTurn) -> None:
+        """Request exclusive access to the run's key. A test may delay the request through ``Engine.probe``."""
         probe = self._engine.probe
         if probe is not None and (delay := probe.delay_turn(self._activation)) is not None:
             delay.add_done_callback(partial(self._ask_after_delay, action))
         else:
             self._wants_turn = True
-            self._schedule()
+            self._schedule_advance()
 
     def _ask_after_delay(self, action: actions.AskForTurn, delay: object) -> None:
         self._ask_for_turn(action)
@@ -367,12 +376,12 @@ class Driver:
         is_first = not (activation.waiting or activation.messages) or activation.ending is not None
         if is_first and wanted_rows(self.run) is None and activation.begin_own_turn():
             self._has_turn = True
-            return self._turn(NO_ROWS)
+            return self._turn_event(NO_ROWS)
         if activation.ending is None:
-            self._start(self._queue_for_turn())
+            self._start_task(self._queue_for_turn())
         else:
-            # The key is being deactivated. Keep wanting the turn until finish() is called, which happens after the
-            # key's last call has ended.
+            # The key is being deactivated, but one of its calls may still be running. Try again with each later event,
+            # until the activation calls finish(). It does so after the key's last call has ended.
             self._wants_turn = self._became_inactive is None
         return None
 
@@ -380,33 +389,37 @@ class Driver:
         self._has_turn = False
         self._activation.end_own_turn()
 
-    def _turn(self, rows: ReadRows) -> events.Turn:
-        attempts, code = self._attempts, self.run.replay
-        if attempts is None or code is None or not attempts.permits:
+    def _turn_event(self, rows: ReadRows) -> events.Turn:
+        """Return the ``Turn`` event, which tells the state machine that it has exclusive access to the key."""
+        attempts, replay = self._attempts, self.run.replay
+        if attempts is None or replay is None or not attempts.permits:
             return events.Turn(rows)
-        queued = itertools.islice(attempts.queued_entries(code.steps), WAITS_SHOWN)
+        queued = itertools.islice(attempts.queued_entries(replay.steps), WAITS_SHOWN)
         return events.Turn(rows, [entry for _, entry in queued])
 
     async def _queue_for_turn(self) -> None:
+        """Wait behind the key's calls for exclusive access, then let the state machine decide and store its commit."""
         commits: list[RunCommit] = []
 
         async def use_turn() -> None:
             rows = await self.read_rows()
             if self._activation.ending is not None:
                 raise Moved(f"{self.run.shown} is being deactivated")
-            decision = self._decide(self._turn(rows))
+            decision = self._decide(self._turn_event(rows))
             self._perform(decision)
             if decision.commit is not None:
                 await self.stored.write(decision.commit)
                 self._after_write(decision.commit)
                 commits.append(decision.commit)
 
-        await self._in_turn(use_turn)
+        await self._with_exclusive_access(use_turn)
         self._engine.failing_since = None
         for commit in commits:
-            self._send(Committed(commit))
+            self._queue_event(Committed(commit))
 
-    async def _in_turn(self, function: Callable[[], Awaitable[None]]) -> None:
+    async def _with_exclusive_access(self, function: Callable[[], Awaitable[None]]) -> None:
+        """Call ``function`` in a transaction, with exclusive access to the run's key."""
+
         async def run() -> None:
             self.run.program.extensions.resume(self.run.record.headers)
             await function()
@@ -418,15 +431,15 @@ class Driver:
     async def replay(self, seen: int = -1) -> tuple[Replay, dict[str, JournalEntry]]:
         """Replay the journal, and return the live ``Replay`` and the entries. The caller must have the key to itself.
 
-        ``q.logger`` is muted up to the position ``seen``.
+        ``q.logger`` is muted up to the journal position ``seen``, so that the replay does not repeat its lines.
         """
         async with self._engine.loading:
             with contextlib.closing(await self.stored.reader(self._engine.budget)) as reader:
                 entries = await reader.read()
-                code, fetched = self.run.new_code(), None
+                replay, fetched = self.run.new_code(), None
                 try:
                     self.run.now = self._engine.now()
-                    for number, key in enumerate(code.replay(entries[INPUT], entries, seen=seen)):
+                    for number, key in enumerate(replay.replay(entries[INPUT], entries, seen=seen)):
                         if key in reader.left_out:
                             if fetched is not None:
                                 fetched.value = b""
@@ -437,44 +450,45 @@ class Driver:
                         # A long replay takes time. Update the clock, so that run() cannot complete after its deadline.
                         self.run.now = self._engine.now()
                 except BaseException:
-                    code.unload()
+                    replay.unload()
                     raise
-        return code, entries
+        return replay, entries
 
     def _begin_loading(self, action: actions.LoadCode) -> None:
         if not action.is_in_request:
-            self._start(self._in_turn(lambda: self._load(action)))
+            self._start_task(self._with_exclusive_access(lambda: self._load_replay(action)))
 
-    async def _load(self, action: actions.LoadCode) -> None:
+    async def _load_replay(self, action: actions.LoadCode) -> None:
         if self.run.awaits is action:
             self._perform(self._decide(events.Loaded(action, *await self.replay(action.seen))))
 
     async def _read_journal(self, action: actions.ReadJournal) -> None:
         async with self._engine.loading:
-            self._send(events.JournalRead(action, await (await self.stored.reader()).read()))
+            self._queue_event(events.JournalRead(action, await (await self.stored.reader()).read()))
 
     async def _store_items(self, action: actions.StoreItems | actions.RetractItems) -> None:
         log = self.stored.outputs
         assert log is not None, "the workflow has outputs"
         if isinstance(action, actions.RetractItems):
             await log.retract_forgotten(action.position, action.kept)
-            self._send(events.ItemsStored(action))
+            self._queue_event(events.ItemsStored(action))
         else:
-            self._send(events.ItemsStored(action, await log.store_emitted(action.items)))
+            self._queue_event(events.ItemsStored(action, await log.store_run_items(action.items)))
 
-    def _unload(self, action: actions.Unload) -> None:
+    def _unload_replay(self, action: actions.Unload) -> None:
         def unload() -> None:
-            code.unload()
-            if code.warning is not None:
-                self._warn(code.warning)
+            replay.unload()
+            if replay.warning is not None:
+                self._warn(replay.warning)
 
-        code = action.replay
+        replay = action.replay
         if self._attempts is None:
             unload()
         else:
-            self._attempts.when_unused(code.instance, unload)
+            self._attempts.when_unused(replay.instance, unload)
 
     def _deliver_reminder(self, action: actions.DeliverReminder) -> None:
+        """Have the run's reminder load the run again: at once, or after a delay if an error may persist."""
         engine, owned = self._engine, self._activation.owned
         for name in () if owned.closing else (RUNNING, TIMER):
             item = engine.dispatcher.scheduler.find(owned, self._activation.key, "reminder", name)
@@ -486,7 +500,7 @@ class Driver:
     # Attempts
 
     @property
-    def _running(self) -> RunningAttempts:
+    def _running_attempts(self) -> RunningAttempts:
         assert self._attempts is not None, "the run is active"
         return self._attempts
 
@@ -496,18 +510,21 @@ class Driver:
         assert self._attempts is not None, "the run is active"
         self._attempts.start(action.step, action.replay.instance, action.entry, action.is_inherited)
 
-    def _interrupt(self, action: actions.AbandonAttempt | actions.StopAttempt) -> None:
-        if (attempt := self._running.by_key.get(action.key)) is not None:  # otherwise the attempt has just ended
+    def _interrupt_attempt(self, action: actions.AbandonAttempt | actions.StopAttempt) -> None:
+        if (
+            attempt := self._running_attempts.by_key.get(action.key)
+        ) is not None:  # otherwise the attempt has just ended
             attempt.stop() if isinstance(action, actions.StopAttempt) else attempt.abandon()
 
     def _forget_attempt(self, action: actions.ForgetAttempt) -> None:
         forget_attempt(self._engine, action.runner)
 
     def _may_hand_over(self) -> bool:
+        """Return whether the slot is moving, and its next owner can collect the results of attempts that run here."""
         return self._activation.owned.is_moving and self._engine.can_hand_over
 
-    def _detach(self, action: actions.Detach) -> None:
-        if self._may_hand_over() and (entries := self._running.detach()):
+    def _detach_attempts(self, action: actions.Detach) -> None:
+        if self._may_hand_over() and (entries := self._running_attempts.detach()):
             self._events.insert(0, events.Detached(entries))
 
     def _remove_step_row(self, action: actions.RemoveMark) -> None:
@@ -542,75 +559,75 @@ class Driver:
 
     def close(self) -> None:
         """Tell the driver that the key is being deactivated."""
-        self._schedule()
+        self._schedule_advance()
 
     async def finish(self, deadline: float) -> None:
         """Give running attempts a moment to finish, unless the run's next owner will collect their results.
 
-        Then interrupt them, and wait briefly. An attempt that is suspected of crashing workers needs that time to store
-        that it has not crashed this one.
+        Then interrupt them, and wait briefly once more. This second wait is for an attempt that is suspected of
+        crashing workers: it has to store that it was interrupted by a deactivation, and not by a crash.
         """
         became_inactive = self._became_inactive = asyncio.Future()
         seconds = min(FINISH_SECONDS, max(deadline - time.monotonic() - 0.5, 0.0))
         for event, timeout in ((_TICK, seconds), (events.CloseOverdue(), 0.25)):
-            if self._held.is_active:
-                self._send(event)
+            if self._holdings.is_active:
+                self._queue_event(event)
                 await asyncio.wait([became_inactive], timeout=timeout)
-        if self._held.is_active:
+        if self._holdings.is_active:
             self._perform(self._decide(events.Abort(None)))
 
     # Called by the component, the engine and tests
 
     async def inject(self, event: events.Request) -> None:
         """Like :meth:`request`, for a request that did not arrive in a call. Waits until it has the key to itself."""
-        await self._in_turn(partial(self.request, event))
+        await self._with_exclusive_access(partial(self.request, event))
 
     @property
     def is_active(self) -> bool:
         """Whether the run has work in memory."""
-        return self._held.is_active
+        return self._holdings.is_active
 
     def open_entries(self) -> Iterator[tuple[str, JournalEntry]]:
-        """Yield the attempts and the waits that are under way."""
-        attempts, code = self._attempts, self.run.replay
+        """Yield the journal key and entry of each running attempt, each wait, and each step that awaits a permit."""
+        attempts, replay = self._attempts, self.run.replay
         if attempts is not None:
             yield from ((key, attempt.entry) for key, attempt in attempts.by_key.items())
-        if attempts is not None and code is not None:
-            yield from ((key, entry_of(wait)) for key, wait in code.waits.items())
-            yield from attempts.queued_entries(code.steps)
+        if attempts is not None and replay is not None:
+            yield from ((key, entry_of(wait)) for key, wait in replay.waits.items())
+            yield from attempts.queued_entries(replay.steps)
 
     @property
     def has_attempts(self) -> bool:
         """Whether a step's code is running, here or in another worker, or has a result that is not stored yet."""
-        attempts = self._running
+        attempts = self._running_attempts
         has_results = attempts.ended or self.run.steps.finished or self.run.storing
         return bool(has_results) or any(attempt.is_executing for attempt in attempts.by_key.values())
 
     def waits_only_for(self, step_ids: Container[str]) -> bool:
         """Return whether the run has nothing to do until one of these steps ends."""
-        attempts, steps = self._running.by_key.values(), self.run.steps
+        attempts, steps = self._running_attempts.by_key.values(), self.run.steps
         if self._is_scheduled or self.run.awaits is not None or (steps.queued and steps.expects_grant):
             return False
         return bool(attempts) and all(isinstance(one, Attempt) and one.step_id in step_ids for one in attempts)
 
 
-_PERFORMERS: Final[dict[type[actions.Action], Callable[[Driver, Any], object]]] = {
-    actions.ScheduleTick: lambda driver, _: driver._send(_TICK),
+_ACTION_HANDLERS: Final[dict[type[actions.Action], Callable[[Driver, Any], object]]] = {
+    actions.ScheduleTick: lambda driver, _: driver._queue_event(_TICK),
     actions.AskForTurn: Driver._ask_for_turn,
     actions.LoadCode: Driver._begin_loading,
-    actions.ReadJournal: lambda driver, action: driver._start(driver._read_journal(action)),
-    actions.StoreItems: lambda driver, action: driver._start(driver._store_items(action)),
-    actions.RetractItems: lambda driver, action: driver._start(driver._store_items(action)),
-    actions.Unload: Driver._unload,
+    actions.ReadJournal: lambda driver, action: driver._start_task(driver._read_journal(action)),
+    actions.StoreItems: lambda driver, action: driver._start_task(driver._store_items(action)),
+    actions.RetractItems: lambda driver, action: driver._start_task(driver._store_items(action)),
+    actions.Unload: Driver._unload_replay,
     actions.DeliverReminder: Driver._deliver_reminder,
     actions.StartAttempt: Driver._start_attempt,
-    actions.CollectAttempt: lambda driver, action: driver._running.collect(
+    actions.CollectAttempt: lambda driver, action: driver._running_attempts.collect(
         action.key, action.entry, action.is_abandoned
     ),
-    actions.AbandonAttempt: Driver._interrupt,
-    actions.StopAttempt: Driver._interrupt,
-    actions.DropAttempts: lambda driver, _: driver._running.drop(),
-    actions.Detach: Driver._detach,
+    actions.AbandonAttempt: Driver._interrupt_attempt,
+    actions.StopAttempt: Driver._interrupt_attempt,
+    actions.DropAttempts: lambda driver, _: driver._running_attempts.drop(),
+    actions.Detach: Driver._detach_attempts,
     actions.ForgetAttempt: Driver._forget_attempt,
     actions.RemoveMark: Driver._remove_step_row,
     actions.ReleaseLogs: Driver._release_logs,

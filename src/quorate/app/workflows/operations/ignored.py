@@ -34,18 +34,18 @@ Decode: TypeAlias = Callable[[bytes], Any]
 async def find_ignored(
     reader: RunReader, address: Address, journal: Journal, program: Program, definitions: Mapping[str, Definition]
 ) -> list[str]:
-    """Return a sentence about each signal and each field that is stored in a run, but that the code would ignore."""
+    """Return a warning for each stored signal or field of a run that the current code would ignore."""
     findings: dict[str, None] = {}
     for role, decode, data in _stored_values(journal, program, definitions):
         with contextlib.suppress(QuorateError):  # a value that does not fit its type is reported by the replay
-            findings |= dict.fromkeys(_ignored_fields(role, decode, data))
+            findings |= dict.fromkeys(_describe_ignored_fields(role, decode, data))
     for name in journal.record.signals:
         if name not in program.signals:
             findings[f"the signal {name} is unread, and the code does not declare it: keep it until it is read"] = None
     if any(name in program.signals for name in journal.record.signals):
         async for signal in _unread_signals(reader, address):
             if signal.name in program.signals:
-                findings |= dict.fromkeys(_check_unread(program, signal))
+                findings |= dict.fromkeys(_check_unread_signal(program, signal))
     return list(findings)
 
 
@@ -79,17 +79,18 @@ def _stored_values(
             yield f"the result of {component}.{name}()", definition.methods[name].decode_result, entry.value
 
 
-def _ignored_fields(role: str, decode: Decode, data: bytes) -> list[str]:
+def _describe_ignored_fields(role: str, decode: Decode, data: bytes) -> list[str]:
     """Return a sentence about each stored field that the value's type lacks. Raises if the value cannot be decoded."""
     paths = dropped_arguments([""], [decode(data)], msgspec.msgpack.encode([msgspec.Raw(data)]))
     advice = "if it was renamed, keep the old field until these runs have ended"
     return [f"{role} has the field {path.removeprefix('.')}, which its type lacks: {advice}" for path in paths]
 
 
-def _check_unread(program: Program, signal: JournalEntry) -> list[str]:
+def _check_unread_signal(program: Program, signal: JournalEntry) -> list[str]:
+    """Return warnings if an unread signal does not fit its declared type, or has fields that the type lacks."""
     role = f"the signal {signal.name}"
     try:
-        return _ignored_fields(role, _decoder(program, program.signals[signal.name]), signal.value)
+        return _describe_ignored_fields(role, _decoder(program, program.signals[signal.name]), signal.value)
     except QuorateError:
         return [f"{role} is unread, and does not fit its type: a wait for it would make the run stuck"]
 

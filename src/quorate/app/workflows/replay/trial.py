@@ -21,7 +21,7 @@ import msgspec
 
 from quorate.app.core.records.runs import INPUT, Error, JournalEntry
 from quorate.app.values.exceptions import members_of
-from quorate.app.workflows.journal.kept import find_saved, find_unused_outcomes, has_same_arguments
+from quorate.app.workflows.journal.kept import find_saved_key, find_unused_outcomes, has_same_arguments
 from quorate.app.workflows.journal.records import ATTEMPTED, CHILD, is_child_failure
 from quorate.app.workflows.replay.loop import RunLoop
 from quorate.app.workflows.replay.replay import Replay
@@ -373,7 +373,7 @@ class _RetrySearch:
                     if CHILD + step.source in self._stored_entries and step.source not in resumed
                     else None
                 )
-            name = find_saved(step, saved, lambda key: self._steps.get(key) or self._stored_entries[key])
+            name = find_saved_key(step, saved, lambda key: self._steps.get(key) or self._stored_entries[key])
             return keys.pop() if (keys := saved.get(name)) else None
 
         position = max((self._stored_entries[key].position for key in self._outcomes), default=0)

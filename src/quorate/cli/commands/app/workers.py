@@ -37,7 +37,7 @@ EXIT_USAGE: Final = 2
 GC_THRESHOLDS: Final = (10_000, 2)
 """Raised thresholds for the garbage collector.
 
-With Python's defaults, it keeps visiting the objects of calls that wait for their commits, and frees none of them.
+With Python's defaults, the collector wastes time: it scans the calls that wait for their commits again and again.
 """
 
 _log = logging.getLogger("quorate.cli")

@@ -16,7 +16,7 @@ from django.core.management.base import BaseCommand, CommandError
 from quorate import Node
 from quorate.app import Running
 from quorate.app.django.connections import node_directory, url
-from quorate.app.django.project import find_backends, find_own_app
+from quorate.app.django.project import find_backends, find_configured_app
 from quorate.errors import ConfigError, QuorateError
 
 __all__ = ["Command"]
@@ -69,7 +69,7 @@ def _create_workers(options: dict[str, Any]) -> list[tuple[Running, str]]:
     """Return each worker, with the alias of the database from which its URL is derived."""
     shared_options = {name: options[name] for name in ("name", "advertise", "listen", "stop_seconds")}
     shared_options |= {} if options["threads"] is None else {"threads": options["threads"]}
-    task_apps, own_app, workers = [backend._tasks for backend in find_backends()], find_own_app(), []
+    task_apps, own_app, workers = [backend._tasks for backend in find_backends()], find_configured_app(), []
     queues = {queue for tasks in task_apps for queue in tasks.queues}
     if unknown := set(options["queue"]) - queues:
         raise ConfigError(f"unknown queue {min(unknown)!r}: TASKS has {', '.join(sorted(queues)) or 'none'}")
