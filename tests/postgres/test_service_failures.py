@@ -14,7 +14,7 @@ from polling import until
 from postgres.ledger import PATIENCE
 from postgres.proxy import Firewall, Proxy
 from postgres.setups import connect, dump, restore, role_of, vanish
-from quorate.backends.postgres.schema import ROUTINES, create_statement
+from quorate.backends.postgres.schema import ROUTINES_VERSION, create_statement
 from quorate.errors import Compacted, Indeterminate, LimitExceeded, NoQuorum, NotHappened, QuorateError, Rejected
 from quorate.testing import PgBouncer, PostgresServer
 from quorate.testing.torture import host
@@ -390,7 +390,7 @@ def test_restore_on_neon_is_noticed_by_the_id_of_its_branch(postgres, alone):
 
 def test_replacing_the_routines_on_neon_begins_no_pause(postgres, alone):
     schema, setting = role_of(alone), "current_setting('neon.timeline_id', true)"
-    earlier = create_statement(60).replace(f"'routines', {ROUTINES},", "").replace(setting, "NULL")
+    earlier = create_statement(60).replace(f"'routines', {ROUTINES_VERSION},", "").replace(setting, "NULL")
     postgres.sql(f"ALTER ROLE {schema} SET neon.timeline_id = 'a1'")
     postgres.sql(f"SET ROLE {schema}", earlier.replace("{schema}", f'"{schema}"'))
     for _ in range(2):

@@ -14,7 +14,7 @@ from postgres.ledger import PATIENCE
 from postgres.setups import connect, role_of, vanish
 from postgres.test_conformance import bare_store
 from quorate.app.state.store import Address, Commit, Entry, IndexRange
-from quorate.backends.postgres.schema import ROUTINES, create_statement
+from quorate.backends.postgres.schema import ROUTINES_VERSION, create_statement
 from quorate.errors import Indeterminate, NoQuorum, Unreachable
 from quorate.postgres.database import Database
 from quorate.postgres.url import parse_url
@@ -210,7 +210,7 @@ def test_no_statement_reads_the_empty_pages_that_a_long_transaction_has_left(pos
 @pytest.mark.parametrize("may_replace", [True, False])
 def test_client_replaces_earlier_routines_if_it_may_and_works_either_way(postgres, alone, may_replace):
     schema = role_of(alone)
-    marker = f"'routines', {ROUTINES},"
+    marker = f"'routines', {ROUTINES_VERSION},"
     earlier = create_statement(60).replace(marker, "").replace("{schema}", f'"{schema}"')
     postgres.sql(f"SET ROLE {schema}", earlier)
     if not may_replace:

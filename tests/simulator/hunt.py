@@ -16,7 +16,7 @@ def caught_by(mutations, seed):
     """Return the first violation for each mutation that a seed catches, by the mutation's name."""
     story = generate(seed)
     caught = {}
-    for group in _groups(tuple(mutations)):
+    for group in _compatible_groups(tuple(mutations)):
         caught |= _bisect(group, story)
     return {} if caught and search.violations_of(story) else caught
 
@@ -38,7 +38,7 @@ def _combine(mutations):
 
 
 @functools.lru_cache(maxsize=1)
-def _groups(mutations):
+def _compatible_groups(mutations):
     """Divide mutations into groups in which no two edit the same text."""
     groups = []
     for mutation in mutations:

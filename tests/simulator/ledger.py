@@ -1,5 +1,6 @@
-"""Records the history of the store's rows. This module decodes them as docs/internals/state.md says, without Quorate's
-own code.
+"""Records the history of the store's rows.
+
+This module decodes the rows as docs/internals/state.md says, without Quorate's own code.
 
 ::
 
@@ -59,7 +60,7 @@ class JournalSegment:
     history: "RunHistory"
     since: float
     repair: dict | None
-    """If a ``resume()`` began this segment, what the run's record has stored about that request. Otherwise None."""
+    """The entry of ``record.repairs`` for the ``resume()`` that began this segment, or None if none did."""
     until: float = math.inf
     entries: dict = dataclasses.field(default_factory=dict)
     writes: list = dataclasses.field(default_factory=list)
@@ -116,7 +117,7 @@ class RunHistory:
 
 
 Effect = collections.namedtuple("Effect", "at key mark token")
-"""One write to an account. ``mark`` labels the request, and ``token`` labels the method execution that stored it."""
+"""One write to an account. ``mark`` identifies the request, and ``token`` the execution of the method that wrote."""
 
 
 class Ledger:
@@ -132,7 +133,7 @@ class Ledger:
         """An ``Effect`` for each write that a call or message has stored in an account, in order."""
         self.reminder_removed_at = {}
         """When each reminder of a component was deleted."""
-        self.set_aside_messages = []
+        self.given_up_messages = []
         """The stored bytes of each message that Quorate stopped delivering because it failed too often."""
         self.failed_messages = []
         """The time, the receiver and the method of each stored failure of a message."""
@@ -172,19 +173,19 @@ class Ledger:
             for token in _TOKEN_BYTES.findall(value[:5000]):
                 self.token_stored_at.setdefault(token.decode(), world.now)
             if kind == "failed":
-                self.set_aside_messages.append(value)
+                self.given_up_messages.append(value)
             elif kind == "message" and (message := self.read_message(value))[2]:
                 self.failed_messages.append((world.now, *message[:2]))
         for (component, key), rows in keys.items():
             if component in self._workflows and key:
-                self._follow_run(component, key.decode(), rows, process, sent_at)
+                self._record_run(component, key.decode(), rows, process, sent_at)
             elif component in schedules.COMPONENTS:
                 self.schedules.follow(component, key.decode(), _read_head(rows).value, process)
             elif not component.startswith(("limit:", "outbox:")) and component not in self._workflows:
-                self._follow_value(f"{component}/{key.decode()}", rows, process)
+                self._record_account(f"{component}/{key.decode()}", rows, process)
             world.on_cue("landed", f"{component}/{key.decode()}", process)
 
-    def _follow_value(self, name, rows, process):
+    def _record_account(self, name, rows, process):
         value = _read_head(rows).value or []
         for mark, token in value:
             if [mark, token] not in self.values.get(name, ()):
@@ -203,7 +204,7 @@ class Ledger:
         rows = self.rows.get((component, key.encode()), {})
         return _read_map(rows, _read_head(rows), map)
 
-    def _follow_run(self, workflow, id, rows, process, sent_at):
+    def _record_run(self, workflow, id, rows, process, sent_at):
         world, head, history = self._world, _read_head(rows), self.history(workflow, id)
         record = head.value and types.SimpleNamespace(**_RECORD_DEFAULTS | head.value)
         if history is not None and (not record or record.started != history.last.record.started):
@@ -222,8 +223,8 @@ class Ledger:
         segment = _segment_for_write(history, write)
         entries = _read_journal(rows, head, record)
         if self._workflows[workflow].kind == "task":
-            _read_as_workflow(workflow, entries)
-        self._follow_journal(segment, entries, write)
+            _convert_task_journal(workflow, entries)
+        self._record_journal(segment, entries, write)
         for signal in _read_map(rows, head, "signals").values():
             write.unread.setdefault(signal["name"], []).append(value := _decode(signal["value"]))
             history.signals.setdefault(value, world.now)
@@ -235,7 +236,7 @@ class Ledger:
             world.note(f"stores {history.name} as {write.status}{reason}", process)
             world.on_cue(write.status, history.name, process)
 
-    def _follow_journal(self, segment, entries, write):
+    def _record_journal(self, segment, entries, write):
         for key, entry in entries.items():
             known = segment.entries.get(key)
             if known is not None and (known.position, known.ended) == (entry.position, entry.ended):
@@ -269,7 +270,7 @@ def _segment_for_write(history, write):
     return history.segments[-1]
 
 
-def _read_as_workflow(task, entries):
+def _convert_task_journal(task, entries):
     """Convert a task's journal to that of a workflow with one step. A task stores its input as a list of arguments."""
     (order,) = entries["input"].value
     entries["input"].value = order

@@ -73,7 +73,7 @@ def _compile_edits(name, edits):
             raise MutationError(f"{where}: {edit.old!r} occurs {count} times: choose a text that occurs once")
         edited = edited.replace(edit.old, edit.new)
     old_tree, new_tree = ast.parse(source), ast.parse(edited)
-    codes = dict(_walk_codes(compile(new_tree, module.__file__, "exec", dont_inherit=True)))
+    codes = dict(_walk_code_objects(compile(new_tree, module.__file__, "exec", dont_inherit=True)))
     changed = []
     for (path, old), (_, new) in zip(_walk_functions(old_tree), _walk_functions(new_tree), strict=False):
         if ast.dump(old) != ast.dump(new):
@@ -99,11 +99,11 @@ def _walk_functions(node, path=()):
             yield from _walk_functions(child, (*path, child.name) if isinstance(child, ast.ClassDef) else path)
 
 
-def _walk_codes(code):
+def _walk_code_objects(code):
     for constant in code.co_consts:
         if isinstance(constant, CodeType):
             yield (constant.co_name, constant.co_firstlineno), constant
-            yield from _walk_codes(constant)
+            yield from _walk_code_objects(constant)
 
 
 def _first_line(node):

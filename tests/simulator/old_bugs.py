@@ -205,7 +205,7 @@ DEPLOYMENTS = (
         "old-code-takes-other-branch",
         "Code without a patch runs the old step although the run has begun the step behind that patch.",
         "f5225562",
-        (Edit(REPLAY, "self._load_patches().find_skipped(entries)", '""'),),
+        (Edit(REPLAY, "self._load_patches().describe_missing_patch(entries)", '""'),),
         WORKFLOW_TESTS + "test_patch_marks.py::test_old_code_is_stuck_until_the_step_behind_the_patch_has_an_outcome",
     ),
     Mutation(

@@ -1,4 +1,4 @@
-"""Plays a story from its first worker to its last erasure, and checks its history against the laws.
+"""Plays a story (a test scenario) until all its data is erased, and checks its history against the laws.
 
 ::
 
@@ -86,7 +86,7 @@ class Director:
         self.began = self._last_event_at = BOOT_TIME
         self.missed = []
         self._waiting_events = []
-        """The events that wait for a cue, such as a commit, each with the number of matching cues still to be skipped.
+        """The events that wait for a cue such as a commit, as lists ``[event, number of cues still to skip]``.
         """
         self.world.on_cue = self._on_cue
 
@@ -96,10 +96,10 @@ class Director:
         The first phase that finds a violation ends the story, because later violations would only be its consequences.
         """
         phases = (
-            self._begin,
+            self._start_processes,
             self._play_events,
             self._wait_until_calm,
-            self._audit,
+            self._audit_status,
             self._wait_an_hour,
             self._end_runs,
         )
@@ -108,7 +108,7 @@ class Director:
 
     # Events
 
-    def _begin(self):
+    def _start_processes(self):
         stage = self.stage
         stage.start_worker()
         self.world.run_until(lambda: stage.workers[0].is_serving, 60.0)
@@ -141,19 +141,19 @@ class Director:
             self._perform(event, None)
 
     def _on_cue(self, cue, subject, process):
-        for armed in [armed for armed in self._waiting_events if armed[0].options["cue"] == cue]:
-            options = armed[0].options
+        for waiting in [waiting for waiting in self._waiting_events if waiting[0].options["cue"] == cue]:
+            options = waiting[0].options
             wanted = options.get("of") or options.get("run", "")
             if (f"/state/{wanted}".encode() in subject) if cue == "commit" else subject.startswith(wanted):
-                armed[1] -= 1
-                if armed[1] < 0 and armed in self._waiting_events:
-                    self._waiting_events.remove(armed)
+                waiting[1] -= 1
+                if waiting[1] < 0 and waiting in self._waiting_events:
+                    self._waiting_events.remove(waiting)
                     if options.get("delay") or cue not in ("commit", "attempt", "call"):
                         when = self.world.now + options.get("delay", 0.0)
                         self._last_event_at = max(self._last_event_at, when)
-                        self.world.at(when, self._perform, armed[0], process)
+                        self.world.at(when, self._perform, waiting[0], process)
                     else:
-                        self._perform(armed[0], process)
+                        self._perform(waiting[0], process)
 
     def _perform(self, event, cued_process):
         options = {name: value for name, value in event.options.items() if name not in spelling.TIMING_OPTIONS}
@@ -167,9 +167,8 @@ class Director:
 
     def _wait_until_calm(self):
         stage, world = self.stage, self.world
-        world.run(
-            max(self._last_event_at - world.now, 0.0) + 1.0
-        )  # an event with the option delay may still be due after its cue
+        # An event with the option `delay` may still be pending, although its cue has occurred.
+        world.run(max(self._last_event_at - world.now, 0.0) + 1.0)
         world.run(max(self.faults.all_ended_at - world.now, 0.0))
         stage.start_missing_worker()
         self.faults.finish_deployment()
@@ -183,7 +182,7 @@ class Director:
         return self._end_schedules() or self._await_progress()
 
     def _end_schedules(self):
-        """Wait until each past due time has its run. Then delete the schedules, or the app would never be idle."""
+        """Wait until the schedules have started all runs due so far. Then delete them, so that the app can be idle."""
         if self.story.schedules is None:
             return []
         rows, requests = self.stage.ledger.schedules, self.stage.requests
@@ -199,7 +198,8 @@ class Director:
             is_open = any(request.ended == math.inf for request in submitted)
             return [Violation("progress", "a schedule can be deleted", "one is left")] * is_open
 
-        def find_open_tasks():  # the later jumps of the clock would make every attempt of an open task time out
+        # Scheduled tasks must end now. Later the clock jumps, which would make each of their attempts time out.
+        def find_open_tasks():
             runs = [run for run in rows.runs.values() if run.until == math.inf and self.story.schedules.get("is_task")]
             return [Violation("progress", "a scheduled task ends", f"{run.id} is open") for run in runs]
 
@@ -233,18 +233,18 @@ class Director:
         self.world.run_until(task.done, 600.0, 0.02)
         return task.result()
 
-    def _audit(self):
+    def _audit_status(self):
         return self._wait_until_resolved(
             lambda: self._run_in_caller(audit.compare_with_rows(self.judge)), AUDIT_SECONDS
         )
 
     def _wait_an_hour(self):
         if self._open_runs() or any(self.stage.witness.reminders):
-            self._skip(3600)
+            self._jump_clock(3600)
             return self._await_progress()
         return []
 
-    def _skip(self, seconds):
+    def _jump_clock(self, seconds):
         self.stage.jump_clock(seconds)
         self.world.run(0.3 + 30 * self.story.commit_latency)
 
@@ -260,7 +260,7 @@ class Director:
 
     def _end_runs(self):
         while self.stage.ledger.find_rows("message") and self.world.now < self.judge.calm_at + 10_000:
-            self._skip(61)  # triggers the next retry of each message that a run refuses
+            self._jump_clock(61)  # triggers the next retry of each message that a run refuses
         for action in ("cancel", "end", "end", "end"):  # a clean-up may start further runs
             if violations := self._request_for_each_run(action, [history.name for history in self._open_runs()]):
                 return violations
@@ -275,7 +275,7 @@ class Director:
 
     def _let_days_pass(self):
         for seconds in CLOCK_JUMP_SECONDS:
-            self._skip(seconds)
+            self._jump_clock(seconds)
             if not leftovers.find_in_store(self.judge) and not leftovers.find_in_workers(self.judge):
                 return []
         self.world.run(30.0)

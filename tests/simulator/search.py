@@ -11,6 +11,7 @@ from simulator.shrinking import shrink
 DEFAULT_SEEDS = range(400)
 """The seeds that the default test run plays."""
 COMMAND = "tests/nightly/app_stories"
+"""The script that a report names for playing a seed again."""
 TRANSCRIPT_LINES_MAX = 80
 """The most lines of the transcript that a report shows."""
 
@@ -40,7 +41,7 @@ def shorten(story, violation):
     return shrink(story, still_fails)
 
 
-def tell(story, command=""):
+def describe_story(story, command=""):
     """Return a readable report of a story: its program, its events, what happened, and the laws that it breaks."""
     transcript, missed = [], []
     with contextlib.suppress(ChildProcessError):
@@ -64,8 +65,8 @@ def tell(story, command=""):
     return "\n".join(f"## {title}\n\n{text}\n" for title, text in parts.items() if text)
 
 
-def tell_failure(seed, violation, mutation=""):
+def describe_failure(seed, violation, mutation=""):
     """Shrink the story of a failing seed, and return a readable report of it."""
-    return tell(
+    return describe_story(
         shorten(generate(seed), violation), f"{COMMAND} tell {seed}" + f" --mutation {mutation}" * bool(mutation)
     )

@@ -12,19 +12,19 @@ BEHAVIORS_BY_OPTION = {
     "bad values": ["return a huge result", "decline with a huge error", "decline with half an emoji"],
     "lingering": ["linger"],
 }
-"""For each feature option, the behaviors that it allows for an attempt at a step; see ``spelling.PLAN_WORDS``."""
+"""What a step's attempt may do if the seed has each of these features; see ``spelling.PLAN_WORDS``."""
 
 
 class Statements:
     """Generates the statements of one workflow. The last workflow of a story starts no children."""
 
     def __init__(self, features, is_last):
-        self._features, self.is_last, self._budget = features, is_last, 0
+        self._features, self.is_last, self._statements_left = features, is_last, 0
 
     def random_block(self, count):
         """Return a block for the body of ``run()``, with about ``count`` statements including the nested ones."""
-        self._budget, block = count, []
-        while self._budget > 0:
+        self._statements_left, block = count, []
+        while self._statements_left > 0:
             block += self._block(0, frozenset())
         return block
 
@@ -38,19 +38,19 @@ class Statements:
         than the main one of ``run()``, and "lock" if it holds the program's ``asyncio.Lock``.
         """
         features = self._features
-        self._budget -= 1
+        self._statements_left -= 1
         excluded = {"restart"} if "branch" in within else set()
         excluded |= {"locked"} if "lock" in within else set()
         excluded |= {"child"} if self.is_last else set()
-        excluded |= BLOCKS.keys() if depth >= 2 or self._budget < -2 else set()
+        excluded |= BLOCKS.keys() if depth >= 2 or self._statements_left < -2 else set()
         kind = features.pick({kind: weight for kind, weight in features.statements.items() if kind not in excluded})
         if kind in BLOCKS:
-            return [self._compound(kind, depth + 1, within)]
+            return [self._compound_statement(kind, depth + 1, within)]
         if kind == "restart":  # a run must await something before it restarts
             return [self.step(), Node("restart", **features.maybe(0.3, rounds=[2]))]
-        return self._children(within) if kind == "child" else [self.leaf(kind)]
+        return self._child_statements(within) if kind == "child" else [self.leaf(kind)]
 
-    def _compound(self, kind, depth, within):
+    def _compound_statement(self, kind, depth, within):
         def branches(count):
             blocks = [self._block(depth, within | {"branch"}) for _ in range(count)]
             chance = 0.4 * ("finally" in features.statements)
@@ -94,10 +94,10 @@ class Statements:
             return self.step()
         if kind == "undo":
             how = features.one_of("step", "step", "call", "cancel")
-            options = self.step().options if how == "step" else self._call() if how == "call" else {}
+            options = self.step().options if how == "step" else self._call_options() if how == "call" else {}
             return Node(kind, how=how, **{name: options[name] for name in options if name != "timeout"})
         options = {
-            "call": self._call,
+            "call": self._call_options,
             "read": lambda: maybe(0.5, account=["b"]),
             "sleep": lambda: {"seconds": features.duration()} | maybe(0.4, is_timer=[True]),
             "signal": lambda: maybe(0.6, timeout=[features.duration()]) | maybe(0.15, name=["stop"]),
@@ -124,18 +124,18 @@ class Statements:
             options |= extra if features.has(option, 0.5) else {}
         if features.has("acquire", 0.3) and "limit" not in options:
             options["acquires"] = True
-        return Node("step", **options, **self._order(), **features.maybe(0.07, calls=[True]))
+        return Node("step", **options, **self._order_option(), **features.maybe(0.07, calls=[True]))
 
-    def _order(self):
+    def _order_option(self):
         return {"takes_order": True} if self._features.has("typed arguments", 0.7) else {}
 
-    def _call(self):
+    def _call_options(self):
         features = self._features
         plan = {"plan": ("fail",) * features.one_of(1, 3)} if features.has("failures", 0.3) else {}
         plan = {"plan": ("decline",)} if features.has("declines", 0.2) else plan
-        return plan | features.maybe(0.4, account=["b"], seconds=[0.3, 1.0]) | self._order()
+        return plan | features.maybe(0.4, account=["b"], seconds=[0.3, 1.0]) | self._order_option()
 
-    def _children(self, within):
+    def _child_statements(self, within):
         features, one_of = self._features, self._features.one_of
         child = {"is_shared": True} if features.has("shared child", 0.7) else features.maybe(0.3, child=[2])
         timeout = features.maybe(0.2, timeout=[features.duration()])

@@ -11,9 +11,10 @@ from simulator.story import Event, Node, Story
 
 SEEDS = range(500, 560, 3)
 """The seeds with tasks that the default tests play. Every third seed from 500 on has a task."""
-_PLANS = [("fail",), ("fail",) * 2, ("decline",), ("retry later",), ("give up",), ("crash",)]
+_FAILURE_PLANS = [("fail",), ("fail",) * 2, ("decline",), ("retry later",), ("give up",), ("crash",)]
 _CUES = ["sql begin", "sql begin", "marked", "attempt", *["sql commit"] * 3, "sql committed"]
-_FAULTS = {
+"""The points of a transactional step at which a fault may strike. Repeated ones are drawn more often."""
+_FAULT_WEIGHTS = {
     "spoil_commit": 6, "cancel": 6, "pause": 3, "cut_off": 3, "kill": 2, "stop": 2, "end_session": 1, "spoil_sql": 2,
     "end": 1, "resume": 1,
 }  # fmt: skip
@@ -24,7 +25,7 @@ class _Random(random.Random):
         return {name: self.choice(values) for name, values in choices.items() if self.random() < chance}
 
     def step(self, kind="step", **options):
-        options |= self.maybe(0.4, seconds=[0.1, 0.5, 2], attempts=[1, 1, 2], plan=_PLANS)
+        options |= self.maybe(0.4, seconds=[0.1, 0.5, 2], attempts=[1, 1, 2], plan=_FAILURE_PLANS)
         options |= self.maybe(0.15, timeout=[1.0], limit=[True], starts=[1, 2])
         return Node(kind, **options, **self.maybe(0.15 * (kind == "step"), on_exhausted=["stuck"]))
 
@@ -42,7 +43,8 @@ def add_to(story):
     steps = [node for name in parents for node in workflows[name].walk() if _is_step(node)]
     for node in steps:
         node.options |= rng.maybe(0.6, transaction=[True]) | rng.maybe(0.1, starts=[1, 2])
-    for node in story.nodes():  # is_behind_flag is valid only without unplanned faults, and this function adds some
+    # A patch may have the option is_behind_flag only in a story without unplanned faults, and this function adds some.
+    for node in story.nodes():
         node.options.pop("is_behind_flag", None)
     events = [event for event in story.events if not _is_signal_for(event, task)]
     runs = sorted({event.options["run"] for event in events if event.action in ("start", "execute")})
@@ -80,13 +82,15 @@ def _draw_first_statements(rng, is_parent_of_task):
 
 
 def _draw_faults_and_requests(rng, run):
-    """Return a few faults and requests that all wait for the same moment in a transactional step of the run ``run``."""
+    """Return a few random faults and requests, all triggered at the same point of a transactional step of ``run``."""
     cue = {"cue": rng.choice(_CUES)} | rng.maybe(0.3, skip=[1, 2])
     events = []
     if rng.random() < 0.2:  # the worker wakes after another has taken over, and still believes it owns the run
         seconds = rng.choice([1.0, 2.5])
         events += [Event(0.0, "end_session", of=run, **cue), Event(0.0, "pause", of=run, seconds=seconds, **cue)]
-    for action in dict.fromkeys(rng.choices(list(_FAULTS), list(_FAULTS.values()), k=rng.choice([1, 2, 3]))):
+    for action in dict.fromkeys(
+        rng.choices(list(_FAULT_WEIGHTS), list(_FAULT_WEIGHTS.values()), k=rng.choice([1, 2, 3]))
+    ):
         options = {"of": run} | cue
         if action in ("cancel", "end", "resume"):
             options |= {"run": run} | rng.maybe(0.4, delay=[0.02, 0.3, 6.0])

@@ -218,4 +218,4 @@ STORIES = {
 @pytest.mark.parametrize("name", STORIES)
 def test_story_keeps_the_laws(name, request):
     if judge(STORIES[name]).violations:
-        pytest.fail(search.tell(STORIES[name], f"pytest {shlex.quote(request.node.nodeid)}"), pytrace=False)
+        pytest.fail(search.describe_story(STORIES[name], f"pytest {shlex.quote(request.node.nodeid)}"), pytrace=False)

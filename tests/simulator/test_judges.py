@@ -149,7 +149,7 @@ def test_failure_is_found_shrunk_and_reported():
     seed, caught = next((seed, caught) for seed in seeds if (caught := hunt.caught_by(mutations, seed)))
     assert list(caught) == ["run-rounds-unlike-step"]
     with applied(mutations[1]):
-        text = search.tell_failure(seed, caught[mutations[1].name], mutations[1].name)
+        text = search.describe_failure(seed, caught[mutations[1].name], mutations[1].name)
         parts = dict(part.split("\n\n", 1) for part in text.split("## ")[1:])
         short = eval(parts["To keep it in test_found_faults.py"])
         assert broken_laws(short) == {"same story"}

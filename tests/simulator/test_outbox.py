@@ -8,13 +8,13 @@ from simulator.play import judge
 from simulator.story import Event, Node, Story
 
 RELAY = f"{outbox.RELAY}/"
-_oldest, _round = rows.OutboxTable.oldest, relay.Relay._round
+_oldest, _round = rows.OutboxTable.oldest, relay.Relay._relay_one_round
 
 
 @pytest.mark.timeout(1800)  # shrinking a failure plays hundreds of stories
 def test_stories_with_an_outbox_keep_the_laws():
     if failure := search.first_failure(outbox.SEEDS):
-        pytest.fail(search.tell_failure(*failure), pytrace=False)
+        pytest.fail(search.describe_failure(*failure), pytrace=False)
 
 
 def delete_by_number(table, relayed):
@@ -26,7 +26,7 @@ def newest_first(table, component, limit):
 
 
 async def forget_the_last_batch(self):
-    if self._deleted is None:
+    if self._deleted_row_ids is None:
         await self._key.commit(relay.Changes(value=()))
     return await _round(self)
 
@@ -34,7 +34,7 @@ async def forget_the_last_batch(self):
 BUGS = {
     "a committed row takes effect once": [
         (
-            (relay.Relay, "_round", forget_the_last_batch),
+            (relay.Relay, "_relay_one_round", forget_the_last_batch),
             [Event(0, "kill", cue="landed", of=RELAY), Event(0.1, "transact", accounts="a")],
         ),
         (

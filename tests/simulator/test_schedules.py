@@ -35,7 +35,7 @@ BUGS = {
 @pytest.mark.timeout(1800)  # shrinking a failure plays hundreds of stories
 def test_stories_with_schedules_keep_the_laws():
     if failure := search.first_failure(schedules.SEEDS):
-        pytest.fail(search.tell_failure(*failure), pytrace=False)
+        pytest.fail(search.describe_failure(*failure), pytrace=False)
 
 
 @pytest.mark.parametrize("rule", BUGS)

@@ -20,7 +20,7 @@ TESTS = Path(__file__).parents[1]
 @pytest.mark.parametrize("first", search.DEFAULT_SEEDS[::SEEDS_PER_TEST])
 def test_stories_keep_the_laws(first):
     if failure := search.first_failure(range(first, first + SEEDS_PER_TEST)):
-        pytest.fail(search.tell_failure(*failure), pytrace=False)
+        pytest.fail(search.describe_failure(*failure), pytrace=False)
 
 
 def test_stories_include_completed_failed_and_canceled_runs():

@@ -60,7 +60,7 @@ BUGS = {
         story([BOOK], LOST_ANSWER, Event(0, "end", run="A/r1", cue="sql commit")),
     ),
     "a step starts a task under a random id": (
-        Edit("quorate.app.workflows.task", "return fingerprint(name_step(*context.step), name, digest, number)",
+        Edit("quorate.app.workflows.task", "return fingerprint(compute_step_id(*context.step), name, digest, number)",
              "return new_message_id()"),
         "a retry starts no task twice",
         story([Node("step", starts=1, plan=("fail",), attempts=2)]),
@@ -115,7 +115,7 @@ def mutation_of(name):
 @pytest.mark.timeout(1800)  # shrinking a failure plays hundreds of stories
 def test_stories_with_tasks_keep_the_laws():
     if failure := search.first_failure(tasks.SEEDS):
-        pytest.fail(search.tell_failure(*failure), pytrace=False)
+        pytest.fail(search.describe_failure(*failure), pytrace=False)
 
 
 @pytest.mark.parametrize("name", BUGS)

@@ -305,7 +305,7 @@ class Running:
         runtime = host.environment.runtime
         self.monitor = monitor = HealthMonitor(host, self.watcher, lambda: count_stuck_runs(table, runtime))
         monitor.get_limit_loads = clients.loads
-        monitor.add_rows = None if self.databases is None else self.databases.add_rows
+        monitor.add_rows = None if self.databases is None else self.databases.add_rows_to_backlog
         if self.app._schedules:
             monitor.find_held_up = functools.partial(find_held_up, definitions)
         if self.engine is not None:

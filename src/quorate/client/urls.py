@@ -17,13 +17,13 @@ from quorate.errors import ConfigError
 from quorate.limits import KEY_BYTES_MAX, LABEL_BYTES_MAX, MEMBERS_MAX
 
 __all__ = [
+    "BOOLEAN_WORDS",
     "DEFAULT_PORT",
     "VARIABLE",
-    "WORDS",
     "Target",
     "bare",
     "has_credential",
-    "has_keywords",
+    "is_keyword_string",
     "is_postgres",
     "is_utf8",
     "parse_cluster",
@@ -39,11 +39,20 @@ DEFAULT_PORT: Final = 7400
 VARIABLE: Final = "QUORATE_URL"
 """The environment variable that is read where no address is given."""
 
-FORM: Final = "quorate://host:7400,host:7400/namespace?timeout=5 or unix:/path/to/socket"
-FORMS: Final = f"{FORM}, or postgresql://, zookeeper://, etcd:// or consul://"
+URL_EXAMPLE: Final = "quorate://host:7400,host:7400/namespace?timeout=5 or unix:/path/to/socket"
+URL_EXAMPLES: Final = f"{URL_EXAMPLE}, or postgresql://, zookeeper://, etcd:// or consul://"
 OPTIONS: Final = ("cluster", "follow", "label", "namespace", "near", "secret", "timeout")
 OTHER_SERVICES: Final = {"zookeeper": "ZooKeeper", "consul": "Consul", "etcd": "etcd"}
-WORDS: Final = {"1": True, "true": True, "yes": True, "on": True, "0": False, "false": False, "no": False, "off": False}
+BOOLEAN_WORDS: Final = {
+    "1": True,
+    "true": True,
+    "yes": True,
+    "on": True,
+    "0": False,
+    "false": False,
+    "no": False,
+    "off": False,
+}
 
 _CREDENTIAL: Final = re.compile(
     r"""(?isx) (?: password | [?&;,\s] [\w-]* (?:passwd|pwd|token|api_?key) | [?&;,\s] pass ) \s* =
@@ -52,7 +61,7 @@ _CREDENTIAL: Final = re.compile(
     | (?= -----BEGIN | quorate1 (?:[\s+]|%20) \w )  # the content of a file, in place of its path
     """
 )
-"""Matches up to the start of a credential that is not in the ``user:password@`` of a URL."""
+"""Finds a credential outside of a URL's ``user:password@``. The match ends where the secret text begins."""
 
 
 @dataclass(frozen=True)
@@ -94,21 +103,21 @@ def parse_url(url: str | None = None, *, environ: Mapping[str, str] | None = Non
         source = VARIABLE
         if not bare(url):
             raise ConfigError(
-                f"no cluster given: pass a URL ({FORM}) or set {VARIABLE}. `quorate up` starts a cluster on this "
-                "machine, which `quorate` commands in the same directory find unless it has --dir; quorate.local() "
-                "starts a node in this process, for development and tests"
+                f"no cluster given: pass a URL ({URL_EXAMPLE}) or set {VARIABLE}. `quorate up` starts a cluster on "
+                "this machine, which `quorate` commands in the same directory find unless it has --dir; "
+                "quorate.local() starts a node in this process, for development and tests"
             )
     if not isinstance(url, str):
-        raise ConfigError(f"invalid URL: expected text such as {FORM}, not {type(url).__name__}")
+        raise ConfigError(f"invalid URL: expected text such as {URL_EXAMPLE}, not {type(url).__name__}")
     url = bare(url)
     if not is_utf8(url):
         raise ConfigError(f"invalid {source} {redact(url)!r}: not valid UTF-8; write other bytes as %XX")
     where = f"invalid {source} {redact(url)!r}"
     if service := "PostgreSQL" if is_postgres(url) else OTHER_SERVICES.get(url.partition("://")[0].lower()):
-        raise ConfigError(f"{where}: this is {service}, but a Quorate cluster is needed: {FORM}")
+        raise ConfigError(f"{where}: this is {service}, but a Quorate cluster is needed: {URL_EXAMPLE}")
     if has_credential(url):
         raise ConfigError(
-            f"{where}: it contains a password, token or key; expected {FORMS}. A cluster takes ?secret=FILE"
+            f"{where}: it contains a password, token or key; expected {URL_EXAMPLES}. A cluster takes ?secret=FILE"
         )
     if url.startswith("unix:"):
         hosts, _, query = url.partition("?")
@@ -118,9 +127,9 @@ def parse_url(url: str | None = None, *, environ: Mapping[str, str] | None = Non
     if not separator and re.fullmatch(r"[^=]*(\?.*)?", url):
         raise ConfigError(f"{where}: no scheme; write quorate://{redact(url) or 'host:7400'}")
     if not separator or not re.fullmatch(r"[\w+.-]+", scheme):
-        raise ConfigError(f"{where}: expected {FORMS}")
+        raise ConfigError(f"{where}: expected {URL_EXAMPLES}")
     if scheme != "quorate":
-        raise ConfigError(f"{where}: unknown scheme {scheme!r}; expected {FORMS}")
+        raise ConfigError(f"{where}: unknown scheme {scheme!r}; expected {URL_EXAMPLES}")
     rest, hash_mark, _ = rest.partition("#")
     if hash_mark:
         raise ConfigError(f"{where}: fragments ('#...') are not supported; write %23 if '#' is part of a name")
@@ -145,21 +154,21 @@ def parse_url(url: str | None = None, *, environ: Mapping[str, str] | None = Non
 def bare(url: str) -> str:
     """Remove the spaces, quotation marks and byte order mark around a URL."""
     text = url.strip().strip("\"'\ufeff").strip()
-    if not has_keywords(text):
+    if not is_keyword_string(text):
         return text
     text = url.lstrip().lstrip("\ufeff")  # the last value may end with a quotation mark or an escaped space
     return text.rstrip()[1:].removesuffix(text[0]) if text[0] in "\"'" else text
 
 
 def is_utf8(text: str) -> bool:
-    """Return whether text can be encoded. Python reads invalid bytes of arguments and variables as surrogates."""
+    """Return whether text is valid UTF-8. Invalid bytes in ``sys.argv`` or ``os.environ`` become lone surrogates."""
     return re.search(r"[\ud800-\udfff]", text) is None
 
 
-def has_keywords(text: str) -> bool:
+def is_keyword_string(text: str) -> bool:
     """Return whether text is in libpq's ``name=value`` form. It need not be valid.
 
-    >>> has_keywords("sslmode=require host = db"), has_keywords("URL=quorate://h1")
+    >>> is_keyword_string("sslmode=require host = db"), is_keyword_string("URL=quorate://h1")
     (True, False)
     """
     return re.match(r"(?s)\s*(\w+\s*=.*\s)?(host|hostaddr|port|dbname|user|password|service)\s*=", text) is not None
@@ -171,8 +180,8 @@ def has_credential(text: str) -> bool:
     >>> has_credential("5;password=abc"), has_credential("/run/secrets/password")
     (True, False)
     """
-    # Ignore a password in the usual ``user:password@``, unless it contains a separator. It may then be a port that is
-    # followed by options, as in "db:5432;pwd=a@b".
+    # The password in the usual ``user:password@`` does not count, so remove it before the search. But keep text that
+    # contains a separator such as ";". In "db:5432;pwd=a@b", what looks like a password is a port and an option.
     return _CREDENTIAL.search(re.sub(r"^([\w+]+://[^:/?@]*:)[^;&,\s/?@]*@", r"\1@", text)) is not None
 
 
@@ -182,7 +191,7 @@ def is_postgres(url: str) -> bool:
     >>> is_postgres("postgresql+asyncpg://db/shop"), is_postgres("postgres:7400")
     (True, False)
     """
-    return re.match(r"(?i)postgres(ql)?(\+\w+)?:/|jdbc:postgres(ql)?:", url) is not None or has_keywords(url)
+    return re.match(r"(?i)postgres(ql)?(\+\w+)?:/|jdbc:postgres(ql)?:", url) is not None or is_keyword_string(url)
 
 
 def redact(url: str) -> str:
@@ -245,7 +254,7 @@ def parse_options(query: str, known: tuple[str, ...], where: str) -> dict[str, s
 
 def _address(text: str, where: str) -> str:
     if not text:
-        raise ConfigError(f"{where}: empty address; expected {FORM}")
+        raise ConfigError(f"{where}: empty address; expected {URL_EXAMPLE}")
     if not text.startswith("unix:") and not re.search(r":\d*$", text.rpartition("]")[2]):
         text = f"{text}:{DEFAULT_PORT}"
     try:
@@ -274,6 +283,6 @@ def parse_cluster(text: str, where: str) -> bytes:
 
 def parse_switch(name: str, text: str, where: str) -> bool:
     """Return the value of an option that is yes or no."""
-    if text.lower() not in WORDS:
+    if text.lower() not in BOOLEAN_WORDS:
         raise ConfigError(f"{where}: invalid value {text!r} for {name}; expected yes or no")
-    return WORDS[text.lower()]
+    return BOOLEAN_WORDS[text.lower()]

@@ -18,7 +18,7 @@ from urllib.parse import parse_qsl, quote, unquote, urlencode
 from quorate._system import TCP_KEEPIDLE
 from quorate.client.urls import bare, has_credential, is_utf8
 from quorate.errors import ConfigError
-from quorate.postgres.dialects import PASSWORDS, as_url
+from quorate.postgres.dialects import PASSWORD_OPTIONS, as_url
 
 __all__ = ["DatabaseUrl", "parse_url"]
 
@@ -199,7 +199,7 @@ def _refuse_option(name: str, value: str) -> None:
     """Raise ConfigError if an option cannot be honored, or if a message of the server could quote a password in it."""
     # In `options`, a custom server setting such as app.token= does not count as a credential.
     visible = re.sub(r"\w+\.\w+=", "", value) if name == "options" else value
-    if has_credential(name) or (name not in PASSWORDS and has_credential(visible)):
+    if has_credential(name) or (name not in PASSWORD_OPTIONS and has_credential(visible)):
         raise ConfigError(
             "invalid options in the PostgreSQL URL: one of them contains a password, token or key. Separate options "
             "with '&', and give a key as the path of its file"

@@ -20,7 +20,7 @@ from quorate.app.state.store import StateStore
 from quorate.app.stores.binding import CLUSTER
 from quorate.app.transport.waiting import wait_for
 from quorate.app.workflows.attempts.engine import Engine
-from quorate.app.workflows.journal.records import name_step
+from quorate.app.workflows.journal.records import compute_step_id
 from quorate.app.workflows.replay.program import StepContext
 from quorate.errors import QuorateError, RequestTimeout
 
@@ -81,7 +81,7 @@ def find_work(running: Running) -> str:
 def _all_steps_wait_for_limits(running: Running, engine: Engine) -> bool:
     """Return whether the running steps wait in ``acquire()``, which may need the clock to advance."""
     contexts = running.limit_clients.waiting_contexts if running.limit_clients else ()
-    waiting = {name_step(*context.step) for context in contexts if isinstance(context, StepContext)}
+    waiting = {compute_step_id(*context.step) for context in contexts if isinstance(context, StepContext)}
     return all(run.waits_only_for(waiting) for run in engine.busy)
 
 

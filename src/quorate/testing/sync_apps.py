@@ -67,7 +67,7 @@ class SyncRig:
 
 
 def _refuse_django_test_case(app: App) -> None:
-    """Raise ConfigError inside Django's ``TestCase``, which never commits, if the app uses that test's database."""
+    """Raise ConfigError if the app uses the database of a running Django ``TestCase``, which never commits."""
     if aliases := [alias for alias, database in app.databases.items() if database.own_pool]:
         for connection in importlib.import_module("django.db").connections.all(initialized_only=True):
             if connection.alias in aliases and any(block._from_testcase for block in connection.atomic_blocks):

@@ -340,7 +340,7 @@ async def test_obstacle_that_a_crashed_relay_has_reported_ends_with_it(open_till
             assert not problems.is_empty
             async with till.team.transaction() as transaction:
                 await transaction.execute("DELETE FROM quorate_outbox")
-                rig.running.databases.relays["db"]._task.cancel()
+                rig.running.databases.relays["db"]._poll_task.cancel()
             await rig.crash(till.app.definitions["outbox:db"].cls.at())
             await rig.settle()
             assert problems.is_empty

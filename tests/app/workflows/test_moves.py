@@ -167,7 +167,7 @@ async def test_stopping_worker_that_loses_its_session_does_not_come_back(world):
     run = await world.start(lambda self, input: self.do("gate"))
     await world.gates["gate"].reached()
     membership, exiting = world.rig.worker_of(run).membership, Gate()
-    membership._finish = lambda deadline: exiting.wait()
+    membership._finish_work = lambda deadline: exiting.wait()
     _, stopping = await begin_stop(world, run)
     await exiting.reached()
     await (lost := membership._session).close()

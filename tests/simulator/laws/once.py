@@ -136,7 +136,7 @@ def _check_messages(judge):
         return
     effects, last_sent = {effect.mark: effect for effect in judge.ledger.effects}, {}
     order = {effect.mark: number for number, effect in enumerate(judge.ledger.effects)}
-    set_aside = b"".join(judge.ledger.set_aside_messages)
+    set_aside = b"".join(judge.ledger.given_up_messages)
     sent = [request for request in judge.requests if request.token in effects]
     for request in sorted(sent, key=lambda request: order[request.token]):
         if request.action == "send":

@@ -1,6 +1,7 @@
 """Checks that a limit's bounds are never exceeded. A story can have two limits: "pool" for steps, and "gate" for runs.
 
-An attempt counts if its worker declares the limit and still has its session. A run counts if it began under the limit.
+An attempt counts as a holder if its worker declares the limit and still has its session. A run counts if it was
+admitted by the limit.
 ``audit.py`` checks that every holder is alive, and ``progress.py`` checks that no work waits while its permits are
 free.
 """
@@ -63,7 +64,7 @@ def holders_of_pool(judge):
     def requested_at(attempt):
         """Return the earliest time at which an attempt can have requested its permit.
 
-        A retry after an SQL serialization conflict keeps the permit of the attempt before it, so it has no such bound.
+        Return -inf for a retry after an SQL serialization conflict, because it keeps the previous attempt's permit.
         """
         earlier = [other for other in attempts if other.step_id == attempt.step_id and other.began < attempt.began]
         is_repeated = earlier and earlier[-1].transaction and earlier[-1].transaction.has_conflict

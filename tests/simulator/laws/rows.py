@@ -9,7 +9,7 @@ LAW = "once"
 
 
 def check(judge):
-    ledger, set_aside = judge.ledger, b"".join(judge.ledger.set_aside_messages)
+    ledger, set_aside = judge.ledger, b"".join(judge.ledger.given_up_messages)
     for row in judge.stage.sent_rows:
         histories = [history for history in ledger.histories_of(row.receiver) if history.input == row.mark]
         times = [effect.at for effect in ledger.effects if effect.mark == row.mark] + [

@@ -1,4 +1,4 @@
-"""Checks the starts of an ``@app.task`` without an id.
+"""Checks that starting an ``@app.task`` without an id creates exactly one run of it.
 
 A retried step or a replayed run must not start its task a second time. But two equal starts in one attempt must create
 two tasks. The input of such a task names the step or run that started it. All other laws treat a task as a workflow of
@@ -27,8 +27,8 @@ def check(judge):
             yield Violation(LAW, "each start of a step is a task", text)
     for input, started in ids.items():
         parent, is_of_run, _ = input.partition(" starts ")
-        # The parent starts the task again after a resume(from_step=...) that discards the start. So does each new run
-        # with the parent's id.
+        # Allow one task for each run that had the parent's id, and one more for each resume(from_step=...), which may
+        # discard the start and so repeat it.
         if is_of_run and len(started) > sum(
             1 + sum("from_step" in (segment.repair or ()) for segment in history.segments)
             for history in judge.ledger.histories_of(parent)

@@ -27,10 +27,11 @@ from quorate.limits import SLOTS_MAX
 __all__ = ["Archive", "Checksum", "write_archive"]
 
 VERSIONS: Final = {FORMAT: 1, ERASING_FORMAT: 2, RUNS_FORMAT: 3, NEWEST_FORMAT: 4}
-"""The version of a file by the format of its state. An older release refuses a version that it does not know."""
+"""The archive's file version for each storage format of an app. A release refuses a version that it does not know."""
 VERSION: Final = max(VERSIONS.values())
 _FORMATS: Final = {version: format for format, version in VERSIONS.items()}
 PAGE_BYTES: Final = 1 << 19
+"""About how many bytes of an archive are read at a time."""
 _KINDS_WITHOUT_KEYS: Final = ("singleton", "daemon per node", "daemon per worker")
 
 

@@ -216,7 +216,7 @@ async def erase_key(host: Host, owned: OwnedSlot, key: bytes, start_by: float) -
     async def refuse_open_run() -> None:
         with contextlib.closing(owned.open(key)) as state:
             if owned.definition.is_workflow and await is_open_run(state):
-                raise Rejected(  # its parents would wait forever
+                raise Rejected(  # if the run were erased, its parents would wait forever
                     f"{owned.describe(key)} has not ended, so nothing was changed: cancel or end it with "
                     "`quorate app runs` first"
                 )
@@ -230,7 +230,7 @@ async def erase_key(host: Host, owned: OwnedSlot, key: bytes, start_by: float) -
         host.environment.problems.remove(owned, key, "on_activate")
         _log.warning("an operator has erased a key of %s", owned.definition.name)  # a key may be personal data
 
-    await refuse_open_run()  # check before the deactivation too, because that would interrupt the run's steps
+    await refuse_open_run()  # check now too, because between_instances() would interrupt the run's steps
     await host.between_instances(owned, key, erase, start_by)
 
 

@@ -1,7 +1,7 @@
 """Random numbers and ids, from ``os.urandom``.
 
-That function is looked up at each use, so a simulation can replace it, as it does the clocks of ``time``. The generator
-of ``random`` is not used, because it belongs to the user, and a fork would copy its state.
+``os.urandom`` is looked up at each use, so that a simulation can replace it. The module ``random`` is not used: its
+generator belongs to the user, and a fork would copy its state.
 """
 
 from __future__ import annotations

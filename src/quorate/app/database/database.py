@@ -18,7 +18,7 @@ from quorate.app.core.records.head import EMPTY
 from quorate.app.core.records.messages import StoredMessage
 from quorate.app.database import rows, tables
 from quorate.app.database.drivers import SqlConnection, SqlPool, check_dialect, connection_of, pool_of
-from quorate.app.database.relay import define_relay, is_callable
+from quorate.app.database.relay import define_relay, is_callable_from_outbox
 from quorate.app.model.clock import Clock
 from quorate.app.model.definition import Declarer, Definition
 from quorate.app.model.functions import now
@@ -124,7 +124,7 @@ class Database:
         else:
             message = new_message(self._sender, method, arguments, named)
         definition, data = self._definitions.get(message.component), message.arguments
-        if definition is None or not is_callable(definition, message.method):
+        if definition is None or not is_callable_from_outbox(definition, message.method):
             raise InvalidArgument(
                 f"cannot send to {method!r}: expected a method that the app {self._app.name} declares"
             )

@@ -46,7 +46,7 @@ from quorate.app.transport.waiting import wait_for
 from quorate.app.workflows.attempts.transaction import StepMark
 from quorate.errors import ConfigError, Moved, Unreachable
 
-__all__ = ["Databases", "define_relay", "is_callable"]
+__all__ = ["Databases", "define_relay", "is_callable_from_outbox"]
 
 T = TypeVar("T")
 
@@ -61,6 +61,7 @@ It is at least ``BUSY_SECONDS`` and at most ``IDLE_SECONDS``.
 RETRY_SECONDS: Final = 0.1
 RETRY_SECONDS_MAX: Final = 5.0
 TIMEOUT_SECONDS: Final = 30.0
+"""The time limit for one script of SQL statements."""
 SWEEP_SECONDS = 30.0
 """The interval between two searches for rows of ``quorate_marks`` that are no longer needed."""
 NEEDS_MARK_TIMEOUT_SECONDS: Final = 5.0
@@ -79,11 +80,11 @@ OVERHEAD_BYTES_MAX: Final = 512
 _log = logging.getLogger("quorate.app")
 
 
-def is_callable(definition: Definition, name: str) -> bool:
+def is_callable_from_outbox(definition: Definition, name: str) -> bool:
     """Return whether a row of the outbox may call this method.
 
-    The method must be idempotent. Methods that are hidden from middleware as Quorate's own are refused, except
-    ``resume``.
+    The method must be idempotent. It must not be one of Quorate's internal methods, which middleware does not see. The
+    one exception is ``resume``.
     """
     extensions, method = definition.app.extensions, definition.methods.get(name)
     is_hidden = definition.extensions is not extensions or (definition.name, name) in extensions.hidden
@@ -94,8 +95,8 @@ def is_callable(definition: Definition, name: str) -> bool:
 class Databases:
     """The databases of one worker. ``pools`` has their pools by name, and ``relays`` the relays that run here.
 
-    Each sync pool has one thread for the outbox. So the outbox needs only one connection, even with a driver that keeps
-    a connection for each thread.
+    For each sync pool, all queries of the outbox run in one thread. So they need only one connection, even if the
+    database driver keeps a connection for each thread.
     """
 
     def __init__(
@@ -141,7 +142,7 @@ class Databases:
         except asyncio.TimeoutError:
             raise Unreachable(f"the database {name} has not answered within {TIMEOUT_SECONDS:g} s") from None
 
-    async def add_rows(self, backlog: dict[str, Backlog]) -> None:
+    async def add_rows_to_backlog(self, backlog: dict[str, Backlog]) -> None:
         """Count the rows of each outbox table, and add that number to its relay's waiting messages in ``backlog``."""
         for name, pool in self.pools.items():
             table = OutboxTable(owner_of(self.app, name), pool.dialect)
@@ -178,7 +179,7 @@ class Databases:
         With ``row=None``, the answer is for the whole component.
         """
         definition = self._definitions.get(component)
-        if definition is None or not (row is None or is_callable(definition, row.method)):
+        if definition is None or not (row is None or is_callable_from_outbox(definition, row.method)):
             name = component if row is None else f"{component}.{row.method}()"
             return f"the relay's worker has no {name} that takes messages: run a version of the app that has it"
         if row is None:
@@ -212,10 +213,12 @@ class Relay(Component[None]):
         self._key, self._pool = activation.state.key, databases.pools[self._name]
         self._table = OutboxTable(owner_of(databases.app, self._name), self._pool.dialect)
         self._in_flight, self._counted_at = InFlight(), -math.inf
-        self._deleted: list[RowId] | None = None
+        self._deleted_row_ids: list[RowId] | None = None
         """The relayed rows that are known to be deleted from the table. None before the first round."""
-        self._positions: dict[str, bytes] = {}
+        self._search_positions: dict[str, bytes] = {}
+        """For each component with rows in the table, the receiver at which the next round continues to search."""
         self._obstacles: dict[str, str] = {}
+        """For each component whose rows cannot be delivered, the reason."""
         self._error, self._failures = "", 0
         self._last_activity_at = -math.inf
         self._waiters: list[asyncio.Future[None]] = []
@@ -225,29 +228,29 @@ class Relay(Component[None]):
             former._stop()
         databases.relays[self._name] = self
         databases.outbox.relays[PREFIX + self._name] = self._note_delivery
-        self._task = activation.environment.tasks.repeat(self._poll, wake=self.wake)
+        self._poll_task = activation.environment.tasks.repeat(self._poll, wake=self.wake)
         self._remaining_marks: set[str] = set()
         """The step ids of the rows that remained in ``quorate_marks`` after the last sweep."""
-        self._sweeps = activation.environment.tasks.repeat(self._sweep, after=SWEEP_SECONDS)
+        self._sweep_task = activation.environment.tasks.repeat(self._sweep, after=SWEEP_SECONDS)
 
     async def _sweep(self) -> float:
         try:
             self._remaining_marks = await self.databases.marks[self._name].sweep(
                 self.databases.needs_mark, self._remaining_marks
             )
-        except Exception as error:  # if the database is unreachable, _poll() reports that
+        except Exception as error:  # not a warning, because _poll() already warns of an unreachable database
             _log.info("cannot look for unneeded marks in the database %s: %r", self._name, error)
         return SWEEP_SECONDS
 
     async def on_deactivate(self, reason: str, deadline: float) -> None:
-        """Let the current poll finish, because a driver that is interrupted may have to drop its connection."""
+        """Let the current poll finish. Interrupting it could make the database driver drop its connection."""
         self.wake.set()
-        await asyncio.wait([self._task], timeout=STOP_SECONDS)
+        await asyncio.wait([self._poll_task], timeout=STOP_SECONDS)
         self._stop()
 
     def _stop(self) -> None:
-        self._task.cancel()
-        self._sweeps.cancel()
+        self._poll_task.cancel()
+        self._sweep_task.cancel()
         self._release_waiters(len(self._waiters))
         if self.databases.relays.get(self._name) is self:
             self._report_obstacles({})
@@ -291,48 +294,49 @@ class Relay(Component[None]):
             self._stop()
             return math.inf
         try:
-            selection = await self._round()
+            selection = await self._relay_one_round()
         except Exception as error:  # each driver has its own exception classes
             text = first_line(f"{type(error).__name__}: {error}", 400)
             if text != self._error and not isinstance(error, Moved):
                 _log.warning("cannot relay the rows of the database %s: %s", self._name, text)
             self._error, self._failures = text, self._failures + 1
-            self._deleted = self._deleted and []
+            self._deleted_row_ids = self._deleted_row_ids and []
             self._release_waiters(waiters)
             return backoff(self._failures, RETRY_SECONDS, RETRY_SECONDS_MAX)
         self._error, self._failures, now = "", 0, time.monotonic()
         if selection is not None and selection.rows:
             self._last_activity_at = now
-            # Unless more rows are waiting, pause. The next poll deletes these rows, which would compete with delivering
-            # their messages.
+            # Pause unless more rows are waiting. The next poll deletes the relayed rows, and doing that at once would
+            # slow down the delivery of their messages.
             return 0.0 if selection.is_commit_full else BUSY_SECONDS
-        # Spend at most a quarter of the time searching for rows behind blocked receivers.
+        # The poll found only blocked rows, and has more to search. Pause three times as long as the poll
+        # took, so that this search uses at most a quarter of the time.
         if selection is not None and selection.has_unfinished_search:
             return 3 * (now - began)
         self._release_waiters(waiters)
         return min(max((now - self._last_activity_at) / 10, BUSY_SECONDS), IDLE_SECONDS)
 
-    async def _round(self) -> RowSelection | None:
+    async def _relay_one_round(self) -> RowSelection | None:
         key, databases, store = self._key, self.databases, self._key.slot.storage.store
         await key.load()
         state = key.committed.value
         relayed = msgspec.msgpack.decode(state[0], type=list[RowId]) if state else []
-        if self._deleted is None:
+        if self._deleted_row_ids is None:
             await databases.run(self._name, tables.warn_of_open_rights(self._pool.dialect, self._name))
-            self._deleted = []
-        undeleted = [] if relayed == self._deleted else relayed
-        if not (undeleted or self._positions):  # the table was empty at the last poll
+            self._deleted_row_ids = []
+        undeleted = [] if relayed == self._deleted_row_ids else relayed
+        if not (undeleted or self._search_positions):  # the table was empty at the last poll
             has_rows = await databases.run(self._name, self._table.has_rows(), self._pool.reading())
             if not has_rows:
                 return None
-        await self._recount()
+        await self._recount_in_flight()
         selection = RowSelection(
-            self._table, self._in_flight.copy(), databases.find_obstacle, self._positions,
+            self._table, self._in_flight.copy(), databases.find_obstacle, self._search_positions,
             int(min(store.entries_max, PAGE_ROWS)), min(store.value_max / 4, COMMIT_BYTES),
         )  # fmt: skip
         transaction = self._pool.transaction("read committed", writes=bool(undeleted))
-        stored = await databases.run(self._name, self._read(undeleted, selection), transaction)
-        self._deleted, self._positions = relayed, selection.positions
+        stored = await databases.run(self._name, self._delete_and_select_rows(undeleted, selection), transaction)
+        self._deleted_row_ids, self._search_positions = relayed, selection.positions
         self._report_obstacles(selection.obstacles)
         if not stored.keys().isdisjoint(relayed):
             raise ConfigError(
@@ -342,7 +346,7 @@ class Relay(Component[None]):
             await self._commit(state, rows, stored)
         return selection
 
-    def _read(self, undeleted: list[RowId], selection: RowSelection) -> Script[dict[RowId, bytes]]:
+    def _delete_and_select_rows(self, undeleted: list[RowId], selection: RowSelection) -> Script[dict[RowId, bytes]]:
         yield from self._table.configure()
         if undeleted:
             yield from self._table.delete(undeleted)
@@ -382,10 +386,10 @@ class Relay(Component[None]):
             problems.count("set aside", definition, key.shown, f"{message.component}.{message.method}", message.error)
 
     def _message_of(self, row: OutboxRow, data: bytes, now: float) -> StoredMessage:
-        """Return the message of a row, with an error if it cannot be decoded.
+        """Convert a row to a message. If the row cannot be decoded, the message's ``error`` says why.
 
-        The message's send time is ``now``, not the row's ``sent_at``. Otherwise the receiver could suspect the old
-        message of having crashed an earlier worker, and would take precautions; see ``delivery/poison.py``.
+        The message's send time is ``now``, not the row's ``sent_at``. With an old send time, the receiver could suspect
+        that the message has crashed an earlier worker; see ``delivery/poison.py``.
         """
         receiver = self.databases.address_of(row)
         place = receiver.slot if isinstance(receiver.slot, str) else ""
@@ -397,7 +401,7 @@ class Relay(Component[None]):
             return StoredMessage(*fields, data, now, None, 1, first_line(f"the row cannot be decoded: {error}"))
         return StoredMessage(*fields, arguments, now, headers, signature=signature)
 
-    async def _recount(self) -> None:
+    async def _recount_in_flight(self) -> None:
         """Rebuild ``_in_flight`` from the stored messages if its total differs from the stored count.
 
         That happens after the relay has moved, a commit has failed, or an operator has changed the messages.

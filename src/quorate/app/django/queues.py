@@ -24,7 +24,7 @@ from django.db import connections
 import quorate.app as q
 from quorate.app.django.task_api import base, normalize_json, signals
 from quorate.app.model.context import current
-from quorate.app.values.exceptions import is_prevention
+from quorate.app.values.exceptions import is_outage_or_refusal
 from quorate.app.workflows.outputs import page_method
 from quorate.errors import QuorateError
 
@@ -149,7 +149,7 @@ class AttemptRunner(NamedTuple):
             failed = _with_error(state.attempts[-1], error)
             q.wait(workflow.attempts.emit(failed))
             is_last = self.retry.attempts is not None and q.attempt() >= self.retry.attempts
-            if isinstance(error, q.GiveUp) or (is_last and not is_prevention(error)):
+            if isinstance(error, q.GiveUp) or (is_last and not is_outage_or_refusal(error)):
                 self._finish(task, state._replace(status="FAILED", attempts=[*state.attempts[:-1], failed]))
             raise
         self._finish(task, state._replace(status="SUCCESSFUL", value=encoded))

@@ -189,7 +189,7 @@ class RouteHandler:
 
     async def _start(self, parsed: ParsedRequest, allow: Allow) -> Response:
         run, task, arguments = self._target(parsed), self._operation.task, parsed.call.arguments
-        input = arguments["input"] if task is None else task._input_of(dict(arguments))
+        input = arguments["input"] if task is None else task._input_from_checked_arguments(dict(arguments))
         try:
             starting = run.start(input, group=allow.group, priority=allow.priority)
         except InvalidArgument as error:
@@ -273,7 +273,7 @@ class RouteHandler:
             return Response(self._encode(await run.result(timeout=self._timeout)), media_type=_JSON)
 
         try:
-            with self._streams.hold() if parsed.wait else contextlib.nullcontext():
+            with self._streams.count_request() if parsed.wait else contextlib.nullcontext():
                 return await until_disconnect(parsed.request.receive, wait())
         except NoSuchRun:
             raise

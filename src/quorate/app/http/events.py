@@ -29,10 +29,11 @@ T = TypeVar("T")
 FIRST_EVENT_SECONDS: Final = 1.0
 """How long a stream waits for its first event before it sends status 200. A later error is sent as an event."""
 PING_SECONDS: Final = 15.0
-"""The interval of the comments that keep a stream open. Proxies close a connection that is idle for long."""
+"""How often a stream sends an empty comment, so that proxies do not close its connection as idle."""
 STALL_SECONDS: Final = 60.0
 """A client that accepts no data for this long loses its stream."""
 SHUTDOWN_POLL_SECONDS: Final = 1.0
+"""How often :func:`until_shutdown` checks whether the web server is stopping."""
 RETRY_MILLISECONDS: Final = (1000, 3000)
 """The range of the delay before a browser reconnects after an outage.
 
@@ -44,7 +45,7 @@ COMMENT: Final = b":\n\n"
 """An empty comment in the format of server-sent events, which clients ignore."""
 # X-Accel-Buffering turns off nginx's buffering.
 _HEADERS: Final = {"Cache-Control": NO_STORE, "X-Accel-Buffering": "no"}
-_LINE_BREAKS: Final = {character.encode(): b"\\u%04x" % ord(character) for character in "\x85\u2028\u2029"}
+_LINE_BREAK_ESCAPES: Final = {character.encode(): b"\\u%04x" % ord(character) for character in "\x85\u2028\u2029"}
 """Escapes for the Unicode line breaks that JSON allows in strings.
 
 httpx and other clients that use ``splitlines()`` would end a line at these characters.
@@ -60,7 +61,7 @@ class RequestCounter:
         self._name = name
 
     @contextlib.contextmanager
-    def hold(self) -> Iterator[None]:
+    def count_request(self) -> Iterator[None]:
         """Count one request for the duration of a block. Raises HttpProblem if the limit is reached."""
         if self._free < 1:
             raise HttpProblem("Overloaded", f"too many {self._name} are open: try again later")
@@ -78,7 +79,7 @@ async def until_disconnect(receive: Receive, work: Awaitable[T]) -> T:
         while (await receive())["type"] != "http.disconnect":
             pass
 
-    return await _until(listen(), work, ClientDisconnect)
+    return await _await_unless_interrupted(listen(), work, ClientDisconnect)
 
 
 async def until_shutdown(work: Awaitable[T]) -> T:
@@ -96,10 +97,12 @@ async def until_shutdown(work: Awaitable[T]) -> T:
         while not any(getattr(server, "should_exit", False) for server in servers):
             await asyncio.sleep(SHUTDOWN_POLL_SECONDS)
 
-    return await _until(listen(), work, lambda: ConnectionLost("the web server is stopping"))
+    return await _await_unless_interrupted(listen(), work, lambda: ConnectionLost("the web server is stopping"))
 
 
-async def _until(end: Coroutine[Any, Any, None], work: Awaitable[T], error: Callable[[], Exception]) -> T:
+async def _await_unless_interrupted(
+    end: Coroutine[Any, Any, None], work: Awaitable[T], error: Callable[[], Exception]
+) -> T:
     working, listening = asyncio.ensure_future(work), asyncio.create_task(end)
     try:
         await asyncio.wait([working, listening], return_when=asyncio.FIRST_COMPLETED)
@@ -118,7 +121,7 @@ def format_event(data: bytes, *, name: str = "", number: int | None = None, retr
     if retry_ms:
         head += f"retry: {retry_ms}\n"
     if not data.isascii():
-        for character, escaped in _LINE_BREAKS.items():
+        for character, escaped in _LINE_BREAK_ESCAPES.items():
             data = data.replace(character, escaped)
     return head.encode() + b"data: " + data + b"\n\n"
 
@@ -156,23 +159,23 @@ class EventStream(Response):
         self._streams = streams
         self._extensions = extensions
         self._context = contextvars.copy_context()  # carries the headers of the call
-        self._refuse = refuse
+        self._create_error_response = refuse
         self._is_head = False
         self._state: Literal["new", "open", "ended"] = "new"
-        self._writing = asyncio.Lock()
+        self._write_lock = asyncio.Lock()
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Serve the stream until it ends, fails or loses its client."""
         replacement: Response | None = None
         self._is_head = scope["method"] == "HEAD"
         try:
-            with self._streams.hold():
+            with self._streams.count_request():
                 await until_disconnect(receive, self._context.run(asyncio.create_task, self._forward(send)))
             replacement = Response(status_code=204) if self._state == "new" else None
         except ClientDisconnect:
             replacement = Response(status_code=499) if self._state == "new" else None
         except HttpProblem as problem:
-            replacement = self._refuse(problem)
+            replacement = self._create_error_response(problem)
         if replacement is not None:
             missing = [header for header in self.raw_headers if header not in replacement.raw_headers]
             replacement.raw_headers += [header for header in missing if header[0] != b"content-type"]
@@ -203,7 +206,7 @@ class EventStream(Response):
                     pinging = pinging or asyncio.create_task(self._ping(send))
         finally:
             if pinging is not None and pinging.cancel():
-                await asyncio.wait([pinging])  # the ping may be in the middle of sending the status
+                await asyncio.wait([pinging])  # the ping task may be in the middle of sending the HTTP status
 
     async def _ping(self, send: Send) -> None:
         await asyncio.sleep(FIRST_EVENT_SECONDS)
@@ -214,7 +217,7 @@ class EventStream(Response):
 
     async def _write(self, send: Send, data: bytes, *, is_last: bool = False) -> None:
         async def write() -> None:
-            async with self._writing:
+            async with self._write_lock:
                 if self._state == "new":
                     await send({"type": "http.response.start", "status": 200, "headers": self.raw_headers})
                     self._state = "open"

@@ -102,7 +102,7 @@ class BodyLimits:
                 raise HttpProblem("Overloaded", "too many large requests are open: try again later")
             return read(source)
 
-        with self._waiting.hold():
+        with self._waiting.count_request():
             return await asyncio.get_running_loop().run_in_executor(self._thread, take_turn)
 
 

@@ -61,7 +61,7 @@ FULL_SECONDS: Final = 1.0
 SESSION_KEYS_MAX: Final = 100_000
 """The highest value that the store accepts for its ``session_keys`` limit."""
 NAMES_MAX: Final = 1000
-"""How many workers of one node can get a numbered name."""
+"""The most workers on one node whose names are told apart by a number."""
 NEW_APP_FORMAT: Final = NEWEST_FORMAT
 """The storage format that a new app may use from its start. Tests lower it to imitate an earlier release."""
 
@@ -120,19 +120,19 @@ class Membership:
         self._host = host
         self._declarations = dict(declarations)
         self._ttl = ttl
-        self._check = check
+        self._check_before_joining = check
         self._on_lost = on_lost
-        """Returns the row with which the worker joins again after it has lost its session."""
-        self._finish = finish
-        """Waits, until a deadline, for the work that a leaving worker still needs its session for."""
-        self._excludes_older = excludes_older
+        """Called after a lost session. Returns the ``Worker`` record with which this worker joins again."""
+        self._finish_work = finish
+        """Called with a deadline when the worker leaves. Waits for the remaining work that needs the session."""
+        self._excludes_older_workers = excludes_older
         self._ask_to_take_over = hand_over
         self._placer: Placer | None = None
         self._changed = asyncio.Event()
         self._session: Session | None = None
         self._task: asyncio.Task[None] | None = None
         self._is_stopping = False
-        self._session_keys = 0
+        self._session_keys_limit = 0
         """The limit of keys per session, as this worker last knew it."""
         self._tasks: dict[asyncio.Task[None], None] = {}
 
@@ -159,8 +159,8 @@ class Membership:
     async def _check_app(self) -> None:
         """Raise ConfigError if a component was removed or the state migrated, perhaps while this worker was paused."""
         self._check_declarations()
-        if self._check is not None:
-            await self._check()
+        if self._check_before_joining is not None:
+            await self._check_before_joining()
 
     async def _join(self) -> Session:
         """Open a session and register the worker with it."""
@@ -201,7 +201,7 @@ class Membership:
         table = self._watcher.table
         new = {name: declaration for name, declaration in self._declarations.items() if name not in table.declarations}
         writes = [op.put(key, msgspec.json.encode(worker), owned=True)]
-        format = max(table.format, table.finalized_format, FORMAT if self._excludes_older else 1)
+        format = max(table.format, table.finalized_format, FORMAT if self._excludes_older_workers else 1)
         if table.receipts == RELEASED:  # all marked components may have been removed
             format = max(format, ERASING_FORMAT)
         if new and not (table.declarations or table.receipts):
@@ -237,7 +237,7 @@ class Membership:
         return (await commit_with_reserve(self._client.transaction().then(row), session=session)).revision
 
     async def offer(self, declarations: Mapping[str, Declaration], offers: Mapping[str, Offer]) -> None:
-        """Take slots of more components, which other workers have declared."""
+        """Announce that this worker can also host more components, which other workers have declared."""
         if self._session is None:
             raise SessionLost("the worker has lost its session and is rejoining")
         self._declarations.update(declarations)
@@ -306,7 +306,7 @@ class Membership:
                 self._start(self._write_plan(plan))
             placer.releasing.update(decisions.releases)
             for at in range(0, len(decisions.releases), at_once):
-                # Keep only the ids in a variable. The slots themselves would keep their keys in memory.
+                # Keep only ids in a local variable. A reference to a released slot would keep its keys in memory.
                 slot_ids = decisions.releases[at : at + at_once]
                 self._start(self._release(session, placer, [host.owned[slot_id] for slot_id in slot_ids]))
             timeout = None if decisions.wake_at is None else max(decisions.wake_at - time.monotonic(), 0.001)
@@ -314,7 +314,7 @@ class Membership:
                 await wait_for(self._changed.wait(), timeout)
 
     def prolong(self) -> None:
-        """Extend the session's time limit while the event loop is delayed. Any thread may call this."""
+        """Keep the session alive for another lease, although the event loop is delayed. Any thread may call this."""
         if (session := self._session) is not None:
             with contextlib.suppress(QuorateError):
                 session.limit(self._ttl)
@@ -349,7 +349,7 @@ class Membership:
         owned_by_others: list[SlotId] = []
         while slot_ids:
             keys = [claim_key(*slot_id) for slot_id in slot_ids]
-            revision, known_limit = self._watcher.table.revision, self._session_keys
+            revision, known_limit = self._watcher.table.revision, self._session_keys_limit
             try:
                 committed = await commit_with_reserve(
                     self._client.transaction()
@@ -399,7 +399,7 @@ class Membership:
         """
         wanted = 1 + sum(declaration.slots for declaration in self._declarations.values())
         try:
-            self._session_keys = limit = (await self._client.limits())["session_keys"]
+            self._session_keys_limit = limit = (await self._client.limits())["session_keys"]
             if limit < min(wanted, SESSION_KEYS_MAX):
                 await self._client.set_limits(session_keys=min(wanted, SESSION_KEYS_MAX))
                 return True
@@ -534,8 +534,8 @@ class Membership:
         if session is not None and session.alive:
             with contextlib.suppress(QuorateError):
                 await self._leave(session, deadline)
-            if self._finish is not None:
-                await self._finish(deadline)
+            if self._finish_work is not None:
+                await self._finish_work(deadline)
         if self._task is not None:
             self._task.cancel()
             await asyncio.wait([self._task])

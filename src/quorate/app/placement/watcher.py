@@ -44,7 +44,7 @@ class TableWatcher:
         return 35.0 if self._client.capabilities.service == "consul" else 10.0  # Consul needs three leases of 10 s
 
     async def start(self) -> None:
-        """Read the whole table, and watch it from there on."""
+        """Read the whole placement table, and then watch it for changes."""
         await self._read()
         self._task = asyncio.get_running_loop().create_task(self._watch(), name="quorate.app table")
 

@@ -150,7 +150,7 @@ class SlotState:
         self.written = written
         self.doubted = doubted
         self.doubts: dict[bytes, list[tuple[Kind, bytes]]] = {}
-        """For each key with a commit of unknown outcome: the entries with a due time that this commit may have stored.
+        """For each key whose last commit may or may not have happened: the names of its entries with a due time.
         """
         self.expire = storage.expiries.get(slot_id[0])
         self.indexer = storage.indexers.get(slot_id[0])
@@ -273,10 +273,11 @@ class KeyState(BaseKeyState):
             else:
                 self.committed = self.latest = head
                 self._in_doubt = False
-        # An earlier read may have run before the commit arrived, so check its entries again now that it is fenced.
-        self._check_again(self.slot.doubts.pop(self.address.key))
+        # The commit with the unknown outcome can no longer take effect. But it may have done so after its entries were
+        # last read, so have them read again.
+        self._schedule_recheck(self.slot.doubts.pop(self.address.key))
 
-    def _check_again(self, names: list[tuple[Kind, bytes]]) -> None:
+    def _schedule_recheck(self, names: list[tuple[Kind, bytes]]) -> None:
         soon = self.slot.storage.clock.now() + RECHECK_SECONDS
         self.slot.written(self.address.key, [Entry(*name, b"", soon) for name in names], False)
 
@@ -408,13 +409,14 @@ class KeyState(BaseKeyState):
         self.is_loaded = False
         self._forget_entries()
         self._in_doubt = isinstance(error, Indeterminate)
-        # These entries must be checked again: they may be stored, or an attempt has seen their pending deletion.
+        # Have the entries with a due time read again. A failed commit may have stored one after all. Or an attempt has
+        # seen one as deleted by a pending commit, and that deletion has now failed.
         names = [name for failed in (batch, *discarded) for name in failed.entries if name[0] in TIMED]
         if self._in_doubt:
             self.slot.doubts[self.address.key] = names
             self.slot.doubted(self.address.key)
         else:
-            self._check_again(names)
+            self._schedule_recheck(names)
         batch.finish(error)
         for later in discarded:
             later.finish(self.discarded())

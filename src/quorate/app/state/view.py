@@ -295,8 +295,8 @@ class StateView(BaseStateView, State):
     async def _find_unless_erased(self, call_id: CallId) -> msgspec.Raw | None:
         """Find a call's result, but treat an erased one as missing.
 
-        An idempotency key with a scope expires when its run is erased, because a later run with the same id is
-        unrelated.
+        This is for idempotency keys that belong to one run. Once that run is erased, a later run with the same id may
+        use them again.
         """
         try:
             result: msgspec.Raw | None = await find_result(self.key, call_id)

@@ -64,7 +64,10 @@ class Problem(msgspec.Struct, frozen=True, omit_defaults=True):
     failures: int
     failed_at: float
     retry_at: float | None = None
-    """None for an activation: the next call starts it, or a singleton or daemon is activated again after a second."""
+    """When the action is retried. None if an activation has failed.
+
+    An activation is retried by the next call, or after a second for a singleton or a daemon.
+    """
 
 
 class FailingStep(NamedTuple):
@@ -76,7 +79,7 @@ class FailingStep(NamedTuple):
 
 
 class ProblemSlot(Protocol):
-    """An owned slot, as far as its problems depend on it."""
+    """The attributes of an owned slot that :class:`Problems` uses."""
 
     slot_id: SlotId
     definition: Definition
@@ -86,8 +89,8 @@ class ProblemSlot(Protocol):
 
 
 ProblemId: TypeAlias = tuple[SlotId, bytes, str]
-"""The slot, the key and the action. The action of a step begins with ``_STEP``."""
-_STEP: Final = "step:"
+"""The slot, the key and the action. The action of a step begins with ``_STEP_PREFIX``."""
+_STEP_PREFIX: Final = "step:"
 
 
 @final
@@ -130,7 +133,7 @@ class Problems:
             failures = 1 if previous is None else previous.failures + 1
         failed_at = time.time() if failed_at is None else failed_at
         subject = owned.describe(key)
-        name = action.removeprefix(_STEP)
+        name = action.removeprefix(_STEP_PREFIX)
         problem = problems[id] = Problem(component, subject, name, first_line(error), failures, failed_at, retry_at)
         if action in ("__init__", "on_activate"):  # a singleton or a reminder has no call that would fail with it
             self.outcomes[component].add_failure(f"{subject} could not be activated: {problem.error}")
@@ -198,14 +201,14 @@ class Problems:
         if not (steps or component in self._problems):
             return
         listed = {
-            id[2].removeprefix(_STEP): (problem.failures, problem.retry_at)
+            id[2].removeprefix(_STEP_PREFIX): (problem.failures, problem.retry_at)
             for id, problem in self._problems.get(component, {}).items()
-            if id[:2] == (owned.slot_id, key) and id[2].startswith(_STEP)
+            if id[:2] == (owned.slot_id, key) and id[2].startswith(_STEP_PREFIX)
         }
-        self._discard(component, [(owned.slot_id, key, _STEP + name) for name in listed if name not in steps])
+        self._discard(component, [(owned.slot_id, key, _STEP_PREFIX + name) for name in listed if name not in steps])
         for name, (error, failures, retry_at) in steps.items():
             if listed.get(name) != (failures, retry_at):
-                self.add(owned, key, _STEP + name, error, failures=failures, retry_at=retry_at)
+                self.add(owned, key, _STEP_PREFIX + name, error, failures=failures, retry_at=retry_at)
 
     def disown(self, slot_id: SlotId) -> None:
         """Remove the problems of a slot that this worker does not own any more."""

@@ -170,7 +170,7 @@ async def open_store(
         service = postgres_of(client)
         is_alone = service is not None and catalog is not None and service.database.shown == catalog.shown
         if service is not None and not is_alone:
-            await _warn_of_readers(app, service.database.text)
+            await _warn_if_other_roles_can_read(app, service.database.text)
         if catalog is None:
             store = ClusterStore(client) if isinstance(target, str) else target
             wanted = _describe(store)
@@ -235,7 +235,7 @@ async def read_record(client: Client) -> tuple[StoreRecord | None, int]:
     raise Unsupported("the record of the app's store was written by a later version or by hand: upgrade Quorate")
 
 
-async def _warn_of_readers(app: str, url: str) -> None:
+async def _warn_if_other_roles_can_read(app: str, url: str) -> None:
     with open_catalog(app, url) as catalog:
         assert catalog is not None, "the URL is that of a database"
         await catalog.warn_of_readers()

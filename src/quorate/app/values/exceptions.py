@@ -47,7 +47,7 @@ from quorate.mapping import models
 if sys.version_info >= (3, 14):
     import annotationlib
 
-__all__ = ["Exceptions", "is_prevention", "members_of"]
+__all__ = ["Exceptions", "is_outage_or_refusal", "members_of"]
 
 DECLARED_BYTES_MAX: Final = VALUE_BYTES_MAX // 4
 """The size limit of an encoded ``@app.error`` exception.
@@ -62,7 +62,7 @@ TRACEBACKS_PER_SECOND: Final = 10
 Formatting a traceback takes as long as serving ten calls.
 """
 _HINTABLE_CLASSES: Final = (date, datetime, time_of_day, timedelta, Decimal, UUID, tuple, set, frozenset, bytearray)
-_NO_TEXT: Final = "(its __str__ raised too)"
+_FALLBACK_TEXT: Final = "(its __str__ raised too)"
 
 _decode_declared: Final = msgspec.msgpack.Decoder(tuple[list[str], list[msgspec.Raw], dict[str, msgspec.Raw]]).decode
 _log = logging.getLogger("quorate.app")
@@ -74,7 +74,7 @@ def members_of(error: BaseException) -> tuple[BaseException, ...]:
     return cast(Any, error).exceptions if isinstance(error, getattr(module, "BaseExceptionGroup", ())) else ()
 
 
-def is_prevention(error: BaseException) -> bool:
+def is_outage_or_refusal(error: BaseException) -> bool:
     """Return whether an error comes from an outage or a refusal by Quorate, as opposed to a failure of user code.
 
     The answer depends on where the error was raised, because a program may raise Quorate's errors too, or have classes
@@ -83,7 +83,7 @@ def is_prevention(error: BaseException) -> bool:
     if isinstance(error, CallFailed):  # raised by a nested call
         return error._is_prevented or not error._has_run
     if members := members_of(error):
-        return all(map(is_prevention, members))
+        return all(map(is_outage_or_refusal, members))
     if not (is_transient(error) or isinstance(error, (AccessDenied, Unsupported, LimitExceeded))):
         return False
     # A custom store is user code, but its errors are still outages.
@@ -109,6 +109,7 @@ class Exceptions:
         self._classes: dict[str, type[Exception]] = {}
         self._warned_attributes: set[tuple[type, str]] = set()
         self.types_of: Final[Callable[..., dict[str, Any]]] = functools.cache(_attribute_types)
+        """Returns the annotated types of an exception class's attributes, by name."""
         self.statuses: Final[dict[type, int]] = {}
         """The HTTP status of each declared class."""
 
@@ -133,7 +134,7 @@ class Exceptions:
     def attributes_of(error: BaseException) -> dict[str, Any]:
         """Return the attributes of an exception, including its slots."""
         members = [member for cls in type(error).__mro__ for member in vars(cls).values()]
-        slots = [member.__name__ for member in members if _is_slot(member, error)]
+        slots = [member.__name__ for member in members if _is_slot_to_send(member, error)]
         return {name: getattr(error, name) for name in (*slots, *vars(error)) if hasattr(error, name)}
 
     def capture(self, error: BaseException, where: str, *, has_caller: bool = False) -> CallFailed:
@@ -150,12 +151,12 @@ class Exceptions:
         # The error comes from a nested call. Pass on its encoded exception, whose class an outer caller may know.
         if isinstance(error, CallFailed):
             failure.__cause__, failure._declared = error.original, error._declared
-            failure._is_outage, failure._is_prevented = error._is_outage, is_prevention(error)
+            failure._is_outage, failure._is_prevented = error._is_outage, is_outage_or_refusal(error)
         else:
             failure._declared = self.encode(error)
-            failure._is_outage, failure._is_prevented = is_transient(error), is_prevention(error)
+            failure._is_outage, failure._is_prevented = is_transient(error), is_outage_or_refusal(error)
         shown = _shortened(str(failure))
-        # Log at most once a second, because during an outage every call fails in the same way.
+        # Log an outage at most once a second, because it makes every call fail in the same way.
         if failure._is_outage:
             if time.monotonic() >= self._outage_logged_at + 1.0:
                 self._outage_logged_at = time.monotonic()
@@ -223,7 +224,11 @@ class Exceptions:
             if name.startswith("_"):
                 continue
             annotation = types.get(name, Any)
-            data = received[name] if name in received else mark(self._codec.encode(_escaped(value)), annotation, value)
+            data = (
+                received[name]
+                if name in received
+                else mark(self._codec.encode(_escape_surrogates(value)), annotation, value)
+            )
             try:
                 shown = self._codec.decode(conceal(data, annotation), annotation)
             except DECODING_ERRORS:  # the attribute has another type than the constructor's parameter of that name
@@ -237,18 +242,18 @@ class Exceptions:
         return any(self._classes.get(cls.__name__) is cls for cls in type(error).__mro__)
 
     def encode(self, error: BaseException) -> bytes:
-        """Return the bytes of a declared exception, or empty bytes for any other. Lone surrogates become escapes."""
+        """Encode an ``@app.error`` exception, escaping lone surrogates. Return empty bytes for any other exception."""
         names = [cls.__name__ for cls in type(error).__mro__ if self._classes.get(cls.__name__) is cls]
         if not names:
             return b""
         if (failure := self._original_failure(error)) is not None:
-            # Reuse the received bytes. They mark the secrets in untyped values, and encoding again would lose the
-            # marks.
+            # Reuse the received bytes. They say which untyped values are secret, and encoding the decoded values again
+            # would lose that.
             return failure._declared
-        args = tuple(map(_escaped, error.args))
-        attributes = {name: _escaped(value) for name, value in self.attributes_of(error).items()}
+        args = tuple(map(_escape_surrogates, error.args))
+        attributes = {name: _escape_surrogates(value) for name, value in self.attributes_of(error).items()}
         try:
-            hints = self._find_hints(self._classes[names[0]], args, attributes)
+            hints = self._find_type_hints(self._classes[names[0]], args, attributes)
             data = self._codec.encode(([*names, *hints], args, attributes))
         except ENCODING_ERRORS as problem:
             _warn_of_attributes(names[0], f"cannot be encoded: {problem}")
@@ -258,7 +263,9 @@ class Exceptions:
             return b""
         return data
 
-    def _find_hints(self, cls: type[Exception], args: tuple[Any, ...], attributes: dict[str, Any]) -> Iterator[str]:
+    def _find_type_hints(
+        self, cls: type[Exception], args: tuple[Any, ...], attributes: dict[str, Any]
+    ) -> Iterator[str]:
         """Yield hints that tell the caller which type to use when it decodes an attribute or an argument.
 
         A hint is needed if the annotation with the attribute's own name does not restore the value. It has the form
@@ -294,9 +301,11 @@ class Exceptions:
         if cls is None:
             return None
         try:
-            error = self._build(cls, args, attributes, dict(name.split("=", 1) for name in names if "=" in name))
+            error = self._build_exception(
+                cls, args, attributes, dict(name.split("=", 1) for name in names if "=" in name)
+            )
             # The class's __str__ may fail here because an attribute arrived as plain data. Then use the original text.
-            if _text_of(error) == _NO_TEXT != failure.original.text:
+            if _text_of(error) == _FALLBACK_TEXT != failure.original.text:
                 _replace_text(error, failure.original.text)
         except Exception as problem:  # this error must not hide the failure of the call
             _warn_of_attributes(cls.__name__, f"cannot be restored: {problem}")
@@ -304,7 +313,7 @@ class Exceptions:
         object.__setattr__(error, "__cause__", failure)
         return error
 
-    def _build(
+    def _build_exception(
         self, cls: type[Exception], args: list[msgspec.Raw], attributes: dict[str, msgspec.Raw], hints: dict[str, str]
     ) -> Exception:
         base: Any = cls
@@ -322,8 +331,8 @@ class Exceptions:
 
         for name, data in attributes.items():
             object.__setattr__(error, name, values.setdefault(name, decode(name, data)))
-        # If an argument has no hint and equals an attribute, reuse the attribute's typed value, so that str(error)
-        # stays the same.
+        # An argument without a type hint would be decoded as plain data, which could change str(error). So if it has
+        # the same bytes as an attribute, use that attribute's decoded value.
         by_data = {bytes(attributes[name]): value for name, value in values.items()}
         arguments = [
             by_data[bytes(data)] if str(number) not in hints and bytes(data) in by_data else decode(str(number), data)
@@ -348,10 +357,10 @@ def _warn_of_attributes(name: str, problem: str) -> None:
     _log.warning("%s arrives as CallFailed, because its attributes %s", name, problem)
 
 
-def _is_slot(member: Any, error: BaseException) -> bool:
-    """Return whether a class member is a slot to send: one from ``__slots__``, or a built-in one that is not None.
+def _is_slot_to_send(member: Any, error: BaseException) -> bool:
+    """Return whether a class member is a slot whose value must be sent with the exception.
 
-    ``OSError.errno`` is an example of a built-in slot.
+    Each member of ``__slots__`` is sent. A built-in slot, such as ``OSError.errno``, is sent unless it is None.
     """
     if not inspect.ismemberdescriptor(member) or member.__name__.startswith("__"):
         return False
@@ -361,7 +370,8 @@ def _is_slot(member: Any, error: BaseException) -> bool:
 def _type_of(source: str, types: dict[str, Any]) -> Any:
     """Return the type that ``source`` names: an annotated name in ``types``, or ``module:class``.
 
-    The second form imports nothing, and finds only enums, secrets and ``_HINTABLE_CLASSES``. Anything else is ``Any``.
+    For ``module:class``, nothing is imported, and the class must be an enum, a secret or one of ``_HINTABLE_CLASSES``.
+    If no type is found, return ``Any``.
     """
     module, colon, path = source.partition(":")
     if not colon:
@@ -455,8 +465,8 @@ def _text_of(error: BaseException) -> str:
     try:
         return str(error)
     except Exception:
-        return _NO_TEXT
+        return _FALLBACK_TEXT
 
 
-def _escaped(value: Any) -> Any:
+def _escape_surrogates(value: Any) -> Any:
     return value.encode(errors="backslashreplace").decode() if type(value) is str else value

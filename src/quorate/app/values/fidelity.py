@@ -49,7 +49,10 @@ def has_defaultdict(annotation: Any) -> bool:
 
 
 def has_untyped_parts(annotation: Any) -> bool:
-    """Return whether some part of a type accepts any value, so that reading a value as that type proves little."""
+    """Return whether some part of a type accepts any value, like ``Any`` or a bare ``dict``.
+
+    A successful decode as such a type does not prove that the value has survived unchanged.
+    """
     untyped = (Any, object, dict, list, tuple, set, frozenset)
     return any(kind in untyped or isinstance(kind, TypeVar) for kinds, _ in parts(annotation) for kind in kinds)
 
@@ -84,7 +87,7 @@ def _without_scalars(items: Iterable[Any]) -> list[Any]:
 
 
 def has_moved_keys(value: Any) -> bool:
-    """Return whether a value has an ``OrderedDict`` reordered by ``move_to_end()``. msgspec writes the old order."""
+    """Return whether a value has an ``OrderedDict`` reordered by ``move_to_end()``. msgspec loses that order."""
     return any(
         isinstance(part, OrderedDict) and list(part) != list(dict.keys(part))
         for part in contents(value, into_records=True)
@@ -120,8 +123,9 @@ def _changes(value: Any, copy: Any, kinds: list[Any]) -> Iterator[str]:
             value, copy = (sorted(both, key=lambda item: id(type(item))) for both in (value, copy))
         for position, (item, copied) in enumerate(zip(value, copy, strict=True)):
             changes = list(_changes(item, copied, item_kinds(kinds, position) if is_tuple else items))
+            # Report no change for an item that is merely at another position of the list, as after a validator's sort.
             if changes and (is_tuple or is_equal(item, copied) or not any(is_equal(item, other) for other in copy)):
-                yield from changes  # if an equal item is elsewhere in the list, a validator has only moved it
+                yield from changes
 
 
 def _has_lost_class(value: Any, copy: Any, kinds: list[Any]) -> bool:

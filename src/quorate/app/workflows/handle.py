@@ -53,11 +53,11 @@ Out = TypeVar("Out")
 POLL_SECONDS: Final = 30.0
 """How long one request waits for the end of a run."""
 REPLY_MARGIN_SECONDS: Final = 1.0
-"""How much longer the caller waits for a reply than it has asked the worker to wait for the end of the run."""
+"""The time allowed for a reply to arrive, on top of the time that the worker waits for the end of the run."""
 PAUSE_SECONDS: Final = 0.05
 """The pause before a failed request for a run's result is repeated.
 
-It is also how long the first request after a ``start()`` lets the worker wait, because that one needs a quick answer.
+It also replaces ``POLL_SECONDS`` in the first request after a ``start()``, which must quickly learn the run's identity.
 """
 MISSING_RUN_PAUSE_SECONDS: Final = (0.005, 0.5)
 """The first and the longest pause between requests for a run that has not been started yet."""
@@ -136,7 +136,7 @@ def start_options(
     *, group: str | None = None, priority: int | None = None, after: Duration | None = None,
     deadline: Duration | None = None,
 ) -> StartOptions:  # fmt: skip
-    """Return the options of ``start``. Raises InvalidArgument."""
+    """Check the options of ``start()``, and convert durations to seconds. Raises InvalidArgument."""
     return StartOptions(
         check_group(group), None if priority is None else check_priority(priority),
         0.0 if after is None else min(seconds_to_wait(after, "after"), FOREVER_SECONDS),
@@ -163,7 +163,8 @@ async def _await_in_order(first: Coroutine[Any, Any, None], second: Coroutine[An
         return await second
 
 
-if TYPE_CHECKING:  # a Reference accepts any attribute, so hide it, or type checkers would accept `handle.some_step()`
+# Type checkers see a stand-in for Reference. The real class allows any attribute, even `handle.some_step()`.
+if TYPE_CHECKING:
 
     class _Reference:
         definition: Any
@@ -388,8 +389,8 @@ class WorkflowHandle(_Reference, Generic[In, Out]):
         ``identity`` identifies the run that sent the previous answer. For the first answer, compare the run's input
         with ``input`` instead.
         """
-        # The worker puts the run's identity into the answer's `line`. It leaves `line` empty until `quorate app
-        # finalize` has enabled that, and then nothing can be checked.
+        # The worker sends the run's identity in the field `line`, but only after `quorate app finalize`. If `line` is
+        # empty, there is nothing to check.
         if not answer.line or answer.line == identity:
             return
         if identity or (
@@ -435,8 +436,8 @@ class WorkflowHandle(_Reference, Generic[In, Out]):
                     raise
                 if time.monotonic() >= deadline:
                     if isinstance(error, ConnectionLost):
-                        # Report a timeout, and not the lost connection. After the connection was lost, the request may
-                        # have been resent to the run's next owner, and have timed out there.
+                        # Report a timeout, because the lost connection may not be the cause: the request may have been
+                        # resent to the run's next owner, and have timed out there.
                         raise RequestTimeout(f"{self!r} has no result within the timeout: {error}") from error
                     raise
                 await asyncio.sleep(PAUSE_SECONDS)

@@ -315,7 +315,7 @@ def _run_attempt(request: _Request) -> _Outcome:
     current_headers.set(request.headers)
     call = CallInfo("step", name, request.run_id, name, request.headers)
     try:
-        result = extensions.in_thread_middleware(lambda: task._apply(request.input, (), {}), call)()
+        result = extensions.in_thread_middleware(lambda: task._call_function(request.input, (), {}), call)()
         if inspect.isawaitable(result):
             result = asyncio.run(resolve(result))
     except RetryAfter as error:

@@ -1,4 +1,4 @@
-"""``@app.task``: a function as a workflow of one step. Its input is a struct of the function's arguments."""
+"""Implements ``@app.task`` as a workflow with one step. The workflow's input holds the function's arguments."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ from quorate.app.values.annotations import NO_DEFAULT, Field
 from quorate.app.values.codec import Codec
 from quorate.app.values.shapes import has_default
 from quorate.app.workflows.handle import WorkflowHandle, start_message, start_options
-from quorate.app.workflows.journal.records import WorkflowStatus, name_step
+from quorate.app.workflows.journal.records import WorkflowStatus, compute_step_id
 from quorate.app.workflows.processes import run_in_process
 from quorate.app.workflows.replay.replay import RunContext
 from quorate.app.workflows.workflow import Workflow
@@ -55,7 +55,7 @@ P = ParamSpec("P")
 R = TypeVar("R")
 T = TypeVar("T")
 
-_NEEDS_WORKER: Final = "To store a task while no worker runs, send it through app.database()"
+_NO_WORKER_ADVICE: Final = "To store a task while no worker runs, send it through app.database()"
 
 
 class Task(Generic[P, R]):
@@ -90,24 +90,24 @@ class Task(Generic[P, R]):
         parameters = list(inspect.signature(function).parameters.values())
         self.function: Final = function
         self._codec: Final = codec
-        self._resources: Final = [parameter.name for parameter in parameters if parameter.default is RESOURCE]
+        self._resource_names: Final = [parameter.name for parameter in parameters if parameter.default is RESOURCE]
         if "self" in (parameter.name for parameter in parameters):
             raise ConfigError(f"the task {name} takes self, but no worker has that instance: write a plain function")
         if has_connection and not parameters:
             raise ConfigError(f"the task {name} has transaction=, so its first parameter must take the connection")
-        if in_process and (has_connection or self._resources):
+        if in_process and (has_connection or self._resource_names):
             raise ConfigError(
                 f"the task {name} has process=True, so it can take neither a resource nor transaction=: open what it "
                 "needs inside the function"
             )
         self._in_process: Final = in_process
-        injected_names = [parameters[0].name, *self._resources] if has_connection else self._resources
+        injected_names = [parameters[0].name, *self._resource_names] if has_connection else self._resource_names
         self._positional_names: Final = [
             one.name for one in parameters if one.kind is one.POSITIONAL_ONLY and one.name not in injected_names
         ]
         self.method: Final = Method(name, "start", call(without_parameters(function, injected_names)), codec)
         """Describes the parameters that callers pass: all except the connection and the resources."""
-        fields = [_field(parameter, codec) for parameter in self.method.parameters]
+        fields = [_input_field(parameter, codec) for parameter in self.method.parameters]
         self._input_type: Final = msgspec.defstruct(name, fields, array_like=True, kw_only=True)
         self.workflow: Final = self._create_workflow(name, codec, step, has_connection)
         """The one-step workflow that implements this task."""
@@ -125,7 +125,7 @@ class Task(Generic[P, R]):
             return await self.perform()
 
         def perform(self: Any, *connection: Any) -> Any:
-            return task._apply(self.input, connection, self.resources)
+            return task._call_function(self.input, connection, self.resources)
 
         async def perform_async(self: Any, *connection: Any) -> Any:
             return await resolve(perform(self, *connection))
@@ -142,7 +142,7 @@ class Task(Generic[P, R]):
         base = Workflow[input_type, self.method.result_type]  # type: ignore[name-defined, valid-type]
         return types.new_class(name, (base,), exec_body=lambda body: body.update(members, __module__=__name__))
 
-    def _apply(self, input: bytes, connection: tuple[Any, ...], resources: dict[str, Any]) -> Any:
+    def _call_function(self, input: bytes, connection: tuple[Any, ...], resources: dict[str, Any]) -> Any:
         """Call the function with an encoded input."""
         named = msgspec.structs.asdict(self._codec.decode(input, self._input_type))
         return self.function(*connection, *map(named.pop, self._positional_names), **named, **resources)
@@ -153,13 +153,13 @@ class Task(Generic[P, R]):
 
     def input(self, /, *arguments: P.args, **named: P.kwargs) -> Any:
         """Return the input of :attr:`workflow` for ``arguments`` and ``named``. Raises as :meth:`start` does."""
-        for name in named.keys() & self._resources:
+        for name in named.keys() & self._resource_names:
             raise InvalidArgument(
                 f"{self.method.shown}: {name!r} is a resource, which the worker provides: leave it out"
             )
         return self._input_type(**self.method.check_arguments(arguments, named))
 
-    def _input_of(self, arguments: dict[str, Any]) -> Any:
+    def _input_from_checked_arguments(self, arguments: dict[str, Any]) -> Any:
         """Return the workflow's input for ``arguments``, which are complete, keyed by name, and already checked."""
         return self._input_type(**arguments)
 
@@ -195,11 +195,11 @@ class Task(Generic[P, R]):
         """
         return self.at().execute(*arguments, **named)
 
-    def _message(self, sender: Any, /, *arguments: Any, **named: Any) -> StoredMessage:
-        return self.at()._message(sender, *arguments, **named)
+    def _create_start_message(self, sender: Any, /, *arguments: Any, **named: Any) -> StoredMessage:
+        return self.at()._create_start_message(sender, *arguments, **named)
 
-    start.__quorate_message__ = _message  # type: ignore[attr-defined]
-    start.__quorate_call__ = lambda self, *arguments, **named: self.at()._call(arguments, named)  # type: ignore[attr-defined]
+    start.__quorate_message__ = _create_start_message  # type: ignore[attr-defined]
+    start.__quorate_call__ = lambda self, *arguments, **named: self.at()._workflow_start_call(arguments, named)  # type: ignore[attr-defined]
 
     def __repr__(self) -> str:
         return f"<Task {self.method.component}>"
@@ -210,14 +210,13 @@ def workflow_of(target: Any) -> Any:
     return target.workflow if isinstance(target, Task) else target
 
 
-def _field(parameter: Field, codec: Codec) -> tuple[Any, ...]:
+def _input_field(parameter: Field, codec: Codec) -> tuple[Any, ...]:
     """Return the ``msgspec.defstruct()`` field for a parameter of a task's function."""
     name, annotation, default = parameter.name, codec.adapt(parameter.annotation), parameter.default
     if default is NO_DEFAULT:
         return name, annotation
-    is_mutable = isinstance(
-        default, (list, dict, set, bytearray, msgspec.Struct)
-    )  # msgspec refuses most mutable default values, so pass those through a factory.
+    # msgspec refuses most mutable default values, so pass those through a factory.
+    is_mutable = isinstance(default, (list, dict, set, bytearray, msgspec.Struct))
     return name, annotation, msgspec.field(default_factory=lambda: default) if is_mutable and default else default
 
 
@@ -250,7 +249,7 @@ class TaskHandle(Generic[P, R]):
         self._run: WorkflowHandle[Any, R] | None = None
         if id is not None:
             self._run = task.workflow.at(id, timeout=timeout)
-        # Inside a step, the id is chosen as late as possible, so that it can be derived from the arguments.
+        # Generate an id now, except inside a step. There the id is derived from the arguments, which come later.
         elif type(self._context) is not StepContext:
             self._get_or_create_run()
 
@@ -272,7 +271,7 @@ class TaskHandle(Generic[P, R]):
     def start(self, /, *arguments: P.args, **named: P.kwargs) -> Coroutine[Any, Any, WorkflowHandle[Any, R]]:
         """Start the run with ``arguments`` and ``named``, and return its handle. A second start does nothing.
 
-        Raises as :meth:`Task.start` does, and InvalidArgument if the run was started with other arguments.
+        Raises the errors of :meth:`Task.start`, and InvalidArgument if the run was started with other arguments.
         """
         run = self._get_or_create_run(input := self._task.input(*arguments, **named))
         return _start_and_return(run.start(input, **self._options), run)
@@ -280,7 +279,7 @@ class TaskHandle(Generic[P, R]):
     def execute(self, /, *arguments: P.args, **named: P.kwargs) -> Coroutine[Any, Any, R]:
         """Call :meth:`start` with ``arguments`` and ``named``, and then :meth:`result`. Raises the errors of both."""
         run = self._get_or_create_run(input := self._task.input(*arguments, **named))
-        return _add_worker_advice(run.execute(input, **self._options))
+        return _await_with_worker_advice(run.execute(input, **self._options))
 
     def result(
         self, *, timeout: Duration | None = None, missing: Literal["raise", "wait"] | None = None
@@ -302,17 +301,19 @@ class TaskHandle(Generic[P, R]):
         """See :meth:`WorkflowHandle.resume`, also for ``from_step``, ``deadline`` and what it raises."""
         return self.run.resume(from_step=from_step, deadline=deadline)
 
-    def _message(self, sender: Any, /, *arguments: Any, **named: Any) -> StoredMessage:
+    def _create_start_message(self, sender: Any, /, *arguments: Any, **named: Any) -> StoredMessage:
         run = self._get_or_create_run(input := self._task.input(*arguments, **named))
         return start_message(run, sender, input, **self._options)
 
-    def _call(self, arguments: tuple[Any, ...], named: dict[str, Any]) -> tuple[Any, tuple[Any], dict[str, Any]]:
+    def _workflow_start_call(
+        self, arguments: tuple[Any, ...], named: dict[str, Any]
+    ) -> tuple[Any, tuple[Any], dict[str, Any]]:
         """Return the equivalent call on the WorkflowHandle: its ``start`` method, and the arguments for that."""
         run = self._get_or_create_run(input := self._task.input(*arguments, **named))
         return run.start, (input,), self._options
 
-    start.__quorate_message__ = _message  # type: ignore[attr-defined]
-    start.__quorate_call__ = lambda self, *arguments, **named: self._call(arguments, named)  # type: ignore[attr-defined]
+    start.__quorate_message__ = _create_start_message  # type: ignore[attr-defined]
+    start.__quorate_call__ = lambda self, *arguments, **named: self._workflow_start_call(arguments, named)  # type: ignore[attr-defined]
 
     def __repr__(self) -> str:
         return f"<TaskHandle {self._run or self._task.method.component!r}>"
@@ -321,8 +322,8 @@ class TaskHandle(Generic[P, R]):
 def _new_id(context: Context | None, task: Task[Any, Any], input: Any) -> str:
     """Return a new run id.
 
-    Inside ``run()``, a step or an idempotent call, a replay or a retry of the calling code gets the same id again, so
-    that it does not start a second run.
+    The id is deterministic if the caller is ``run()``, a step or an idempotent call. So a replay or a retry of the
+    caller does not start a second run.
     """
     name = task.method.component
     if isinstance(context, RunContext):
@@ -334,7 +335,7 @@ def _new_id(context: Context | None, task: Task[Any, Any], input: Any) -> str:
         digest = b"" if input is None else task._codec.digest(input, models.is_generated, has_default)
         context.starts = context.starts or {}
         number = next(context.starts.setdefault((name, digest), itertools.count()))
-        return fingerprint(name_step(*context.step), name, digest, number)
+        return fingerprint(compute_step_id(*context.step), name, digest, number)
     if context is not None and context.call_id is not None:
         nested = context.call_id.nested(f"{name}.at")
         return fingerprint(nested.caller, nested.number)
@@ -342,16 +343,16 @@ def _new_id(context: Context | None, task: Task[Any, Any], input: Any) -> str:
 
 
 async def _start_and_return(start: Coroutine[Any, Any, None], run: T) -> T:
-    await _add_worker_advice(start)
+    await _await_with_worker_advice(start)
     return run
 
 
-async def _add_worker_advice(request: Coroutine[Any, Any, T]) -> T:
+async def _await_with_worker_advice(request: Coroutine[Any, Any, T]) -> T:
     """Await ``request``. If it raises Unreachable, add advice on starting a task while no worker runs."""
     try:
         return await request
     except Unreachable as error:
-        error.args = (f"{error}. {_NEEDS_WORKER}",)
+        error.args = (f"{error}. {_NO_WORKER_ADVICE}",)
         raise
 
 

@@ -28,7 +28,7 @@ from quorate.app.model.methods import Decorator, call
 from quorate.app.model.retry import Retry
 from quorate.app.workflows.attempts.transaction import in_transaction
 from quorate.app.workflows.handle import WorkflowHandle, current_replay, seconds_to_wait
-from quorate.app.workflows.journal.records import name_step
+from quorate.app.workflows.journal.records import compute_step_id
 from quorate.app.workflows.replay.program import (
     POLICY,
     Isolation,
@@ -278,7 +278,7 @@ def step_id() -> str:
 
     Raises ConfigError outside of a step.
     """
-    return name_step(*_current_step("q.step_id()").step)
+    return compute_step_id(*_current_step("q.step_id()").step)
 
 
 def attempt() -> int:

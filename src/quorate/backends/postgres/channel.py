@@ -20,7 +20,7 @@ import time
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple, final
 
-from quorate.backends.postgres.schema import ROUTINES, TABLES, create_statement
+from quorate.backends.postgres.schema import ROUTINES_VERSION, TABLES, create_statement
 from quorate.errors import AccessDenied, ConfigError, Indeterminate, QuorateError, Rejected, Unreachable
 from quorate.postgres.copies import refuse_empty_copy
 from quorate.postgres.database import Database, NotReady, ServerChanged
@@ -162,7 +162,7 @@ class StatementChannel:
             await self._create()
             rows = await self.database.fetch(_ATTACH, self.url.schema, self.revision)
         fields = json.loads(rows[0][0])
-        if self.head is None and fields.get("routines", 1) < ROUTINES:
+        if self.head is None and fields.get("routines", 1) < ROUTINES_VERSION:
             try:
                 await self.database.fetch(create_statement(self.url.max_lease))
             except QuorateError as error:  # the old routines still work

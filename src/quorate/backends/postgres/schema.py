@@ -24,16 +24,20 @@ from typing import Final
 from quorate.postgres.rights import privately
 from quorate.postgres.sql import CREATE_SCHEMA, exclusively, has_table
 
-__all__ = ["HISTORY_BYTES", "ROUTINES", "TABLES", "create_statement"]
+__all__ = ["HISTORY_BYTES", "ROUTINES_VERSION", "TABLES", "create_statement"]
 
 TABLES: Final = ("quorate_kv_head", "quorate_kv_rows", "quorate_kv_history", "quorate_kv_sessions")
 HISTORY_BYTES: Final = 16 << 20
-"""The size of the history, if a change counts as its key, its old and its new value, and 200 bytes."""
+"""The size limit of the history. Each change counts with its key, its old value, its new value and 200 more bytes."""
 
-ROUTINES: Final = 2
-"""The version of the routines. Each version keeps the signatures and results of earlier ones; 1 reports no number."""
+ROUTINES_VERSION: Final = 2
+"""The version of the SQL routines. Each version keeps the signatures and results of the earlier ones.
 
-# Free space keeps the new version of a row in its page, so that no index is written. Truncation would lock a table.
+A database that reports no version has version 1.
+"""
+
+# A low fillfactor leaves room for an updated row in the same page, so that PostgreSQL need not update an index.
+# vacuum_truncate is off, because truncating a table locks it.
 _TABLES: Final = """
 CREATE TABLE {schema}.quorate_kv_head (
     version integer PRIMARY KEY,
@@ -96,7 +100,7 @@ _RUN: Final = f"""concat_ws(
     )"""
 
 # Fills _head, _revision and _total. The second query must begin after the lock is granted.
-_CHECK: Final = """SELECT * INTO _head FROM {schema}.quorate_kv_head h WHERE h.version = 1 AND _run = {run} {lock};
+_CHECK_HEAD: Final = """SELECT * INTO _head FROM {schema}.quorate_kv_head h WHERE h.version = 1 AND _run = {run} {lock};
     SELECT l.revision, l.total_bytes INTO _revision, _total FROM {schema}.quorate_kv_history l
     ORDER BY l.revision DESC, l.total_bytes DESC LIMIT 1;
     IF _head.version IS NULL OR _revision IS NULL OR _revision < _seen THEN
@@ -486,9 +490,10 @@ BEGIN
 END $$;
 """
 
-# The column `place` identifies the server. Version 1 of the routines left Neon's branch id out of it. Add the id here,
-# or the changed value would look like a move to another server, and begin a new era.
-_KEEP_PLACE: Final = """
+# The column `place` identifies the server. Version 1 of the routines left Neon's branch id out of it. Add the id to the
+# stored value. Otherwise the newer routines would conclude that the database has moved to another server, and would
+# begin a new era, as after a failover.
+_UPGRADE_STORED_PLACE: Final = """
 UPDATE {schema}.quorate_kv_head SET place = {schema}.quorate_kv_place()
 WHERE version = 1 AND {schema}.quorate_kv_place() = place || '/' || current_setting('neon.timeline_id', true);
 """
@@ -503,21 +508,21 @@ DECLARE
 
 
 def create_statement(max_lease: float) -> str:
-    """Return one statement that creates what is missing, and replaces the routines, as after a rename or upgrade."""
+    """Return one statement that creates what is missing and replaces the routines, which an upgrade or rename needs."""
     routines = f"{_ERAS}{_READS}{_WRITES}{_SESSIONS}"
     body = f"""
         IF NOT {has_table("quorate_kv_head")} THEN
             {CREATE_SCHEMA}{privately(_TABLES + routines, TABLES)}{_FIRST_ROWS}
         ELSIF EXISTS (SELECT FROM {{schema}}.quorate_kv_head WHERE version = 1) THEN
-            {privately(routines, TABLES)}{_KEEP_PLACE}
+            {privately(routines, TABLES)}{_UPGRADE_STORED_PLACE}
         END IF;
     """
     for placeholder, text in (
         ("{reads}", _READ_HEADER),
-        ("{check}", _CHECK.replace("{lock}", "")),
-        ("{check_locked}", _CHECK.replace("{lock}", "FOR UPDATE OF h")),
+        ("{check}", _CHECK_HEAD.replace("{lock}", "")),
+        ("{check_locked}", _CHECK_HEAD.replace("{lock}", "FOR UPDATE OF h")),
         ("{commit_and_notify}", _COMMIT_AND_NOTIFY),
-        ("{routines_version}", str(ROUTINES)),
+        ("{routines_version}", str(ROUTINES_VERSION)),
         ("{run}", _RUN),
         ("{database}", _DATABASE),
         ("{max_lease_ms}", str(round(max_lease * 1000))),

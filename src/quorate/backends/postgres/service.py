@@ -44,8 +44,8 @@ class Postgres:
         )  # fmt: skip
         self._addresses = url.addresses
         self._layout = Layout(url.namespace.encode())
-        self._thread = thread = LoopThread(self._finish)
-        self._channel = channel = StatementChannel(database, self._follow)
+        self._thread = thread = LoopThread(self._close_watches_and_database)
+        self._channel = channel = StatementChannel(database, self._on_new_head)
         self._watcher = watcher = Watcher(thread, channel)
         self._supervisor = LeaseSupervisor(thread, channel, watcher.catch_up, watcher.end_all)
         self.doubts: Final = self._supervisor.doubts
@@ -59,7 +59,7 @@ class Postgres:
         """How long no lock or slot gets a new holder, because the database may have forgotten one."""
         return max(self._channel.withheld_until - time.monotonic(), 0.0)
 
-    def _follow(self, has_lost: bool) -> None:
+    def _on_new_head(self, has_lost: bool) -> None:
         head = self._channel.head
         assert head is not None, "the client has attached"
         self.capabilities = dataclasses.replace(self.capabilities, ttl_range=(TTL_MIN, head.max_lease_ms / 1000))
@@ -75,7 +75,10 @@ class Postgres:
         return PostgresSession(lease, use, mark, self._thread, self._channel, self._supervisor, self._watcher)
 
     def outlast(self, sessions: Iterable[int]) -> Reply[None]:
-        """Stay until sessions have proved to be alive, or have been ended. There may be no other client to end them."""
+        """Wait until each session has proved to be alive or has been ended.
+
+        Only clients end expired sessions, and this client may be the only one.
+        """
         return self._thread.ask(self._supervisor.outlast, list(sessions))
 
     def status(self) -> Reply[dict[str, Any]]:
@@ -93,6 +96,6 @@ class Postgres:
     def close(self) -> None:
         self._thread.close()
 
-    def _finish(self) -> None:
+    def _close_watches_and_database(self) -> None:
         self._watcher.end_all()
         self._channel.database.close()

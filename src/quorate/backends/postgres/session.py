@@ -51,6 +51,7 @@ class PostgresSession:
         self._lease = lease
         self._use = use
         self._mark = mark
+        """The key that each transaction of this session changes."""
         self._thread = thread
         self._channel = channel
         self._supervisor = supervisor
@@ -73,7 +74,8 @@ class PostgresSession:
         return self._thread.ask(self._outlast_owners, start, end)
 
     async def _outlast_owners(self, start: bytes, end: bytes) -> bool:
-        # Only connected clients count the pause down, so programs that only try would need hundreds of runs.
+        # The pause of grants counts down only while a client is connected. So wait here: a program that tries a lock
+        # once and exits would otherwise have to run hundreds of times before the pause ends.
         is_pause_overdue = self.withholds_grants() and bool((await self._channel.fetch(_IS_PAUSE_OVERDUE, tuple))[0][1])
         while is_pause_overdue and self.withholds_grants():
             self._check_alive()

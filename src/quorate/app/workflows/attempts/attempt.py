@@ -36,7 +36,7 @@ from quorate.app.workflows.attempts.engine import Engine
 from quorate.app.workflows.attempts.transaction import Obstacle, StepMistake, StepTransaction
 from quorate.app.workflows.journal.commit import RunCommit
 from quorate.app.workflows.journal.earlier import add_earlier_outcome
-from quorate.app.workflows.journal.records import name_step, shorten
+from quorate.app.workflows.journal.records import compute_step_id, shorten
 from quorate.app.workflows.journal.stored import StoredRun
 from quorate.app.workflows.machine.events import AttemptResult
 from quorate.app.workflows.replay.program import STORED_BYTES_MAX, Program
@@ -137,7 +137,7 @@ class Attempt(AttemptResult):
     @property
     def step_id(self) -> str:
         """What ``q.step_id()`` returns in this attempt."""
-        return name_step(*self._id)
+        return compute_step_id(*self._id)
 
     def add_digest(self) -> None:
         """Add the digest of the step's arguments to the journal entry.

@@ -10,8 +10,8 @@ cdef class RunningAttempts(Site):
     cdef readonly object notify, permits, error
     cdef readonly dict by_key
     cdef public list ended, queued, granted
-    cdef public bint has_permit_news
+    cdef public bint have_permits_changed
     cdef list _dropped
 
     cpdef start(self, Step step, instance, entry, bint is_inherited)
-    cpdef keep_permits(self, keys)
+    cpdef release_permits_except(self, keys)

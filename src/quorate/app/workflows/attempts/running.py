@@ -28,7 +28,9 @@ AnyAttempt: TypeAlias = Attempt | RemoteAttempt
 class RunningAttempts(Site):
     """The attempts of one run. ``notify`` is called when ``ended``, ``queued``, ``granted`` or ``error`` changes."""
 
-    __slots__ = ("_dropped", "by_key", "ended", "error", "granted", "has_permit_news", "notify", "permits", "queued")
+    __slots__ = (
+        "_dropped", "by_key", "ended", "error", "granted", "have_permits_changed", "notify", "permits", "queued",
+    )  # fmt: skip
 
     def __init__(
         self, engine: Engine, program: Program, activation: Activation, stored: StoredRun, notify: Callable[[], None]
@@ -42,7 +44,7 @@ class RunningAttempts(Site):
         self.error: QuorateError | None = None
         """Why an attempt could not write to the run's store."""
         self.permits: RunPermits | None = None
-        self.has_permit_news = False
+        self.have_permits_changed = False
         """Whether ``queued``, ``granted`` or ``permits.expects_grant`` may have changed since the driver read them."""
         self.queued: list[str] = []
         """The keys of the steps that have newly begun to wait for a permit."""
@@ -79,7 +81,7 @@ class RunningAttempts(Site):
         self.by_key[step.key] = attempt
         attempt.task = self.engine.start_eagerly(attempt.run())
 
-    def collect(self, key: str, entry: JournalEntry, is_abandoned: bool) -> None:
+    def await_remote_attempt(self, key: str, entry: JournalEntry, is_abandoned: bool) -> None:
         """Start to wait, in the background, for the result of an attempt that continues in another worker."""
         attempt = self.by_key[key] = RemoteAttempt(self.engine, key, entry, self.on_end, is_abandoned=is_abandoned)
         attempt.task = self.engine.environment.tasks.start(attempt.run())
@@ -100,13 +102,13 @@ class RunningAttempts(Site):
     # Stopping
 
     def drop(self) -> None:
-        """Stop all attempts, and discard the results, grants and errors that the machine has not read yet."""
+        """Stop all attempts, and discard the results, grants and errors that the state machine has not read yet."""
         for attempt in self.by_key.values():
             attempt.stop()
         self._dropped = [attempt for attempt in (*self._dropped, *self.by_key.values()) if attempt.is_executing]
         self.by_key, self.ended, self.queued, self.granted, self.error = {}, [], [], [], None
 
-    def executing(self) -> list[str]:
+    def executing_keys(self) -> list[str]:
         """Return the keys of the steps whose code is running in this worker, and has not been stopped."""
         return [key for key, attempt in self.by_key.items() if attempt.can_outlast_move]
 
@@ -116,7 +118,7 @@ class RunningAttempts(Site):
         Return their journal entries by step key. Each has a token with which the next owner can ask for the result.
         """
         entries = {}
-        for key in self.executing():
+        for key in self.executing_keys():
             attempt = self.by_key.pop(key)
             assert isinstance(attempt, Attempt), "it is executing here"
             attempt.end_trial()
@@ -125,19 +127,19 @@ class RunningAttempts(Site):
             self._dropped.append(attempt)
         return entries
 
-    def when_unused(self, instance: object, function: Callable[[], None]) -> None:
+    def call_when_unused(self, instance: object, function: Callable[[], None]) -> None:
         """Call ``function`` as soon as no step is executing on ``instance``, an object of the workflow's class."""
         for attempt in (*self.by_key.values(), *self._dropped) if self.by_key or self._dropped else ():
             uses_instance = isinstance(attempt, Attempt) and attempt.instance is instance and attempt.is_executing
             if uses_instance and attempt.task is not None and not attempt.task.done():
-                attempt.task.add_done_callback(lambda _: self.when_unused(instance, function))
+                attempt.task.add_done_callback(lambda _: self.call_when_unused(instance, function))
                 return
         function()
 
     # Permits
 
     def _adopt_permits(self) -> RunPermits:
-        """Return the run's tickets, including any that stayed in memory while the run was unloaded."""
+        """Return the run's ``RunPermits``. Reuse the one that stayed in memory while the run was unloaded, if any."""
         if self.permits is None:
             parking, owned, key = self.engine.parking, self.activation.owned, self.activation.key
             self.permits = parking.find(owned, key) or RunPermits(parking, owned, key)
@@ -145,20 +147,20 @@ class RunningAttempts(Site):
         return self.permits
 
     def _on_permit(self, key: str) -> None:
-        """Tell the driver that the step ``key`` has its permit. With "", only tell it to look at the permits again."""
+        """Tell the driver to look at the run's permits. ``key`` names the step that has got its permit, or is empty."""
         if key:
             self.granted.append(key)
-        self.has_permit_news = True
+        self.have_permits_changed = True
         self.notify()
 
-    def keep_permits(self, keys: Container[str]) -> None:
+    def release_permits_except(self, keys: Container[str]) -> None:
         """Give up the permits and the queue positions of all waiting steps, except the steps in ``keys``."""
         if self.permits is not None:
             self.permits.release_all(keys)
 
     def park_permits(self, keys: Container[str]) -> None:
         """Prepare to unload the run: the steps in ``keys`` keep waiting for their permits, and all others stop."""
-        self.keep_permits(keys)
+        self.release_permits_except(keys)
         permits, self.permits = self.permits, None
         if permits:
             permits.park(self.stored.record.timer)

@@ -15,18 +15,35 @@ from quorate.app.values.exceptions import Exceptions, members_of
 from quorate.errors import CallFailed, Canceled, InvalidArgument, StepFailed, WaitTimeout
 
 __all__ = [
-    "ATTEMPTED", "CHILD", "STEPS_MAX", "Journal", "Parent", "Rejoin", "StartOptions", "WorkflowStatus",
-    "describe_queue", "find_child", "identity_of", "is_child_failure", "is_subscription", "name_step",
-    "name_subscription", "restore_error", "shorten", "split_subscription", "store_error", "to_datetime",
+    "CHILD",
+    "KINDS_WITH_ATTEMPTS",
+    "STEPS_MAX",
+    "Journal",
+    "Parent",
+    "Rejoin",
+    "StartOptions",
+    "WorkflowStatus",
+    "compute_step_id",
+    "describe_queue",
+    "find_child",
+    "identity_of",
+    "is_child_failure",
+    "is_subscription",
+    "restore_error",
+    "shorten",
+    "split_subscription",
+    "subscription_name",
+    "to_datetime",
+    "to_stored_error",
 ]  # fmt: skip
 
 STEPS_MAX: Final = 10_000
 """The most steps that a run may take without a ``restart()``."""
-TEXT_MAX: Final = 2000
+ERROR_TEXT_MAX: Final = 2000
 
 CHILD: Final = "child/"
-"""The prefix of the journal entries that hold outcomes sent by children. The key of the subscribing call follows."""
-ATTEMPTED: Final = ("step", "call", "read")
+"""A child's outcome is stored in the parent's journal under this prefix plus the key of the subscribing call."""
+KINDS_WITH_ATTEMPTS: Final = ("step", "call", "read")
 """The kinds of steps that have attempts."""
 _SUBSCRIPTION: Final = re.compile(r"""(.+?) ('.*'|".*")\.(?:start|follow)""")
 """Matches the name of a call that subscribes to a child, such as ``Bill 'order-17'.start``."""
@@ -37,8 +54,8 @@ a queued run in ``WorkflowStatus.waits``."""
 
 
 def shorten(text: str) -> str:
-    """Truncate an error's text to ``TEXT_MAX`` characters, and escape what UTF-8 cannot encode."""
-    text = text if len(text) <= TEXT_MAX else f"{text[: TEXT_MAX - 1]}…"
+    """Truncate an error's text to ``ERROR_TEXT_MAX`` characters, and escape what UTF-8 cannot encode."""
+    text = text if len(text) <= ERROR_TEXT_MAX else f"{text[: ERROR_TEXT_MAX - 1]}…"
     return text.encode(errors="backslashreplace").decode()
 
 
@@ -47,17 +64,17 @@ def to_datetime(seconds: float) -> datetime:
     return datetime.fromtimestamp(seconds, timezone.utc)
 
 
-def name_step(incarnation: str, key: str, generation: int) -> str:
-    """Return the id of a step, which is the same in each attempt."""
+def compute_step_id(incarnation: str, key: str, generation: int) -> str:
+    """Return the id of a step, as ``q.step_id()`` shows it. It is the same in each attempt."""
     return f"{incarnation}-{(fingerprint(key, generation) if generation else fingerprint(key))[:16]}"
 
 
 def identity_of(incarnation: str) -> str:
-    """Return the part of a run's ``incarnation`` that ``restart()`` does not change. It differs if the id is reused."""
+    """Return the part of ``incarnation`` that survives ``restart()``. A later run with the same id has another one."""
     return incarnation[-8:]
 
 
-def name_subscription(key: str, record: RunRecord) -> str:
+def subscription_name(key: str, record: RunRecord) -> str:
     """Return the name under which a child sends its outcome to the parent's call ``key``.
 
     The name includes ``record.renewals``, the number of times that ``resume()`` has discarded starts of children. So
@@ -67,7 +84,7 @@ def name_subscription(key: str, record: RunRecord) -> str:
 
 
 def split_subscription(name: str) -> tuple[str, int]:
-    """Undo :func:`name_subscription`: return the call's key, and the parent's ``renewals`` when it subscribed."""
+    """Undo :func:`subscription_name`: return the call's key, and the parent's ``renewals`` when it subscribed."""
     target, _, numbers = name.rpartition("#")
     number, _, renewals = numbers.partition("~")
     return f"{target}#{number}", int(renewals or 0)
@@ -98,8 +115,8 @@ def find_child(call: JournalEntry) -> tuple[str, bytes]:
     return match[1], ast.literal_eval(match[2]).encode()
 
 
-def store_error(error: BaseException, exceptions: Exceptions) -> Error | None:
-    """Return the stored form of an exception that may end a run, or None for any other exception, which is a bug."""
+def to_stored_error(error: BaseException, exceptions: Exceptions) -> Error | None:
+    """Convert an exception that may end a run to its stored form. Return None for any other, which counts as a bug."""
     if isinstance(error, StepFailed):
         return Error("StepFailed", shorten(str(error)), error.type, shorten(error.text), position=error._position)
     if isinstance(error, (WaitTimeout, Canceled)):
@@ -108,7 +125,7 @@ def store_error(error: BaseException, exceptions: Exceptions) -> Error | None:
         name, text = type(error).__name__, shorten(exceptions.text_of(error))
         return Error("declared", f"{name}: {text}", name, text, declared)
     members = members_of(error)
-    errors = [one for member in members if (one := store_error(member, exceptions)) is not None]
+    errors = [one for member in members if (one := to_stored_error(member, exceptions)) is not None]
     if not errors or len(errors) < len(members):
         return None
     earliest = min((one.position for one in errors if one.position), default=0)  # where resume() would begin
@@ -140,19 +157,19 @@ class StartOptions(msgspec.Struct, frozen=True, omit_defaults=True):
     and ``deadline`` count from this time."""
 
     def counted_from(self, now: float) -> StartOptions:
-        """Return these options with durations that count from now."""
+        """Return these options with ``after`` and ``deadline`` reduced by the time between ``since`` and ``now``."""
         elapsed = 0.0 if self.since is None else max(now - self.since, 0.0)
         deadline = None if self.deadline is None else max(self.deadline - elapsed, 0.0)
         return StartOptions(self.group, self.priority, max(self.after - elapsed, 0.0), deadline)
 
-    def for_child_of(self, group: str, priority: int) -> StartOptions:
+    def with_parent_defaults(self, group: str, priority: int) -> StartOptions:
         """Return these options with the parent's group and priority as the defaults."""
         priority = priority if self.priority is None else self.priority
         return StartOptions(self.group or group, priority, self.after, self.deadline)
 
 
 class Parent(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
-    """A run that waits for the outcome of another run, its child. ``step`` comes from :func:`name_subscription`."""
+    """A run that waits for the outcome of another run, its child. ``step`` comes from :func:`subscription_name`."""
 
     workflow: str
     key: bytes
@@ -161,12 +178,12 @@ class Parent(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
     options: StartOptions | None = None
     """The start options of the child, if this call starts it."""
     earlier: JournalEntry | None = None
-    """The child's outcome from before the parent's ``restart()``. The parent gets it back if the child is erased."""
+    """The outcome that the child sent before the parent's ``restart()``. It is the reply if the child was erased."""
 
     @classmethod
     def of(cls, workflow: str, id: str, record: RunRecord, key: str) -> Parent:
-        """Return the record with which the call ``key`` of the run ``id`` subscribes to a child."""
-        return cls(workflow, id.encode(), record.incarnation, name_subscription(key, record))
+        """Describe the run ``id`` as a parent. ``key`` is the journal key of its call that subscribes to the child."""
+        return cls(workflow, id.encode(), record.incarnation, subscription_name(key, record))
 
 
 class Rejoin(NamedTuple):
@@ -230,7 +247,7 @@ class WorkflowStatus(msgspec.Struct, frozen=True):
         if self.status == "running" and self.waits[:1] and self.waits[0].startswith(_QUEUED_PREFIXES):
             msgspec.structs.force_setattr(self, "status", "queued")
 
-    def for_any_caller(self) -> WorkflowStatus:
+    def without_queued_status(self) -> WorkflowStatus:
         """Return a copy with the status "running" in place of "queued", because Quorate 0.3 cannot decode "queued".
 
         In a newer caller, ``__post_init__`` restores "queued" from ``waits``.
@@ -243,7 +260,7 @@ class WorkflowStatus(msgspec.Struct, frozen=True):
 
     @classmethod
     def of(cls, workflow: str, id: str, record: RunRecord) -> WorkflowStatus:
-        """Return the status that the ``record`` of the run ``id`` of a ``workflow`` shows.
+        """Build the status of the run ``id`` of ``workflow`` from its stored ``record``.
 
         :meta private:
         """

@@ -17,8 +17,8 @@ from quorate.app.core.records.runs import END, INPUT, JournalEntry, RunRecord
 from quorate.app.values.shapes import has_varying
 from quorate.app.workflows.journal.kept import KEPT, SAVED, find_unused_outcomes, save_outcome
 from quorate.app.workflows.journal.records import (
-    ATTEMPTED,
     CHILD,
+    KINDS_WITH_ATTEMPTS,
     Rejoin,
     is_child_failure,
     is_subscription,
@@ -133,7 +133,7 @@ def find_forgotten(
         forgotten = {
             key
             for key, entry in entries.items()
-            if entry.position >= position or (entry.kind in ATTEMPTED and not entry.position)
+            if entry.position >= position or (entry.kind in KINDS_WITH_ATTEMPTS and not entry.position)
         }
         return Retries(set(), forgotten | set(find_unused_outcomes(entries)), {}, set())
     retries = find_retries(entries, position, create_trial, has_children=has_newest_forms)
@@ -147,7 +147,7 @@ def find_forgotten(
     reopened = {
         key
         for key, entry in entries.items()
-        if entry.position >= position and entry.kind in ATTEMPTED
+        if entry.position >= position and entry.kind in KINDS_WITH_ATTEMPTS
         and entry.error and entry.error.kind in ("StepFailed", "Canceled")
     }  # fmt: skip
     return Retries(reopened, set(), {}, set())

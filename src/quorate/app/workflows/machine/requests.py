@@ -1,6 +1,6 @@
 """How a run handles each request in each phase. ``run.py`` explains the phases.
 
-A request is decided in the key's turn, that is, with exclusive access to the run. To refuse it, a handler raises an
+A handler has exclusive access to the run. To refuse a request, it raises an
 exception before changing anything. A request starts no attempt and does not execute ``run()``: it changes the record,
 and the run acts on that change once the commit is durable.
 """
@@ -144,7 +144,10 @@ def would_replace_run(record: RunRecord, parent: Parent | None) -> bool:
 
 
 def _identify_start(parent: Parent) -> tuple[str, int, int]:
-    """Identify a ``start()`` call by the parent's incarnation, the call's number and the parent's ``renewals``."""
+    """Return what identifies a ``start()`` call: the parent's incarnation, the call's number, and ``renewals``.
+
+    ``renewals`` is how often a ``resume()`` of the parent had discarded starts of children before this call.
+    """
     key, renewals = split_subscription(parent.step)
     return parent.incarnation, int(key.rpartition("#")[2]), renewals
 
@@ -193,7 +196,7 @@ def _apply_options(run: RunState, options: StartOptions) -> None:
     commit = run.change(group=options.group, priority=options.priority or 0, deadline=deadline)
     if deadline is not None:
         commit.reminders += ((DEADLINE, deadline),)
-    if options.after or _awaits_deadline_reminder(run):
+    if options.after or _has_unhandled_deadline(run):
         run.phase = "delayed"
         run.change(is_queued=True, is_waiting=True, begins=run.now + options.after)
         commit.reminders += ((START, run.record.begins),)
@@ -201,7 +204,7 @@ def _apply_options(run: RunState, options: StartOptions) -> None:
         enqueue(run, run.now)
 
 
-def _awaits_deadline_reminder(run: RunState) -> bool:
+def _has_unhandled_deadline(run: RunState) -> bool:
     """Return whether the deadline has passed, but its reminder has not canceled the run yet.
 
     Such a run must not begin.
@@ -213,17 +216,17 @@ def _awaits_deadline_reminder(run: RunState) -> bool:
 
 @on(DelayEnded, "delayed")
 def _end_delay(run: RunState, event: DelayEnded) -> None:
-    _forget_delay(run, event)
-    if _awaits_deadline_reminder(run):
+    _delete_start_reminder(run, event)
+    if _has_unhandled_deadline(run):
         return
     if run.program.limit is None:
-        _begin(run)
+        _begin_queued_run(run)
     else:
         enqueue(run, run.record.begins or run.now)
 
 
 @on(DelayEnded, "absent", "queued", "asleep", *WORKING, *STUCK, *TERMINAL)
-def _forget_delay(run: RunState, event: DelayEnded) -> None:
+def _delete_start_reminder(run: RunState, event: DelayEnded) -> None:
     run.write().reminders += ((START, None),)
 
 
@@ -243,7 +246,7 @@ def _return_stray_permit(run: RunState, event: Admit) -> None:
 @on(Admit, "queued")
 def _admit(run: RunState, event: Admit) -> None:
     record, limit = run.record, run.program.limit
-    if record.token != event.token or _awaits_deadline_reminder(run):
+    if record.token != event.token or _has_unhandled_deadline(run):
         _return_stray_permit(run, event)
         return
     if limit is not None and limit.name != record.limit:  # a deployment has given the workflow another limit
@@ -253,7 +256,7 @@ def _admit(run: RunState, event: Admit) -> None:
     if event.must_confirm:
         send_to_limit(run, "confirm")
     if event.input is None or run.awaits is not None:
-        _begin(run)
+        _begin_queued_run(run)
         return
     run.awaits = run.change(
         is_queued=False, is_waiting=False, admitted=run.now, epoch=run.epoch, known_patches=run.program.patches
@@ -261,9 +264,9 @@ def _admit(run: RunState, event: Admit) -> None:
     run.phase, run.outcomes = "starting", [(INPUT, event.input)]
 
 
-def _begin(run: RunState) -> None:
-    # run() sees `admitted` as its first time, or the start time if that is 0. A resumed run has already seen that time,
-    # so it must not change.
+def _begin_queued_run(run: RunState) -> None:
+    # Inside run(), the clock starts at `admitted`, or at the run's start time if `admitted` is 0. A resumed run has
+    # already read that clock, so its `admitted` must not change.
     run.change(is_queued=False, admitted=run.record.admitted if run.record.repairs else run.now)
     run.phase = "asleep"
     _wake(run)
@@ -279,8 +282,8 @@ def _cancel_queued(run: RunState, event: CancelRequest | DeadlinePassed) -> None
     """Cancel a queued run. If it has never begun, it ends at once, without executing ``run()``.
 
     A run that is queued again after ``resume()`` or ``restart()`` may have something to undo. It leaves the queue
-    without a permit, and receives the cancel like a running run. This requires that the app's upgrade to Quorate 0.5 is
-    finalized. Before that, such a run ends at once too.
+    without a permit, and receives the cancel like a running run. But until the app's upgrade to Quorate 0.5 is
+    finalized, it ends at once instead.
     """
     has_begun = run.record.admitted or run.record.repairs
     if has_begun and run.surroundings.has_newest_forms:
@@ -288,7 +291,7 @@ def _cancel_queued(run: RunState, event: CancelRequest | DeadlinePassed) -> None
         # limit.
         if not run.record.cancel:
             leave_limit(run)
-            _begin(run)
+            _begin_queued_run(run)
         _request_cancel(run, event)
     else:
         reason = " because its deadline has passed" if isinstance(event, DeadlinePassed) else ""
@@ -307,23 +310,24 @@ def _request_cancel(run: RunState, event: CancelRequest | DeadlinePassed) -> Non
         run.change(cancel="requested", is_cancel_by_deadline=isinstance(event, DeadlinePassed))
         _wake(run)
     elif run.record.is_cancel_by_deadline and isinstance(event, CancelRequest):
-        run.change(is_cancel_by_deadline=False)  # so that a new deadline does not withdraw the cancel
+        # resume(deadline=) withdraws a cancel that only the deadline has caused. It must not withdraw this request.
+        run.change(is_cancel_by_deadline=False)
 
 
 @on(DeadlinePassed, "absent", *TERMINAL)
-def _forget_deadline(run: RunState, event: DeadlinePassed) -> None:
+def _delete_deadline_reminder(run: RunState, event: DeadlinePassed) -> None:
     run.write().reminders += ((DEADLINE, None),)
 
 
 @on(DeadlinePassed, *QUEUED)
-def _end_queued_at_deadline(run: RunState, event: DeadlinePassed) -> None:
-    _forget_deadline(run, event)
+def _cancel_queued_at_deadline(run: RunState, event: DeadlinePassed) -> None:
+    _delete_deadline_reminder(run, event)
     _cancel_queued(run, event)
 
 
 @on(DeadlinePassed, "asleep", *WORKING, *STUCK)
 def _cancel_at_deadline(run: RunState, event: DeadlinePassed) -> None:
-    _forget_deadline(run, event)
+    _delete_deadline_reminder(run, event)
     _request_cancel(run, event)
 
 
@@ -344,7 +348,7 @@ def _signal(run: RunState, event: SignalRequest) -> None:
 
 @on(SignalRequest, "failed")
 def _signal_failed_run(run: RunState, event: SignalRequest) -> None:
-    """Keep a signal that arrived as a message: its sender cannot be sent an error, and the run may be resumed."""
+    """Refuse a signal, unless it is a message. A message's sender would not see the error, so store it for a resume."""
     if not event.is_message:
         refuse_ended(run)
     try:
@@ -383,8 +387,8 @@ def _store_signal(run: RunState, event: SignalRequest) -> None:
 def has_many_parents(record: RunRecord) -> bool:
     """Return whether the run is open, and at least half of ``PARENTS_MAX`` parents already wait for it.
 
-    A further parent that calls ``start()`` is then not subscribed to the outcome in advance. That leaves room for the
-    parents that ask for the result.
+    From then on, ``start()`` no longer subscribes a parent to the outcome. The other half of the limit is reserved for
+    parents that call ``result()``.
     """
     return record.ended is None and record.parents >= PARENTS_MAX // 2
 
@@ -401,7 +405,7 @@ def _add_parent(run: RunState, event: Follow) -> None:
 
 
 @on(Follow, *TERMINAL)
-def _answer_parent(run: RunState, event: Follow) -> None:
+def _send_outcome_to_parent(run: RunState, event: Follow) -> None:
     assert event.outcome is not None, "the run has ended"
     send_outcome(run, event.parent, event.outcome)
 
@@ -442,7 +446,7 @@ ignore(Remind, "absent", *QUEUED)
 
 @on(Remind, "asleep", "stuck")
 def _load_for_reminder(run: RunState, event: Remind) -> None:
-    """Load the run. A stuck run is retried once by each owner, because that worker may have the bug fix."""
+    """Load the run. Each new owner of a stuck run retries it once, because that worker may have the bug fix."""
     if run.phase == "asleep" or run.record.epoch != run.epoch:
         if event.is_store_failing:
             # Test the store by rewriting the unchanged record. If that fails too, the reminder is retried later, and no
@@ -459,11 +463,11 @@ def _look_for_due_timers(run: RunState, event: Remind) -> None:
 
 
 @on(Remind, *TERMINAL)
-def _clean_up(run: RunState, event: Remind) -> None:
+def _notify_parents_or_erase(run: RunState, event: Remind) -> None:
     """Send an ended run's outcome to the parents that still wait for it.
 
-    Once no parent is left, erase the run when its retention has passed. That applies only to a record of version 1;
-    ``journal/retention.py`` erases the others.
+    If the run's record has version 1, also erase the run once no parent is left and its retention has passed.
+    ``journal/retention.py`` erases runs with newer records.
     """
     erase_at = erasure_time(run)
     if run.record.parents:
@@ -486,7 +490,7 @@ def _refuse_resume(run: RunState, event: Resume) -> None:
 
 @on(Resume, "asleep")
 def _repair_waiting_run(run: RunState, event: Resume) -> None:
-    """Remove the outcomes that no longer match the workflow's code, before the waiting run wakes and becomes stuck."""
+    """Resume a waiting run whose journal no longer matches the code. Otherwise it would become stuck when it wakes."""
     if not event.position:
         _refuse_resume(run, event)
     _begin_repair(run, event)
@@ -531,7 +535,7 @@ def _resume_failed(run: RunState, event: Resume) -> None:
 def _move_deadline(run: RunState, event: Resume) -> None:
     """Apply ``resume(deadline=)``.
 
-    An open run that is already past its deadline does not get the new one, and so is canceled all the same.
+    If the run is still open and its old deadline has already passed, ignore the new one. The run is then canceled.
     """
     record = run.record
     if event.deadline is not None and (
@@ -541,7 +545,7 @@ def _move_deadline(run: RunState, event: Resume) -> None:
 
 
 def _begin_repair(run: RunState, event: Resume) -> None:
-    """Note in the record that ``resume()`` must change the journal. This also stops the retention period.
+    """Note in the record that ``resume()`` must change the journal. A failed run reopens, and so no longer expires.
 
     The journal is changed later, because it may be too long for one commit.
     """
@@ -549,7 +553,7 @@ def _begin_repair(run: RunState, event: Resume) -> None:
     _move_deadline(run, event)
     record, position = run.record, event.position
     marks = record.patch_marks
-    # Drop the patched() calls that run() first made while it handled the failure, because it will no longer reach them.
+    # Forget the patches that run() first met while it handled the failure. The resumed run will not reach them.
     if event.from_step is None:
         marks = {name: mark for name, mark in marks.items() if mark.position < position}
     commit = run.change(

@@ -28,7 +28,13 @@ from quorate.app.workflows.attempts.engine import Engine
 from quorate.app.workflows.journal.commit import DEADLINE, NO_ROWS, START
 from quorate.app.workflows.journal.kept import KEPT
 from quorate.app.workflows.journal.output_log import OutputPage
-from quorate.app.workflows.journal.records import Parent, StartOptions, WorkflowStatus, name_step, split_subscription
+from quorate.app.workflows.journal.records import (
+    Parent,
+    StartOptions,
+    WorkflowStatus,
+    compute_step_id,
+    split_subscription,
+)
 from quorate.app.workflows.journal.stored import StoredRun
 from quorate.app.workflows.machine import events
 from quorate.app.workflows.machine.requests import has_many_parents, refuse_absent, refuse_ended, would_replace_run
@@ -212,7 +218,7 @@ class Runs(Component[str]):
         status = WorkflowStatus.of(self.__quorate_program__.name, self.key, record := await self._record())
         if record.is_queued:
             reason = record.limit and await find_deadlock(self.engine, record.limit, record.group)
-            return msgspec.structs.replace(status, reason=reason).for_any_caller()
+            return msgspec.structs.replace(status, reason=reason).without_queued_status()
         if record.ended:
             return status
         return msgspec.structs.replace(
@@ -398,7 +404,7 @@ class Runs(Component[str]):
         await stored.state.wait_until_durable()
         if entry is None or entry.position:
             return False
-        return name_step(record.incarnation, key, entry.generation) == step_id
+        return compute_step_id(record.incarnation, key, entry.generation) == step_id
 
     # Requests from operators
 

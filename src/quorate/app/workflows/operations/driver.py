@@ -186,10 +186,10 @@ class Driver:
                 return self._closing_event(attempts)
             if attempts.error is not None:
                 return events.Abort(attempts.error)
-            if attempts.has_permit_news:
+            if attempts.have_permits_changed:
                 expects_grant = attempts.permits is not None and attempts.permits.expects_grant
                 event = events.PermitsChanged(attempts.queued, attempts.granted, expects_grant)
-                attempts.queued, attempts.granted, attempts.has_permit_news = [], [], False
+                attempts.queued, attempts.granted, attempts.have_permits_changed = [], [], False
                 return event
             if attempts.ended:
                 ended, attempts.ended = attempts.ended, []
@@ -206,7 +206,7 @@ class Driver:
         """
         if self.stored.state.refusal is None:
             self._is_closing = True
-            return events.Close(attempts.executing(), self._may_hand_over())
+            return events.Close(attempts.executing_keys(), self._may_hand_over())
         ends = [event for event in self._events if isinstance(event, (events.Abort, Committed))]
         if type(self.run.awaits) is RunCommit and not ends:
             return None
@@ -271,7 +271,7 @@ class Driver:
             if engine.parking.parked:
                 engine.parking.release(activation.owned, activation.key, holds.permits)
             if self._attempts is not None:
-                self._attempts.keep_permits(holds.permits)
+                self._attempts.release_permits_except(holds.permits)
         if holds.failing_steps is not held.failing_steps and holds.failing_steps is not None:
             engine.environment.problems.set_steps(activation.owned, activation.key, holds.failing_steps)
         if not holds.is_active and self._attempts is not None and self._hold is not None:
@@ -472,7 +472,7 @@ class Driver:
         if self._attempts is None:
             unload()
         else:
-            self._attempts.when_unused(code.instance, unload)
+            self._attempts.call_when_unused(code.instance, unload)
 
     def _deliver_reminder(self, action: actions.DeliverReminder) -> None:
         engine, owned = self._engine, self._activation.owned
@@ -604,7 +604,7 @@ _PERFORMERS: Final[dict[type[actions.Action], Callable[[Driver, Any], object]]] 
     actions.Unload: Driver._unload,
     actions.DeliverReminder: Driver._deliver_reminder,
     actions.StartAttempt: Driver._start_attempt,
-    actions.CollectAttempt: lambda driver, action: driver._running.collect(
+    actions.CollectAttempt: lambda driver, action: driver._running.await_remote_attempt(
         action.key, action.entry, action.is_abandoned
     ),
     actions.AbandonAttempt: Driver._interrupt,

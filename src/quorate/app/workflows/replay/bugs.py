@@ -12,7 +12,7 @@ from typing import Any, Final
 import msgspec
 
 from quorate.app.values.exceptions import members_of
-from quorate.app.workflows.journal.records import shorten, store_error
+from quorate.app.workflows.journal.records import shorten, to_stored_error
 from quorate.app.workflows.replay.loop import RunLoop, is_cancellation
 from quorate.app.workflows.replay.program import Program
 from quorate.app.workflows.replay.steps import Fault
@@ -47,7 +47,7 @@ def describe_bug(program: Program, error: BaseException, subject: str) -> Fault:
     """
     exceptions = program.extensions.exceptions
     while members := members_of(error):
-        error = next(member for member in members if store_error(member, exceptions) is None)
+        error = next(member for member in members if to_stored_error(member, exceptions) is None)
     line = program.line_in(reversed(list(traceback.walk_tb(error.__traceback__))))
     reason = f"{subject} raised {type(error).__name__}: {exceptions.text_of(error)}".removesuffix(": ")
     if exceptions.is_declared(error):
@@ -86,7 +86,9 @@ def report_unawaited(program: Program, id: str, loop: RunLoop, *, is_silent: boo
     for task in failed:
         error = task._exception
         is_bug = (
-            error is not None and not is_cancellation(error) and not store_error(error, program.extensions.exceptions)
+            error is not None
+            and not is_cancellation(error)
+            and not to_stored_error(error, program.extensions.exceptions)
         )
         if is_bug or is_silent:
             task.exception()  # mark it as retrieved, or asyncio would log it each time a replay frees the task

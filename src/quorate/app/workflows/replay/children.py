@@ -9,7 +9,7 @@ import msgspec
 
 from quorate.app.calling.reference import Reference
 from quorate.app.core.records.runs import RunRecord
-from quorate.app.workflows.journal.records import Parent, StartOptions, name_subscription
+from quorate.app.workflows.journal.records import Parent, StartOptions, subscription_name
 from quorate.app.workflows.replay.steps import Step, address_of
 
 __all__ = ["Children", "StepMaker"]
@@ -50,13 +50,13 @@ class Children:
         """
         step.decode = msgspec.msgpack.decode
         if self._record.group or self._record.priority:
-            options = (options or StartOptions()).for_child_of(self._record.group, self._record.priority)
-        name = name_subscription(step.key, self._record)
+            options = (options or StartOptions()).with_parent_defaults(self._record.group, self._record.priority)
+        name = subscription_name(step.key, self._record)
         parent = Parent(self._workflow, self._id.encode(), self._record.incarnation, name, options)
         step.method = step.reference.definition.methods["follow"]
         step.arguments = msgspec.msgpack.encode((parent, step.arguments))
-        # The call returns False if the child has too many parents to subscribe this one, which must then try again in
-        # result(). It returns None if the child already existed, or has been erased since; that counts as a success.
+        # False means that the child has too many parents, and has not subscribed this run. result() then tries again.
+        # None counts as a success. It means that the child already existed, or has been erased since.
         if await self._steps.call(step) is not False:
             self._subscriptions[f"{step.method.component}@{address_of(step.reference)}"] = step.key
 

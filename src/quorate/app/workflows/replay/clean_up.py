@@ -26,16 +26,18 @@ from quorate.app.workflows.replay.steps import Step
 __all__ = ["CleanUp", "cancel_except"]
 
 CANCEL_ROUNDS_MAX: Final = 100
-"""The maximum number of rounds of cancels between two outcomes."""
+"""How often one call of ``advance()`` may cancel tasks that refuse to end. After that, the run becomes stuck."""
 _AWAIT_ATTRIBUTES: Final = ("cr_await", "ag_await", "gi_yieldfrom")
 _HANDLED_ERROR_INDEX: Final = -1 if sys.version_info >= (3, 11) else -2
 """The index of the exception being handled in ``gc.get_referents()`` of a suspended coroutine."""
 
-_NO_TIMEOUT: Final = "a clean-up waits without a timeout after run() has ended, so it is canceled again: add a timeout"
-_WAITS_AGAIN: Final = (
+_NO_TIMEOUT_WARNING: Final = (
+    "a clean-up waits without a timeout after run() has ended, so it is canceled again: add a timeout"
+)
+_WAITS_AGAIN_WARNING: Final = (
     "a task waits again after run() has ended, so it is canceled again: let it end when it is canceled"
 )
-_NEVER_ENDS: Final = "a task keeps waiting after run() has ended, however often it is canceled: let it end"
+_NEVER_ENDS_REASON: Final = "a task keeps waiting after run() has ended, however often it is canceled: let it end"
 
 
 @final
@@ -54,8 +56,8 @@ class CleanUp:
         self._steps: Final = steps
         self._waits: Final = waits
         self._warn: Final = warn
-        self._refuse: Final = refuse
-        self._main: Final = asyncio.current_task(loop)
+        self._make_stuck: Final = refuse
+        self._main_task: Final = asyncio.current_task(loop)
         self._canceled_tasks: Final[set[RunTask]] = set()
         """The tasks that this object has canceled."""
         self._resumed_tasks: dict[asyncio.Task[Any], None] = dict.fromkeys(loop.tasks)
@@ -63,14 +65,14 @@ class CleanUp:
 
         The other tasks, of which there may be thousands, have not changed and need no check.
         """
-        self._helpers: Final[dict[object, dict[RunTask, None]]] = {}
+        self._helper_tasks: Final[dict[object, dict[RunTask, None]]] = {}
         """For each task, the tasks that it has created while cleaning up."""
         loop.tracks_clean_up = True
         loop.watchers.append(self._note_resumed)
         self._cancel([task for task in self._other_live_tasks(loop.tasks) if not _is_cleaning_up(task)])
 
     def advance(self) -> None:
-        """Cancel the tasks that the run must not wait for, and let them react. Call this when all tasks wait."""
+        """Cancel the tasks that the run must not wait for, and let them react. Call this when no task can run."""
         for rounds in itertools.count():
             if self.ended.done():
                 return
@@ -78,7 +80,7 @@ class CleanUp:
                 self._loop.watchers.remove(self._note_resumed)
                 self.ended.set_result(None)
             elif rounds == CANCEL_ROUNDS_MAX:
-                self._refuse(_NEVER_ENDS, self._other_live_tasks(self._loop.tasks)[-1])
+                self._make_stuck(_NEVER_ENDS_REASON, self._other_live_tasks(self._loop.tasks)[-1])
                 return
             elif tasks := [task for task in self._take_tasks_to_check() if self._must_cancel(task)]:
                 self._cancel(tasks)
@@ -86,7 +88,7 @@ class CleanUp:
                 return
             else:  # the tasks wait for a queue, an event or each other, so no outcome will wake them
                 tasks = self._other_live_tasks(self._loop.tasks)
-                self._warn(_NO_TIMEOUT, tasks[-1])
+                self._warn(_NO_TIMEOUT_WARNING, tasks[-1])
                 self._cancel(tasks)
             self._loop.drain()
 
@@ -97,16 +99,16 @@ class CleanUp:
     def _take_tasks_to_check(self) -> list[RunTask]:
         """Return the live tasks that have run since the last call, and the tasks that they created to clean up."""
         changed, self._resumed_tasks = list(self._resumed_tasks), {}
-        for task in changed:  # the list grows during the iteration, so helpers of helpers are included
-            changed += self._helpers.pop(task, ())
+        for task in changed:  # the list grows meanwhile, so this also finds the tasks that those tasks created
+            changed += self._helper_tasks.pop(task, ())
         tasks = self._other_live_tasks(dict.fromkeys(changed))
         for task in tasks:
             if task.is_helper:
-                self._helpers.setdefault(task.creator, {})[task] = None
+                self._helper_tasks.setdefault(task.creator, {})[task] = None
         return sorted(tasks, key=hash)
 
     def _other_live_tasks(self, tasks: Iterable[asyncio.Task[Any]]) -> list[RunTask]:
-        return [task for task in tasks if isinstance(task, RunTask) and task is not self._main and not task.done()]
+        return [task for task in tasks if isinstance(task, RunTask) and task is not self._main_task and not task.done()]
 
     def _must_cancel(self, task: RunTask) -> bool:
         is_cleaning_up, wait = _is_cleaning_up(task), task.wait
@@ -116,7 +118,7 @@ class CleanUp:
             return False
         if is_cleaning_up and (wait.until is not None or _has_timeout(task)):
             return False
-        self._warn(_NO_TIMEOUT if is_cleaning_up else _WAITS_AGAIN, task)
+        self._warn(_NO_TIMEOUT_WARNING if is_cleaning_up else _WAITS_AGAIN_WARNING, task)
         return True
 
     def _cancel(self, tasks: list[RunTask]) -> None:
@@ -144,10 +146,10 @@ def cancel_except(tasks: Iterable[asyncio.Task[Any]], spared: set[RunTask]) -> N
 
 
 def _is_cleaning_up(task: RunTask) -> bool:
-    """Return whether a task has a cancel pending, is still handling one, or was created to help such a task."""
+    """Return whether a task has a cancel pending, is still handling one, or was created by such a task to clean up."""
     if task.cancels:
         awaited = task.awaited
-        if awaited is None or awaited.done() or awaited is task.awaited_at_cancel or _handles_error(task):
+        if awaited is None or awaited.done() or awaited is task.awaited_at_cancel or _is_handling_exception(task):
             return True
     # A clean-up task in a gather() may outlive its creator, because gather() raises the first error without waiting for
     # its other tasks.
@@ -172,7 +174,7 @@ def _has_timeout(task: asyncio.Task[Any] | None) -> bool:
     return bool(task.timers) or (task.is_helper and _has_timeout(task.creator))
 
 
-def _handles_error(task: RunTask) -> bool:
+def _is_handling_exception(task: RunTask) -> bool:
     """Return whether a suspended task is handling an exception in ``except``, ``finally`` or ``__aexit__``.
 
     Checking ``sys.exc_info()`` at the start of a step would not work. Once an inner coroutine has been resumed with an

@@ -31,24 +31,25 @@ class Patches:
         self.answers: Final = dict.fromkeys(record.patches, True)
         """What ``patched()`` returns for each name. True means the new branch."""
         self.has_changed = False
-        """Whether :meth:`take` has something new to store."""
+        """Whether :meth:`take_record_fields` has something new to store."""
         self.is_watching = bool(record.patch_marks)
-        """Whether :meth:`begin` must be called for each step."""
+        """Whether :meth:`note_step_begun` must be called for each step."""
         self._loop: Final = loop
         self._marks: Final = dict(record.patch_marks)
         """For each patch whose new branch the run took: the position of the call, and the first step after it."""
         self._unconfirmed_marks: Final = dict(record.patch_marks)
         """The stored patch marks that this replay has not confirmed yet.
 
-        The code confirms one by calling ``patched()`` with its name, or by beginning the wait that it names.
+        The code confirms a ``PatchMark`` by calling ``patched()`` for that patch, or by beginning the wait whose key is
+        in ``PatchMark.step``.
         """
-        self._tasks_after: Final[dict[str, set[asyncio.Task[Any] | None]]] = {}
+        self._tasks_after_patch: Final[dict[str, set[asyncio.Task[Any] | None]]] = {}
         """For each patch whose first step has not begun, the asyncio tasks that run after its ``patched()`` call.
 
         None in a set stands for a callback that runs outside of any task.
         """
         self._finished_patches: Final[set[str]] = set()
-        """The names of the patches whose first step is known for good, so that their ``PatchMark`` is final."""
+        """The patches whose ``PatchMark`` no longer changes, because the first step after them is known."""
 
     def decide(self, name: str, is_new: bool, position: int) -> None:
         """Set the answer for a patch that the run meets for the first time."""
@@ -61,11 +62,11 @@ class Patches:
         self._unconfirmed_marks.pop(name, None)
         mark = self._marks.get(name)
         if mark is not None and name not in self._finished_patches and (not mark.step or mark.step.startswith(TIMER)):
-            self._tasks_after.setdefault(name, set()).add(asyncio.current_task(self._loop))
+            self._tasks_after_patch.setdefault(name, set()).add(asyncio.current_task(self._loop))
             self._update_watching()
         return self.answers[name]
 
-    def begin(self, step: Step) -> None:
+    def note_step_begun(self, step: Step) -> None:
         """Note that the running asyncio task begins a step or a wait, which may be the first one after a patch.
 
         If a timer comes first, the ``PatchMark`` names it only provisionally. The timer may turn out to be a timeout
@@ -77,22 +78,22 @@ class Patches:
             for name in [name for name, mark in self._unconfirmed_marks.items() if mark.step == key]:
                 del self._unconfirmed_marks[name]
         task = asyncio.current_task(self._loop)
-        for name, tasks in list(self._tasks_after.items()):
+        for name, tasks in list(self._tasks_after_patch.items()):
             mark = self._marks[name]
             if self._is_after_patch(task, tasks) and not (is_timer and mark.step):
                 self._set_mark(name, PatchMark(mark.position, key))
                 if not is_timer:
-                    self.close(key)
+                    self.finish_marks_at(key)
         self._update_watching()
 
-    def close(self, key: str) -> None:
-        """Make each ``PatchMark`` that names the step or timer ``key`` final."""
-        for name in [name for name in self._tasks_after if self._marks[name].step == key]:
-            del self._tasks_after[name]
+    def finish_marks_at(self, key: str) -> None:
+        """Settle on the step or timer ``key`` as the first one after each patch whose ``PatchMark`` names it."""
+        for name in [name for name in self._tasks_after_patch if self._marks[name].step == key]:
+            del self._tasks_after_patch[name]
             self._finished_patches.add(name)
 
-    def find_skipped(self, entries: Mapping[str, JournalEntry]) -> str:
-        """Return the reason for a stuck run if the code lacks a patch whose new branch the run took. Else return "".
+    def describe_missing_patch(self, entries: Mapping[str, JournalEntry]) -> str:
+        """Return an error text if the run took the new branch of a patch that the code now lacks, or else "".
 
         Call this after the whole journal has been replayed. A patch may be missing from the code once the first step
         after it has an outcome.
@@ -107,12 +108,12 @@ class Patches:
         return ""
 
     def forget_marks(self) -> None:
-        """Stop checking and updating the patch marks, because a cancel has ended ``run()`` at a bug."""
+        """Stop checking and updating each ``PatchMark``. Call this when a cancel ends a run that has hit a bug."""
         self._unconfirmed_marks.clear()
-        self._tasks_after.clear()
+        self._tasks_after_patch.clear()
         self._update_watching()
 
-    def take(self) -> dict[str, Any]:
+    def take_record_fields(self) -> dict[str, Any]:
         """Return ``patches`` and ``patch_marks`` to store in the run's record, and reset ``has_changed``."""
         self.has_changed = False
         patches = tuple(name for name, is_new in self.answers.items() if is_new)
@@ -122,16 +123,19 @@ class Patches:
         self._marks[name], self.has_changed = mark, True
 
     def _update_watching(self) -> None:
-        self.is_watching, watchers = bool(self._tasks_after or self._unconfirmed_marks), self._loop.watchers
-        if self._tasks_after and self._track_woken_task not in watchers:
+        self.is_watching, watchers = bool(self._tasks_after_patch or self._unconfirmed_marks), self._loop.watchers
+        if self._tasks_after_patch and self._track_woken_task not in watchers:
             watchers.append(self._track_woken_task)
-        elif not self._tasks_after and self._track_woken_task in watchers:
+        elif not self._tasks_after_patch and self._track_woken_task in watchers:
             watchers.remove(self._track_woken_task)
 
     def _track_woken_task(self, task: asyncio.Task[Any], arguments: tuple[Any, ...]) -> tuple[Any, ...]:
-        """Count ``task`` as after a patch if the task that wakes it is after that patch. This is a loop ``Watcher``."""
+        """Add ``task`` to ``_tasks_after_patch`` for each patch whose set includes the task that wakes it.
+
+        This is one of the event loop's ``watchers``.
+        """
         if (cause := asyncio.current_task(self._loop)) is not None:
-            for tasks in self._tasks_after.values():
+            for tasks in self._tasks_after_patch.values():
                 if self._is_after_patch(cause, tasks):
                     tasks.add(task)
         return arguments
@@ -140,8 +144,8 @@ class Patches:
     def _is_after_patch(task: asyncio.Task[Any] | None, tasks: set[asyncio.Task[Any] | None]) -> bool:
         """Return whether an asyncio task runs after a ``patched()`` call.
 
-        ``tasks`` has the tasks that made the call, and those that were created or woken by a task after the call. When
-        one of these tasks ends, the task that created it counts too.
+        ``tasks`` starts with the tasks that made the call. It grows by each task that one of them creates or wakes
+        afterward. When a task in ``tasks`` has ended, its creator counts too.
         """
         if task in tasks or None in tasks:
             return True

@@ -31,7 +31,7 @@ from quorate.app.core.records.runs import Error, JournalEntry, Kind
 from quorate.app.model.clock import Clock
 from quorate.app.model.context import Context, Runtime, current
 from quorate.app.model.methods import Method
-from quorate.app.workflows.journal.records import STEPS_MAX, StartOptions, restore_error, shorten, store_error
+from quorate.app.workflows.journal.records import STEPS_MAX, StartOptions, restore_error, shorten, to_stored_error
 from quorate.app.workflows.replay.bugs import CanceledBug, describe_bug, find_waiting_line, report_unawaited
 from quorate.app.workflows.replay.cancellation import (
     Canceled,
@@ -254,7 +254,7 @@ class Replay(BaseReplay):
 
     def take_patches(self) -> dict[str, Any]:
         """Return the record fields that store the answers of ``patched()``. Commit them before the next step starts."""
-        return self._load_patches().take()
+        return self._load_patches().take_record_fields()
 
     def cancel_entry(self, now: float, *, cancels_tasks: bool) -> JournalEntry:
         """Return the journal entry to store for a pending cancel.
@@ -316,7 +316,7 @@ class Replay(BaseReplay):
                 # An earlier version of the code began this step, so it got past the bug. It may have added a
                 # compensation that a cancel would now miss.
                 self._bug = None
-        if self._record.ended is None and (reason := self._load_patches().find_skipped(entries)):
+        if self._record.ended is None and (reason := self._load_patches().describe_missing_patch(entries)):
             self._bug = None
             self.refuse(reason, self._find_waiting_line())
 
@@ -336,7 +336,7 @@ class Replay(BaseReplay):
             if self._timers is not None and self._timers.fire(key):
                 self._begun += 1
                 self._check_step_count(step)
-                self._load_patches().close(key)
+                self._load_patches().finish_marks_at(key)
             elif not (step.is_abandoned and step.future.done()):  # see _await_transaction()
                 self._resolve(step, entry)
             if self._settled is not None and not self.steps:
@@ -494,7 +494,7 @@ class Replay(BaseReplay):
             error = raised
             if isinstance(self._cancellation, Cancellation) and self._restart is None:
                 error = self._cancellation.convert(raised)
-            ending = Ending(error=store_error(error, program.extensions.exceptions))
+            ending = Ending(error=to_stored_error(error, program.extensions.exceptions))
             if ending.error is None and self._restart is None:
                 if self.fault is None:
                     self.fault = self._bug = describe_bug(program, raised, "run()")
@@ -683,7 +683,7 @@ class Replay(BaseReplay):
             timers.start(handle, step, task)
             self.new_waits.append(step)
             if self._patches is not None and self._patches.is_watching:
-                self._patches.begin(step)
+                self._patches.note_step_begun(step)
         return handle
 
     def _check_step_count(self, step: Step) -> None:
@@ -727,7 +727,7 @@ class Replay(BaseReplay):
         if self.is_canceled:
             self._begin_after_cancel(step)
         if self._patches is not None and self._patches.is_watching:
-            self._patches.begin(step)
+            self._patches.note_step_begun(step)
         return True
 
     def _begin_after_cancel(self, step: Step) -> None:

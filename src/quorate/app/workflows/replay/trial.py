@@ -22,7 +22,7 @@ import msgspec
 from quorate.app.core.records.runs import INPUT, Error, JournalEntry
 from quorate.app.values.exceptions import members_of
 from quorate.app.workflows.journal.kept import find_saved, find_unused_outcomes, has_same_arguments
-from quorate.app.workflows.journal.records import ATTEMPTED, CHILD, is_child_failure
+from quorate.app.workflows.journal.records import CHILD, KINDS_WITH_ATTEMPTS, is_child_failure
 from quorate.app.workflows.replay.loop import RunLoop
 from quorate.app.workflows.replay.replay import Replay
 from quorate.app.workflows.replay.steps import WAITS, Ending, Step
@@ -231,7 +231,7 @@ class _RetrySearch:
                     and (start := self._steps.get(source := self._subscription_key_of(key))) is not None
                 ):
                     self._handling_signatures[key] = start.line, source in awaited
-                if key in self._steps and key not in raised and self._stored_entries[key].kind in ATTEMPTED:
+                if key in self._steps and key not in raised and self._stored_entries[key].kind in KINDS_WITH_ATTEMPTS:
                     self._unhandled.add(key)  # the code never received this failure, so it cannot have handled it
             self._unhandled.update(self._find_cause(trial, self._outcomes)[:1])
         return True
@@ -259,7 +259,7 @@ class _RetrySearch:
             self._unhandled |= found
         with self._start_trial() as trial:
             undelivered = self._replay_without_unhandled(trial, [])
-            attempted = [key for key in undelivered if self._stored_entries[key].kind in ATTEMPTED]
+            attempted = [key for key in undelivered if self._stored_entries[key].kind in KINDS_WITH_ATTEMPTS]
             reopened = {key for key in attempted if self._needs_retry(key) and self._awaits_same_step(trial, key)}
         displaced = {key: self._steps[key] for key in undelivered if self._is_reusable(key)}
         children = {
@@ -295,7 +295,9 @@ class _RetrySearch:
         # A made-up result has made the code stuck, so this replay shows nothing. Fall back to the later failures to
         # which the code did not react by beginning a step. It is safe to retry those failures.
         acted_on = {step.position for key, step in self._steps.items() if not self._is_clean_up(key)}
-        outcomes = {key: self._stored_entries[key] for key in others if self._stored_entries[key].kind in ATTEMPTED}
+        outcomes = {
+            key: self._stored_entries[key] for key in others if self._stored_entries[key].kind in KINDS_WITH_ATTEMPTS
+        }
         return {key for key, entry in outcomes.items() if position < entry.position and entry.position not in acted_on}
 
     def _is_clean_up(self, key: str) -> bool:
@@ -306,7 +308,7 @@ class _RetrySearch:
         """Return whether the outcome under ``key`` is an unhandled failure, or says that its step was canceled."""
         entry = self._stored_entries[key]
         return key in self._unhandled or bool(
-            entry.kind in ATTEMPTED and entry.error and entry.error.kind == "Canceled"
+            entry.kind in KINDS_WITH_ATTEMPTS and entry.error and entry.error.kind == "Canceled"
         )
 
     def _is_reusable(self, key: str) -> bool:
