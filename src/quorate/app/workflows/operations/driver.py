@@ -190,10 +190,10 @@ class Driver:
                 return self._closing_event(attempts)
             if attempts.error is not None:
                 return events.Abort(attempts.error)
-            if attempts.has_permit_news:
+            if attempts.have_permits_changed:
                 expects_grant = attempts.permits is not None and attempts.permits.expects_grant
                 event = events.PermitsChanged(attempts.queued, attempts.granted, expects_grant)
-                attempts.queued, attempts.granted, attempts.has_permit_news = [], [], False
+                attempts.queued, attempts.granted, attempts.have_permits_changed = [], [], False
                 return event
             if attempts.ended:
                 ended, attempts.ended = attempts.ended, []
@@ -210,7 +210,7 @@ class Driver:
         """
         if self.stored.state.refusal is None:
             self._is_closing = True
-            return events.Close(attempts.executing(), self._may_hand_over())
+            return events.Close(attempts.executing_keys(), self._may_hand_over())
         commit_results = [event for event in self._events if isinstance(event, (events.Abort, Committed))]
         if type(self.run.awaits) is RunCommit and not commit_results:
             return None
@@ -274,7 +274,7 @@ class Driver:
             if engine.parking.parked:
                 engine.parking.release(activation.owned, activation.key, holdings.permits)
             if self._attempts is not None:
-                self._attempts.keep_permits(holdings.permits)
+                self._attempts.release_permits_except(holdings.permits)
         if holdings.failing_steps is not previous.failing_steps and holdings.failing_steps is not None:
             engine.environment.problems.set_steps(activation.owned, activation.key, holdings.failing_steps)
         if not holdings.is_active and self._attempts is not None and self._activation_hold is not None:
@@ -485,7 +485,7 @@ class Driver:
         if self._attempts is None:
             unload()
         else:
-            self._attempts.when_unused(replay.instance, unload)
+            self._attempts.call_when_unused(replay.instance, unload)
 
     def _deliver_reminder(self, action: actions.DeliverReminder) -> None:
         """Have the run's reminder load the run again: at once, or after a delay if an error may persist."""
@@ -621,7 +621,7 @@ _ACTION_HANDLERS: Final[dict[type[actions.Action], Callable[[Driver, Any], objec
     actions.Unload: Driver._unload_replay,
     actions.DeliverReminder: Driver._deliver_reminder,
     actions.StartAttempt: Driver._start_attempt,
-    actions.CollectAttempt: lambda driver, action: driver._running_attempts.collect(
+    actions.CollectAttempt: lambda driver, action: driver._running_attempts.await_remote_attempt(
         action.key, action.entry, action.is_abandoned
     ),
     actions.AbandonAttempt: Driver._interrupt_attempt,
