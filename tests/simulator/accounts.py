@@ -26,7 +26,7 @@ def declare_accounts(
     """
 
     class AccountMethods:
-        """The methods of ``Account``, ``Bank`` and ``Branch``. The argument ``mark`` uniquely labels the request."""
+        """The methods of ``Account``, ``Bank`` and ``Branch``. The argument ``mark`` is the request's unique label."""
 
         schema = 1
 
@@ -112,7 +112,7 @@ def declare_accounts(
 
         @q.call(idempotent=True)
         async def hold(self, mark: str, seconds: float, group: str | None, timeout: float | None) -> str:
-            async with witness.hold(names.get("pool"), group, 1, timeout):
+            async with witness.hold_permit(names.get("pool"), group, 1, timeout):
                 return await self.store(mark, seconds)
 
         # Messages
@@ -188,12 +188,14 @@ def declare_accounts(
         by_size = q.Index(Effects, len, version=1)
 
     if has_others:
-        names["Bank"] = app.singleton(name="Bank")(type("Bank", (AccountMethods, *_keyless()), {}))
-        names["Branch"] = app.daemon(per="worker", name="Branch")(type("Branch", (AccountMethods, *_keyless()), {}))
+        names["Bank"] = app.singleton(name="Bank")(type("Bank", (AccountMethods, *_keyless_bases()), {}))
+        names["Branch"] = app.daemon(per="worker", name="Branch")(
+            type("Branch", (AccountMethods, *_keyless_bases()), {})
+        )
     return Account
 
 
-def _keyless():
+def _keyless_bases():
     """Return the base classes for a component that has no key."""
 
     class Keyless(q.Component[None]):

@@ -24,7 +24,7 @@ from quorate.app.database.drivers import SqlConnection, SqlPool
 from quorate.app.model.context import current
 
 IDLE_SECONDS = 10.0
-"""With the dialect "sqlite", the idle time after which the server ends a transaction that holds the lock.
+"""With the dialect "sqlite", how long a transaction may be idle and still keep the database locked.
 
 With "postgresql", each transaction sets its own timeout.
 """
@@ -63,7 +63,7 @@ class AppDatabase:
         A lock's name is the step id of a row in quorate_marks, or ``_DATABASE_LOCK``.
         """
         self.fates = {}
-        """For each process, the fault for its next commit of a step, and the delay of that commit."""
+        """For each process, how its next commit of a step goes wrong: a key of ``COMMIT_FATES``, and a delay."""
         self.failures = []
         """The times at which requests have failed."""
         self.running = None
@@ -83,7 +83,7 @@ class AppDatabase:
         """Run a query on the committed data, without delays or faults, and return its rows."""
         return self.sqlite.execute(query, parameters).fetchall()
 
-    def draw_number(self, transaction):
+    def next_outbox_number(self, transaction):
         if self._reuses_numbers:
             stored = [number for (number,) in self.rows("SELECT number FROM quorate_outbox")]
             pending = [
@@ -142,7 +142,7 @@ class Transaction(SqlConnection):
     async def _network_delay(self):
         await asyncio.sleep(self._process.latency(self._database.latency))
 
-    async def _arrive(self):
+    async def _reach_server(self):
         await self._network_delay()
         if not self._is_alive or self._database.is_failing():
             self.end()
@@ -150,7 +150,7 @@ class Transaction(SqlConnection):
         self._used_at = self._world.now
 
     async def lock_database(self):
-        await self._arrive()
+        await self._reach_server()
         await self._lock(_DATABASE_LOCK)
 
     async def _lock(self, name):
@@ -168,7 +168,7 @@ class Transaction(SqlConnection):
         locks[name] = self
 
     async def execute(self, text, *parameters):
-        await self._arrive()
+        await self._reach_server()
         is_mark = text.startswith("INSERT INTO quorate_marks")
         for texts in (rows._IN_LIST, marks._IS_LISTED):
             text = text.replace(texts["postgresql"], texts["sqlite"])
@@ -176,11 +176,11 @@ class Transaction(SqlConnection):
             text = "SELECT 1 WHERE 0"
         elif text.startswith(_INSERT):
             text = text.replace("(", "(number, ", 1).replace("VALUES (", "VALUES (?, ")
-            parameters = self._database.draw_number(self), *parameters
+            parameters = self._database.next_outbox_number(self), *parameters
         elif is_mark:
             await self._lock(parameters[1])
         elif text.startswith("DELETE FROM quorate_marks"):
-            parameters = parameters[0], json.dumps(await self._lock_visible(json.loads(parameters[1])))
+            parameters = parameters[0], json.dumps(await self._lock_visible_marks(json.loads(parameters[1])))
         result = self._run([*self._writes, (text, parameters)], "ROLLBACK")
         # An insert that ON CONFLICT DO NOTHING has skipped holds no lock.
         if is_mark and "RETURNING" in text and not result:
@@ -192,7 +192,7 @@ class Transaction(SqlConnection):
         await self._network_delay()
         return result
 
-    async def _lock_visible(self, step_ids):
+    async def _lock_visible_marks(self, step_ids):
         """Lock the rows of quorate_marks for ``step_ids`` that this transaction can see, and return their step ids.
 
         Rows that other transactions have inserted but not yet committed are skipped.

@@ -38,9 +38,9 @@ class Database:
         self.epochs = {}
         """For each component and slot, the epoch of its latest owner. A commit with another epoch is refused."""
         self.seals = {}
-        """For each component and index, the bytes that ``Store.seal`` has stored."""
+        """For each component and index, the *seal*: bytes that ``Store.seal`` stores, and searches return."""
         self.locked = []
-        """The addresses of the keys that are locked by a commit that waits for a standby server."""
+        """The addresses of the locked keys. A commit locks its key while it waits for a standby server."""
         self.versions = itertools.count(1)
         self.is_full = False
         self.down_until = self.flaky_until = 0.0
@@ -66,7 +66,7 @@ class Database:
             self.heads[address.component, address.key] = version, commit.head
             rows.append((address.component, address.key, "head", b"", commit.head or None))
         for entry in commit.entries:
-            sort_key = (*_prefix(address, entry.kind), entry.name)
+            sort_key = (*_sort_key_prefix(address, entry.kind), entry.name)
             if entry.value is None:
                 self.entries.pop(sort_key, None)
             else:
@@ -83,7 +83,7 @@ class Database:
             yield sort_key, *self.entries[sort_key]
 
 
-def _prefix(address, kind):
+def _sort_key_prefix(address, kind):
     return address.component, kind, address.key, str(address.slot) if kind in TIMED else ""
 
 
@@ -109,7 +109,7 @@ class Store:
             elif is_blocked():
                 self._world.after(LOCK_POLL_SECONDS, arrive)
             else:
-                self._answer(future, _outcome_of(function))
+                self._answer(future, _result_or_error(function))
 
         future = self._process.loop.create_future()
         self._world.after(self._process.latency(self._database.latency), arrive)
@@ -138,34 +138,36 @@ class Store:
         database, process, world, address = self._database, self._process, self._world, commit.address
         future, sent_at = process.loop.create_future(), process.wall_time()
         fate = database.fate_of(b"/state/%b/%b" % (address.component.encode(), address.key), process)
-        kind, seconds = fate or ("", 0.0)
+        fault, seconds = fate or ("", 0.0)
 
         def arrive():
             if address in database.locked:
                 world.after(LOCK_POLL_SECONDS, arrive)
-            elif error := _outcome_of(lambda: database.check(commit)):
+            elif error := _result_or_error(lambda: database.check(commit)):
                 answer(error)
             else:
                 database.locked.append(address)
-                world.after(process.latency(database.commit_latency) + (0.0 if kind == "overtaken" else seconds), land)
+                world.after(
+                    process.latency(database.commit_latency) + (0.0 if fault == "overtaken" else seconds), make_visible
+                )
 
-        def land():
+        def make_visible():
             database.locked.remove(address)
             answer(database.store(commit, process, sent_at))
 
         def answer(outcome):
-            if kind in ("", "slow"):
+            if fault in ("", "slow"):
                 self._answer(future, outcome)
 
         if process.is_dead:
             return future
-        if kind == "refused" or world.now < database.down_until:
+        if fault == "refused" or world.now < database.down_until:
             self._answer(future, Unreachable("the database does not accept connections"))
             return future
-        if kind not in ("lost", "failed"):
-            world.after(process.latency(database.latency) + (seconds if kind == "overtaken" else 0.0), arrive)
-        lost = OSError("the driver has failed") if kind == "failed" else ConnectionLost("the connection was lost")
-        self._answer(future, lost, TIMEOUT_SECONDS if kind in ("", "slow") else database.commit_latency)
+        if fault not in ("lost", "failed"):
+            world.after(process.latency(database.latency) + (seconds if fault == "overtaken" else 0.0), arrive)
+        lost = OSError("the driver has failed") if fault == "failed" else ConnectionLost("the connection was lost")
+        self._answer(future, lost, TIMEOUT_SECONDS if fault in ("", "slow") else database.commit_latency)
         return future
 
     # Reading
@@ -178,11 +180,13 @@ class Store:
         return self._query(lambda: self._database.heads.get((address.component, address.key), (0, b"")))
 
     async def get(self, address, kind, name):
-        return await self._query(lambda: self._database.entries.get((*_prefix(address, kind), name), (None,))[0])
+        return await self._query(
+            lambda: self._database.entries.get((*_sort_key_prefix(address, kind), name), (None,))[0]
+        )
 
     async def scan(self, address, kind, start, end, limit):
         def scan():
-            entries = (entry for _, entry, _ in self._database.select(*_prefix(address, kind), start=(start,)))
+            entries = (entry for _, entry, _ in self._database.select(*_sort_key_prefix(address, kind), start=(start,)))
             return [entry for entry in itertools.islice(entries, limit) if entry.name < end]
 
         self._report_read(address)
@@ -211,8 +215,8 @@ class Store:
 
     async def entries(self, component, kind, of, after, limit):
         def find():
-            prefix = (component, kind) if of is None else _prefix(of, kind)
-            last = () if after is None else (*_prefix(after, kind), after.name)
+            prefix = (component, kind) if of is None else _sort_key_prefix(of, kind)
+            last = () if after is None else (*_sort_key_prefix(after, kind), after.name)
             return [
                 Row(component, sort_key[2], kind, slot if kind in TIMED else None, entry.name, entry.value, entry.due)
                 for sort_key, entry, slot in self._database.select(*prefix)
@@ -224,7 +228,9 @@ class Store:
     # Indexes
 
     def _matches(self, range):
-        rows = sorted((entry.name + sort_key[2], entry.name, sort_key[2]) for sort_key, entry, _ in self._index(range))
+        rows = sorted(
+            (entry.name + sort_key[2], entry.name, sort_key[2]) for sort_key, entry, _ in self._index_entries(range)
+        )
         heads, seal = self._database.heads, self._database.seals.get((range.component, range.index), b"")
         matches = [
             Match(name, key, heads.get((range.component, key), (0, b""))[1])
@@ -233,7 +239,7 @@ class Store:
         ]
         return matches, seal
 
-    def _index(self, range):
+    def _index_entries(self, range):
         return self._database.select(range.component, "index")
 
     async def search(self, range, limit, reverse):
@@ -248,7 +254,7 @@ class Store:
         await self._query(lambda: self._database.seals.update({(component, index): seal}))
 
 
-def _outcome_of(function):
+def _result_or_error(function):
     """Return the result of ``function``, or the ``Moved`` or ``LimitExceeded`` error that it raises."""
     try:
         return function()

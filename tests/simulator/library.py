@@ -56,7 +56,10 @@ async def race(*coroutines):
 
 
 def with_options(target, id, options, **at):
-    """Return the handle of a run, and the options for its ``start()``. A task gets the options in ``at()`` instead."""
+    """Return a run's handle, and the options to pass to its ``start()``.
+
+    A task takes its options in ``at()``, so for a task the returned options are empty.
+    """
     if not isinstance(target, q.Task):
         return target.at(id, **at), options
     group, priority, after, deadline = map(options.get, ("group", "priority", "after", "deadline"))
@@ -64,6 +67,7 @@ def with_options(target, id, options, **at):
 
 
 def enum_member(name):
+    """Return ``name`` as a member of a ``str`` enum."""
     return enum.Enum("Name", {name: name}, type=str)[name]
 
 
@@ -77,6 +81,8 @@ def set_precision():
 
 
 def traced(function):
+    """A decorator that changes nothing. It stands in for the decorators that users put on their code."""
+
     @functools.wraps(function)
     async def wrapper(*arguments):
         return await function(*arguments)

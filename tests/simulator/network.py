@@ -5,6 +5,7 @@ import collections
 import functools
 
 RETRANSMIT_SECONDS = 0.2
+"""How often data that a network partition holds up is tried again."""
 
 
 class Network:
@@ -52,6 +53,7 @@ class Socket(asyncio.Transport):
     """One end of a connection. It also serves as the ``Visitor`` that Quorate's listener passes to the server."""
 
     is_stranger = True
+    """Part of ``Visitor``: whether the listener still awaits this connection's greeting. Always true here."""
 
     def __init__(self, network, process):
         super().__init__()

@@ -13,7 +13,7 @@ from simulator.library import with_options
 from simulator.story import Event, Story
 
 SEEDS = range(401, 481, 4)
-"""The seeds with an outbox that the default tests play. Every fourth seed from 401 on has one."""
+"""The seeds of the outbox stories in the default tests. Every fourth seed from 401 on generates an outbox."""
 NAME = "shop"
 RELAY = f"outbox:{NAME}"
 """The name of Quorate's component that reads the outbox table and delivers its rows."""
@@ -24,7 +24,7 @@ KNOBS = {
     "database.lanes.SEARCH_PAGES": 1,
     "database.relay.PAGE_ROWS": 3,
 }
-"""Constants of ``quorate.app`` that a story may override, with values at which a few rows reach rare paths."""
+"""Constants of ``quorate.app`` that a story may override. With these low values, a few rows reach rare code paths."""
 
 
 @dataclasses.dataclass(eq=False)
@@ -55,18 +55,18 @@ async def transact(stage, names, request, accounts, plan, starts, signals, after
     """
     transaction, world = Transaction(stage.app_database, request.process), stage.world
 
-    def note(receiver, mark, **options):
+    def record_row(receiver, mark, **options):
         stage.sent_rows.append(SentRow(transaction, receiver, mark, world.now, request.process.wall_time(), options))
         return mark
 
     with contextlib.suppress(ConnectionError):
         for number, key in enumerate(accounts if "Account" in names else ""):
-            mark = note(f"Account/{key}", f"{request.token} row {number}")
+            mark = record_row(f"Account/{key}", f"{request.token} row {number}")
             await names[NAME].send(transaction, names["Account"].at(key).add, mark, plan=plan if number == 0 else ())
         if starts is not None:
             workflow, id = starts.split("/", 1)
             options = {name: value for name, value in {"after": after, "deadline": deadline}.items() if value}
-            order = names["Order"](token=note(starts, request.token, **options))
+            order = names["Order"](token=record_row(starts, request.token, **options))
             handle, options = with_options(names[workflow], id, options)
             run = await names[NAME].send(transaction, handle.start, order, **options)
             if signals:
@@ -108,11 +108,11 @@ def add_to(story):
         events.append(Event(time() * rng.choice([0, 1]), action, **options, **cue, **maybe(0.5, skip=[1, 2, 4])))
     if rng.random() < 0.4:
         events.append(Event(time(), "spoil_sql", seconds=rng.choice([2.0, 5.0])))
-    for node in story.nodes():  # is_behind_flag is valid only without unplanned faults, and this function adds some
+    for node in story.nodes():  # a story may use is_behind_flag only if it has no faults like those added above
         node.options.pop("is_behind_flag", None)
     knobs = story.knobs | {"database.relay.IDLE_SECONDS": 0.5} | maybe(0.35, **{k: [v] for k, v in KNOBS.items()})
     settings = {"outbox": maybe(0.5, reuses_numbers=[True]), "accounts": story.accounts or {}, "knobs": knobs}
     events = sorted(story.events + events, key=lambda event: event.at)
-    # The values of accounts would exceed value_max.
+    # Drop the setting value_max: the state that the accounts store would exceed it.
     old_settings = {name: value for name, value in story.settings.items() if name != "value_max"}
     return Story(story.workflows, events, **old_settings | settings)

@@ -65,13 +65,13 @@ TIMING_OPTIONS = ("cue", "of", "skip", "delay")
 
 def check(story):
     """Raise ValueError for the first name that is unknown."""
-    _expect("store", [story.store], ("cluster", "database"))
-    _expect("bound of a limit", [*(story.pool or ()), *(story.gate or ())], BOUNDS)
-    _expect("option of the accounts", story.accounts or (), inspect.getfullargspec(declare_accounts).kwonlyargs)
+    _require_known("store", [story.store], ("cluster", "database"))
+    _require_known("bound of a limit", [*(story.pool or ()), *(story.gate or ())], BOUNDS)
+    _require_known("option of the accounts", story.accounts or (), inspect.getfullargspec(declare_accounts).kwonlyargs)
     for node in story.nodes():
-        _expect("kind of node", [node.kind], OPTIONS)
-        _expect(f"option of a {node.kind}", node.options, OPTIONS[node.kind].split())
-        _expect("word of a plan", node.options.get("plan", ()), PLAN_WORDS)
+        _require_known("kind of node", [node.kind], OPTIONS)
+        _require_known(f"option of a {node.kind}", node.options, OPTIONS[node.kind].split())
+        _require_known("word of a plan", node.options.get("plan", ()), PLAN_WORDS)
     for event in story.events:
         _check_event(story, event)
 
@@ -80,28 +80,30 @@ def _check_event(story, event):
     actions = {
         name: method for cls in (Caller, Faults) for name, method in vars(cls).items() if not name.startswith("_")
     }
-    _expect("action", [event.action], actions)
+    _require_known("action", [event.action], actions)
     options, names = event.options, inspect.getfullargspec(actions[event.action]).args[1:]
     if event.action == "schedule":
         names = inspect.getfullargspec(schedules.request).args[1:]
-        _expect("method of schedules", [options.get("how", "set")], schedules.ACTIONS)
-    _expect(f"option of {event.action}", options, [*names, *TIMING_OPTIONS, *["via"] * hasattr(Caller, event.action)])
+        _require_known("method of schedules", [options.get("how", "set")], schedules.ACTIONS)
+    _require_known(
+        f"option of {event.action}", options, [*names, *TIMING_OPTIONS, *["via"] * hasattr(Caller, event.action)]
+    )
     if "cue" in options:
-        _expect("cue", [options["cue"]], CUES)
+        _require_known("cue", [options["cue"]], CUES)
     if event.action == "spoil":
-        _expect("cue of spoil", [options.get("cue")], ["commit"])
-        _expect("fate", [options.get("fate", "unanswered")], FATES)
+        _require_known("cue of spoil", [options.get("cue")], ["commit"])
+        _require_known("fate", [options.get("fate", "unanswered")], FATES)
     if event.action == "spoil_commit":
-        _expect("fate", [options.get("fate", "unanswered")], COMMIT_FATES)
+        _require_known("fate", [options.get("fate", "unanswered")], COMMIT_FATES)
     if "run" in options and event.action != "erase":
-        _expect(
+        _require_known(
             "beginning of a run's name",
             ["".join(options["run"].partition("/")[:2])],
             [f"{name}/" for name in story.workflows],
         )
 
 
-def _expect(description, names, known):
+def _require_known(description, names, known):
     for name in names:
         if name not in known:
             raise ValueError(f"unknown {description}: {name!r}; use one of: {', '.join(known) or 'none'}")

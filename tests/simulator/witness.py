@@ -28,7 +28,7 @@ _INJECTED_ERRORS = (Broken, Bug, Declined, q.GiveUp, SqlError, TimeoutError)
 
 @dataclasses.dataclass(eq=False)
 class Work:
-    """An interval in which user code ran in a process. ``session`` is the worker's session at its beginning."""
+    """An interval in which user code ran in a process. ``session`` is the worker's session when the code began."""
 
     process: object
     session: object
@@ -45,7 +45,10 @@ class Work:
 
 @dataclasses.dataclass(eq=False)
 class Attempt(Work):
-    """One attempt at a step. ``at`` and ``last`` are the step's arguments; ``program.py`` explains them.
+    """One attempt at a step.
+
+    ``at`` and ``last`` are the step's arguments. ``at`` labels the loop round or map item, and ``last`` is the latest
+    value that the calling code has received.
 
     ``how_ended`` is one of ``spelling.PLAN_WORDS``, or "canceled", or "error" if Quorate or the database raised an
     error.
@@ -79,7 +82,7 @@ class Attempt(Work):
 
 @dataclasses.dataclass(eq=False)
 class Execution(Work):
-    """One execution of ``run()``, live or replayed. ``how_ended`` stays empty unless it ended outside a replay."""
+    """One execution of ``run()``, live or replayed. ``how_ended`` is set only if it ended live, not in a replay."""
 
     history: object = None
     is_replay: bool = False
@@ -108,7 +111,7 @@ class Witness(logging.Handler):
         Each value must be durable by that time.
         """
         self.reminders, self.delivered_reminders = {}, []
-        """The due time of each reminder by name, and the name, time and wall time of each delivered reminder."""
+        """``reminders`` maps names to due times. ``delivered_reminders`` lists (name, simulated time, wall time)."""
         self.log_lines = []
         """The time, the process, the run and the text of each line that ``run()`` has logged."""
         self.overlapping_marks = []
@@ -128,6 +131,7 @@ class Witness(logging.Handler):
         return kind(process, sessions[-1] if sessions else None, self.world.now, **fields)
 
     def record_exposed(self, description, text):
+        """Note that Quorate has shown ``text`` to a caller, a step or the log. It must be durable by now."""
         if not self.world.current.is_dead:
             self.exposed_values.append((self.world.now, description, text))
 
@@ -156,7 +160,11 @@ class Witness(logging.Handler):
 
     @contextlib.contextmanager
     def watch(self, run, sets_tenant=False, cancels_itself=False):
-        """Record one execution of the method ``run()`` of the workflow instance ``run``."""
+        """Record one execution of the method ``run()`` of the workflow instance ``run``.
+
+        With ``sets_tenant``, clear the attribute ``run.tenant`` at the end, so that a step can notice if ``run()`` has
+        ended before it. With ``cancels_itself``, cancel the current asyncio task if ``run()`` raises.
+        """
         world, history = self.world, self.ledger.history(type(run).__name__, run.id)
         execution = self.begin(Execution, history=history, is_replay=q.is_replaying())
         self.executions.append(execution)
@@ -179,7 +187,7 @@ class Witness(logging.Handler):
                 world.on_cue("returns", f"{type(run).__name__}/{run.id}", world.current)
 
     @contextlib.asynccontextmanager
-    async def hold(self, limit, group=None, priority=0, timeout=None):
+    async def hold_permit(self, limit, group=None, priority=0, timeout=None):
         """Hold a permit of ``limit`` during the block. ``limit`` is None if this version does not declare it."""
         async with (
             limit.acquire(group=group, priority=priority, timeout=timeout) if limit else contextlib.nullcontext()
@@ -244,7 +252,7 @@ class Witness(logging.Handler):
             attempt.started_tasks += 1
         if calls and "Account" in names:
             await names["Account"].at("a", idempotency_key=q.step_id()).add(f"{attempt.step_id} from a step")
-        async with self.hold(names.get("pool") if acquires else None):
+        async with self.hold_permit(names.get("pool") if acquires else None):
             attempt.has_acquired = True
             try:
                 if seconds:

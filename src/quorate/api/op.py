@@ -109,7 +109,7 @@ class Operation(Generic[T]):
         return self._part(prefix)
 
     def part_outcome(self, found: Any) -> Any:
-        """Return the result of this part from the answer to its transaction.
+        """Return this operation's result. ``found`` is its share of the answer to the transaction that contained it.
 
         :meta private:
         """

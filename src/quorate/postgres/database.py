@@ -117,8 +117,8 @@ class Database:
                 else:
                     rows = await _fetch_or_hang_up(connection, statement, arguments, deadline)
             except (asyncio.TimeoutError, asyncio.CancelledError):
-                # Let asyncpg finish canceling the statement. A backend that waits for a standby or a lock does not
-                # notice a closed socket, and would linger.
+                # Let asyncpg finish canceling the statement. Closing the socket is not enough: a server process that
+                # waits for a standby or a lock would not notice, and would linger.
                 is_reusable = await connection.is_answering() and is_sent
                 raise
         except Exception as error:
@@ -137,7 +137,7 @@ class Database:
             connection.is_unconfirmed = False
             self._pool.release(connection, is_reusable=is_reusable)
             if is_read_only:
-                self._pool.close_idle()  # they lead to the same read-only server
+                self._pool.close_idle()  # the idle connections go to the same read-only server
             elif is_suspect:
                 self._pool.suspect_idle()
         raise self._outage_error("its synchronous standby does not confirm commits", is_commit)

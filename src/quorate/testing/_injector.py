@@ -26,7 +26,7 @@ from quorate.app.workflows.replay.replay import Step
 from quorate.errors import Moved, Unreachable
 from quorate.testing._app_workers import crash_instance
 from quorate.testing.apps import AppRig
-from quorate.testing.findings import Fault, Story, describe_error
+from quorate.testing.findings import EventLog, Fault, describe_error
 
 __all__ = ["Injector", "Point"]
 
@@ -70,7 +70,7 @@ class Injector:
     def __init__(self, faults: Iterable[Fault]) -> None:
         self.pending: Final = list(faults)
         self.points: Final[dict[Hashable, Point]] = {}
-        self.story: Final = Story()
+        self.story: Final = EventLog()
         self.problems: Final[dict[str, str]] = {}
         """By run: why it is stuck, or why one of its compensations keeps failing."""
         self.has_been_stuck: Final = asyncio.Event()

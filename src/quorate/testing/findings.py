@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final, NamedTuple, final
 
-__all__ = ["ExplorationFailed", "Fault", "Finding", "Story", "describe_error"]
+__all__ = ["EventLog", "ExplorationFailed", "Fault", "Finding", "describe_error"]
 
 EVENTS_BEFORE: Final = 4
 EVENTS_AFTER: Final = 12
@@ -64,7 +64,7 @@ def describe_error(error: BaseException) -> str:
 
 
 @final
-class Story:
+class EventLog:
     """The events of one execution of the scenario, in order. Consecutive equal events are stored once, with a count."""
 
     def __init__(self) -> None:
@@ -103,7 +103,7 @@ class Story:
 @final
 @dataclass(frozen=True)
 class Finding:
-    """A failed trial, that is, one execution of the scenario that has gone wrong.
+    """A trial that has failed. A trial is one execution of the scenario.
 
     * ``point``: where the fault was injected, such as "Checkout.charge". Empty if the trial had no fault.
     * ``fault``, ``moment``: such as "crash" and "after". Both are empty if the trial had no fault.

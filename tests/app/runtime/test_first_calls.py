@@ -219,4 +219,4 @@ async def test_loads_of_a_failed_shared_read_go_on_alone_while_they_have_time(ri
     canceled.cancel()
     heads = await asyncio.gather(first, second, return_exceptions=True)
     assert (heads[0], type(heads[1])) == ((0, b""), tuple if has_time else NoQuorum)
-    await until(lambda: store._loads == 0)
+    await until(lambda: store._loads_in_flight == 0)

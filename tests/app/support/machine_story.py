@@ -40,10 +40,10 @@ class Story:
         self.ids += 1
         return f"{self.ids:0{2 * size}x}"
 
-    def new_code(self, program, id, record):
+    def new_replay(self, program, id, record):
         return Replay(program, id, record, offline_runtime(program.extensions), {})
 
-    def new_trial(self, program, id, record):
+    def new_trial_replay(self, program, id, record):
         return TrialReplay(program, id, record, offline_runtime(program.extensions), {})
 
     # What happens
@@ -102,7 +102,7 @@ class Story:
             signals = {name: self.signals[f"{name}/{first}"] for name, first in unread.items()}
             return events.Turn(NO_ROWS._replace(signals=signals))
         if isinstance(action, actions.LoadCode):
-            code = self.run.new_code()
+            code = self.run.new_replay()
             list(code.replay(self.journal[INPUT], self.journal))
             return events.Loaded(action, code, dict(self.journal))
         if isinstance(action, actions.ReadJournal):

@@ -96,7 +96,7 @@ async def test_health_foretells_stuck_runs_until_they_go_on_end_or_are_stuck():
         await eventually(lambda: gauges() == [1, 2])
         assert sorted(second.replays) == [*"abcd"]
         assert not any(worker.host.activations())
-        assert not await worker.client.range(prefix=deployment.MARKS)
+        assert not await worker.client.range(prefix=deployment.MARKER_PREFIX)
 
         second.broken = {"c"}
         await second.at("a").signal(second.Visit.called, True)

@@ -9,7 +9,10 @@ from simulator.witness import RETRY_AFTER_SECONDS
 
 LAW = "time"
 ADMISSION_SECONDS = 0.5
-"""The longest time, without faults, from reading the clock when a limit admits a run to sending that run's commit."""
+"""When a limit admits a run, the worker reads the clock and then sends a commit.
+
+Without faults, at most this much time passes in between.
+"""
 
 
 def check(judge):
@@ -32,7 +35,7 @@ def check(judge):
 def _check_wait(judge, model, operation):
     segment, entry, spread = model.segment, operation.entry, judge.stage.clock_spread
     name = segment.history.name
-    if entry.stored_at < segment.since:  # an earlier journal segment stored this outcome, and it was checked there
+    if entry.stored_at < segment.since:  # this outcome was checked with the earlier journal segment that stored it
         return
     if entry.ended < operation.since + operation.seconds - 1e-3 or entry.ended > entry.write.sent_at + spread:
         yield Violation(

@@ -17,12 +17,12 @@ from quorate.errors import InvalidArgument
 __all__ = ["describe_limit", "pause_limit", "read_limit", "read_limits"]
 
 
-def _names(admin: Admin) -> list[str]:
+def _limit_names(admin: Admin) -> list[str]:
     return sorted(name.removeprefix(PREFIX) for name in admin.table.declarations if name.startswith(PREFIX))
 
 
-def _server(admin: Admin, name: str) -> Any:
-    if name not in (known := _names(admin)):
+def _server_reference(admin: Admin, name: str) -> Any:
+    if name not in (known := _limit_names(admin)):
         raise InvalidArgument(f"the app {admin.name} has no limit {name!r}: expected one of {listed(known)}")
     return admin.caller().reference(_definition(admin.name, name), b"", 0, admin.timeout)
 
@@ -37,20 +37,22 @@ def _definition(app: str, name: str) -> Definition:
 
 async def read_limit(admin: Admin, name: str) -> LimitStatus:
     """Return the status of a limit. Raises InvalidArgument, and the errors of a call."""
-    status: LimitStatus = await _server(admin, name).look()
+    status: LimitStatus = await _server_reference(admin, name).look()
     return status
 
 
 async def read_limits(admin: Admin) -> list[LimitStatus]:
     """Return all limits, except those that no worker declares and no run holds any more."""
-    statuses = await asyncio.gather(*(read_limit(admin, name) for name in _names(admin)))
+    statuses = await asyncio.gather(*(read_limit(admin, name) for name in _limit_names(admin)))
     return [one for one in statuses if one.bounds != Bounds() or one.holders or one.lanes or one.missing_workers]
 
 
 async def pause_limit(admin: Admin, name: str, seconds: float | None) -> None:
     """Hold back the new starts of a limit for some seconds, which may be infinite, or end its pause for None."""
     await admin.check_may_write()
-    await _server(admin, name).pause(None if seconds is None else to_seconds(seconds, "duration", may_be_infinite=True))
+    await _server_reference(admin, name).pause(
+        None if seconds is None else to_seconds(seconds, "duration", may_be_infinite=True)
+    )
 
 
 def describe_limit(status: LimitStatus) -> str:

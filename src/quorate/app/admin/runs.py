@@ -68,9 +68,10 @@ class Resumption(msgspec.Struct, frozen=True):
 
 @dataclass(frozen=True)
 class Effects:
-    """What resuming one run would do again, besides the steps that have failed."""
+    """What ``resume()`` would do to one run, apart from retrying its failed steps."""
 
     repeated: list[StepReport]
+    """The other steps that would run again."""
     resumed: list[str]
     """The children that are resumed with the run, unless they have been resumed already."""
     begun_again: list[str]
@@ -78,7 +79,7 @@ class Effects:
 
 
 def control_runs(admin: Admin) -> RunControl:
-    """Return the runs of an app. Call ``admin.check_may_write()`` before a change."""
+    """Return an object that inspects and changes an app's runs. Call ``admin.check_may_write()`` before a change."""
     return RunControl(admin.name, admin.caller(), admin.table, admin.timeout)
 
 

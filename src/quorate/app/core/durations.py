@@ -18,7 +18,7 @@ FOREVER_SECONDS: Final = 1e9
 
 @final
 class DefaultTimeout(float):
-    """A timeout that the program has not set itself. It restarts while a key has no reachable owner."""
+    """The timeout of a call for which the user has set none. It is extended while the key waits for a new owner."""
 
     __slots__ = ()
 

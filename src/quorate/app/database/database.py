@@ -40,8 +40,8 @@ The relay later stores the message as one value in the app's store. The sender d
 applies this fixed one.
 """
 _START_METHODS: Final = ("start", "start_with", "execute")
-_SENT_RUN_CALLER: Final = DetachedCaller(missing="wait")
-"""The caller of the handles that ``send`` returns. Their ``result()`` waits for a run that does not exist yet."""
+_CALLER_OF_SENT_RUNS: Final = DetachedCaller(missing="wait")
+"""The handles that ``send`` returns make their calls through this. Their ``result()`` waits for the run to exist."""
 
 
 @final
@@ -89,7 +89,7 @@ class Database:
         sql, message = self._prepare(connection, True, method, arguments, named)
         with tables.explaining_missing_tables(self.name):
             await sql.run(rows.insert(self._owner, message))
-        return self._handle_of(message, method)
+        return self._handle_if_start(message, method)
 
     @overload
     def send_sync(
@@ -107,7 +107,7 @@ class Database:
         sql, message = self._prepare(connection, False, method, arguments, named)
         with tables.explaining_missing_tables(self.name):
             sql.run_sync(rows.insert(self._owner, message))
-        return self._handle_of(message, method)
+        return self._handle_if_start(message, method)
 
     def _prepare(
         self, connection: Any, is_async: bool, method: Any, arguments: tuple[Any, ...], named: dict[str, Any]
@@ -138,12 +138,14 @@ class Database:
             data = _with_send_time(sent_at, data)
         return sql, msgspec.structs.replace(message, arguments=data, sent_at=sent_at, headers=headers)
 
-    def _handle_of(self, message: StoredMessage, method: Any) -> WorkflowHandle[Any, Any] | None:
+    def _handle_if_start(self, message: StoredMessage, method: Any) -> WorkflowHandle[Any, Any] | None:
         definition = self._definitions[message.component]
         if not (definition.is_workflow and message.method in _START_METHODS):
             return None
         timeout = getattr(method.__self__, "timeout", CALL_TIMEOUT)
-        return WorkflowHandle(definition, _SENT_RUN_CALLER, message.key, definition.slot_of(message.key), timeout, None)
+        return WorkflowHandle(
+            definition, _CALLER_OF_SENT_RUNS, message.key, definition.slot_of(message.key), timeout, None
+        )
 
     def schema(self, dialect: Literal["postgresql", "sqlite"] = "postgresql") -> list[str]:
         """Return the statements that create Quorate's tables in this ``dialect``. Running them again is safe.

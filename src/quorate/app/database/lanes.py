@@ -28,7 +28,7 @@ RECEIVERS_MAX: Final = 2000
 RECEIVER_MESSAGES_MAX: Final = 128
 """How many relayed and undelivered messages one receiver may have."""
 COMPONENT_MESSAGES_MAX: Final = 4000
-"""While a component has at least this many undelivered messages, each of its receivers may have only one."""
+"""With this many undelivered messages in a component, only receivers that have none get a new message."""
 OVERHEAD_BYTES: Final = 128
 """The bytes that a stored message is assumed to need in addition to its row's ``receiver`` and ``message``."""
 
@@ -78,7 +78,7 @@ class RowSelection:
     With a sync driver, the selection runs in a thread.
 
     ``find_obstacle(component, row)`` returns why the row cannot be delivered, or an empty string if it can. With
-    ``row=None`` it answers for the whole component. ``positions`` is that attribute of the previous selection.
+    ``row=None`` it answers for the whole component. As ``positions``, pass the previous ``RowSelection.positions``.
     """
 
     def __init__(
@@ -88,14 +88,14 @@ class RowSelection:
         self.rows: Final[dict[int, OutboxRow]] = {}
         """The chosen rows by their numbers, in the order in which they are sent."""
         self.positions = dict(positions)
-        """For each component with rows: the receiver at which the search for unblocked rows continues.
+        """For each component with rows, the receiver at which the search for deliverable rows continues.
 
-        The components are read in the order of this dict.
+        That search reads the rows sorted by receiver. The components are read in the order of this dict.
         """
         self.obstacles: Final[dict[str, str]] = {}
         """For each component with blocked rows, the reason why they wait."""
         self.has_unfinished_search = False
-        """Whether the search for unblocked rows of some component stopped after ``SEARCH_PAGES``, with more to read."""
+        """Whether the search for deliverable rows of some component stopped after ``SEARCH_PAGES``, with rows left."""
         self._table = table
         self._in_flight = in_flight
         self._find_obstacle = find_obstacle
@@ -115,12 +115,15 @@ class RowSelection:
             elif not (self.is_commit_full or self._in_flight.is_full(component)):
                 count = len(self.rows)
                 position = yield from self._read_component(component, self.positions[component])
-                if len(self.rows) > count:  # this component has had its turn, so move it to the end
+                if len(self.rows) > count:  # this component has had its turn, so the next poll reads it last
                     del self.positions[component]
                 self.positions[component] = position
 
     def _read_component(self, component: str, position: bytes) -> Script[bytes]:
-        """Select rows for one component, and return the receiver at which the next selection's search continues."""
+        """Select rows for one component, oldest first. If some receivers are blocked, also read the rows by receiver.
+
+        The reading by receiver begins at the receiver ``position``. Return where the next poll should continue it.
+        """
         blocked_receivers: set[bytes] = set()
         page = yield from self._table.oldest(component, PAGE_ROWS)
         if self._select_rows(page, blocked_receivers) is not None or not blocked_receivers:

@@ -36,6 +36,7 @@ class BlockedQueues:
         self._table = watcher.table
         self._wake = wake
         self._by_slot: dict[SlotId, tuple[tuple[Claim | None, Worker | None], dict[Queue, None]]] = {}
+        """For each slot: its claim and its worker when a queue first blocked on it, and the blocked queues."""
         self._count = 0
         watcher.listen(self._placement_changed)
 

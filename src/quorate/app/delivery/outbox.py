@@ -89,7 +89,8 @@ class Outbox(WorkKind):
         self._lost_at: dict[str, float] = {}
         """When a worker of each component last vanished during a delivery."""
         self.relays: Final[dict[str, Callable[[Address, int], None]]] = {}
-        """A callback for each relay of a database. It is told how many messages for a receiver have left the outbox."""
+        """Callbacks of the database relays, by component name. Each is called with a receiver, and with the number of
+        its messages that have left the outbox."""
 
     def receiver_of(self, entry: Entry) -> Address:
         """Return the receiver of a stored message."""
@@ -232,9 +233,9 @@ class Outbox(WorkKind):
             if not error._has_run or error._is_prevented:
                 return Prevented(error, None if error._has_run else owner)
         elif self._signals.must_wait(message.component, error, message.sent_at):
-            return Prevented(error)  # omit the owner, so that the run's other messages are not blocked
+            return Prevented(error)  # with an owner, this would also block the run's other messages
         elif not isinstance(error, InvalidArgument):
-            if changes:  # the receiver makes progress, and the message may only have arrived out of order
+            if changes:  # other messages got through, so this one may merely have arrived out of order
                 return Done(True)
             return Prevented(error, owner if is_transient(error) else None)
         policy = self._definitions[message.component].methods[message.method].retry or RETRY

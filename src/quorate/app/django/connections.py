@@ -32,8 +32,8 @@ def database(app: App, alias: str = "default") -> Database:
     """Declare a database of Django's settings for an ``app``: ``shop = quorate.app.django.database(app)``.
 
     This calls :meth:`~quorate.app.App.database` with the name ``alias``, and workers need not provide a resource for
-    it. Before and after each plain ``def`` of the app, Django's broken or expired connections are closed, as they are
-    for a web request.
+    it. Django's broken or expired connections are closed before and after each call of the app's sync (plain
+    ``def``) functions, as they are for a web request.
 
     Raises ConfigError if the app has a database of that name.
     """
@@ -44,12 +44,16 @@ def database(app: App, alias: str = "default") -> Database:
 
 
 def manage_connections(app: App) -> None:
-    """Close Django's broken or expired connections around each plain ``def`` of an app. A second call does nothing."""
-    if _as_request not in app.extensions._thread_middleware:
-        app.thread_middleware(_as_request)
+    """Close Django's broken or expired connections before and after each call of an app's plain ``def`` functions.
+
+    Calling this again for the same app does nothing.
+    """
+    if _close_old_connections_around not in app.extensions._thread_middleware:
+        app.thread_middleware(_close_old_connections_around)
 
 
-def _as_request(call: CallInfo, proceed: Callable[[], Any]) -> Any:
+def _close_old_connections_around(call: CallInfo, proceed: Callable[[], Any]) -> Any:
+    """Thread middleware that cleans up Django's connections around a call, as Django does around a web request."""
     reset_queries()
     close_old_connections()
     try:

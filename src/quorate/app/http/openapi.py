@@ -98,7 +98,7 @@ def _successes(operation: Operation, schemas: Schemas) -> dict[int, Schema]:
         return {202: {"description": "Sent" if operation.action == "cast" else "Stored"}}
     result = schemas.of(operation.result, "serialization")
     if operation.action in ("stream", "output"):
-        return _events(operation, result, schemas)
+        return _event_stream_responses(operation, result, schemas)
     responses = {200: {"description": "The result", "content": {_JSON: {"schema": result}}}}
     if operation.action == "result":
         status = schemas.of(RunStatus, "serialization")
@@ -106,8 +106,11 @@ def _successes(operation: Operation, schemas: Schemas) -> dict[int, Schema]:
     return responses
 
 
-def _events(operation: Operation, value: Schema, schemas: Schemas) -> dict[int, Schema]:
-    """Describe the events. OpenAPI 3.1 has no ``itemSchema``, so tools read ``schema`` as describing one event."""
+def _event_stream_responses(operation: Operation, value: Schema, schemas: Schemas) -> dict[int, Schema]:
+    """Describe a stream of server-sent events.
+
+    OpenAPI 3.1 has no ``itemSchema`` for the items of a stream, so ``schema`` describes a single event.
+    """
 
     def event(name: str, data: Schema, description: str) -> Schema:
         properties = {

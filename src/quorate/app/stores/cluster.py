@@ -68,6 +68,7 @@ PAGE_ROWS: Final = 1000
 FIRST_PAGE_ROWS: Final = 16
 DUE_PAGE_ROWS: Final = 128
 SKIP_ROWS: Final = 64
+"""The page size of a scan that jumps over most rows. It is small, because the rest of each page may be wasted."""
 PAGE_BYTES: Final = 4 << 20
 TRANSACTIONS_MAX: Final = 32
 """The maximum number of transactions in flight. Further commits wait, and share the next one."""
@@ -76,9 +77,15 @@ BUSY_LOADS: Final = 2
 SHARED_LOADS_MAX: Final = 64
 """The maximum number of loads in one group."""
 BUSY_COMMITS: Final = 16
+"""With this many commits in flight, new commits wait so that they can share a transaction.
+
+Sharing pays, because the overhead of one transaction equals the processor time of five commits.
+"""
 LINGER_SECONDS: Final = 0.002
-"""A transaction costs this process as much time as five commits in it. So while BUSY_COMMITS are in flight, further
-ones wait until those have ended, until they are FULL_COMMITS, or for this long."""
+"""How long commits wait to share a transaction.
+
+They are sent earlier if ``FULL_COMMITS`` are waiting, or if fewer than ``BUSY_COMMITS`` are still in flight.
+"""
 
 _TIME: Final = struct.Struct(">d")
 
@@ -86,8 +93,8 @@ _log = logging.getLogger("quorate.app")
 
 
 _Request: TypeAlias = tuple[Commit, float, object]
-_Loading: TypeAlias = asyncio.Future[tuple[int, bytes]]
-_Load: TypeAlias = tuple[bytes, float, _Loading]
+_RowFuture: TypeAlias = asyncio.Future[tuple[int, bytes]]
+_Load: TypeAlias = tuple[bytes, float, _RowFuture]
 """The name of a row, the timeout, and the future for its version and its bytes."""
 
 
@@ -101,15 +108,15 @@ class ClusterStore(BaseClusterStore):
         self._prefix, backend = client._core.prefix, client._core.backend
         self._native = backend if isinstance(backend, NativeBackend) else None
         self._cork = Cork()
-        self._next_loads: list[_Load] = []
-        self._loads = self._commits_in_flight = 0
+        self._queued_loads: list[_Load] = []
+        self._loads_in_flight = self._commits_in_flight = 0
         self._linger: asyncio.TimerHandle | None = None
         self._operations_max = client.capabilities.transaction_operations
-        self.entries_max = self._operations_max - 2  # the claim and the head
+        self.entries_max = self._operations_max - 2  # two go to the slot's claim and the key's main row
         self.value_max = client.capabilities.value_max - _TIME.size
 
     async def take(self, slot_id: SlotId, epoch: int) -> None:
-        """Do nothing, because each commit compares the claim itself."""
+        """Do nothing. Each commit checks that this worker still owns the slot, so former owners are already refused."""
 
     # Reading
 
@@ -122,21 +129,21 @@ class ClusterStore(BaseClusterStore):
         version, value = await self._load_row(entry_row(address, kind, name, self._prefix))
         return _decode_entry(kind, name, value) if version else None
 
-    def _load_row(self, name: bytes) -> _Loading:
+    def _load_row(self, name: bytes) -> _RowFuture:
         """Return the version and the value of a row. A missing row has the version 0."""
-        future: _Loading = asyncio.Future(loop=self._loop)
-        is_busy = self._loads + self._commits_in_flight >= BUSY_LOADS
-        self._loads += 1
+        future: _RowFuture = asyncio.Future(loop=self._loop)
+        is_busy = self._loads_in_flight + self._commits_in_flight >= BUSY_LOADS
+        self._loads_in_flight += 1
         if is_busy and self._native is not None:
-            if not self._next_loads:
+            if not self._queued_loads:
                 self._loop.call_soon(self._start_loads, self._native)
-            self._next_loads.append((name, self._timeout(), future))
+            self._queued_loads.append((name, self._timeout(), future))
         else:
             self._client._runner.launch(self._load(name, self._timeout(), future))
         return future
 
     def _start_loads(self, backend: NativeBackend) -> None:
-        loads, self._next_loads = self._next_loads, []
+        loads, self._queued_loads = self._queued_loads, []
         self._cork.begin()
         try:
             for start in range(0, len(loads), SHARED_LOADS_MAX):
@@ -161,7 +168,7 @@ class ClusterStore(BaseClusterStore):
             for future, row in zip(futures, rows, strict=True):
                 self._end_load(future, row)
 
-    def _load(self, name: bytes, timeout: float, future: _Loading) -> Flow[None]:
+    def _load(self, name: bytes, timeout: float, future: _RowFuture) -> Flow[None]:
         try:
             row = yield from self._client._core.backend.get(name, False, timeout)
         except Exception as error:
@@ -169,13 +176,13 @@ class ClusterStore(BaseClusterStore):
         else:
             self._end_load(future, row)
 
-    def _end_load(self, future: _Loading, row: KeyValue | None) -> None:
-        self._loads -= 1
+    def _end_load(self, future: _RowFuture, row: KeyValue | None) -> None:
+        self._loads_in_flight -= 1
         if not future.done():
             future.set_result((0, b"") if row is None else (row.mod_revision, row.value))
 
-    def _fail_load(self, future: _Loading, error: Exception) -> None:
-        self._loads -= 1
+    def _fail_load(self, future: _RowFuture, error: Exception) -> None:
+        self._loads_in_flight -= 1
         if not (future.done() or is_over()):
             future.set_exception(error)
 

@@ -20,9 +20,9 @@ __all__ = ["generated_paths", "is_generated", "mark_generated", "may_be_generate
 
 @final
 class _FieldsSet(set[str]):
-    """The ``model_fields_set`` of a received model, plus the names of its ``generated`` fields.
+    """The ``model_fields_set`` of a decoded pydantic model. ``generated`` names the fields that a factory has filled.
 
-    The set's own items are unchanged, because stored digests depend on them.
+    Those names are not added to the set itself, because stored digests depend on the set's items.
     """
 
     generated: frozenset[str] = frozenset()
@@ -35,7 +35,7 @@ def is_generated(record: Any, name: str) -> bool:
 
 
 def may_be_generated(record: Any, name: str) -> bool:
-    """Return whether a record is a model, and has a factory for a field."""
+    """Return whether ``record`` is a pydantic model whose field ``name`` has a ``default_factory``."""
     return models.is_model(type(record)) and any(
         field.factory and field.name == name for field in fields_of(type(record))
     )

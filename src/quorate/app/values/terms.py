@@ -1,4 +1,4 @@
-"""Encodes *terms*, the results of index functions, as bytes that sort as the values do in Python. Pure.
+"""Encodes *terms*, the results of index functions, as bytes that sort as the values do in Python. No I/O.
 
 A term is a sequence of parts, and ends with ``END``. A part is one byte for its family, followed by a prefix-free
 encoding. Stored rows depend on these encodings, so they must never change. ``core/state/indexes.pxi`` encodes text and
@@ -46,12 +46,14 @@ Python can order two values if and only if they belong to the same family.
 
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=timezone.utc)
 _MICROSECOND: Final = timedelta(microseconds=1)
-_SIGN: Final = 1 << 63
+_SIGN_BIAS: Final = 1 << 63
+"""Added to a signed integer, so that its unsigned bytes sort in numeric order."""
 _EXACT_MAX: Final = 1 << 53
 """Every integer up to this magnitude is exact as a float."""
-_INVERT: Final = bytes(range(255, -1, -1))
+_INVERTED_BYTES: Final = bytes(range(255, -1, -1))
+"""A table for ``bytes.translate`` that flips every bit, which reverses the sort order."""
 _PART: Final = re.compile(rb"[bs].*?\0\x01|n.{8}(?:=|[<>].{8}.*?[.\xd1])|[dmt].{8}|u.{16}", re.DOTALL)
-_pack_count: Final = struct.Struct(">cQ").pack
+_pack_family_and_integer: Final = struct.Struct(">cQ").pack
 
 
 def encode_term(term: Any) -> bytes:
@@ -117,14 +119,14 @@ def _encode_decimal(value: Decimal) -> bytes:
     if value.is_nan() or value == (exact := Decimal.from_float(nearest)):
         return encode_float_part(nearest)
     digits = "".join(map(str, value.as_tuple().digits)).rstrip("0")
-    magnitude = b"%b%b." % ((_SIGN + value.adjusted()).to_bytes(8, "big"), digits.encode())
+    magnitude = b"%b%b." % ((_SIGN_BIAS + value.adjusted()).to_bytes(8, "big"), digits.encode())
     side = b"<" if value < exact else b">"  # replaces the "=" of an exact number
-    return encode_float_part(nearest)[:-1] + side + (magnitude.translate(_INVERT) if value < 0 else magnitude)
+    return encode_float_part(nearest)[:-1] + side + (magnitude.translate(_INVERTED_BYTES) if value < 0 else magnitude)
 
 
 def _encode_datetime(value: datetime) -> bytes:
     try:
-        return _pack_count(b"m", _SIGN + (value - _EPOCH) // _MICROSECOND)
+        return _pack_family_and_integer(b"m", _SIGN_BIAS + (value - _EPOCH) // _MICROSECOND)
     except TypeError:
         raise ValueError(f"the time {value} has no time zone: use an aware one, such as q.now()") from None
 
@@ -148,7 +150,7 @@ _ENCODERS: Final[dict[type, Callable[[Any], bytes]]] = {
     Decimal: _encode_decimal,
     UUID: lambda value: b"u%b" % value.bytes,
     datetime: _encode_datetime,  # before date, which is its base class
-    date: lambda value: _pack_count(b"d", value.toordinal()),
+    date: lambda value: _pack_family_and_integer(b"d", value.toordinal()),
     time: _encode_time,
 }
 _EXAMPLES: Final = {

@@ -36,7 +36,7 @@ _INTERNAL_METHODS: Final = (
 )  # fmt: skip
 """Middleware and observers are not called for these methods."""
 _UNRESERVED_NAMES: Final = {"leave_limit", "resume", "events", "execute", "_execute", "__getattr__"}
-"""Method names of ``Workflow`` and ``WorkflowHandle`` that users may still give to their steps, signals and outputs.
+"""Names that users may give to steps, signals and outputs, although ``Workflow`` or ``WorkflowHandle`` has them too.
 
 These methods were added after Quorate 0.3, so existing workflows may already use the names.
 """
@@ -88,7 +88,7 @@ def define_workflow(
     # Index the runs by their group= only if the workflow uses limits. Other workflows rarely use groups, and should not
     # pay for the index.
     if limit is not None or program.step_limits:
-        members["by_group"] = Index(RunRecord, _group_term)
+        members["by_group"] = Index(RunRecord, _by_group_value)
     component = type(cls.__name__, (Runs,), members)
     definition = Definition(
         app, component, Declaration("sharded", slots), name=name, passivate=IDLE_SECONDS, where=where
@@ -120,7 +120,7 @@ def _check_limits(program: Program) -> None:
             )
 
 
-def _group_term(record: RunRecord) -> tuple[str, str, float] | None:
+def _by_group_value(record: RunRecord) -> tuple[str, str, float] | None:
     """Return a run's value in the index ``by_group``, or None if the run has no group."""
     return (record.group, "queued" if record.is_queued else record.status, record.started) if record.group else None
 

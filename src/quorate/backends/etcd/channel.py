@@ -1,4 +1,4 @@
-"""The connection that all sessions of a client share. The renewer (`leases.py`) replaces it when it fails."""
+"""The connection to etcd that all sessions of a client share. `leases.py` replaces it when it fails."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ __all__ = ["MemberChannel"]
 
 @final
 class MemberChannel:
-    """Sends requests to the member that is in use. Methods may be called from any thread."""
+    """Sends requests to the etcd server that is in use. Methods may be called from any thread."""
 
     def __init__(self, shown: str) -> None:
         self.connection: MemberConnection | None = None

@@ -27,26 +27,28 @@ class EtcdWatch:
     def __init__(
         self, channel: MemberChannel, watches: WatchSet, start: bytes, end: bytes, after: int, feed: Feed
     ) -> None:
-        self.alive: Final = Slot(True)  # taken by the call that ends it
-        self.was_ignored = False  # whether a working server has left its latest request unconfirmed
+        self.alive: Final = Slot(True)  # emptied by the one call that ends the watch
+        self.was_ignored = False  # whether a healthy server has failed to confirm the latest watch request
         self._channel = channel
         self._watches = watches
         self._start = start
         self._end = end
-        self._after = after  # the last revision that the feed has, or the first that it wants
+        self._after = after  # the last revision that the feed has; at first, the revision to read the range at
         self._feed = feed
-        self._has_state = False  # whether the feed has a state
-        self._asking = Slot(True)  # taken while the state is read
+        self._has_snapshot = False  # whether the feed has received the whole range
+        self._may_read_range = Slot(True)  # empty while a read of the whole range is under way
 
     def begin(self) -> None:
-        """Start or continue the watch on the current connection. The renewer calls it again after it has connected."""
+        """Start or continue the watch on the current connection. This is called again after each reconnect."""
         if not self.alive:
             return
-        if self._has_state:
+        if self._has_snapshot:
             if (stream := self._watches.stream) is not None:
                 stream.add(self)
-        elif self._asking.take():
-            self._channel.ask("KV/Range", range_request(self._start, self._end, revision=self._after)).then(self._read)
+        elif self._may_read_range.take():
+            self._channel.ask("KV/Range", range_request(self._start, self._end, revision=self._after)).then(
+                self._handle_snapshot
+            )
 
     def request(self) -> Any:
         """Return the request for all further changes. Progress reports keep an idle watch ahead of compactions."""
@@ -58,9 +60,9 @@ class EtcdWatch:
             prev_kv=True,
         )
 
-    def _read(self, answered: Reply[Any]) -> None:
+    def _handle_snapshot(self, answered: Reply[Any]) -> None:
         error = answered.error
-        self._has_state = error is None
+        self._has_snapshot = error is None
         if self.alive and error is None:
             answer = answered.wait()
             self._after = self._after or answer.header.revision
@@ -69,7 +71,7 @@ class EtcdWatch:
             self._after = 0  # etcd has deleted the history since then
         elif isinstance(error, QuorateError) and not isinstance(error, (NoQuorum, Indeterminate)):
             self.end(error)
-        self._asking.put(True)
+        self._may_read_range.put(True)
         if self._channel.is_connected:
             self.begin()
 
@@ -93,7 +95,7 @@ class EtcdWatch:
     def handle_cancellation(self, response: Any) -> None:
         """Handle the end of the watch in the server."""
         if response.compact_revision:
-            self._has_state, self._after = False, 0  # a second reset tells the feed that changes are missing
+            self._has_snapshot, self._after = False, 0  # a second reset tells the feed that changes are missing
             self.begin()
         elif "permission denied" in response.cancel_reason:
             self.end(AccessDenied("etcd refuses the watch: permission denied; check the user's roles"))

@@ -55,7 +55,7 @@ class Catalog:
         return PostgresStore(self._database, registration.number, cluster)
 
     async def warn_of_readers(self) -> None:
-        """Log a warning if other roles can read the tables of a store or of the coordination service in ``public``."""
+        """Log a warning if Quorate's tables are in the schema ``public``, and other database roles can read them."""
         with contextlib.suppress(Unreachable):  # a failed check must not keep a worker from starting
             await warn_of_readers(self._database, TABLES + COORDINATION_TABLES)
 

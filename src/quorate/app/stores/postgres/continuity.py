@@ -1,8 +1,9 @@
 """Runs the statements of a store, and never reports a write as stored if a failover could still undo it.
 
-A server cannot lose a commit while it runs. So each statement of a worker names the run of the server that the worker
-knows, and any other refuses it. This also works behind PgBouncer, where connections outlive a server. Each write stores
-its number in ``quorate_writers``; if a new server has a lower number than was acknowledged, the database went back.
+A server can lose a commit only if it is restarted or replaced. A *server run* lasts from one start of a server to its
+stop. Each statement of a worker names the server run that the worker knows, and any other server run refuses it. This
+also works behind PgBouncer, where connections outlive a server. Each write stores its number in ``quorate_writers``. If
+a new server has a lower number there than was acknowledged, the database has lost commits.
 
 A commit that a synchronous standby has not confirmed can be visible on the primary. After such a commit, reads are
 trusted only once a later write is confirmed, because a standby receives writes in order.
@@ -30,11 +31,11 @@ from quorate.postgres.sql import BY_INDEX
 __all__ = ["Continuity"]
 
 CONFIRM_SECONDS: Final = 2.0
-"""How long a read waits for the standby. Below the default timeout of a call, so that its caller learns the cause."""
+"""How long a read waits for the standby. A call's default timeout is longer, so the caller gets the real error."""
 CHANGES_MAX: Final = 3
 """How many servers one request tries."""
 TRUSTED_SECONDS: Final = WRITER_DAYS * 86_400 * 2 / 3
-"""The row of an older write may have been swept."""
+"""The age up to which a write's row in ``quorate_writers`` surely still exists. Older rows may have been deleted."""
 
 Procedure: TypeAlias = Literal["take", "commit", "seal", "purge"]
 Follow: TypeAlias = Callable[[DatabaseServer | None, DatabaseServer, bool], Awaitable[None]]
@@ -56,7 +57,8 @@ _CAN_CONFIRM: Final = """
 SELECT current_setting('synchronous_standby_names') <> '' AND current_setting('transaction_read_only') = 'off'
     AND has_table_privilege('{schema}.quorate_apps', 'UPDATE')
 """
-# The weakest lock is a write that needs the standby, and that blocks no other transaction.
+# Taking a row lock counts as a write, so it waits for the standby. FOR KEY SHARE is the weakest lock, so other
+# transactions are not blocked.
 _CONFIRM: Final = "SELECT FROM {schema}.quorate_apps a, {schema}.quorate_begin() WHERE app = $1 FOR KEY SHARE OF a"
 _SWEEP: Final = f"""
 DO $$ BEGIN
@@ -71,7 +73,10 @@ END $$
 
 @final
 class Continuity:
-    """The statements of one store. Until :meth:`attach` or the first write, they also work on tables of 0.2.0."""
+    """Runs the statements of one store, and detects when the database server is restarted or replaced.
+
+    Until :meth:`attach` or the first write, the statements also work on tables that Quorate 0.2.0 created.
+    """
 
     def __init__(self, database: Database, app: int, cluster: str) -> None:
         self.server: DatabaseServer | None = None
@@ -80,21 +85,24 @@ class Continuity:
         self._database = database
         self._owner = (app, cluster)
         self._follow: Follow | None = None
-        self._run = ""
-        """The run of ``server``, or empty while it has to be checked again."""
+        self._server_run = ""
+        """An id that changes whenever the database server restarts. Empty while the server must be checked again."""
         self._attaching: asyncio.Task[QuorateError | None] | None = None
         self._id = random_id(8)
-        self._numbers = itertools.count(2)
-        """The numbers of writes.
+        self._write_numbers = itertools.count(2)
+        """The sequence numbers of this object's writes.
 
-        They start at 2, because for number 1 ``quorate_count`` sweeps old writers with a full scan.
+        They start at 2. Given a 1, the SQL function ``quorate_count`` would scan all of ``quorate_writers`` to delete
+        old rows.
         """
         self._has_swept = False
         self._acknowledged: dict[str, tuple[int, float]] = {}
         """The number and time of the last write, by writer."""
-        self._doubts, self._settled_doubts = 1, 0
-        """How many writes had an unknown outcome, and how many of them precede a confirmed one. The first stands for
-        those of other processes."""
+        self._unknown_writes, self._settled_writes = 1, 0
+        """How many writes had an unknown outcome, and how many of those are settled because a later write succeeded.
+
+        The count of unknown writes starts at 1, because another process may have left such a write.
+        """
 
     async def close(self) -> None:
         """Stop looking for the server."""
@@ -107,13 +115,13 @@ class Continuity:
     async def attach(self, follow: Follow) -> None:
         """Start to serve a worker. Report the current server to ``follow``, and later each new one."""
         self._follow = follow
-        self._settled_doubts = self._doubts  # an owner takes its slot first, which is a write
+        self._settled_writes = self._unknown_writes  # a worker writes (takes a slot) before it reads
         await self.refresh()
 
     async def refresh(self) -> None:
         """Find out which server answers now. Concurrent callers share one attempt."""
         if self._attaching is None or self._attaching.done():
-            self._run = ""
+            self._server_run = ""
             self._attaching = contextvars.Context().run(asyncio.create_task, self._find_server())
         attempt = self._attaching
         await asyncio.wait([attempt])
@@ -138,19 +146,19 @@ class Continuity:
             return error
         if went_back:
             self._acknowledged.clear()
-        self.server, self._run = server, run
+        self.server, self._server_run = server, run
         return None
 
-    async def _current_run(self) -> str:
-        while not self._run:
+    async def _current_server_run(self) -> str:
+        while not self._server_run:
             await self.refresh()
-        return self._run
+        return self._server_run
 
-    def _question(self, run: str) -> None:
-        if self._run == run:
-            self._run = ""
+    def _recheck_server_later(self, run: str) -> None:
+        if self._server_run == run:
+            self._server_run = ""
 
-    def _restless(self) -> Unreachable:
+    def _changing_servers_error(self) -> Unreachable:
         return Unreachable(f"the store {self._database.url.shown} is unavailable: it leads to changing servers")
 
     # Statements
@@ -159,65 +167,67 @@ class Continuity:
         """Return the rows of a function that takes the app, the cluster and these arguments, or of an outer query."""
         for _ in range(CHANGES_MAX):
             is_attached = self.server is not None
-            run = await self._current_run() if is_attached else ""
+            run = await self._current_server_run() if is_attached else ""
             query = within % _select(function, len(arguments), is_attached)
             try:
                 rows = await self._database.fetch(query, *self._owner, *arguments, *([run] if is_attached else []))
             except ServerChanged:
-                self._question(run)
+                self._recheck_server_later(run)
                 continue
-            if self._settled_doubts < self._doubts:
-                await self._confirm()
-            if run == self._run or not is_attached:
+            if self._settled_writes < self._unknown_writes:
+                await self._wait_for_standby()
+            if run == self._server_run or not is_attached:
                 return rows
-        raise self._restless()
+        raise self._changing_servers_error()
 
     async def check_writable(self) -> None:
         """Raise Unreachable if the server is read-only, or its synchronous standby does not confirm a write."""
         if (await self._database.fetch("SELECT current_setting('transaction_read_only') = 'on'"))[0][0]:
             raise Unreachable(f"the store {self._database.url.shown} is unavailable: it is read-only")
-        await self._confirm()
+        await self._wait_for_standby()
 
-    async def _confirm(self) -> None:
-        doubts = self._doubts
+    async def _wait_for_standby(self) -> None:
+        unknown_writes = self._unknown_writes
         if (await self._database.fetch(_CAN_CONFIRM))[0][0]:
             await self._database.fetch(_CONFIRM, self._owner[0], timeout=CONFIRM_SECONDS)
-        self._settled_doubts = max(self._settled_doubts, doubts)
+        self._settled_writes = max(self._settled_writes, unknown_writes)
 
     async def write(
         self, procedure: Procedure, lane: str, arguments: Callable[[], tuple[object, ...]], arrays: tuple[str, ...] = ()
     ) -> Any:
-        """Return the result of a procedure. A lane has one write at a time. ``arguments`` may consult ``fence``.
+        """Call a stored procedure that writes, and return its result.
 
-        ``arrays`` has the type of the elements for each argument that is an array as text, and "" for the others.
+        ``lane`` names a sequence of writes that never overlap. ``arguments`` is called again for each server that is
+        tried, so it can use the current ``fence``. ``arrays`` has one string for each argument: the element type if the
+        argument is an array in text form, and otherwise "".
         """
         writer, is_commit = f"{self._id} {lane}", procedure == "commit"
         for _ in range(CHANGES_MAX):
-            run = await self._current_run()
-            number, doubts = next(self._numbers), self._doubts
+            run = await self._current_server_run()
+            number, unknown_writes = next(self._write_numbers), self._unknown_writes
             values = (run, writer, number, *self._owner, *arguments())
             query = _call(procedure, len(values), arrays)
             try:
                 [(result,)] = await self._database.fetch(query, *values, is_commit=is_commit)
             except ServerChanged:
-                self._question(run)
+                self._recheck_server_later(run)
                 continue
             except (Indeterminate, Unreachable):
-                self._doubts += 1
+                self._unknown_writes += 1
                 raise
-            if run == self._run:
+            if run == self._server_run:
                 self._acknowledged[writer] = (number, lease_clock())
-                self._settled_doubts = max(self._settled_doubts, doubts)
+                self._settled_writes = max(self._settled_writes, unknown_writes)
                 if not self._has_swept:
                     self._has_swept = True
                     with contextlib.suppress(QuorateError):  # the next worker tries again
                         await self._database.fetch(_SWEEP, timeout=CONFIRM_SECONDS)
                 return result
-            if is_commit:  # the next server was checked without this write
+            if is_commit:  # a new server was accepted meanwhile, without a check that it has this write
                 raise Indeterminate(
                     f"the store {self._database.url.shown} may or may not have stored the commit: it has a new server"
                 )
-        raise self._restless()
+        raise self._changing_servers_error()
 
 
 @functools.cache

@@ -139,11 +139,11 @@ class Engine:
         assert size <= 12, "that is the size of those ids"
         return new_message_id()[: 2 * size]
 
-    def new_code(self, program: Program, id: str, record: RunRecord) -> Replay:
+    def new_replay(self, program: Program, id: str, record: RunRecord) -> Replay:
         """Return a new execution of the workflow's ``run()`` that has not started yet."""
         return Replay(program, id, record, self.runtime, self.resources[program])
 
-    def new_trial(self, program: Program, id: str, record: RunRecord) -> TrialReplay:
+    def new_trial_replay(self, program: Program, id: str, record: RunRecord) -> TrialReplay:
         """Return an execution of ``run()`` without effects, which finds the outcomes that ``resume()`` must forget."""
         return TrialReplay(program, id, record, self.runtime, self.resources[program])
 

@@ -62,7 +62,7 @@ class Marks(Protocol):
     """One worker's access to the table ``quorate_marks`` of one database, which records the committed steps."""
 
     def check_step(self, shown: str, is_async: bool) -> None:
-        """Raise ConfigError unless the worker's database driver matches the step: both async, or both not."""
+        """Raise ConfigError unless the database driver and the step named ``shown`` are both async or both sync."""
 
     async def run(self, transaction: StepTransaction, code: Callable[[Any], Any]) -> bytes:
         """Call ``code`` with a connection, unless an attempt has already committed. Return the committed result."""
@@ -77,7 +77,7 @@ class Marks(Protocol):
         """Delete a step's row from ``quorate_marks`` soon, in the background."""
 
 
-class MarkedAttempt(Protocol):
+class TransactionalAttempt(Protocol):
     """The parts of :class:`Attempt` that its transaction uses."""
 
     entry: JournalEntry
@@ -91,7 +91,7 @@ class MarkedAttempt(Protocol):
 def in_transaction(function: Callable[..., Any]) -> Any:
     """Wrap a step's method so that it runs in the step's SQL transaction.
 
-    The wrapper passes the connection itself, so its signature lacks that parameter. It is decorated with ``call``.
+    The wrapper supplies the connection, so its signature lacks that parameter. It is returned as a ``@call`` method.
     """
     names = list(inspect.signature(function).parameters)
     if len(names) < 2:
@@ -120,19 +120,20 @@ def in_transaction(function: Callable[..., Any]) -> Any:
 class StepTransaction:
     """The SQL transaction of one attempt, which :class:`Marks` executes. ``site`` is the run's :class:`Site`."""
 
-    def __init__(self, site: Any, attempt: MarkedAttempt, step_id: str) -> None:
+    def __init__(self, site: Any, attempt: TransactionalAttempt, step_id: str) -> None:
         policy = attempt.step.policy
         self.mark: Final = StepMark(step_id, site.program.name, site.activation.key, attempt.step.key)
         self.isolation: Final[str | None] = policy.transaction.isolation
         self.seconds: Final[float] = policy.timeout
+        """The step's timeout."""
         self._database: Final[str] = policy.transaction.database.name
         self._marks: Final[Marks] = site.engine.marks[self._database]
         self.emitter: Any = None
         """The :class:`Emitter` of the attempt, if its workflow has outputs. The emitted items are stored before the
         transaction commits."""
         self.tickets: Sequence[Ticket] = ()
-        """The permits of the attempt. Their start is reported only after the step's row in ``quorate_marks`` is
-        inserted, because that may involve a wait, and a rate must count from the start of the step's code."""
+        """The attempt's permits from limits. A rate limit must count from the moment the step's code starts. So their
+        use is reported only after the insert into ``quorate_marks``, which may have to wait for a lock."""
         self._site = site
         self._attempt = attempt
 
@@ -162,7 +163,7 @@ class StepTransaction:
             ticket.start()
 
     async def _record_mark_in_journal(self) -> str:
-        """Write the step's journal entry. Return "" on success, and otherwise the reason why it was not written."""
+        """Note in the step's journal entry that it has a row in ``quorate_marks``. Return "", or why that failed."""
         site, attempt = self._site, self._attempt
         stored, commit = site.stored, RunCommit(entries=[(self.mark.key, attempt.entry, False)])
         try:

@@ -52,7 +52,7 @@ LINGER_SECONDS: Final = 10.0
 """A waiting run with at least ``LINGER_STEPS`` outcomes stays loaded this long, so that frequent signals do not each
 cause a replay."""
 CHILD_LINGER_SECONDS: Final = 1.0
-"""How long a run below ``LINGER_STEPS`` outcomes stays loaded while it waits for a child. Many children end sooner."""
+"""How long a run with few outcomes stays loaded while it waits for a child. Many children end within this time."""
 WAITS_SHOWN: Final = 5
 """How many of a run's waits its record lists for operators."""
 _NO_WARNING: Final = Fault("", "")
@@ -92,7 +92,7 @@ def commit_turn(run: RunState, replay: Replay, turn: Turn) -> None:
     elif ending.is_restart:
         _restart(run, ending.value, turn.rows)
     else:
-        _end_by_code(run, replay, ending, turn.rows)
+        _end_after_run_method(run, replay, ending, turn.rows)
 
 
 # Outcomes
@@ -140,10 +140,9 @@ def store_results(run: RunState, is_code_behind: bool = False) -> None:
 
 
 def pending_cancel_fields(run: RunState) -> dict[str, Any]:
-    """Return the record's fields that make a cancel pending again.
+    """Return the changes to the record that make an earlier cancel pending again.
 
-    If only the deadline caused the cancel, and ``resume()`` has set a new deadline, the fields withdraw the cancel
-    instead.
+    One cancel is withdrawn instead: a cancel that only the deadline caused, if ``resume()`` has set a new deadline.
     """
     record = run.record
     is_obsolete = record.is_cancel_by_deadline and record.deadline is not None and run.now < record.deadline
@@ -151,8 +150,11 @@ def pending_cancel_fields(run: RunState) -> dict[str, Any]:
 
 
 def store_cancel(run: RunState, replay: Replay, *, is_code_behind: bool = False) -> None:
-    """Add the cancel as the next outcome."""
-    if not run.record.cancel:  # the deadline caused this cancel, so its reminder must not cancel the run again
+    """Add the pending cancel to the journal as the next outcome.
+
+    ``is_code_behind`` says that ``run()`` has not received all earlier outcomes.
+    """
+    if not run.record.cancel:  # the deadline caused the cancel; delete its reminder, which would cancel again
         run.change(is_cancel_by_deadline=True).reminders += ((DEADLINE, None),)
     run.change(cancel="raised")
     entry = replay.cancel_entry(run.now, cancels_tasks=run.surroundings.is_finalized)
@@ -161,9 +163,10 @@ def store_cancel(run: RunState, replay: Replay, *, is_code_behind: bool = False)
 
 
 def _store_events(run: RunState, replay: Replay, rows: ReadRows) -> None:
-    """Add outcomes to the commit: first a pending cancel or else the ended waits, and then the results of attempts.
+    """Add new outcomes to the commit.
 
-    The results come last, because one of them could make ``run()`` abandon a wait that has already ended.
+    A pending cancel comes first. If there is none, the waits that have ended come first. The results of attempts come
+    last, because one of them could make ``run()`` abandon a wait that has already ended.
     """
     if is_cancel_due(run, replay):
         store_cancel(run, replay)
@@ -179,6 +182,7 @@ def _store_events(run: RunState, replay: Replay, rows: ReadRows) -> None:
 
 
 def _remove_signal(run: RunState, name: str) -> None:
+    """Delete the oldest stored signal called ``name``."""
     signals = dict(run.record.signals)
     first, last = signals.pop(name)
     commit = run.change(signals=signals if first + 1 == last else {**signals, name: (first + 1, last)})
@@ -188,8 +192,8 @@ def _remove_signal(run: RunState, name: str) -> None:
 # Making progress, and waiting
 
 
-def _warning_of(run: RunState, replay: Replay) -> Fault:
-    """Return the warning for an open run's status, about a flaw that does not stop the run, or ``_NO_WARNING``."""
+def _status_warning(run: RunState, replay: Replay) -> Fault:
+    """Return the warning that the run's status shows, or ``_NO_WARNING``. A warning does not stop the run."""
     if replay.warning is not None or run.record.has_ignored_cancel:
         return replay.warning or _IGNORED_CANCEL
     is_long = replay.ending is None and run.position >= STEPS_MAX // 2
@@ -198,7 +202,7 @@ def _warning_of(run: RunState, replay: Replay) -> Fault:
 
 def _store_progress(run: RunState, replay: Replay, queued: Sequence[JournalEntry]) -> None:
     """Record whether the run has work to do or waits. Only a waiting run stores the time of its next event."""
-    steps, note = run.steps, _warning_of(run, replay)
+    steps, note = run.steps, _status_warning(run, replay)
     if note.reason:
         run.actions.append(Warn(note))
     for open_step in run.storing:
@@ -211,9 +215,9 @@ def _store_progress(run: RunState, replay: Replay, queued: Sequence[JournalEntry
     }  # fmt: skip
     if is_waiting:
         fields |= _describe_waits(run, replay, queued)
-    # known_patches lists the patches that every version of the workflow that executed this run has had. After a load,
-    # remove those that this version lacks. Do it now, because this version may start a step of the unpatched branch
-    # before the record is written again.
+    # known_patches names the patched() calls that were in every version of the code that has executed this run. After a
+    # load, remove the names that this version lacks. This cannot wait for the next write of the record: by then, this
+    # version may have started a step of the old, unpatched branch.
     if run.phase != "running":
         fields["known_patches"] = tuple(name for name in run.record.known_patches if name in run.program.patches)
     is_changed = run.commit is not None and run.commit.record is not None
@@ -222,12 +226,14 @@ def _store_progress(run: RunState, replay: Replay, queued: Sequence[JournalEntry
     run.phase = "resting" if is_waiting else "running"
     if is_waiting:
         run.rests_until = run.now + _seconds_to_linger(run)
-        # The record of a run with queued steps does not say that it waits, so no reminder is set for its timer.
+        # While steps are queued for permits, no reminder is set for the run's timer. So the run must stop resting when
+        # that timer is due, or the timer would fire late.
         if steps.queued and run.record.timer is not None:
             run.rests_until = min(run.rests_until, run.record.timer)
 
 
 def _seconds_to_linger(run: RunState) -> float:
+    """Return how long a run that begins to wait stays in memory. Minus infinity means that it is unloaded at once."""
     if run.surroundings.replays_always:
         return -math.inf
     if run.position >= LINGER_STEPS:
@@ -299,14 +305,14 @@ def _restart(run: RunState, input: bytes, rows: ReadRows) -> None:
         run.phase, run.outcomes = "starting", [(INPUT, entry)]
 
 
-def _end_by_code(run: RunState, replay: Replay, ending: Ending, rows: ReadRows) -> None:
+def _end_after_run_method(run: RunState, replay: Replay, ending: Ending, rows: ReadRows) -> None:
     """End a run whose ``run()`` has returned or raised."""
-    # run() has received the last step's outcome ahead of its commit, so that outcome must still be stored.
+    # run() may have received the last step's outcome before it was committed. Store that outcome now.
     if run.steps.finished:
         store_results(run)
     error, record = ending.error, run.record
     has_survived_cancel = error is None and (record.cancel == "raised" or record.has_ignored_cancel)
-    note = _warning_of(run, replay) if has_survived_cancel else None
+    note = _status_warning(run, replay) if has_survived_cancel else None
     end(run, ending.value, error, rows.parents or run.first_parent, note)
     has_failed = error is not None and error.kind != "declared" and run.phase == "failed"
     run.actions.append(CountEnd(error.message if error is not None and has_failed else ""))
@@ -321,8 +327,8 @@ def end(
 ) -> None:
     """Store the run's outcome, and release everything that the run holds.
 
-    If this commit cannot notify all waiting parents, the timer is set to now, so that its reminder notifies
-    the rest. ``note`` is a warning for the run's status.
+    If the messages to all waiting parents do not fit into this commit, the run's timer is set to now. The timer's
+    reminder then notifies the remaining parents. ``note`` is a warning for the run's status.
     """
     commit: RunCommit = run.write()
     record, now = run.record, run.now
@@ -363,9 +369,9 @@ def drop_steps(run: RunState) -> None:
 
 
 def erasure_time(run: RunState) -> float | None:
-    """Return when an ended run's own reminder erases it, or None.
+    """Return the time at which an ended run with a version 1 journal is erased, or None for any other run.
 
-    That applies only to journals of version 1. ``journal/retention.py`` erases the runs of later versions.
+    Such a run is erased by its own reminder. ``journal/retention.py`` erases runs with later journal versions.
     """
     record = run.record
     return record.ended + run.program.retention if record.version == 1 and record.ended is not None else None

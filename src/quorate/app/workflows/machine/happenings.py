@@ -145,7 +145,7 @@ def _begin_replay(run: RunState, input: JournalEntry) -> None:
     run.phase, run.position, run.loaded_position = "running", 0, 0
     if run.steps.by_key or run.steps.reusable_outcomes:
         run.steps = OpenSteps()
-    replay = run.replay = run.new_code()
+    replay = run.replay = run.new_replay()
     run.permits = replay.steps
     replay.begin(input)
 

@@ -62,7 +62,7 @@ def plan(run: RunState, entries: Mapping[str, JournalEntry]) -> None:
         run.repair = deque([_requeue_for_limit])
         return
     batches, items_from, kept, last = plan_repair(
-        run.record, entries, lambda: run.surroundings.new_trial(run.program, run.id, run.record),
+        run.record, entries, lambda: run.surroundings.new_trial_replay(run.program, run.id, run.record),
         has_newest_forms=run.surroundings.has_newest_forms, entries_max=run.entries_max, value_max=run.value_max,
     )  # fmt: skip
     run.repair = deque(functools.partial(_apply_batch, batch) for batch in batches)

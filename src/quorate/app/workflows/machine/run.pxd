@@ -26,5 +26,5 @@ cdef class RunState:
     cpdef write(self)  # without a type, because Cython makes invalid C of `run.write().rows += ...`
     cpdef wait_for(self, action)
     cpdef bint has_pending_cancel(self, double now)
-    cpdef BaseReplay new_code(self)
+    cpdef BaseReplay new_replay(self)
     cpdef unload(self)

@@ -86,7 +86,7 @@ WORKING: Final[Phases] = ("starting", "repairing", "loading", "resuming", "runni
 STUCK: Final[Phases] = ("stuck", "settling", "retrying")
 TERMINAL: Final[Phases] = ("failed", "ended")
 CLOSING: Final[Phases] = ("closing", "closed")
-"""Each phase except "absent" and "asleep" is in exactly one of the five groups above."""
+"""Each phase but "absent" and "asleep" is in exactly one of QUEUED, WORKING, STUCK, TERMINAL and CLOSING."""
 LOADED: Final[Phases] = ("resuming", "retrying", "running", "resting")
 """The phases in which an execution of ``run()`` is in memory and may continue."""
 ACTIVE: Final[Phases] = (*WORKING, "settling", "retrying", "closing")
@@ -136,15 +136,15 @@ def phase_of(record: RunRecord | None) -> Phase:
 
 
 class Surroundings(Protocol):
-    """What the machine may ask about its worker, its app and its store. No member waits or has a side effect."""
+    """What a run's state machine may ask about its worker, app and store. Nothing here waits or has a side effect."""
 
     @property
     def is_finalized(self) -> bool:
-        """Whether runs may store data that Quorate 0.3 cannot read. Finalizing an app's upgrade allows that."""
+        """Whether the app's upgrade from Quorate 0.3 is final, so runs may store data that 0.3 cannot read."""
 
     @property
     def has_newest_forms(self) -> bool:
-        """Whether runs may store data that Quorate 0.4 cannot read. Finalizing the upgrade to 0.5 allows that."""
+        """Whether the app's upgrade to Quorate 0.5 is final, so runs may store data that 0.4 cannot read."""
 
     @property
     def is_stopping(self) -> bool:
@@ -160,10 +160,10 @@ class Surroundings(Protocol):
     def new_id(self, size: int) -> str:
         """Return ``size`` random bytes, as text."""
 
-    def new_code(self, program: Program, id: str, record: RunRecord) -> Replay:
+    def new_replay(self, program: Program, id: str, record: RunRecord) -> Replay:
         """Return a new execution of ``run()`` that has not started yet."""
 
-    def new_trial(self, program: Program, id: str, record: RunRecord) -> TrialReplay:
+    def new_trial_replay(self, program: Program, id: str, record: RunRecord) -> TrialReplay:
         """Return an execution of ``run()`` that has no effects, to find the outcomes that ``resume()`` must remove."""
 
 
@@ -190,8 +190,8 @@ class RunState:
         self.shown = shown
         """The run's name in error messages and logs."""
         self.epoch = epoch
-        """The number of this worker's ownership of the slot. If the record has another epoch, a former owner was the
-        last to execute the run."""
+        """The slot's epoch, a number that grows with each new owner. If the record has another epoch, the run was last
+        executed by a former owner."""
         self.value_max = value_max
         self.entries_max = entries_max
 
@@ -208,24 +208,24 @@ class RunState:
         """The index of the sleeps, signals and children that ``run()`` awaits. None until it first awaits one."""
         self.steps = OpenSteps()
         self.position = self.loaded_position = 0
-        """Positions in the journal: of the last outcome that was put into a commit, and of the last outcome that was
-        replayed when the run was loaded."""
+        """``position`` is the journal position of the last outcome that was put into a commit. ``loaded_position`` is
+        that of the last outcome that was replayed when the run was loaded."""
         self.storing: list[OpenStep] = []
         """The steps whose journal entries are in the commit that the run awaits."""
         self.outcomes: list[tuple[str, JournalEntry]] = []
-        """The outcomes in that commit, with their keys. ``run()`` receives them once the commit is durable."""
+        """The outcomes in the awaited commit, with their keys. ``run()`` receives them once it is durable."""
         self.repair: deque[Callable[[RunState], None] | Action] | None = None
         """The remaining commits and actions with which ``resume()`` changes the journal. None until they are
         planned."""
         self.is_inherited = False
-        """Whether the steps that are being loaded may have been running when a worker died."""
+        """Whether a former owner of the run may have died while the run's open steps were running."""
         self.is_past_deadline = False
         """Whether the run's deadline has passed. It stays true if the clock goes back."""
         self.rests_until = 0.0
         """The time at which the run is unloaded, if it is still in the phase "resting"."""
         self.first_parent: tuple[tuple[str, Parent], ...] = ()
-        """The stored row of the first parent run that waits for this run, if this object wrote that row. The run can
-        then notify that parent at its end without a read."""
+        """A cached copy of the row of the first parent that waits for this run. Empty unless this object wrote the row.
+        It saves a read when the run ends and notifies that parent."""
 
         # The resources that the run needs in its worker. The class Holdings describes each field.
         self.holdings: Holdings | None = None
@@ -233,7 +233,7 @@ class RunState:
         self.permits: Container[str] | None = () if record is None else None
         self.failing_steps: Mapping[str, FailingStep] | None = NO_FAILING_STEPS if record is None else None
 
-        # The decision in progress.
+        # The time of the event that is being handled, and the commit and actions decided for it so far.
         self.now = 0.0
         self.commit: RunCommit | None = None
         self.actions: list[Action] = []
@@ -248,13 +248,13 @@ class RunState:
         return self.record.steps if replay is None else replay.position - (replay.held is not None)
 
     def write(self) -> RunCommit:
-        """Return the commit of the current decision, and create it on first use."""
+        """Return the commit that is being built for the current event. Create it on first use."""
         if self.commit is None:
             self.commit = RunCommit()
         return self.commit
 
     def change(self, **fields: Any) -> RunCommit:
-        """Change fields of the record in the current decision's commit.
+        """Change fields of the record, as part of the commit that is being built. Return that commit.
 
         This requires the key's turn, that is, exclusive access to the run.
         """
@@ -268,7 +268,7 @@ class RunState:
         self.actions.append(action)
 
     def has_pending_cancel(self, now: float) -> bool:
-        """Return whether the run was canceled or is past its deadline, and that cancel is not in the journal yet."""
+        """Return whether a cancel, requested or caused by the deadline, has yet to be added to the journal."""
         record = self.record
         if record.cancel:
             return record.cancel == "requested"
@@ -276,11 +276,11 @@ class RunState:
             self.is_past_deadline = record.deadline <= now  # do not wait for the reminder, which may be late
         return self.is_past_deadline
 
-    def new_code(self) -> Replay:
+    def new_replay(self) -> Replay:
         """Return a new execution of ``run()`` that has not started yet."""
-        replay = self.surroundings.new_code(self.program, self.id, self.record)
-        # Only a cancel that is already in the record, or a deadline, must keep run() from completing. A later cancel
-        # request needs no check: like the run's end, it is decided in the key's turn, so one of the two comes first.
+        replay = self.surroundings.new_replay(self.program, self.id, self.record)
+        # run() must not complete while a cancel is pending. That needs a check only if the record already has a cancel
+        # or a deadline. A later cancel request cannot race with the run's end, because both need exclusive access.
         if self.record.cancel or self.record.deadline is not None:
             replay.must_not_complete = self._must_not_complete
         return replay
@@ -293,12 +293,12 @@ class RunState:
 
         This method reads ``is_waiting`` from the record, so call it before clearing that field.
         """
-        if self.awaits is not None:  # act on the awaited commit first, and load afterward
+        if self.awaits is not None:  # the awaited commit or action must end before the run is loaded
             self.phase = "reopening"
             return
         record, seen = self.record, -1 if self.replay is None else self.replay.position
-        # If another worker owned the run last, one of the run's steps may have killed that worker. That is ruled out if
-        # the record shows the run as waiting, because the run then became idle after its last attempt began.
+        # If another worker owned the run last, one of the run's steps may have killed that worker. But if the record
+        # shows the run as waiting, no attempt was running, so no step is to blame.
         self.is_inherited = record.epoch != self.epoch and not (record.is_waiting or record.waits)
         self.steps = OpenSteps()
         self.unload()

@@ -100,7 +100,7 @@ class Checker:
         run = Replay(self.program, journal.id, journal.record, self._runtime, self._resources)
         self.replaying = journal.id
         try:
-            # q.logger is muted up to the position ``seen``. The maximum also mutes the code after the last outcome.
+            # q.logger is muted up to the journal position `seen`, so sys.maxsize mutes the whole replay.
             for number, _ in enumerate(run.replay(journal.entries[INPUT], journal.entries, seen=sys.maxsize)):
                 if number:
                     await asyncio.sleep(0)

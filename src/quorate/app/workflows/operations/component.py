@@ -54,10 +54,12 @@ __all__ = ["JournalPage", "Runs"]
 PAGE_BYTES: Final = 1 << 20
 """The size at which a :class:`JournalPage` ends."""
 _START_OPTIONS_FEATURE: Final = "a start with group=, priority=, after= or deadline="
-"""How the Unsupported error names the feature if the app is not finalized for it."""
+"""The feature's name in the Unsupported error, which is raised until the app's upgrade from Quorate 0.3 is final."""
 
 
 class _SignalName(msgspec.Struct):
+    """The first argument of ``Runs.signal``, which says which signal is sent."""
+
     name: str
 
 
@@ -110,7 +112,8 @@ class Runs(Component[str]):
                 self._driver = Driver(engine, program, self._activation, stored)
         return self._driver
 
-    async def _record(self) -> RunRecord:
+    async def _require_record(self) -> RunRecord:
+        """Return the run's record. Refuse the request if the run does not exist."""
         driver = self._driver or await self._load()
         if driver.stored.record is None:
             with _forward_refusals():
@@ -118,18 +121,19 @@ class Runs(Component[str]):
         return driver.stored.record
 
     async def _request(self, event: events.Request) -> None:
+        """Pass a request to the run's state machine. If it refuses, the caller gets its error unchanged."""
         driver = self._driver or await self._load()
         with _forward_refusals():
             await driver.request(event)
 
-    async def _resume_trace(self) -> None:
+    async def _join_run_trace(self) -> None:
         """Make the running call, and everything that it sends, part of the run's trace."""
         record = (await self._load()).stored.record
         self.__quorate_program__.extensions.resume(None if record is None else record.headers)
 
     async def on_reminder(self, name: str) -> None:
         """Tell the run's state machine that a reminder is due."""
-        await self._resume_trace()
+        await self._join_run_trace()
         driver = self._driver
         if driver.stored.record is None:
             return
@@ -176,14 +180,14 @@ class Runs(Component[str]):
 
     async def _input_difference(self, input: Any) -> str | None:
         """Return how ``input`` differs from the input with which the run was first started, or None if they match."""
-        record, first = await self._record(), await self._driver.stored.entry(INPUT)
+        record, first = await self._require_record(), await self._driver.stored.entry(INPUT)
         is_first = first is not None and first.started == record.started  # a restart replaces the input entry
         return self.__quorate_program__.input_difference(input, record, first.value if first and is_first else None)
 
     async def _answer_at_end(self) -> None:
         """Make the running ``execute`` call answer with the run's outcome, if that outcome is likely to come soon.
 
-        The answer is held while the run has work in memory or is queued. If the run has ended, it is sent at once.
+        The answer is delayed while the run has work in memory or is queued. An ended run answers at once.
         """
         invocation, driver = current.get(), self._driver
         if type(invocation) is not Incoming:
@@ -209,7 +213,7 @@ class Runs(Component[str]):
     @read
     async def status(self) -> WorkflowStatus:
         """Return the status."""
-        status = WorkflowStatus.of(self.__quorate_program__.name, self.key, record := await self._record())
+        status = WorkflowStatus.of(self.__quorate_program__.name, self.key, record := await self._require_record())
         if record.is_queued:
             reason = record.limit and await find_deadlock(self.engine, record.limit, record.group)
             return msgspec.structs.replace(status, reason=reason).for_any_caller()
@@ -230,7 +234,7 @@ class Runs(Component[str]):
 
         If ``seconds`` pass first, yield an entry without an outcome. Its ``name`` says what the run is doing.
         """
-        record, driver = await self._record(), self._driver
+        record, driver = await self._require_record(), self._driver
         waiters = driver.waiters = driver.waiters or Waiters()
         if has_waited := record.ended is None:
             await waiters.wait(seconds, self.engine.environment.deadlines)
@@ -256,7 +260,7 @@ class Runs(Component[str]):
     @stream
     async def events(self, output: str, after: int | None, seconds: float) -> AsyncIterator[OutputPage]:
         """Yield the next items of an output. If there are none, wait for one first, at most ``seconds``."""
-        program, record, log = self.__quorate_program__, await self._record(), self._driver.stored.outputs
+        program, record, log = self.__quorate_program__, await self._require_record(), self._driver.stored.outputs
         with _forward_refusals():
             if log is None or output not in program.outputs:
                 known = ", ".join(program.outputs) or "none"
@@ -280,7 +284,7 @@ class Runs(Component[str]):
 
         Returns False if the run would then have more items than it may emit.
         """
-        record, log = await self._record(), self._driver.stored.outputs
+        record, log = await self._require_record(), self._driver.stored.outputs
         if record.ended is not None:
             with _forward_refusals():
                 refuse_ended(self._driver.run)
@@ -290,9 +294,11 @@ class Runs(Component[str]):
     async def follow(self, parent: Parent, arguments: bytes) -> bool | None:
         """Subscribe a parent to the run's outcome. With ``arguments``, start the run first.
 
-        Returns True if this call created the run, or had no ``arguments``. Returns None if the run to start already
-        existed. Returns False if it existed and already has too many parents: the parent is then not subscribed, and
-        must ask again later.
+        Returns one of three values:
+
+        * True: this call created the run, or had no ``arguments``.
+        * None: the run to start already existed.
+        * False: the run existed, and has too many parents. The parent is not subscribed, and must ask again later.
         """
         stored, is_new = (await self._load()).stored, True
         if arguments:
@@ -332,7 +338,8 @@ class Runs(Component[str]):
     async def check_child(self, parent: Parent, outcome: JournalEntry, was_new: bool) -> str:
         """Return why this child keeps its parent from being resumed, or an empty string.
 
-        The parent failed because of the child's ``outcome``. ``was_new`` says whether its start created the child.
+        ``outcome`` is this child's failure, which made the parent fail. ``was_new`` says whether the parent created
+        this child.
         """
         driver = await self._load()
         with _forward_refusals():
@@ -340,18 +347,21 @@ class Runs(Component[str]):
 
     @read
     async def begins_again(self, parent: Parent) -> bool:
-        """Return whether a start by ``parent`` would create a new run: this id is unused, or its run would be
-        replaced."""
+        """Return whether a start by ``parent`` would create a new run.
+
+        It would if this id is unused, or if the start would replace the existing run.
+        """
         record = (await self._load()).stored.record
         return record is None or would_replace_run(record, parent)
 
     @call(idempotent=True, retry=Retry(attempts=None))
     async def child_ended(self, incarnation: str, step: str, outcome: JournalEntry) -> None:
-        """Store the outcome of a child, unless this run can no longer ask for it."""
-        await self._resume_trace()
+        """Store the outcome of a child, unless this run no longer has any use for it."""
+        await self._join_run_trace()
         stored, (key, renewals) = self._driver.stored, split_subscription(step)
         may_be_forgotten = stored.record is not None and renewals < stored.record.renewals
-        # If resume() has forgotten the child's start, this entry says which subscriptions are out of date.
+        # resume() may have removed the child's start from the journal, and left a KEPT entry in its place. That entry's
+        # generation lets the state machine drop an outcome that was meant for the removed start.
         start = await stored.entry(KEPT + key) if may_be_forgotten else None
         await self._request(events.ChildEnded(incarnation, step, outcome, 0 if start is None else start.generation))
 
@@ -360,8 +370,11 @@ class Runs(Component[str]):
     @call(idempotent=True, retry=Retry(attempts=None))
     @tolerates_duplicates
     async def admit(self, token: str, must_confirm: bool) -> None:
-        """Begin a queued run whose limit has granted the request ``token``, unless the run has left that queue."""
-        await self._resume_trace()
+        """Begin a queued run, because its limit has granted the permit that the run requested under ``token``.
+
+        The run does not begin if it has left the queue since then.
+        """
+        await self._join_run_trace()
         stored, context = self._driver.stored, current.get()
         is_new = self._driver.run.phase == "queued" and not (stored.record.admitted or stored.record.repairs)
         sender = context.extra.sender if isinstance(context, Invocation) else None
@@ -382,9 +395,9 @@ class Runs(Component[str]):
     @stream
     async def record(self) -> AsyncIterator[RunRecord]:
         """Yield the run's record. The search for deadlocks calls this."""
-        yield await self._record()
+        yield await self._require_record()
 
-    # Requests from the cleanup of databases
+    # Requests from the code that deletes old rows of quorate_marks
 
     @read
     async def needs_mark(self, key: str, step_id: str) -> bool:
@@ -405,7 +418,7 @@ class Runs(Component[str]):
     @read
     async def entries(self, after: str | None) -> JournalPage:
         """Return the page of the journal that follows the entry named ``after``, or the first page for None."""
-        page = JournalPage(await self._record(), {}, dict(self._driver.open_entries()), False)
+        page = JournalPage(await self._require_record(), {}, dict(self._driver.open_entries()), False)
         reader = await self._driver.stored.reader()
         entries, size = {name: entry for name, entry in reader.entries_in_head().items() if name > (after or "")}, 0
         async for rows in reader.pages(after):
@@ -426,7 +439,7 @@ class Runs(Component[str]):
     @read
     async def last_items(self, count: int) -> dict[str, OutputPage]:
         """Return the last ``count`` items of each output."""
-        await self._record()
+        await self._require_record()
         log = self._driver.stored.outputs
         return {name: await log.read_last(name, count) for name in self.__quorate_program__.outputs} if log else {}
 
@@ -437,8 +450,10 @@ class Runs(Component[str]):
 
     @call(idempotent=True)
     async def repair(self, from_step: int) -> None:
-        """Serve ``resume(from_step=)``: forget the outcomes from that position on, and continue. Added in Quorate
-        0.4."""
+        """Remove the outcomes at position ``from_step`` and later from the journal, and resume the run.
+
+        This serves ``resume(from_step=)``. Added in Quorate 0.4.
+        """
         await self._resume(from_step)
 
     @call(idempotent=True)
@@ -452,14 +467,15 @@ class Runs(Component[str]):
     @read
     async def preview(self, from_step: int | None) -> family.RepairPreview:
         """Return what ``resume()`` would do, without changing anything. Added in Quorate 0.5."""
-        await self._record()
+        await self._require_record()
         with _forward_refusals():
             return await family.preview_repair(self._driver, self.engine, from_step)
 
     async def _resume(self, from_step: int | None, deadline: float | None = None) -> None:
         """Resume the run.
 
-        If that would forget outcomes, first check that it is allowed, and find the first position to forget.
+        Resuming may remove outcomes from the journal. If so, first check that this is allowed, and find the position of
+        the first outcome to remove.
         """
         driver, position = await self._load(), 0
         phase = driver.run.phase
@@ -485,9 +501,9 @@ class Runs(Component[str]):
 
 
 def _copy_secret_flags(input: bytes) -> bytes:
-    """Flag the same parts of the encoded ``input`` as secret that the caller flagged in the call's first argument.
+    """Return the encoded ``input`` with the secret flags that it had when the caller sent it.
 
-    A secret in a part of type ``Any`` was decoded as plain data, so encoding the input again has lost its flag.
+    The input was decoded and encoded again. That loses the flag of any secret inside a value of type ``Any``.
     """
     context = current.get()
     if not isinstance(context, Invocation):
@@ -497,6 +513,6 @@ def _copy_secret_flags(input: bytes) -> bytes:
 
 
 def _is_message() -> bool:
-    """Return whether the running call is a message from an outbox, and not a call by a caller or by another run."""
+    """Return whether the running call is a message from an outbox. A direct call, even from another run, is not."""
     context = current.get()
     return isinstance(context, Invocation) and context.kind == "message" and context.extra.message != STEP

@@ -44,7 +44,7 @@ from quorate.errors import QuorateError, SessionLost
 
 __all__ = ["DeploymentCheck"]
 
-MARKS: Final = "checks/"
+MARKER_PREFIX: Final = "checks/"
 """The prefix of the rows that workers store while they replay runs. A row that is left behind reveals a crash."""
 DEATHS_MAX: Final = 2
 """The check of a workflow stops once this many workers have died while they replayed its runs one at a time."""
@@ -52,6 +52,7 @@ PAUSE_SECONDS: Final = 2.0
 """How long a check waits after the worker takes a slot, because more slots may follow. It is also the shortest pause
 between two rounds of checks."""
 PAGE_KEYS: Final = 64
+"""How many runs are listed or read in one go."""
 REST_FACTOR: Final = 9.0
 """To limit its load on the worker, the check pauses this many times as long as it has worked."""
 FINDINGS_MAX: Final = 1000
@@ -69,7 +70,10 @@ class _ReplayMarker(msgspec.Struct, frozen=True):
 
 @final
 class DeploymentCheck:
-    """The checks of all workflows in one worker. It exists only if the app has workflows and an ``App(version=)``."""
+    """Replays a worker's waiting runs in the background, to predict which of them this version would leave stuck.
+
+    It exists only if the app has workflows and an ``App(version=)``.
+    """
 
     def __init__(self, host: Host, engine: Engine, client: Client, table: Table, version: str) -> None:
         self._host = host
@@ -79,7 +83,7 @@ class DeploymentCheck:
         }
         self._wake = asyncio.Event()
         self._tasks: list[asyncio.Task[None]] = []
-        host.listen(self._note_slot)
+        host.listen(self._on_slot_change)
 
     @property
     def is_idle(self) -> bool:
@@ -93,26 +97,28 @@ class DeploymentCheck:
     def start(self, worker: str) -> None:
         """Start checking in the background. ``worker`` is the name of this worker."""
         repeat = self._host.environment.tasks.repeat
-        self._tasks = [repeat(lambda: self._check_round(worker), after=math.inf, wake=self._wake)]
-        self._tasks += [repeat(one.review, after=math.inf, wake=one.has_new_findings) for one in self._checks.values()]
+        self._tasks = [repeat(lambda: self._check_all_pending(worker), after=math.inf, wake=self._wake)]
+        self._tasks += [
+            repeat(one.drop_stale_findings, after=math.inf, wake=one.has_new_findings) for one in self._checks.values()
+        ]
 
     async def stop(self) -> None:
-        """End the check, and give it a moment to delete the row that says that a replay is under way."""
+        """Stop checking. Wait up to a second, so that a replay under way can delete its :class:`_ReplayMarker`."""
         for task in self._tasks:
             task.cancel()
         await asyncio.wait(self._tasks, timeout=1.0)
 
-    def _note_slot(self, slot_id: SlotId) -> None:
+    def _on_slot_change(self, slot_id: SlotId) -> None:
         if (check := self._checks.get(slot_id[0])) is not None:
-            check.note_slot(slot_id)
+            check.on_slot_change(slot_id)
             self._wake.set()
 
-    async def _check_round(self, worker: str) -> float:
+    async def _check_all_pending(self, worker: str) -> float:
         await asyncio.sleep(PAUSE_SECONDS)
         for name, check in self._checks.items():
             try:
                 await check.check_pending(worker)
-            except QuorateError as error:  # the slots stay pending; health shows the outage  # noqa: PERF203
+            except QuorateError as error:  # the health report already shows the outage  # noqa: PERF203
                 _log.debug("cannot check the waiting runs of %s, and will try again: %s", name, error)
         return math.inf if self.is_idle else 0.0
 
@@ -123,6 +129,7 @@ class _WorkflowCheck:
 
     def __init__(self, host: Host, checker: Checker, client: Client, table: Table, version: str) -> None:
         self.pending: Final[dict[SlotId, OwnedSlot]] = {}
+        """The owned slots whose runs have not been checked yet."""
         self._findings: dict[Address, tuple[str, str]] = {}
         """For each run that would become stuck, the source line and the reason."""
         self.has_new_findings: Final = asyncio.Event()
@@ -136,8 +143,8 @@ class _WorkflowCheck:
         self._skip_reason = ""
         """Why the pending slots are being skipped, or an empty string."""
 
-    def note_slot(self, slot_id: SlotId) -> None:
-        """Forget the findings for a slot that the worker has taken or given up. A slot that it owns becomes pending."""
+    def on_slot_change(self, slot_id: SlotId) -> None:
+        """Forget the findings for a slot that the worker has taken or given up. A taken slot must be checked anew."""
         self._findings = {address: found for address, found in self._findings.items() if address.slot != slot_id[1]}
         self.pending.pop(slot_id, None)
         if (owned := self._host.owned.get(slot_id)) is not None and not owned.closing:
@@ -182,10 +189,10 @@ class _WorkflowCheck:
         heads = await asyncio.gather(*(read_head(self._store, address) for address in addresses))
         return [address for address, (_, record) in zip(addresses, heads, strict=True) if self._needs_check(record)]
 
-    async def review(self) -> float:
+    async def drop_stale_findings(self) -> float:
         """Drop the findings for runs that no longer need a check, because they have been loaded or have ended.
 
-        Returns the seconds until the next review.
+        Returns the seconds until this should be called again.
         """
         addresses, began = list(self._findings), time.monotonic()
         with contextlib.suppress(QuorateError):  # the health report already shows an outage of the store
@@ -208,7 +215,7 @@ class _WorkflowCheck:
             addresses = filter(is_ours, map(self._address, keys))
             due = await self._filter_needing_check([address for address in addresses if address not in self._findings])
             for batch in (due[start : start + size] for start in range(0, len(due), size)):
-                async with self._holding_marker(worker, batch[0].key.decode() if is_one_at_a_time else None):
+                async with self._with_replay_marker(worker, batch[0].key.decode() if is_one_at_a_time else None):
                     verdicts = await self._checker.check(self._store, batch)
                 for address, record, fault, _ in verdicts:
                     if fault is not None and self._needs_check(record) and is_ours(address):
@@ -230,11 +237,11 @@ class _WorkflowCheck:
     # Markers that reveal a crash during a replay
 
     @contextlib.asynccontextmanager
-    async def _holding_marker(self, worker: str, run: str | None) -> AsyncIterator[None]:
+    async def _with_replay_marker(self, worker: str, run: str | None) -> AsyncIterator[None]:
         """Store a :class:`_ReplayMarker` while the block runs. It remains if the worker dies or loses its session."""
         if (own := self._table.workers.get(worker)) is None or not self._host.is_alive():
             raise SessionLost("the worker has lost its session and is rejoining")
-        row = f"{MARKS}{self._name}/{own.session}"
+        row = f"{MARKER_PREFIX}{self._name}/{own.session}"
         try:
             await self._client.put(row, msgspec.json.encode(_ReplayMarker(self._version, run)))
             yield
@@ -248,7 +255,7 @@ class _WorkflowCheck:
         Also deletes the markers of versions that no worker runs any more.
         """
         markers = []
-        for row in await self._client.range(prefix=f"{MARKS}{self._name}/"):
+        for row in await self._client.range(prefix=f"{MARKER_PREFIX}{self._name}/"):
             marker, workers = msgspec.json.decode(row.value, type=_ReplayMarker), self._table.workers.values()
             if any(row.key.endswith(f"/{worker.session}".encode()) for worker in workers):
                 continue

@@ -423,7 +423,7 @@ class Driver:
         async with self._engine.loading:
             with contextlib.closing(await self.stored.reader(self._engine.budget)) as reader:
                 entries = await reader.read()
-                code, fetched = self.run.new_code(), None
+                code, fetched = self.run.new_replay(), None
                 try:
                     self.run.now = self._engine.now()
                     for number, key in enumerate(code.replay(entries[INPUT], entries, seen=seen)):

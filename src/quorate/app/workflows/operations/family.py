@@ -174,7 +174,7 @@ def _find_forgotten(
     position: int,
 ) -> Retries:  # fmt: skip
     run = driver.run
-    create_trial = functools.partial(engine.new_trial, run.program, run.id, run.record)
+    create_trial = functools.partial(engine.new_trial_replay, run.program, run.id, run.record)
     return find_forgotten(entries, from_step, position, create_trial, has_newest_forms=engine.has_newest_forms)
 
 

@@ -35,13 +35,14 @@ class _Handle(asyncio.TimerHandle):
 
 @final
 class Timers:
-    """The running timers of one replay. Each is in the replay's ``waits`` until it fires or is canceled."""
+    """The asyncio timers of one execution of ``run()``. Each stays in ``waits`` until it fires or is canceled."""
 
     def __init__(self, loop: RunLoop, waits: dict[str, Step]) -> None:
         self._loop: Final = loop
         self._waits: Final = waits
         self._handles: Final[dict[str, _Handle]] = {}
-        self._position = self._count = 0
+        self._last_position = self._count_at_position = 0
+        """The journal position at which the latest timer was created, and how many were created there."""
 
     def __contains__(self, key: str) -> bool:
         return key in self._handles
@@ -49,21 +50,21 @@ class Timers:
     def create(
         self, position: int, line: str, when: float, callback: Any, arguments: tuple[Any, ...], context: Any
     ) -> tuple[_Handle, Step]:
-        """Return the handle of a timer that has not started, and its wait. Raises ValueError if ``when`` is NaN."""
+        """Create a timer, but do not start it. Return its handle and its Step. Raises ValueError if ``when`` is NaN."""
         if math.isnan(when):
             raise ValueError("invalid time of a timer: it is not a number")
-        self._count = self._count + 1 if position == self._position else 1
-        self._position = position
+        self._count_at_position = self._count_at_position + 1 if position == self._last_position else 1
+        self._last_position = position
         handle, step = _Handle(when, callback, arguments, self._loop, context), Step("sleep", "timer", line, bytes)
         step.target = f"{TIMER}{position}"
-        step.key = f"{step.target}#{self._count}"
+        step.key = f"{step.target}#{self._count_at_position}"
         step.since, step.position = self._loop.now, position
         step.until = None if when == math.inf else max(when, self._loop.now)
         handle.key, handle.task, handle.timers = step.key, None, self
         return handle, step
 
     def start(self, handle: _Handle, step: Step, task: asyncio.Task[Any] | None) -> None:
-        """Add a timer to the waits. ``task`` is the task that has created the timer."""
+        """Add a timer to the waits. ``task`` is the asyncio task that has created the timer."""
         self._handles[step.key], self._waits[step.key] = handle, step
         if isinstance(task, RunTask):
             if handle._args and isinstance(handle._args[0], asyncio.Future):  # as in asyncio.sleep()
@@ -89,6 +90,6 @@ class Timers:
         self._waits.pop(key, None)
 
     def cancel_all(self) -> None:
-        """Cancel the timers that are still running after all tasks have ended."""
+        """Cancel the timers that are still running after all asyncio tasks of ``run()`` have ended."""
         for handle in list(self._handles.values()):
             handle.cancel()
