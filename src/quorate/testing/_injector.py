@@ -26,7 +26,7 @@ from quorate.app.workflows.replay.replay import Step
 from quorate.errors import Moved, Unreachable
 from quorate.testing._app_workers import crash_instance
 from quorate.testing.apps import AppRig
-from quorate.testing.findings import Fault, Story, describe_error
+from quorate.testing.findings import EventLog, Fault, describe_error
 
 __all__ = ["Injector", "Point"]
 
@@ -71,7 +71,7 @@ class Injector:
     def __init__(self, faults: Iterable[Fault]) -> None:
         self.pending_faults: Final = list(faults)
         self.points: Final[dict[Hashable, Point]] = {}
-        self.event_log: Final = Story()
+        self.event_log: Final = EventLog()
         self.stuck_reasons: Final[dict[str, str]] = {}
         """For each run that cannot go on: why it is stuck, or why one of its compensations keeps failing."""
         self.has_been_stuck: Final = asyncio.Event()
