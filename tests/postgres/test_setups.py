@@ -57,7 +57,7 @@ def test_silent_hosts_are_an_outage_of_the_store(postgres, url):
 
 
 def test_plain_calls_succeed_after_a_firewall_has_dropped_idle_connections(postgres, url, monkeypatch):
-    monkeypatch.setattr("quorate.postgres.pool.IDLE_SECONDS", 0.0)
+    monkeypatch.setattr("quorate.postgres.pool.TEST_AFTER_IDLE_SECONDS", 0.0)
 
     async def main():
         async with (

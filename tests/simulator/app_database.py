@@ -170,7 +170,7 @@ class Transaction(SqlConnection):
     async def execute(self, text, *parameters):
         await self._arrive()
         is_mark = text.startswith("INSERT INTO quorate_marks")
-        for texts in (rows._IN_LIST, marks._IS_LISTED):
+        for texts in (rows._IN_LIST, marks._IS_STEP_IN_LIST):
             text = text.replace(texts["postgresql"], texts["sqlite"])
         if text.startswith(("SAVEPOINT", "RELEASE")) or "pg_roles" in text:
             text = "SELECT 1 WHERE 0"

@@ -295,7 +295,7 @@ MOVES = (
         "Long steps fail with WorkerLost because another step keeps killing their worker.",
         "9c7db4d6",
         (
-            Edit(POISON, "[: self._started[level] + 1]", "[:1]"),
+            Edit(POISON, "[: self._started_counts[level] + 1]", "[:1]"),
             Edit(POISON, "trial.mark = TrialMark(trial.mark.epoch, rounds=trial.mark.rounds)", "pass"),
         ),
         WORKFLOW_TESTS + "test_deaths.py::test_step_that_kills_its_worker_is_found_and_the_others_lose_nothing",

@@ -15,8 +15,8 @@ SETTINGS = {
     "skew": 0.0,  # the largest error of a new process's wall clock, in seconds
     "stop_seconds": 30.0,
     "seconds": 10.0,  # no fault or request begins after this time
-    "pool": None,  # the limit for steps: its bounds, and the program versions that have it (see spelling.BOUNDS)
-    "gate": None,  # the limit for runs, with the same options as "pool"
+    "pool": None,  # the options of the app's limit on steps: its bounds, and which versions have it (spelling.BOUNDS)
+    "gate": None,  # the options of the app's limit on runs; the same as for "pool"
     "accounts": None,  # the options of accounts.declare_accounts(); None leaves its components out
     "schedules": None,  # the options of schedules.declare(); None leaves them out
     "uses_pydantic": False,  # whether the input is a pydantic model with a generated field
@@ -27,7 +27,7 @@ SETTINGS = {
 }
 
 
-def _arguments(positional, options):
+def _format_arguments(positional, options):
     return ", ".join([*map(repr, positional), *(f"{name}={value!r}" for name, value in options.items())])
 
 
@@ -44,30 +44,34 @@ class Node:
                 yield from node.walk()
 
     def __repr__(self):
-        return f"Node({_arguments((self.kind, *self.blocks), self.options)})"
+        return f"Node({_format_arguments((self.kind, *self.blocks), self.options)})"
 
 
 class Event:
     """A request (``callers.py``) or a fault (``faults.py``), ``at`` seconds after the workers have started.
 
-    With the option ``cue``, the event then waits for one of the moments in ``spelling.CUES``, such as a commit. Only
-    moments of the run or key that the option ``of`` names count; ``of`` defaults to the option ``run``. The
-    event ignores the first ``skip`` such moments, and happens ``delay`` seconds after the next one. A fault without the
-    option ``worker`` hits the worker in which that moment occurred.
+    These options postpone the event further, until a certain moment:
+
+    * ``cue``: the kind of moment to wait for, such as a commit; see ``spelling.CUES``.
+    * ``of``: the run or key to which the moment must belong. It defaults to the option ``run``.
+    * ``skip``: how many such moments to ignore first.
+    * ``delay``: how many seconds after the moment the event happens.
+
+    A fault without the option ``worker`` hits the worker in which that moment occurred.
     """
 
     def __init__(self, at, action, **options):
         self.at, self.action, self.options = at, action, options
 
     def __repr__(self):
-        return f"Event({_arguments((self.at, self.action), self.options)})"
+        return f"Event({_format_arguments((self.at, self.action), self.options)})"
 
     def __str__(self):
         options = dict(self.options)
         cue, skip, delay = options.pop("cue", ""), options.pop("skip", 0), options.pop("delay", 0)
         subject = options.pop("of", None) or options.get("run", "anything")
         moment = f", {f'{delay} s after' if delay else 'at'} cue {skip + 1} '{cue}' of {subject}" if cue else ""
-        return f"{self.at:6.2f} s{moment}: {self.action}({_arguments((), options)})"
+        return f"{self.at:6.2f} s{moment}: {self.action}({_format_arguments((), options)})"
 
 
 class Story:
@@ -87,4 +91,4 @@ class Story:
         return (node for workflow in self.workflows.values() for node in workflow.walk())
 
     def __repr__(self):
-        return f"Story({_arguments((self.workflows, self.events), self.settings)})"
+        return f"Story({_format_arguments((self.workflows, self.events), self.settings)})"

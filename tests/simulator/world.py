@@ -39,7 +39,7 @@ class World:
         """The time, message and exception of each unexpected error, such as one in an event loop's callback."""
         self.passes = 0
         self.on_cue = lambda cue, subject, process: None
-        """Called at each *cue*: a moment for which an event can wait, such as a commit or the start of an attempt."""
+        """Called at each *cue*: a moment that can trigger a story's event, such as a commit or an attempt's start."""
         self._queue = []
         self._order = itertools.count()
 
@@ -103,7 +103,7 @@ class Process:
         self.isolated_until = 0.0
         """Until then the process cannot reach other processes."""
         self.slow_until = self.delay = 0.0
-        """Until ``slow_until``, the process's frames are late by up to ``delay`` seconds."""
+        """Until ``slow_until``, the process's network frames are late by up to ``delay`` seconds."""
         self.on_death = []
         """Callbacks for the process's death. Their argument is True if its machine survives to close its sockets."""
         world.processes.append(self)
@@ -119,7 +119,10 @@ class Process:
         return seconds + self.rng.random() * self.delay if self.world.now < self.slow_until else seconds
 
     def kill(self, *, is_noticed):
-        """End the process. None of its code runs again, not even a ``finally`` block."""
+        """End the process. None of its code runs again, not even a ``finally`` block.
+
+        With ``is_noticed``, its machine survives and closes its sockets, so other processes notice the death at once.
+        """
         if not self.is_dead:
             self.is_dead, self.died_at = True, self.world.now
             for function in self.on_death:
@@ -137,7 +140,7 @@ class Loop(asyncio.BaseEventLoop):
         self.process = process
         self._world = process.world
         self._ready = collections.deque()
-        self._is_due = False
+        self._is_pass_scheduled = False
 
     def time(self):
         return self._world.now
@@ -166,8 +169,8 @@ class Loop(asyncio.BaseEventLoop):
     def _add(self, handle):
         if not handle._cancelled:
             self._ready.append(handle)
-            if not self._is_due:
-                self._is_due = True
+            if not self._is_pass_scheduled:
+                self._is_pass_scheduled = True
                 self._world.after(self._world.pass_seconds, self._run_pass)
 
     def _run_pass(self):
@@ -192,7 +195,7 @@ class Loop(asyncio.BaseEventLoop):
         finally:
             asyncio._set_running_loop(None)
             world.current = None
-        self._is_due = bool(ready)
+        self._is_pass_scheduled = bool(ready)
         if ready:
             world.after(world.pass_seconds, self._run_pass)
 

@@ -125,10 +125,12 @@ class App:
         self._statistics = CallStatistics()
         self._running: list[Running] = []
         runtime = RuntimeFinder(self._running, lambda: self.running.runtime)
-        self._detached = DetachedCaller()
-        self._declarer = Declarer(name, self.extensions, runtime, RuntimeFinder(self._running, self._for_references))
+        self._detached_caller = DetachedCaller()
+        self._declarer = Declarer(
+            name, self.extensions, runtime, RuntimeFinder(self._running, self._runtime_for_references)
+        )
 
-    def _for_references(self) -> object:
+    def _runtime_for_references(self) -> object:
         """Return the runtime for ``at()``.
 
         If the app is not running but has a database, return a stand-in, because ``Database.send`` needs references
@@ -139,7 +141,7 @@ class App:
         except ConfigError:
             if not self.databases:
                 raise
-            return self._detached
+            return self._detached_caller
 
     # Declaring
 
@@ -318,11 +320,13 @@ class App:
         if unknown := options.keys() - inspect.signature(step).parameters.keys():
             known = sorted([*TaskOptions.__annotations__, "transaction", "isolation"])
             raise ConfigError(f"@app.task has no option {min(unknown)}=: use one of {', '.join(known)}")
-        mark_step = step(**options)
+        step_decorator = step(**options)
 
         def decorate(function: Callable[..., Any]) -> Task[Any, Any]:
             has_connection = options.get("transaction") is not None
-            task: Task[Any, Any] = Task(function, name, self.extensions.codec, mark_step, has_connection, bool(process))
+            task: Task[Any, Any] = Task(
+                function, name, self.extensions.codec, step_decorator, has_connection, bool(process)
+            )
             self.workflow(retention=retention, slots=slots, where=where)(task.workflow)
             return task
 
@@ -365,7 +369,7 @@ class App:
     def database(self, name: str) -> Database:
         """Declare your own database, so that its transactions can start work: ``shop = app.database("shop")``.
 
-        Each worker provides a pool or an engine as the resource with this ``name``, or for Django the alias.
+        Each worker provides a resource with this ``name``: a pool, an engine, or the alias of a Django database.
 
         Raises ConfigError if the name is invalid or taken.
         """
@@ -441,7 +445,7 @@ class App:
         """Declare ``def function(call, proceed)``, which runs in the thread of each plain method, step, job and task.
 
         ``function`` receives a :class:`CallInfo`, and returns ``proceed()``. It is the place to check and close the
-        connections that a library keeps for each thread. The first one is the outermost.
+        connections that a library keeps for each thread. The middleware declared first is the outermost.
 
         Raises ConfigError if the function is ``async def``, or does not take two arguments.
         """

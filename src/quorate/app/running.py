@@ -56,7 +56,7 @@ from quorate.app.placement.finalizer import Finalizer
 from quorate.app.placement.formats import FormatGuard
 from quorate.app.placement.membership import Membership
 from quorate.app.placement.signals import DeclaredSignals
-from quorate.app.placement.table import NEWEST_FORMAT, RUNS_FORMAT, SECRET, Table, Worker, for_catalog
+from quorate.app.placement.table import NEWEST_FORMAT, RUNS_FORMAT, SECRET, Table, Worker, declarations_for_catalog
 from quorate.app.placement.watcher import TableWatcher
 from quorate.app.runtime.endpoint import Endpoint, Recipients, RemoteEndpoint
 from quorate.app.runtime.environment import Environment
@@ -239,7 +239,10 @@ class Running:
         definitions, table = dict(self.app.definitions), self.watcher.table
         definitions |= find_retired_limits()
         declarations = {definition.name: definition.declaration for definition in definitions.values()}
-        has_run, combined = bool(table.declarations), for_catalog(declarations | table.declarations, table.format)
+        has_run, combined = (
+            bool(table.declarations),
+            declarations_for_catalog(declarations | table.declarations, table.format),
+        )
         binding = await stack.enter_async_context(
             open_store(self.client, self.app.name, options.store, has_run=has_run, declarations=combined)
         )

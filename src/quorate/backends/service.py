@@ -173,8 +173,8 @@ class Session(Protocol):
     def deadline(self) -> float:
         """The time of :func:`~quorate._system.lease_clock` until which the service certainly keeps the session.
 
-        Count from the time at which the last acknowledged renewal was *sent*, and subtract the time by which the
-        service may be early. Two owners of a lock are worse than a session that ends early.
+        Count from the time at which the last acknowledged renewal was *sent*, and subtract a margin in case the
+        service expires the session early. A deadline that is too late could give a lock two owners.
         """
 
     def get(self, keys: Sequence[bytes], *, fresh: bool, stamped: bool = False) -> Reply[Found]:

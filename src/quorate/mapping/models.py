@@ -30,7 +30,7 @@ __all__ = [
     "is_model", "is_pydantic", "is_secret", "opaque_parts", "validate",
 ]  # fmt: skip
 
-PROBLEMS_MAX: Final = 1000
+VALIDATION_ERRORS_MAX: Final = 1000
 """If a value has more validation errors than this, the message lists none of them.
 
 pydantic can only format all errors at once, and holds the GIL while it does.
@@ -222,7 +222,7 @@ def _complete(value: Any, dumped: Any, omit: Omit | None) -> Any:
 
 
 def _dump_any(value: Any) -> Any:
-    """Dump a value that pydantic has left unchanged. Dataclasses in it may have secrets and excluded fields."""
+    """Dump a value that pydantic has left unchanged, including the secrets and excluded fields of its dataclasses."""
     if dataclasses.is_dataclass(value):
         return dump(value)
     if isinstance(value, dict):
@@ -243,7 +243,7 @@ def _complete_fields(model: Any, dumped: dict[str, Any], omit: Omit | None) -> d
     for name, may_be_unset, is_hidden in _special_fields(model.__class__):
         if may_be_unset and values.get(name) is None and name not in getattr(model, "model_fields_set", values):
             dumped.pop(name, None)  # it stays unset, for updates with `exclude_unset`
-        elif is_hidden and name in values and not _is_missing(values[name]):
+        elif is_hidden and name in values and not _is_missing_sentinel(values[name]):
             dumped.setdefault(name, values[name])
     if omit is None and _SCALARS.issuperset(map(type, dumped.values())):
         return dumped
@@ -254,15 +254,18 @@ def _complete_fields(model: Any, dumped: dict[str, Any], omit: Omit | None) -> d
     }
 
 
-def _is_missing(value: Any) -> bool:
-    return value is getattr(sys.modules["pydantic_core"], "MISSING", _is_missing)  # since pydantic 2.12
+def _is_missing_sentinel(value: Any) -> bool:
+    return value is getattr(sys.modules["pydantic_core"], "MISSING", _is_missing_sentinel)  # since pydantic 2.12
 
 
 def _check_missing(record: Any, values: dict[str, Any]) -> None:
-    """Raise ValueError for a field that is ``MISSING`` but has another default, because a dump would lose that."""
-    for name in (name for name, value in values.items() if _is_missing(value)):
+    """Raise ValueError if a field's value is pydantic's ``MISSING``, but its default is not.
+
+    A dump leaves such a field out, so it would not be read back as ``MISSING``.
+    """
+    for name in (name for name, value in values.items() if _is_missing_sentinel(value)):
         default = (getattr(record.__class__, "__pydantic_fields__", None) or record.__dataclass_fields__)[name].default
-        if not _is_missing(getattr(default, "default", default)):
+        if not _is_missing_sentinel(getattr(default, "default", default)):
             raise ValueError(
                 f"the field {name} of {type(record).__name__} is MISSING, which is not stored, so it would be read "
                 "back as its default or not at all: make MISSING its default, or give it a value"
@@ -271,7 +274,7 @@ def _check_missing(record: Any, values: dict[str, Any]) -> None:
 
 @functools.lru_cache(maxsize=1024)
 def _special_fields(cls: Any) -> list[tuple[str, bool, bool]]:
-    """Return the fields whose default is None, or that pydantic may leave out, each with these two facts."""
+    """Return (name, default is None, pydantic may leave it out) for each field for which either is true."""
     fields = getattr(cls, "__pydantic_fields__", None)
     if fields is None:
         return [(name, False, True) for name in _excluded_fields(cls)]
@@ -284,11 +287,15 @@ def _special_fields(cls: Any) -> list[tuple[str, bool, bool]]:
 @functools.lru_cache(maxsize=1024)
 def _excluded_fields(cls: Any) -> dict[str, Any]:
     """Return the fields of a standard dataclass that pydantic may leave out, each with its ``exclude_if`` or None."""
-    hints, marks = _hints(cls), {}
+    hints, field_options = _hints(cls), {}
     for field in dataclasses.fields(cls):
         options = SimpleNamespace(**{str(name): item for name, item in field.metadata.items()})
-        marks[field.name] = (field.default, *getattr(hints.get(field.name, field.type), "__metadata__", ()), options)
-    return _exclusions_in(marks)
+        field_options[field.name] = (
+            field.default,
+            *getattr(hints.get(field.name, field.type), "__metadata__", ()),
+            options,
+        )
+    return _exclusions_in(field_options)
 
 
 def _hints(cls: Any) -> dict[str, Any]:
@@ -298,19 +305,22 @@ def _hints(cls: Any) -> dict[str, Any]:
         return {}
 
 
-def _exclusions_in(marks: dict[str, tuple[Any, ...]]) -> dict[str, Any]:
+def _exclusions_in(field_options: dict[str, tuple[Any, ...]]) -> dict[str, Any]:
     excluded: dict[str, Any] = {}
-    for name, mark in ((key, item) for key, items in marks.items() for item in items):
-        if getattr(mark, "exclude", None) is True:
+    for name, option in ((key, item) for key, items in field_options.items() for item in items):
+        if getattr(option, "exclude", None) is True:
             excluded[name] = None
-        elif condition := getattr(mark, "exclude_if", None):
+        elif condition := getattr(option, "exclude_if", None):
             excluded.setdefault(name, condition)
     return excluded
 
 
 @functools.lru_cache(maxsize=4096)
 def exclusions(cls: Any) -> dict[str, Any]:
-    """Return the excluded fields of any class whose fields are stored by name, each with its ``exclude_if`` or None."""
+    """Return the fields of a class that are excluded from dumps, each with its ``exclude_if`` condition or None.
+
+    The result is empty for a class that is stored as an array.
+    """
     if (fields := getattr(cls, "__pydantic_fields__", None)) is not None:
         return _exclusions_in({name: (field,) for name, field in fields.items()})
     if hasattr(cls, "__dataclass_fields__"):
@@ -360,7 +370,7 @@ def validate(annotation: Any, data: Any, *, by_alias: bool = False) -> Any:
     try:
         return _adapter(annotation).validate_python(data, strict=False, by_name=True, by_alias=by_alias)
     except ValidationError as error:
-        if error.error_count() > PROBLEMS_MAX:
+        if error.error_count() > VALIDATION_ERRORS_MAX:
             raise ValueError(f"{error.title}: {error.error_count():,} parts are invalid or missing") from None
         problems = [
             f"{'.'.join(map(str, (error.title, *problem['loc'])))}: {problem['msg']}" for problem in error.errors()[:5]

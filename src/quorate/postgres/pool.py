@@ -23,15 +23,15 @@ from quorate.postgres.url import DatabaseUrl
 
 __all__ = ["Pool", "PooledConnection"]
 
-IDLE_SECONDS: Final = 0.25
+TEST_AFTER_IDLE_SECONDS: Final = 0.25
 """A connection that was idle for longer is tested before it is used, because a firewall may have forgotten it."""
 ANSWER_SECONDS: Final = 1.0
-"""The time for that test, and for the cancellation of a statement."""
+"""How long the server may take to answer the test of an idle connection, or to cancel a statement."""
 NEXT_HOST_SECONDS: Final = 1.0
 """How long a host may be silent before the next one is tried in parallel."""
-FULL_SECONDS: Final = 5.0
+WITHHOLD_PERMIT_SECONDS: Final = 5.0
 """How long the pool makes do with fewer connections after the server has refused one."""
-FULL_PAUSES: Final = (0.02, 0.05, 0.1, 0.2, 0.4)
+SERVER_FULL_PAUSES: Final = (0.02, 0.05, 0.1, 0.2, 0.4)
 """The pauses between attempts when the server is full and the pool is down to one connection.
 
 The server may still be counting connections that were just closed or refused.
@@ -95,7 +95,8 @@ class PooledConnection:
 class Pool:
     """Lends out at most ``url.connections`` connections, in the order of the requests.
 
-    The connection of the last *urgent* statement is reserved for the next urgent one, unless the pool has no other.
+    A caller marks a statement that must not wait as *urgent*. The connection of the last urgent statement is reserved
+    for the next one. Other statements use that connection only if the pool has no other.
     """
 
     def __init__(self, url: DatabaseUrl) -> None:
@@ -109,7 +110,9 @@ class Pool:
         self._has_warned = False
         self._idle: list[PooledConnection] = []
         self._suspects: list[PooledConnection] = []
+        """Idle connections that may be dead, or lead to a former primary. They are used only if connecting fails."""
         self._reserved: PooledConnection | None = None
+        """The connection that is kept for the next urgent statement."""
         self._last_dsn = ""
         """The host that accepted the last connection. It is tried first."""
         self._is_closed = False
@@ -126,9 +129,9 @@ class Pool:
                 connections.pop(0).driver.terminate()
 
     def suspect_idle(self) -> None:
-        """Mark the idle connections as suspect. New ones are preferred, as they may reach a new primary."""
+        """Stop trusting the idle connections. Prefer new connections from now on, which may reach a new primary."""
         for connection in self._idle:
-            connection.used_at -= IDLE_SECONDS  # so that it is tested before its next use
+            connection.used_at -= TEST_AFTER_IDLE_SECONDS  # so that it is tested before its next use
         self._suspects += self._idle
         self._idle.clear()
 
@@ -146,7 +149,8 @@ class Pool:
 
     async def acquire(self, *, is_urgent: bool = False) -> PooledConnection:
         """Return a connection, which the caller has to release."""
-        # While the server is full, the reserved connection's permit may be withheld, so try to take it without one.
+        # While the server is full, the pool has fewer permits, and none may be left for the reserved connection. So an
+        # urgent statement first tries to take an idle connection without a permit.
         connection = await self._take_idle(is_urgent) if is_urgent and self._withheld_permits else None
         has_permit = connection is None
         connection = connection or await self._acquire_with_permit(is_urgent)
@@ -157,19 +161,19 @@ class Pool:
         return connection
 
     async def _acquire_with_permit(self, is_urgent: bool) -> PooledConnection:
-        pauses = iter(FULL_PAUSES)
+        pauses = iter(SERVER_FULL_PAUSES)
         while True:
             await (self._wait_for_permit() if self._permits.locked() else self._permits.acquire())
             self._permit_holders += 1
             try:
-                return await self._take_idle(is_urgent) or await self._replace_suspect(is_urgent)
+                return await self._take_idle(is_urgent) or await self._connect_or_take_suspect(is_urgent)
             except BaseException as error:
                 self._permit_holders -= 1
-                if _is_full(error) and self._withheld_permits < self._url.connections - 1:
+                if _is_server_full(error) and self._withheld_permits < self._url.connections - 1:
                     self._withhold_permit(error)
                     continue
                 self._permits.release()
-                if not _is_full(error) or (pause := next(pauses, None)) is None:
+                if not _is_server_full(error) or (pause := next(pauses, None)) is None:
                     raise
             await asyncio.sleep(pause)
 
@@ -193,7 +197,7 @@ class Pool:
             self._permits.release()
 
         self._withheld_permits += 1
-        asyncio.get_running_loop().call_later(FULL_SECONDS, restore)
+        asyncio.get_running_loop().call_later(WITHHOLD_PERMIT_SECONDS, restore)
         if not self._has_warned:
             self._has_warned = True
             _log.warning(
@@ -214,7 +218,7 @@ class Pool:
         self._idle.remove(connection)
         is_usable = False
         try:
-            is_fresh = time.monotonic() - connection.used_at < IDLE_SECONDS
+            is_fresh = time.monotonic() - connection.used_at < TEST_AFTER_IDLE_SECONDS
             is_usable = not connection.driver.is_closed() and (is_fresh or await connection.is_answering())
         finally:
             if not is_usable:
@@ -222,15 +226,15 @@ class Pool:
                 self.suspect_idle()  # the others are probably dead too, so do not test them one by one
         return connection if is_usable else None
 
-    async def _replace_suspect(self, is_urgent: bool) -> PooledConnection:
+    async def _connect_or_take_suspect(self, is_urgent: bool) -> PooledConnection:
         """Return a new connection, or a suspect one if connecting fails."""
         try:
             connection = await self._connect()
         except Exception as error:
             self._idle[:0], self._suspects = self._suspects, []
-            # If the server is full, the caller can wait for another statement's connection. Otherwise let it take even
-            # the reserved one.
-            if (suspect := await self._take_idle(is_urgent or not _is_full(error))) is None:
+            # If the server is only full, the caller can wait until another statement releases its connection. After
+            # any other error, treat the caller as urgent, so that it may even take the reserved connection.
+            if (suspect := await self._take_idle(is_urgent or not _is_server_full(error))) is None:
                 raise
             return suspect
         if self._suspects:
@@ -256,7 +260,11 @@ class Pool:
                     if (error := attempt.exception()) is None:
                         self._last_dsn = dsn
                         return attempt.result()
-                    if _is_full(error) and dsn == self._last_dsn and (self._lent_count or self._suspects or self._idle):
+                    if (
+                        _is_server_full(error)
+                        and dsn == self._last_dsn
+                        and (self._lent_count or self._suspects or self._idle)
+                    ):
                         raise error  # this full host still serves our other connections, so try no other host
                     errors[dsn] = error
         finally:
@@ -278,14 +286,14 @@ class Pool:
         return PooledConnection(driver)
 
 
-def _is_full(error: BaseException) -> bool:
+def _is_server_full(error: BaseException) -> bool:
     is_pgbouncer_full = isinstance(error, asyncpg.ProtocolViolationError) and "no more connections" in str(error)
     return is_pgbouncer_full or isinstance(error, asyncpg.TooManyConnectionsError)
 
 
 def _rank_error(error: BaseException) -> tuple[bool, bool]:
     """Rank the errors of several hosts: an error from a server is more informative than a host that is down."""
-    return _is_full(error), isinstance(error, (asyncpg.PostgresError, ValueError))
+    return _is_server_full(error), isinstance(error, (asyncpg.PostgresError, ValueError))
 
 
 def _close_if_connected(attempt: asyncio.Task[PooledConnection]) -> None:

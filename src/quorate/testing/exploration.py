@@ -67,6 +67,7 @@ class _Trial:
     value: object = None
     error: BaseException | None = None
     is_cut_short: bool = False
+    """Whether an injected cancel made the scenario raise, so that its remaining assertions did not run."""
 
     @property
     def points(self) -> list[Point]:
@@ -155,7 +156,7 @@ class _Explorer:
     ) -> None:  # fmt: skip
         self.failures: Final[list[_Trial]] = []
         self._app = app
-        self._before = before
+        self._earlier_app = before
         self._scenario = scenario
         self._provide = provide
         self._timeout = timeout
@@ -168,11 +169,11 @@ class _Explorer:
 
     async def run(self, kinds: set[str], only: str | None, max_trials: int | None, seed: int) -> Exploration:
         """Run the trials, and add those that fail to ``failures``."""
-        self._baselines = [await self._run_baseline(app) for app in (self._app, self._before) if app is not None]
+        self._baselines = [await self._run_baseline(app) for app in (self._app, self._earlier_app) if app is not None]
         if self.failures:
             return Exploration(0, 0)
-        plans = _single_fault_plans(self._baselines[0].points, kinds) if only is None else [self._parse(only)]
-        if self._before is not None and only is None:
+        plans = _single_fault_plans(self._baselines[0].points, kinds) if only is None else [self._parse_plan(only)]
+        if self._earlier_app is not None and only is None:
             plans += _single_fault_plans(self._baselines[1].points, {"deploy"})
         points, sample = len({plan[-1].point for plan in plans}), random.Random(seed)
         trials = missed = cut_short = 0
@@ -180,7 +181,7 @@ class _Explorer:
         while plans and trials != max_trials:
             plan = plans.pop(0 if max_trials is None else sample.randrange(len(plans)))
             self.show_progress(f"trial {trials + 1} of {trials + len(plans) + 1}, {len(self.failures)} failed")
-            trial = await self._run_trial(plan, self._before if _is_deployment(plan) else self._app)
+            trial = await self._run_trial(plan, self._earlier_app if _is_deployment(plan) else self._app)
             if trial.error is None and trial.injector.pending:
                 if only is not None:
                     raise InvalidArgument(f"invalid only={only!r}: no such fault; the points are {_point_names(trial)}")
@@ -191,8 +192,8 @@ class _Explorer:
                 if trial.error is not None:
                     self.failures.append(trial)
                 elif only is None and not _is_deployment(plan):
-                    # The cancel skipped the scenario's assertions, so follow this trial up last: another may reach the
-                    # same points and also run the assertions.
+                    # If a cancel cut the trial short, the scenario's assertions did not run. Extend its plan last,
+                    # because another trial may reach the same points and also run the assertions.
                     if trial.is_cut_short:
                         postponed.append((plan, trial.points))
                     else:
@@ -204,9 +205,9 @@ class _Explorer:
     def _follow_up_plans(self, plan: Plan, points: list[Point], kinds: set[str]) -> list[Plan]:
         """Return plans that extend ``plan`` by one fault, at each point that no earlier trial has covered.
 
-        ``points`` are those that the trial of ``plan`` reached. Only compensations count, unless ``plan`` ends with a
-        cancel: then any new point does, such as a clean-up step or a compensation's message. The added fault is never a
-        cancel, so the search ends.
+        ``points`` are the points that the trial of ``plan`` reached. Usually, faults are added only at compensations.
+        If ``plan`` ends with a cancel, they are added at every new point, such as a clean-up step or a compensation's
+        message. The added fault is never a cancel, so plans cannot grow forever.
         """
         known = self._extra_points | {point.name for point in self._baselines[0].points}
         is_cancel = plan[-1].kind == "cancel"
@@ -214,15 +215,15 @@ class _Explorer:
         self._extra_points.update(point.name for point in new)
         return [plan + follow_up for follow_up in _single_fault_plans(new, kinds - {"cancel"})]
 
-    def _parse(self, only: str) -> Plan:
+    def _parse_plan(self, only: str) -> Plan:
         parts = [part.split(maxsplit=2) for part in str(only).split(", ")]
-        kinds = FAULTS if self._before is None else (*FAULTS, "deploy")
+        kinds = FAULTS if self._earlier_app is None else (*FAULTS, "deploy")
         if not all(len(words) == 3 and words[0] in kinds for words in parts):
             raise InvalidArgument(f"invalid only={only!r}: copy it from a report, as in 'crash after Checkout.charge'")
         return tuple(Fault(*words) for words in parts)
 
     async def _run_baseline(self, app: App) -> _Trial:
-        """Run the scenario twice without faults. Other trials can be compared with these runs only if the two agree."""
+        """Run the scenario twice without faults. Both results must agree, or no trial could be compared with them."""
         first, second = await self._run_trial((), app), None
         if first.error is None:
             second = await self._run_trial((), app)
@@ -236,7 +237,7 @@ class _Explorer:
         return first
 
     async def _run_trial(self, plan: Plan, app: Any) -> _Trial:
-        """Run the scenario with some faults, in workers that begin with ``app``."""
+        """Run the scenario with the faults in ``plan``. Workers start with ``app``: this version or the earlier one."""
         trial, options = _Trial(plan, Injector(plan)), self._options
         if app is not self._app or any(fault.kind == "move" for fault in plan):
             # Run the app in a separate worker, so that the test's calls survive when that worker is replaced.
@@ -250,10 +251,10 @@ class _Explorer:
                 rig._outside = await stack.enter_async_context(self._app.connect(rig.client))
                 rig._app = self._app if plan else app
             await stack.enter_async_context(trial.injector.attach(rig, {app, self._app}))
-            await self._run_scenario(trial, rig, self._arguments(resources))
+            await self._run_scenario(trial, rig, self._scenario_arguments(resources))
         return trial
 
-    def _arguments(self, resources: object) -> dict[str, object]:
+    def _scenario_arguments(self, resources: object) -> dict[str, object]:
         """Return the resources that the scenario takes."""
         named = resources if isinstance(resources, Mapping) else {}
         signature = inspect.signature(self._scenario)

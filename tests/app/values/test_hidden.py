@@ -189,7 +189,7 @@ def test_field_is_hidden_and_stored_if_its_condition_raises():
 def test_value_inside_of_bytes_is_masked_only_in_a_record_that_has_encoded_values():
     data = codec.encode([codec.encode([codec.encode(User())]), b"\xdb\0\0 is not MessagePack"])
     assert show(data) == to_json(data)
-    outer, other = codec.decode(from_json(show(data, has_encoded=True)))
+    outer, other = codec.decode(from_json(show(data, has_encoded_values=True)))
     assert to_json(codec.decode(outer)[0]) == {"name": VISIBLE, "password": MASK, "note": MASK}
     assert other == b"\xdb\0\0 is not MessagePack"
 

@@ -9,7 +9,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from quorate.app.admin.connection import Admin, listed
-from quorate.app.admin.state import Document, is_own_record
+from quorate.app.admin.state import Document, is_built_in_record
 from quorate.app.indexes.builds import Build, Builds, lacking, read_builds
 from quorate.app.indexes.client import able_workers
 from quorate.app.indexes.queries import describe_progress
@@ -80,7 +80,8 @@ async def find_matches(admin: Admin, search: Search, after: str | None, limit: i
         unread = query.after(page.last)
     return {
         "matches": [
-            key_fields(hit.key) | {"value": show(hit.value, has_encoded=is_own_record(hit.value)), "schema": hit.schema}
+            key_fields(hit.key)
+            | {"value": show(hit.value, has_encoded_values=is_built_in_record(hit.value)), "schema": hit.schema}
             for hit in hits[:limit]
         ],
         "next": query.after(hits[limit - 1].term + hits[limit - 1].key).to_cursor() if len(hits) > limit else None,

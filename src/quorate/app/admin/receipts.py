@@ -18,7 +18,7 @@ import msgspec
 from quorate.app.admin.connection import Admin
 from quorate.app.admin.readers import Reader, open_reader, open_rows
 from quorate.app.admin.requests import Release
-from quorate.app.admin.state import MESSAGE_KINDS, PAGE_MESSAGES, address_of
+from quorate.app.admin.state import MESSAGE_KINDS, MESSAGES_PER_PAGE, address_of
 from quorate.app.core.records.messages import PAIR_BYTES, Receipt
 from quorate.app.placement.formats import FormatGuard
 from quorate.app.state.scan import PacedScan
@@ -76,7 +76,7 @@ async def _senders(admin: Admin, reader: Reader, pairs: set[bytes]) -> dict[byte
     senders = {}
     for component in list(admin.table.declarations):
         for kind in reversed(MESSAGE_KINDS):  # a message that is being set aside is read twice, and never missed
-            async for rows in PacedScan(functools.partial(reader.entries, component, kind, None), PAGE_MESSAGES):
+            async for rows in PacedScan(functools.partial(reader.entries, component, kind, None), MESSAGES_PER_PAGE):
                 for row in rows:
                     if row.name[:PAIR_BYTES] in pairs and (address := _address(admin, row)) is not None:
                         senders[row.name[:PAIR_BYTES]] = address

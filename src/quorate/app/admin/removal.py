@@ -29,7 +29,7 @@ from quorate.app.placement.table import (
     SECRET,
     Worker,
     component_key,
-    for_catalog,
+    declarations_for_catalog,
     put_declaration,
 )
 from quorate.app.placement.watcher import read_workers
@@ -146,13 +146,15 @@ class Removal:
         await self._delete_rows()
         if self._catalog is not None:
             remaining = {other: value for other, value in self._admin.table.declarations.items() if other != name}
-            await self._catalog.declare(self._record.cluster, for_catalog(remaining, self._admin.table.format))
+            await self._catalog.declare(
+                self._record.cluster, declarations_for_catalog(remaining, self._admin.table.format)
+            )
         await self._admin.client.delete_range(prefix=f"{PLACES}{name}/")
         await self._admin.client.delete(SCANS + name)
         await self._admin.client.transaction().then(op.delete(PLANS + name), op.delete(component_key(name))).commit()
 
     async def _declare(self, name: str, declaration: Declaration) -> None:
-        write = put_declaration(name, declaration, self._admin.table.marked.get(name, 1))
+        write = put_declaration(name, declaration, self._admin.table.marker_formats.get(name, 1))
         await commit_with_reserve(self._admin.client.transaction().then(write))
 
     async def _remove_app(self) -> None:

@@ -27,24 +27,25 @@ from quorate.app.values.json import key_fields, show, timestamp, to_json
 from quorate.client.keys import prefix_end
 from quorate.errors import InvalidArgument, Rejected, Unreachable, Unsupported
 
-__all__ = ["Document", "Inspector", "Stored", "address_of", "find_address", "is_own_record"]
+__all__ = ["Document", "Inspector", "Stored", "address_of", "find_address", "is_built_in_record"]
 
 T = TypeVar("T")
 Document: TypeAlias = dict[str, Any]
 
-MAPS_MAX: Final = 100
-PAGE_MESSAGES: Final = 500
+LISTED_MAPS_MAX: Final = 100
+MESSAGES_PER_PAGE: Final = 500
 MESSAGE_KINDS: Final[Sequence[Listed]] = ("failed", "message")
 _BUILT_IN_RECORD_FIELDS: Final = ({"incarnation", "started"}, {"terms", "record"})
 """The field names that identify a stored value as the record of a run, or of a schedule.
 
 Without a worker, there is no other way to tell these records from a component's state.
 """
-_OWN_MAPS: Final = ("journal", "outputs", "signals")
+_BUILT_IN_MAPS: Final = ("journal", "outputs", "signals")
+"""The maps in which Quorate stores a run's data. Their items hold the app's encoded values as bytes."""
 
 
 class Stored(NamedTuple):
-    """A stored value, or else the outermost part of its address that is ``missing``."""
+    """The result of looking up a value. If there is none, ``missing`` names the first level that does not exist."""
 
     value: bytes | None
     missing: Literal["key", "value", "map", "item"] | None
@@ -74,7 +75,7 @@ async def find_address(admin: Admin, component: str, text: bytes | None) -> Addr
     return address_of(admin, component, text)
 
 
-def is_own_record(value: bytes | msgspec.Raw) -> bool:
+def is_built_in_record(value: bytes | msgspec.Raw) -> bool:
     """Return whether a key's value is the record of a run or a schedule, which holds the app's values as bytes."""
     with contextlib.suppress(msgspec.DecodeError, UnicodeError, RecursionError):
         names = msgspec.msgpack.decode(value, type=dict[str, msgspec.Raw]).keys()
@@ -91,8 +92,8 @@ class Inspector:
         self.admin: Final = admin
         self._reader = reader
 
-    def _show(self, data: bytes | msgspec.Raw, has_encoded: bool) -> Any:
-        return to_json(data) if self._reveals else show(data, has_encoded=has_encoded)
+    def _show(self, data: bytes | msgspec.Raw, has_encoded_values: bool) -> Any:
+        return to_json(data) if self._reveals else show(data, has_encoded_values=has_encoded_values)
 
     async def keys(self, component: str, prefix: bytes, after: str | None, limit: int) -> Document:
         """List the keys that have stored state, with their slots and owners."""
@@ -130,7 +131,7 @@ class Inspector:
         """Return the value of a key, and the names of its maps."""
         head = await self.head(address)
         maps, start = [], b""
-        for _ in range(MAPS_MAX):
+        for _ in range(LISTED_MAPS_MAX):
             entries = await self._reader.scan(address, "item", start, b"\xff", 1)
             if not entries:
                 break
@@ -139,7 +140,7 @@ class Inspector:
             start = prefix_end(quoted + b"/")
         return self._describe(address) | {
             "has_value": bool(head.value),
-            "value": self._show(head.value[0], is_own_record(head.value[0])) if head.value else None,
+            "value": self._show(head.value[0], is_built_in_record(head.value[0])) if head.value else None,
             "schema": head.schema if head.value else None,
             "maps": maps,
         }
@@ -150,7 +151,7 @@ class Inspector:
         start = folder + (prefix if after is None else _decode_cursor(after, str) + "\0").encode()
         entries = await self._reader.scan(address, "item", start, prefix_end(folder + prefix.encode()), limit + 1)
         items = {
-            entry.name[len(folder) :].decode(): self._show(entry.value or b"", map in _OWN_MAPS)
+            entry.name[len(folder) :].decode(): self._show(entry.value or b"", map in _BUILT_IN_MAPS)
             for entry in entries[:limit]
         }
         return {"items": items, "next": _encode_cursor(list(items)[-1]) if len(entries) > limit else None}
@@ -225,7 +226,7 @@ class Inspector:
         """Return whether any message between two that were set aside may have been delivered."""
         count = last - sequence_of(row.name) + 1
         end = b"%b%016x" % (row.name[:PAIR_BYTES], last + 1)
-        limit = min(count, PAGE_MESSAGES)
+        limit = min(count, MESSAGES_PER_PAGE)
         return len(await self._reader.scan(self._address(row), "failed", row.name, end, limit)) < count
 
     async def overtaken(self, scope: Address | str | None, id: str) -> list[Document]:
@@ -269,7 +270,7 @@ class Inspector:
         """Yield pages of the messages with this id, or of all messages for the id "all"."""
         cursor = None
         while True:
-            rows, cursor = await self._page(kinds, scope, cursor, PAGE_MESSAGES)
+            rows, cursor = await self._page(kinds, scope, cursor, MESSAGES_PER_PAGE)
             selected = [row for row in rows if id in ("all", _message(row).id)]
             if selected:
                 yield selected

@@ -28,7 +28,7 @@ from quorate.app.placement.table import (
     Table,
     component_key,
     put_declaration,
-    put_requests,
+    put_finalize_requests,
 )
 from quorate.app.stores.binding import RECORD, StoreRecord, postgres_of, read_record, store_of
 from quorate.app.stores.cluster import ClusterRows
@@ -63,7 +63,7 @@ class StoppedApp:
             table.put(row.key, row.value, row.create_revision, row.mod_revision, 0)
         app.components, app.format = table.declarations, max(table.format, FORMAT)
         for format, request in FINALIZE.items():
-            # No older worker runs in a stopped app, so the requested format takes effect.
+            # A request to finalize waits only for older workers to leave. A stopped app has none, so it takes effect.
             if await app._client.get(request) is not None:
                 app.format = max(app.format, format)
         receipts = await app._client.get(RECEIPTS)
@@ -128,7 +128,7 @@ class StoppedApp:
         if self.postpones_expiry:
             await self._write(op.put(IMPORTED, str(time.time()).encode()))
         if self.format >= RUNS_FORMAT:
-            await self._write(*put_requests(self.format))
+            await self._write(*put_finalize_requests(self.format))
         if self.releases_receipts or self.format >= RUNS_FORMAT:
             await self._write(op.put(RECEIPTS, RELEASED))
         await self.update(unfinished="", checksum="", **changes)

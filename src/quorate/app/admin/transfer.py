@@ -19,7 +19,7 @@ from quorate.app.admin.stopped import StoppedApp
 from quorate.app.core._core import slot_of
 from quorate.app.core.entropy import random_id
 from quorate.app.core.records.slots import Declaration
-from quorate.app.placement.table import FORMAT, for_catalog, without_markers
+from quorate.app.placement.table import FORMAT, declarations_for_catalog, without_markers
 from quorate.app.state.store import BulkStore, Row
 from quorate.app.stores.binding import CLUSTER, StoreRecord
 from quorate.errors import ConfigError, InvalidArgument, Rejected, Unsupported
@@ -163,7 +163,7 @@ class Transfer:
             if not await self._is_copied(target, components, expected):
                 raise Rejected(f"{target.shown} has other state of the app {app.name}: add --replace to delete it")
             if catalog is not None:  # the last step may have been interrupted
-                await catalog.declare(app.record.cluster, for_catalog(components, app.format))
+                await catalog.declare(app.record.cluster, declarations_for_catalog(components, app.format))
             return expected.rows
 
         registration = None if catalog is None else await catalog.register()
@@ -195,7 +195,7 @@ class Transfer:
             await app.finish(identity=CLUSTER, shown=target.shown, cluster="", has_partial_copy=False)
         else:
             await app.finish(identity=registration.identity, shown=target.shown, cluster=cluster)
-            await catalog.declare(cluster, for_catalog(components, app.format))
+            await catalog.declare(cluster, declarations_for_catalog(components, app.format))
         return expected.rows
 
     async def _check_equal(self, source: Place, target: Place) -> None:
@@ -248,7 +248,7 @@ class Transfer:
             rows = await self._verify(store, app.record.checksum, components)
             await app.redeclare(components)
         if catalog is not None:
-            await catalog.declare(app.record.cluster, for_catalog(components, app.format))
+            await catalog.declare(app.record.cluster, declarations_for_catalog(components, app.format))
         await app.finish()
         return rows
 

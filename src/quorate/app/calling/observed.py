@@ -1,4 +1,4 @@
-"""Outgoing calls as observers see them. References wrap their caller in this class if the app is traced."""
+"""Reports outgoing calls to observers. If the app is traced, references send their calls through ``ObservedCalls``."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ class ObservedCalls:
         self._calls = calls
         self._extensions = extensions
 
-    def _begin(self, method: Method) -> list[Outgoing]:
+    def _notify_observers(self, method: Method) -> list[Outgoing]:
         return [
             outgoing
             for observer in self._extensions.injectors
@@ -33,7 +33,7 @@ class ObservedCalls:
 
     async def call(self, reference: Reference, method: Method, arguments: Any, named: Any) -> Any:
         """See :meth:`Caller.call`."""
-        observed, failure = self._begin(method), None
+        observed, failure = self._notify_observers(method), None
         try:
             return await self._calls.call(reference, method, arguments, named)
         except _FAILURES as error:
@@ -47,12 +47,12 @@ class ObservedCalls:
     async def stream(self, reference: Reference, method: Method, arguments: Any, named: Any) -> AsyncIterator[Any]:
         """See :meth:`Caller.stream`."""
         values: Any = self._calls.stream(reference, method, arguments, named)
-        observed, failure = self._begin(method), None
+        observed, failure = self._notify_observers(method), None
         try:
             async with contextlib.aclosing(values):
                 try:
                     first = await anext(values, values)
-                finally:  # the caller's code between two values runs outside of the stream's context
+                finally:  # restore the caller's tracing context now, because its code runs between the values
                     for leave, _ in reversed(observed):
                         leave()
                 if first is not values:

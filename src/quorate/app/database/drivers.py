@@ -40,8 +40,8 @@ If a statement fails, the error is raised to the code that runs the generator, n
 MISSING_TABLE: Final = "42P01"
 NO_SAVEPOINT: Final = "3B001"
 ISOLATION_LEVELS: Final = ("read committed", "repeatable read", "serializable")
-SUPPORTED: Final = "asyncpg or psycopg 3 on PostgreSQL, or SQLAlchemy 2 or Django on PostgreSQL or SQLite"
-_SQLITE_STATES: Final = {
+SUPPORTED_DRIVERS: Final = "asyncpg or psycopg 3 on PostgreSQL, or SQLAlchemy 2 or Django on PostgreSQL or SQLite"
+_SQLSTATES_BY_SQLITE_TEXT: Final = {
     "no such table": MISSING_TABLE,
     "no such savepoint": NO_SAVEPOINT,
     "database is locked": "busy",
@@ -59,7 +59,7 @@ def sqlstate(error: BaseException) -> str:
         cause = getattr(error, "orig", None) or error.__cause__
         return "" if cause is None else sqlstate(cause)
     if library == "sqlite3":
-        return next((state for text, state in _SQLITE_STATES.items() if text in str(error)), "")
+        return next((state for text, state in _SQLSTATES_BY_SQLITE_TEXT.items() if text in str(error)), "")
     return getattr(error, "sqlstate", None) or getattr(error, "pgcode", None) or ""
 
 
@@ -79,7 +79,7 @@ def _with_placeholders(text: str, paramstyle: str) -> str:
 def check_dialect(name: str) -> Dialect:
     """Return the name of a supported kind of database. Raises InvalidArgument for any other."""
     if name not in ("postgresql", "sqlite"):
-        raise InvalidArgument(f"unsupported database {name!r}: use {SUPPORTED}")
+        raise InvalidArgument(f"unsupported database {name!r}: use {SUPPORTED_DRIVERS}")
     return cast(Dialect, name)
 
 
@@ -252,7 +252,7 @@ class SqlPool(abc.ABC):
     def check_for_worker(self, database: str) -> None:  # noqa: B027
         """Raise ConfigError if this pool cannot have several transactions open at a time, as a worker needs."""
 
-    def as_request(self) -> contextlib.AbstractContextManager[None]:
+    def closing_stale_connections(self) -> contextlib.AbstractContextManager[None]:
         """Return a context manager that, for Django, closes this thread's connection if it is broken or too old.
 
         The check runs on entry and on exit, as it does around a web request. For other drivers, nothing happens.
@@ -262,7 +262,7 @@ class SqlPool(abc.ABC):
     def release(self) -> None:  # noqa: B027
         """Close the connection of the current thread, if the driver keeps one."""
 
-    def _begin(self, isolation: str | None, writes: bool, is_open: Callable[[], bool] = bool) -> Script[None]:
+    def _apply_options(self, isolation: str | None, writes: bool, is_open: Callable[[], bool] = bool) -> Script[None]:
         """Apply the options of a transaction that the driver has just started.
 
         SQLite is always serializable, so it ignores ``isolation``. To take SQLite's write lock now, the transaction is
@@ -301,7 +301,7 @@ class _PsycopgPool(SqlPool):
     @contextlib.contextmanager
     def transaction(self, isolation: str | None = None, *, writes: bool = True) -> Iterator[SqlConnection]:
         with self.raw.connection() as raw, raw.transaction():
-            (connection := _Psycopg(raw)).run_sync(self._begin(isolation, writes))
+            (connection := _Psycopg(raw)).run_sync(self._apply_options(isolation, writes))
             yield connection
 
 
@@ -311,7 +311,7 @@ class _AsyncPsycopgPool(SqlPool):
     @contextlib.asynccontextmanager
     async def transaction(self, isolation: str | None = None, *, writes: bool = True) -> AsyncIterator[SqlConnection]:
         async with self.raw.connection() as raw, raw.transaction():
-            await (connection := _AsyncPsycopg(raw)).run(self._begin(isolation, writes))
+            await (connection := _AsyncPsycopg(raw)).run(self._apply_options(isolation, writes))
             yield connection
 
 
@@ -337,12 +337,14 @@ class _AlchemyPool(SqlPool):
                 "default pool, and for SQLite a file instead of memory"
             )
 
-    def _start(self, raw: Any, isolation: str | None, writes: bool) -> None:
+    def _begin_transaction(self, raw: Any, isolation: str | None, writes: bool) -> None:
         """Begin a transaction on a sync connection. Closing the connection rolls the transaction back."""
         if self.dialect == "postgresql" and getattr(raw.connection.dbapi_connection, "autocommit", False):
             raw.execution_options(isolation_level="READ COMMITTED")
         raw.begin()
-        _Alchemy(raw).run_sync(self._begin(isolation, writes, lambda: raw.connection.driver_connection.in_transaction))
+        _Alchemy(raw).run_sync(
+            self._apply_options(isolation, writes, lambda: raw.connection.driver_connection.in_transaction)
+        )
 
     def _session_on(self, raw: Any) -> Any:
         """Return a session that is bound to the connection ``raw`` instead of the engine.
@@ -355,7 +357,7 @@ class _AlchemyPool(SqlPool):
     @contextlib.contextmanager
     def transaction(self, isolation: str | None = None, *, writes: bool = True) -> Any:
         with self._engine.connect() as raw:
-            self._start(raw, isolation, writes)
+            self._begin_transaction(raw, isolation, writes)
             if self.raw is self._engine:
                 yield _Alchemy(raw)
             else:
@@ -371,7 +373,7 @@ class _AsyncAlchemyPool(_AlchemyPool):
     @contextlib.asynccontextmanager
     async def transaction(self, isolation: str | None = None, *, writes: bool = True) -> Any:  # type: ignore[override]
         async with self._engine.connect() as raw:
-            await raw.run_sync(self._start, isolation, writes)
+            await raw.run_sync(self._begin_transaction, isolation, writes)
             if self.raw is self._engine:
                 yield _AsyncAlchemy(raw)
             else:
@@ -402,7 +404,9 @@ class _DjangoPool(SqlPool):
         from django.db.transaction import atomic
 
         with self.reading() as connection, atomic(self.raw, durable=True):
-            connection.run_sync(self._begin(isolation, writes, lambda: connection.raw.connection.in_transaction))
+            connection.run_sync(
+                self._apply_options(isolation, writes, lambda: connection.raw.connection.in_transaction)
+            )
             yield connection
 
     @contextlib.contextmanager
@@ -415,7 +419,7 @@ class _DjangoPool(SqlPool):
                 raw.close_if_unusable_or_obsolete()
 
     @contextlib.contextmanager
-    def as_request(self) -> Iterator[None]:
+    def closing_stale_connections(self) -> Iterator[None]:
         (raw := self._connections[self.raw]).close_if_unusable_or_obsolete()
         try:
             yield
@@ -428,7 +432,7 @@ class _DjangoPool(SqlPool):
 
 # Recognizing a driver
 
-CONNECTIONS: Final[dict[str, Callable[[Any], SqlConnection]]] = {
+CONNECTION_WRAPPERS: Final[dict[str, Callable[[Any], SqlConnection]]] = {
     "asyncpg.Connection": _Asyncpg,
     "asyncpg.PoolConnectionProxy": _Asyncpg,
     "psycopg.Connection": _Psycopg,
@@ -442,7 +446,7 @@ CONNECTIONS: Final[dict[str, Callable[[Any], SqlConnection]]] = {
     "django.BaseDatabaseWrapper": _Django,
     "django.ConnectionProxy": _Django,
 }
-POOLS: Final[dict[str, Callable[[Any], SqlPool]]] = {
+POOL_WRAPPERS: Final[dict[str, Callable[[Any], SqlPool]]] = {
     "asyncpg.Pool": _AsyncpgPool,
     "psycopg_pool.ConnectionPool": _PsycopgPool,
     "psycopg_pool.AsyncConnectionPool": _AsyncPsycopgPool,
@@ -458,11 +462,11 @@ def _library_of(value: object) -> str:
     return type(value).__module__.partition(".")[0]
 
 
-@functools.lru_cache(maxsize=64)  # called for every send
+@functools.lru_cache(maxsize=64)  # called for every Database.send()
 def _driver_class_name(cls: type) -> str:
     """Return the name of the first supported class among a class and its bases, or else its own name."""
     names = [f"{base.__module__.partition('.')[0]}.{base.__name__}" for base in cls.__mro__]
-    return next((name for name in names if name in CONNECTIONS or name in POOLS), names[0])
+    return next((name for name in names if name in CONNECTION_WRAPPERS or name in POOL_WRAPPERS), names[0])
 
 
 def connection_of(raw: Any) -> SqlConnection:
@@ -470,11 +474,11 @@ def connection_of(raw: Any) -> SqlConnection:
     if isinstance(raw, SqlConnection):
         return raw
     name = _driver_class_name(type(raw))  # type: ignore[arg-type]
-    if name in POOLS and not isinstance(raw, str):
+    if name in POOL_WRAPPERS and not isinstance(raw, str):
         raise InvalidArgument(f"expected a connection, not a {name}: pass the connection that has your transaction")
-    if name not in CONNECTIONS:
-        raise InvalidArgument(f"unsupported connection of type {name}: use {SUPPORTED}")
-    if (connection := CONNECTIONS[name](raw)).is_closed:
+    if name not in CONNECTION_WRAPPERS:
+        raise InvalidArgument(f"unsupported connection of type {name}: use {SUPPORTED_DRIVERS}")
+    if (connection := CONNECTION_WRAPPERS[name](raw)).is_closed:
         raise InvalidArgument(f"the {name} is closed, or back in its pool: use it inside the block that has opened it")
     return connection
 
@@ -485,10 +489,10 @@ def pool_of(raw: Any, database: str) -> SqlPool:
         return raw
     name = _driver_class_name(type(raw))  # type: ignore[arg-type]
     try:
-        if name in CONNECTIONS:
+        if name in CONNECTION_WRAPPERS:
             raise InvalidArgument(f"expected a pool or an engine, not a {name}")
-        if name not in POOLS:
-            raise InvalidArgument(f"unsupported pool of type {name}: use {SUPPORTED}")
-        return POOLS[name](raw)
+        if name not in POOL_WRAPPERS:
+            raise InvalidArgument(f"unsupported pool of type {name}: use {SUPPORTED_DRIVERS}")
+        return POOL_WRAPPERS[name](raw)
     except InvalidArgument as error:
         raise ConfigError(f"cannot use the database {database}: {error}") from None

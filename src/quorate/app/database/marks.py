@@ -33,7 +33,8 @@ T = TypeVar("T")
 LOCK_WAIT_MS: Final = 200
 """How long an insert into ``quorate_marks`` waits for another attempt's open transaction before it fails."""
 INTERNAL_TIMEOUT_SECONDS: Final = 30.0
-"""The time limit of a transaction that runs no user code, and of a thread's wait for the journal."""
+"""The time limit of a transaction that runs no user code. It also limits how long a step's thread waits for the
+event loop to write to the run's journal or output."""
 WARN_SECONDS = 30.0
 """A warning is logged if a step's transaction keeps failing with one of ``_CONFLICTS`` for this long."""
 REMOVAL_DELAY_SECONDS: Final = 0.05
@@ -49,12 +50,14 @@ _INSERT: Final = (
 )
 _UPDATE: Final = "UPDATE quorate_marks SET result = ? WHERE app = ? AND step = ?"
 _UPDATE_IN_TRANSACTION: Final = f"{_UPDATE} AND txid_current() = ? RETURNING 1"
-_LIST: Final = "SELECT step, workflow, run, entry FROM quorate_marks WHERE app = ? AND step > ? ORDER BY step LIMIT ?"
+_SELECT_PAGE: Final = (
+    "SELECT step, workflow, run, entry FROM quorate_marks WHERE app = ? AND step > ? ORDER BY step LIMIT ?"
+)
 _SET_TIMEOUTS: Final = f"""SELECT current_setting('lock_timeout'), set_config('lock_timeout', '{LOCK_WAIT_MS}', true),
     set_config('statement_timeout', ?, true), set_config('idle_in_transaction_session_timeout', ?, true),
     CASE current_setting('synchronous_commit') WHEN 'off' THEN set_config('synchronous_commit', 'local', true) END"""
 # The SQL condition that `step` is among the step ids in the parameter, which is a JSON array.
-_IS_LISTED: Final[dict[Dialect, str]] = {
+_IS_STEP_IN_LIST: Final[dict[Dialect, str]] = {
     "postgresql": "step = ANY(ARRAY(SELECT json_array_elements_text(CAST(CAST(? AS text) AS json))))",
     "sqlite": "step IN (SELECT value FROM json_each(?))",
 }
@@ -77,8 +80,8 @@ class _Claim(NamedTuple):
 class DatabaseMarks:
     """Runs one worker's steps in transactions of one database, and manages their rows in ``quorate_marks`` (marks).
 
-    ``run_script`` runs a script in a transaction of the pool, with a time limit. ``start`` starts a background task of
-    the worker.
+    ``run_script`` runs a script in a transaction of the pool, with a time limit. ``start`` starts an asyncio task in
+    the worker's background.
     """
 
     def __init__(
@@ -89,7 +92,7 @@ class DatabaseMarks:
         self._database = database
         self._pool = pool
         self._run_script = run_script
-        self._start = start
+        self._start_task = start
         self._write_lock: Any = asyncio.Lock() if pool.dialect == "sqlite" else contextlib.nullcontext()
         """SQLite allows one writer and makes the others poll, so this worker's writers wait here instead."""
         self._pool_limit: Any = self._write_lock
@@ -100,10 +103,10 @@ class DatabaseMarks:
         if pool.dialect == "postgresql" and pool.size is not None:
             self._pool_limit = asyncio.Semaphore(max(pool.size - 1, 1))
         self._step_ids_to_remove: list[str] = []
-        self._removal: asyncio.Task[None] | None = None
+        self._removal_task: asyncio.Task[None] | None = None
 
     def check_step(self, shown: str, is_async: bool) -> None:
-        """See :class:`Marks`."""
+        """Raise ConfigError if the step is async and the database's driver is not, or the reverse."""
         if is_async != self._pool.is_async:
             kind, other = ("sync", "a plain `def`") if is_async else ("async", "`async def`")
             raise ConfigError(
@@ -114,14 +117,17 @@ class DatabaseMarks:
     # An attempt
 
     async def run(self, transaction: StepTransaction, code: Callable[[Any], Any]) -> bytes:
-        """See :class:`Marks`. Conflicts are retried until the step's time limit cancels this call."""
+        """Run a step's code in a transaction, and return its encoded result; see :class:`Marks`.
+
+        Conflicts are retried until the step's time limit cancels this call.
+        """
         conflicts, warn_at = 0, math.inf
         while True:
             try:
                 if self._pool.is_async:
                     async with self._pool_limit:
                         return await self._run_async(transaction, code)
-                async with self._limit_pool_for_thread():
+                async with self._hold_pool_limit_for_thread():
                     loop = asyncio.get_running_loop()
                     return bytes(await call_function(self._run_sync, transaction, code, loop))
             except Exception as error:
@@ -141,7 +147,7 @@ class DatabaseMarks:
             await asyncio.sleep(backoff(conflicts, 0.005, 0.5) * (0.5 + random_fraction()))
 
     @contextlib.asynccontextmanager
-    async def _limit_pool_for_thread(self) -> AsyncIterator[None]:
+    async def _hold_pool_limit_for_thread(self) -> AsyncIterator[None]:
         """Hold ``_pool_limit`` for a step that runs in a thread.
 
         The step already counts against the worker's limit on threads. While it waits here, it lets another function use
@@ -167,14 +173,14 @@ class DatabaseMarks:
                 await transaction.emitter.flush()
             result = transaction.encode(value)
             with self._explaining_errors():
-                await connection.run(self._store(transaction.mark, claim, result))
+                await connection.run(self._store_result(transaction.mark, claim, result))
             return result
         raise self._transaction_ended_error()  # reached if the code raised psycopg.Rollback, which psycopg swallows
 
     def _run_sync(
         self, transaction: StepTransaction, code: Callable[[Any], Any], loop: asyncio.AbstractEventLoop
     ) -> bytes:
-        with self._pool.as_request(), self._pool.transaction(transaction.isolation) as connection:
+        with self._pool.closing_stale_connections(), self._pool.transaction(transaction.isolation) as connection:
             with self._explaining_errors():
                 claim: _Claim = connection.run_sync(self._claim(transaction.mark, transaction.seconds))
             if claim.result is not None:
@@ -185,7 +191,7 @@ class DatabaseMarks:
                 asyncio.run_coroutine_threadsafe(transaction.emitter.flush(), loop).result(INTERNAL_TIMEOUT_SECONDS)
             result = transaction.encode(value)
             with self._explaining_errors():
-                connection.run_sync(self._store(transaction.mark, claim, result))
+                connection.run_sync(self._store_result(transaction.mark, claim, result))
             return result
         raise self._transaction_ended_error()
 
@@ -211,7 +217,7 @@ class DatabaseMarks:
         yield ("SAVEPOINT quorate_step",)
         return _Claim()
 
-    def _store(self, mark: StepMark, claim: _Claim, result: bytes) -> Script[None]:
+    def _store_result(self, mark: StepMark, claim: _Claim, result: bytes) -> Script[None]:
         """Store the result in the step's row. Raises StepMistake if the step's code has committed or rolled back."""
         if self._pool.dialect == "sqlite":
             yield ("RELEASE quorate_step",)
@@ -241,7 +247,7 @@ class DatabaseMarks:
     # Checking whether a step has committed, before it is canceled or fails for good
 
     async def find_result(self, mark: StepMark) -> bytes | None:
-        """See :class:`Marks`."""
+        """Return the result that a step has committed, or None if it has not committed; see :class:`Marks`."""
 
         def read_result() -> Script[bytes | None]:
             claim = yield from self._claim(mark, INTERNAL_TIMEOUT_SECONDS)
@@ -267,19 +273,19 @@ class DatabaseMarks:
     # Removing
 
     def _delete(self, step_ids: Sequence[str]) -> Script[None]:
-        text = f"DELETE FROM quorate_marks WHERE app = ? AND {_IS_LISTED[self._pool.dialect]}"
+        text = f"DELETE FROM quorate_marks WHERE app = ? AND {_IS_STEP_IN_LIST[self._pool.dialect]}"
         yield text, self._app, json.dumps(step_ids)
 
     def remove(self, step_id: str) -> None:
         """Delete a step's row from ``quorate_marks`` soon. If that fails, :meth:`sweep` deletes the row later."""
         self._step_ids_to_remove.append(step_id)
-        if self._removal is None or self._removal.done():
-            self._removal = self._start(self._remove_all())
+        if self._removal_task is None or self._removal_task.done():
+            self._removal_task = self._start_task(self._remove_all())
 
     async def finish(self, seconds: float) -> None:
         """Wait up to ``seconds`` for pending removals. Called when the worker stops."""
-        if self._removal is not None:
-            await asyncio.wait([self._removal], timeout=seconds)
+        if self._removal_task is not None:
+            await asyncio.wait([self._removal_task], timeout=seconds)
 
     async def _remove_all(self) -> None:
         while self._step_ids_to_remove:
@@ -295,12 +301,12 @@ class DatabaseMarks:
     async def sweep(self, is_needed: Callable[[StepMark], Awaitable[bool]], previous_step_ids: set[str]) -> set[str]:
         """Delete the rows of ``quorate_marks`` that their runs no longer need, and return the step ids of the rest.
 
-        ``previous_step_ids`` is the result of the previous sweep. ``is_needed`` is called only for those rows, because
-        most newer rows are about to be deleted by their own workers.
+        ``previous_step_ids`` is the result of the previous sweep. ``is_needed`` is called only for the rows in it.
+        Most newer rows are about to be deleted by their own workers.
         """
 
         def read(after: str) -> Script[list[StepMark]]:
-            rows = yield _LIST, self._app, after, BATCH_MAX
+            rows = yield _SELECT_PAGE, self._app, after, BATCH_MAX
             return [StepMark(step, workflow, bytes(run), entry) for step, workflow, run, entry in rows]
 
         remaining: set[str] = set()

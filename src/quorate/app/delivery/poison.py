@@ -37,14 +37,21 @@ SUSPECT_WAIT_SECONDS: Final = 1.0
 """How long a suspect keeps its key waiting for its group."""
 GROUP_SECONDS: Final = 4.0
 GROUP_SECONDS_MAX: Final = 64.0
-"""How long a group runs before the next one may start. It doubles for suspects whose workers keep dying after it."""
+"""How long a group of suspects runs before the next group may start.
+
+The time doubles for work that keeps becoming a suspect, because it may kill its worker only after its group has ended.
+"""
 VERDICT_SECONDS: Final = 5.0
 """How long after a takeover the former owner may still report that it is alive."""
 SURVIVED_MAX: Final = 256
 
 
 class TrialMark(NamedTuple):
-    """The epoch in which an attempt has started, and how. Only steps store the last three fields."""
+    """Stored before an attempt at inherited work runs, as evidence in case its worker dies.
+
+    ``epoch`` is the slot's epoch when the attempt started, and ``is_alone`` says that no other suspect ran beside it.
+    Only steps store ``level``, ``rounds`` and ``cause``.
+    """
 
     epoch: int = 0
     is_alone: bool = False
@@ -104,18 +111,20 @@ class PoisonDetector:
     def __init__(self, environment: Environment, table: Table, is_alive: Callable[[], bool]) -> None:
         self.is_alive: Final = is_alive
         self.deadlines: Final = environment.deadlines
-        """Those of running invocations. The time that a suspect waits here does not count against its limit."""
+        """The deadlines of running invocations. A suspect's wait for its group does not count toward its deadline."""
         self._tasks = environment.tasks
         self._table = table
         self._waiting: dict[int, dict[Trial, None]] = {}
+        """By level, the suspects that wait for their turn: work that was running when a worker died."""
         self._group: dict[Trial, None] = {}
+        """The suspects that are running now."""
         self._timer: asyncio.Task[None] | None = None
         self._has_waiters = asyncio.Event()
-        self._started: Counter[int] = Counter()
-        """How many suspects of each level have had their turn since the last time that there was none."""
+        self._started_counts: Counter[int] = Counter()
+        """For each level, how many suspects have been started. It is reset when no suspect runs or waits."""
         self._by_task: dict[asyncio.Task[Any] | None, Trial] = {}
-        self._epochs: set[int] = set()
-        """Those of the marks of this session."""
+        self._marked_epochs: set[int] = set()
+        """The epochs in the trial marks that this worker has created during its current session."""
         self._blocker = ""
 
     def prepare(self, slot: SlotState, subject: str, mark: TrialMark) -> Trial:
@@ -130,7 +139,7 @@ class PoisonDetector:
         trial = Trial(self, f"{slot.epoch}/{subject}", new)
         if has_died and mark.is_alone:
             trial.verdict_at = slot.since + (0.0 if slot.storage.clock.is_manual else VERDICT_SECONDS)
-        self._epochs.add(slot.epoch)
+        self._marked_epochs.add(slot.epoch)
         return trial
 
     # Groups
@@ -162,13 +171,13 @@ class PoisonDetector:
             if self._waiting:
                 self._start_group(max(self._waiting))
             else:
-                self._started.clear()
+                self._started_counts.clear()
         (self._has_waiters.set if any(self._waiting.values()) else self._has_waiters.clear)()
 
     def _start_group(self, level: int) -> None:
         waiting = self._waiting[level]
-        members = list(waiting)[: self._started[level] + 1]
-        self._started[level] += len(members)
+        members = list(waiting)[: self._started_counts[level] + 1]
+        self._started_counts[level] += len(members)
         self._group |= dict.fromkeys(members)
         for trial in members:
             del waiting[trial]
@@ -204,9 +213,9 @@ class PoisonDetector:
         self._blocker = "" if trial is None else trial.name
 
     def testify(self, worker: Worker, *, was_blocked: bool) -> Worker:
-        """Return this worker's row with the marks that it has survived, after it has lost its session."""
-        epochs, blocker = sorted(self._epochs), self._blocker if was_blocked else ""
-        self._epochs, self._blocker = set(), ""
+        """After a lost session, return this worker's row with a report that the work it was running did not kill it."""
+        epochs, blocker = sorted(self._marked_epochs), self._blocker if was_blocked else ""
+        self._marked_epochs, self._blocker = set(), ""
         if was_blocked and not blocker:
             return worker
         survived = (*worker.survived, *epochs)[-SURVIVED_MAX:]

@@ -29,7 +29,7 @@ __all__ = ["Scheduler", "retry_pause"]
 HORIZON_SECONDS: Final = 120.0
 """Items that are due later are left in the store."""
 SCHEDULED_MAX: Final = 20_000
-"""Beyond this many scheduled items, the latest eighth is left in the store."""
+"""If more items are scheduled, the eighth of them that is due last is dropped from memory, and read again later."""
 EARLY_SECONDS: Final = 1.0
 """A slot is read this long before its next item is due."""
 RETRY_SECONDS: Final = 1.0
@@ -38,12 +38,15 @@ RETRY_SECONDS_MAX: Final = 60.0
 SLOTS_AT_ONCE: Final = 16
 """How many slots of one component are read at a time, so that a takeover does not wait for each in turn."""
 ALL_SLOTS_AT_ONCE: Final = 64
-"""How many slots all components share, with at least one for each. More would make each pass of the event loop long."""
-PASS_ENTRIES: Final = 200
+"""How many slots are read at a time in total. More would make each pass of the event loop long.
+
+Each component may still read at least one slot.
+"""
+ENTRIES_PER_PASS: Final = 200
 """How many entries are read in one pass of the event loop."""
 
 Part: TypeAlias = WorkKind | None
-"""What a slot is read for: all items of a kind, or for None, those that were beyond the horizon."""
+"""Which items to read from a slot: all items of one kind, or (None) those that were not due soon at the last read."""
 
 _log = logging.getLogger("quorate.app")
 
@@ -68,15 +71,18 @@ class Scheduler:
     def __init__(self, environment: Environment, dispatcher: DueItems) -> None:
         self.items: Final[dict[ItemId, WorkItem]] = {}
         self.has_closed_slots = False
+        """Whether a slot has closed since the dispatcher last reset this flag."""
         self._environment = environment
         self._clock = environment.runtime.clock
         self._dispatcher = dispatcher
-        self._doubts = Doubts(environment.tasks)
+        self._uncertain_commits = Doubts(environment.tasks)
         self.kinds: Final[dict[EntryKind, WorkKind]] = {}
         self._scheduled: TimerHeap[WorkItem] = TimerHeap(self._clock, self._on_due)
-        self._unread: TimerHeap[tuple[OwnedSlot, Part]] = TimerHeap(self._clock, lambda part, at: self.read(*part, at))
+        self._later_reads: TimerHeap[tuple[OwnedSlot, Part]] = TimerHeap(
+            self._clock, lambda part, at: self.read(*part, at)
+        )
         self._reading: dict[str, dict[OwnedSlot, dict[Part, float]]] = {}
-        """The slots that wait for the reader of each component, with the time since which each part is due."""
+        """For each component, the slots that wait to be read. Each has its parts, and the earliest due time to read."""
 
     def register(self, *kinds: WorkKind) -> None:
         """Add kinds of work. This must precede the first slot."""
@@ -85,7 +91,12 @@ class Scheduler:
     @property
     def is_idle(self) -> bool:
         """Whether the scheduler is idle until its next timer."""
-        return not self._reading and self._scheduled.is_idle and self._unread.is_idle and self._doubts.is_idle
+        return (
+            not self._reading
+            and self._scheduled.is_idle
+            and self._later_reads.is_idle
+            and self._uncertain_commits.is_idle
+        )
 
     @property
     def is_reading(self) -> bool:
@@ -101,7 +112,7 @@ class Scheduler:
         """Forget a closed slot. Its scheduled items are dropped when they are due."""
         self.has_closed_slots = True
         for part in (None, *self.kinds.values()):
-            self._unread.discard((owned, part))
+            self._later_reads.discard((owned, part))
 
     # Items
 
@@ -142,12 +153,19 @@ class Scheduler:
                 self._dispatcher.take(item, kind.receiver_of(entry) if is_at_rest else None)
 
     def doubted(self, owned: OwnedSlot, key: bytes) -> None:
-        """Fence a key's commit whose outcome is unknown. The key's stored work is scheduled after that."""
-        self._doubts.add(owned, key)
+        """Handle a commit whose outcome is unknown: load its key again in the background.
+
+        After that load, the store can no longer accept the commit, and the key's stored work is scheduled.
+        """
+        self._uncertain_commits.add(owned, key)
 
     def _schedule_erasure(self, owned: OwnedSlot, due: float) -> None:
-        """Each run ends with this. Nearly always, an earlier run has scheduled the item or the reading of its slot."""
-        if not self._unread.is_due_by((owned, self.kinds[ENDED_RUNS]), due - EARLY_SECONDS):
+        """Make sure that a slot's ended runs are checked for erasure by the time ``due``.
+
+        This is called at the end of every run, but rarely has work to do. An earlier run has usually scheduled the
+        check, or a read of the slot that will find it.
+        """
+        if not self._later_reads.is_due_by((owned, self.kinds[ENDED_RUNS]), due - EARLY_SECONDS):
             item = self.find(owned, b"", ENDED_RUNS, b"")
             if not (item.is_pausing or (item.state == "scheduled" and item.due <= due)):
                 self.schedule(item, due)
@@ -157,7 +175,7 @@ class Scheduler:
         if due is not None and due <= self._clock.now() + HORIZON_SECONDS:
             item.due = min(item.due, due)
         elif due is not None and not item.owned.closing:
-            self._unread.add(item.source, due - EARLY_SECONDS)
+            self._later_reads.add(item.source, due - EARLY_SECONDS)
         if item.state in ("stored", "scheduled"):
             self.put_back(item)
 
@@ -173,7 +191,10 @@ class Scheduler:
             self._scheduled.discard(item)
 
     def put_back(self, item: WorkItem) -> None:
-        """Let an item that is in no queue and has no task wait for its operator or its due time, or forget it."""
+        """Set the timer of an item that is neither queued nor running.
+
+        A held item waits for an operator instead. An item with no due time, or of a closing slot, is forgotten.
+        """
         if item.is_held or item.due == math.inf or item.owned.closing:
             self.take_out(item)
             item.state = "held" if item.is_held else "stored"
@@ -184,7 +205,7 @@ class Scheduler:
         self._scheduled.add(item, item.due)
         if len(self._scheduled) > SCHEDULED_MAX:
             for late in self._scheduled.pop_latest(SCHEDULED_MAX // 8):
-                self._unread.add(late.source, late.due)
+                self._later_reads.add(late.source, late.due)
                 self.reschedule(late, None)
 
     def _on_due(self, item: WorkItem, due: float) -> None:
@@ -200,7 +221,7 @@ class Scheduler:
             self._reading[component] = {}
             self._environment.tasks.start(self._read_slots(component))
         parts = self._reading[component].get(owned, {})
-        # A new object, by which _skip_empty() notices the request.
+        # Store a new dict instead of updating the old one. _skip_empty() compares identities to notice a new request.
         self._reading[component][owned] = {**parts, part: min(parts.get(part, since), since)}
 
     async def _read_slots(self, component: str) -> None:
@@ -210,7 +231,7 @@ class Scheduler:
                 checked = await self._skip_empty(slots)
             at_once = 1 if error else min(max(ALL_SLOTS_AT_ONCE // len(self._reading), 1), SLOTS_AT_ONCE)
             group = {owned: slots.pop(owned) for owned in list(itertools.islice(slots, at_once))}
-            errors = await asyncio.gather(*itertools.starmap(self._read_or_keep, group.items()))
+            errors = await asyncio.gather(*itertools.starmap(self._read_or_requeue, group.items()))
             if error := next(filter(None, errors), None):
                 _log.warning("cannot read the reminders and messages of %s: %s", component, error)
                 await asyncio.sleep(RETRY_SECONDS)
@@ -233,7 +254,7 @@ class Scheduler:
                     del slots[owned]
         return checked
 
-    async def _read_or_keep(self, owned: OwnedSlot, parts: dict[Part, float]) -> Exception | None:
+    async def _read_or_requeue(self, owned: OwnedSlot, parts: dict[Part, float]) -> Exception | None:
         """Read parts of a slot. If that fails, let them wait for the reader again, and return the error."""
         try:
             if not owned.closing:
@@ -257,9 +278,9 @@ class Scheduler:
             if entry.name[:1] == ERASURE and entry.kind == "reminder" and owned.definition.is_workflow:
                 kind, id = self.kinds[ENDED_RUNS], (b"", ENDED_RUNS, b"")
             if entry.due > until:
-                self._unread.add((owned, None), entry.due - EARLY_SECONDS)
+                self._later_reads.add((owned, None), entry.due - EARLY_SECONDS)
             elif (
-                (id == previous and id[1] != ENDED_RUNS)  # those may come in any order
+                (id == previous and id[1] != ENDED_RUNS)  # ended runs may come in any order
                 or not (entry.due >= later or kind in parts)
                 or (item := self.find(owned, *id)).is_pausing
             ):
@@ -270,5 +291,5 @@ class Scheduler:
                 self._dispatcher.take(item, is_new=False)
                 await self._dispatcher.wait_for_room(item)
             previous, count = id, count + 1
-            if count % PASS_ENTRIES == 0:
+            if count % ENTRIES_PER_PASS == 0:
                 await asyncio.sleep(0)

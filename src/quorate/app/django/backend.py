@@ -170,7 +170,9 @@ class TaskApp:
         definition, key = self.queues[queue].__quorate__, f"{queue}-{random_id(15)}".encode()
         # Build the handle directly. After a fork, at() would reopen the parent's connection, which fails without a
         # worker.
-        run: Any = q.WorkflowHandle(definition, self.app._detached, key, definition.slot_of(key), CALL_TIMEOUT, None)
+        run: Any = q.WorkflowHandle(
+            definition, self.app._detached_caller, key, definition.slot_of(key), CALL_TIMEOUT, None
+        )
         after = None if enqueued.run_after is None else enqueued.run_after - enqueued.enqueued_at
         connection = connections[self.database.name]
         self.database.send_sync(connection, run.start, enqueued, priority=enqueued.priority, after=after)

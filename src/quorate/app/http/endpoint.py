@@ -70,11 +70,11 @@ class RouteHandler:
         self._operation = operation
         self._parser = parser
         self._authorize = authorize
-        self._is_async = any(map(inspect.iscoroutinefunction, (authorize, type(authorize).__call__)))
+        self._is_authorize_async = any(map(inspect.iscoroutinefunction, (authorize, type(authorize).__call__)))
         self._timeout = timeout
         self._streams = streams
         self._extensions = operation.definition.extensions
-        self._at = references_for(operation, (operation.program or operation.definition).cls.at)
+        self._reference_at = references_for(operation, (operation.program or operation.definition).cls.at)
         self._encode = json_encoder(operation.result, self._extensions.codec)
         self._answer: Callable[[ParsedRequest, Allow], Awaitable[Response]] = getattr(self, f"_{operation.action}")
 
@@ -96,7 +96,7 @@ class RouteHandler:
             if parsed is not None and allow is None and not isinstance(error, HttpProblem):  # authorize has raised it
                 if _has_handler(request, error):
                     raise
-                error = self._problem_of_authorize(error)
+                error = self._translate_authorize_error(error)
             answer = self._refuse(request, problem_of(error, self._extensions))
         answer.raw_headers += response.raw_headers
         # Forbid caching by default, because a cache cannot know that access depends on a cookie.
@@ -116,7 +116,7 @@ class RouteHandler:
     async def _ask_authorize(self, request: Request, call: HttpCall) -> Allow:
         answer: Any = (
             self._authorize(request, call)
-            if self._is_async
+            if self._is_authorize_async
             else await run_in_threadpool(self._authorize, request, call)
         )
         if inspect.isawaitable(answer):
@@ -131,7 +131,7 @@ class RouteHandler:
             answer.close()
         raise HttpProblem("Forbidden")
 
-    def _problem_of_authorize(self, error: Exception) -> Exception:
+    def _translate_authorize_error(self, error: Exception) -> Exception:
         """Return the error to report if ``authorize`` raises.
 
         The client must not mistake that error for an outcome of the call that it requested, which has not been made.
@@ -146,11 +146,13 @@ class RouteHandler:
 
     # Components
 
-    def _target(self, parsed: ParsedRequest) -> Any:
-        return self._at(parsed.call.key, timeout=self._timeout)
+    def _run_handle(self, parsed: ParsedRequest) -> Any:
+        return self._reference_at(parsed.call.key, timeout=self._timeout)
 
     async def _call(self, parsed: ParsedRequest, allow: Allow) -> Response:
-        reference = self._at(parsed.call.key, timeout=self._timeout, idempotency_key=_scoped_key(parsed, allow))
+        reference = self._reference_at(
+            parsed.call.key, timeout=self._timeout, idempotency_key=_scoped_key(parsed, allow)
+        )
         result = await getattr(reference, self._operation.name)(*parsed.call.arguments.values())
         return Response(self._encode(result), media_type=_JSON)
 
@@ -166,7 +168,7 @@ class RouteHandler:
             raise
 
     async def _stream(self, parsed: ParsedRequest, allow: Allow) -> Response:
-        reference = self._at(parsed.call.key, timeout=STREAM_IDLE_SECONDS)
+        reference = self._reference_at(parsed.call.key, timeout=STREAM_IDLE_SECONDS)
 
         async def events() -> AsyncGenerator[bytes, None]:
             if parsed.request.method == "HEAD":  # a link checker must not start the stream
@@ -188,14 +190,14 @@ class RouteHandler:
     # Workflows
 
     async def _start(self, parsed: ParsedRequest, allow: Allow) -> Response:
-        run, task, arguments = self._target(parsed), self._operation.task, parsed.call.arguments
+        run, task, arguments = self._run_handle(parsed), self._operation.task, parsed.call.arguments
         input = arguments["input"] if task is None else task._input_of(dict(arguments))
         try:
             starting = run.start(input, group=allow.group, priority=allow.priority)
         except InvalidArgument as error:
             raise RuntimeError("authorize has returned an invalid group or priority") from error
         try:
-            await _await_storing(starting)
+            await _await_reporting_too_large(starting)
         except InvalidArgument as error:
             try:
                 await run.status()
@@ -207,16 +209,20 @@ class RouteHandler:
 
     async def _signal(self, parsed: ParsedRequest, allow: Allow) -> Response:
         signal, value = self._operation.member, parsed.call.arguments["value"]
-        await _await_storing(self._target(parsed).signal(signal, value, idempotency_key=_scoped_key(parsed, allow)))
+        await _await_reporting_too_large(
+            self._run_handle(parsed).signal(signal, value, idempotency_key=_scoped_key(parsed, allow))
+        )
         return Response(status_code=202)
 
     async def _cancel(self, parsed: ParsedRequest, allow: Allow) -> Response:
-        await self._target(parsed).cancel()
+        await self._run_handle(parsed).cancel()
         return Response(status_code=202)
 
     async def _resume(self, parsed: ParsedRequest, allow: Allow) -> Response:
         try:
-            await self._at(parsed.call.key, timeout=self._timeout, idempotency_key=_scoped_key(parsed, allow)).resume()
+            await self._reference_at(
+                parsed.call.key, timeout=self._timeout, idempotency_key=_scoped_key(parsed, allow)
+            ).resume()
         except (NoSuchRun, RunEnded):
             raise
         except InvalidArgument:
@@ -225,11 +231,11 @@ class RouteHandler:
         return Response(status_code=202)
 
     async def _status(self, parsed: ParsedRequest, allow: Allow) -> Response:
-        return _status_response(await until_disconnect(parsed.request.receive, self._target(parsed).status()), 200)
+        return _status_response(await until_disconnect(parsed.request.receive, self._run_handle(parsed).status()), 200)
 
     async def _list(self, parsed: ParsedRequest, allow: Allow) -> Response:
         operation, arguments = self._operation, parsed.call.arguments
-        if allow.group is None:  # the runs of all groups would be listed
+        if allow.group is None:  # refuse, or the client would see the runs of all groups
             operation.definition.warn_once("a list of runs is refused: return q.Allow(principal, group=...) for it")
             raise HttpProblem("Forbidden")
         try:
@@ -256,7 +262,7 @@ class RouteHandler:
             raise invalid("cursor", "invalid cursor: pass that of the last page with the same conditions") from None
 
     async def _result(self, parsed: ParsedRequest, allow: Allow) -> Response:
-        run = self._target(parsed)
+        run = self._run_handle(parsed)
 
         async def wait() -> Response:
             try:
@@ -266,7 +272,7 @@ class RouteHandler:
             except QuorateError as error:
                 if not is_transient(error):
                     raise
-            # The wait has timed out or met an outage. The status tells whether the run is still going on.
+            # The wait has timed out, or failed because of an outage. Ask whether the run is still going on.
             status = await run.status()
             if status.ended is None:
                 return _status_response(status, 202)
@@ -281,12 +287,12 @@ class RouteHandler:
             raise RuntimeError("the result of a run does not fit its type in this process") from error
 
     async def _output(self, parsed: ParsedRequest, allow: Allow) -> Response:
-        run = self._target(parsed)
+        run = self._run_handle(parsed)
 
         async def events() -> AsyncGenerator[bytes, None]:
             try:
-                # Empty bytes let the stream send status 200 before its first item. For an ended run, hold the status
-                # back instead: it is 204 if there are no items.
+                # Yielding empty bytes sends the HTTP status 200 before the first item. Skip that for an ended run,
+                # whose HTTP status must be 204 if it has no items.
                 if (await run.status()).ended is None:
                     yield b""
                 async for number, item in run.events(self._operation.member, after=parsed.after):
@@ -338,7 +344,7 @@ def _scoped_key(parsed: ParsedRequest, allow: Allow) -> str | None:
     return None if key is None else f"http {len(key)} {key} {allow.principal}"
 
 
-async def _await_storing(request: Awaitable[None]) -> None:
+async def _await_reporting_too_large(request: Awaitable[None]) -> None:
     try:
         await request
     except LimitExceeded:

@@ -30,11 +30,11 @@ __all__ = ["Schema", "Schemas"]
 Schema: TypeAlias = dict[str, Any]
 Mode: TypeAlias = Literal["validation", "serialization"]
 
-_SHARED: Final = "#/components/schemas/"
-_LOCAL: Final = "#/$defs/"
+_OPENAPI_PREFIX: Final = "#/components/schemas/"
+_DEFS_PREFIX: Final = "#/$defs/"
 _JSON_TYPES: Final = {str: "string", int: "integer", float: "number", bool: "boolean", type(None): "null"}
 _NULL: Final = {"type": "null"}
-_names: Final[weakref.WeakKeyDictionary[App, dict[str, str]]] = weakref.WeakKeyDictionary()
+_schema_contents_by_app: Final[weakref.WeakKeyDictionary[App, dict[str, str]]] = weakref.WeakKeyDictionary()
 """For each app, a map from each schema's name to its content.
 
 The map belongs to the app and not to a router, because several routers may share one OpenAPI document.
@@ -48,8 +48,8 @@ class Schemas:
     def __init__(self, app: App) -> None:
         self._codec = app.extensions.codec
         self._prefix = re.sub(r"[^A-Za-z0-9]", "", app.name.title()) + "_"
-        self._contents = _names.setdefault(app, {})
-        self._named: dict[str, Schema] = {}
+        self._contents = _schema_contents_by_app.setdefault(app, {})
+        self._named_schemas: dict[str, Schema] = {}
 
     def of(self, annotation: Any, mode: Mode) -> Schema:
         """Return the schema of a type in requests ("validation") or in responses. Raises ConfigError."""
@@ -69,11 +69,13 @@ class Schemas:
         if mode == "serialization":
             for part in schema, *local.values():
                 _allow_null_floats(part)
-        names = {_LOCAL + name: _SHARED + self._choose_name(name, _content_of(name, local)) for name in local}
+        names = {
+            _DEFS_PREFIX + name: _OPENAPI_PREFIX + self._choose_name(name, _content_of(name, local)) for name in local
+        }
         for name, definition in local.items():
-            shared = names[_LOCAL + name].removeprefix(_SHARED)
+            shared = names[_DEFS_PREFIX + name].removeprefix(_OPENAPI_PREFIX)
             # Client generators use the title as the class name.
-            self._named[shared] = _renamed(definition, names) | {"title": shared}
+            self._named_schemas[shared] = _renamed(definition, names) | {"title": shared}
         renamed: Schema = _renamed(schema, names)
         return renamed
 
@@ -87,8 +89,8 @@ class Schemas:
     def add(self, name: str, schema: Schema) -> Schema:
         """Give a schema a name, and return a reference to it."""
         name = self._choose_name(name, json.dumps(schema, default=repr))
-        self._named[name] = schema | {"title": name}
-        return {"$ref": _SHARED + name}
+        self._named_schemas[name] = schema | {"title": name}
+        return {"$ref": _OPENAPI_PREFIX + name}
 
     def _choose_name(self, name: str, content: str) -> str:
         base = self._prefix + re.sub(r"[^A-Za-z0-9_]", "_", name)
@@ -98,7 +100,7 @@ class Schemas:
     def json_types(self, schema: Schema) -> set[str]:
         """Return the JSON types that a schema allows, with "object" for one that allows anything."""
         if "$ref" in schema:
-            return self.json_types(self._named[schema["$ref"].removeprefix(_SHARED)])
+            return self.json_types(self._named_schemas[schema["$ref"].removeprefix(_OPENAPI_PREFIX)])
         if options := schema.get("anyOf") or schema.get("oneOf"):
             return {name for option in options for name in self.json_types(option)}
         if "enum" in schema:
@@ -113,7 +115,7 @@ class Schemas:
         """
 
         def describe(_: object, handler: pydantic.GetJsonSchemaHandler) -> Schema:
-            for name, named in self._named.items():
+            for name, named in self._named_schemas.items():
                 metadata = {"pydantic_js_functions": [lambda *_, named=named: copy.deepcopy(named)]}
                 handler(core_schema.list_schema(core_schema.any_schema(ref=name, metadata=metadata)))
             return dict(schema)
@@ -155,8 +157,8 @@ def _allow_null_floats(schema: Any) -> None:
 
 
 def _references(part: Any) -> Iterator[str]:
-    if isinstance(part, str) and part.startswith(_LOCAL):
-        yield part.removeprefix(_LOCAL)
+    if isinstance(part, str) and part.startswith(_DEFS_PREFIX):
+        yield part.removeprefix(_DEFS_PREFIX)
     elif isinstance(part, (dict, list)):
         for item in part.values() if isinstance(part, dict) else part:
             yield from _references(item)
@@ -172,7 +174,7 @@ def _content_of(name: str, local: dict[str, Schema]) -> str:
 
 def _renamed(part: Any, names: dict[str, str]) -> Any:
     if isinstance(part, dict):
-        # pydantic marks a secret as "writeOnly". Drop that, because responses do have the field, with a mask.
+        # pydantic marks a secret as "writeOnly". Drop that, because responses do include the field, masked.
         return {key: _renamed(item, names) for key, item in part.items() if (key, item) != ("writeOnly", True)}
     if isinstance(part, list):
         return [_renamed(item, names) for item in part]

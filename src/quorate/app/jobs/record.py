@@ -194,7 +194,7 @@ def advance(
     for run in begin:
         run.begun, run.starts = True, now
     times = [run.starts for run in ready if not run.begun]
-    if record.next_due is not None and not record.paused and _room(record, policy):
+    if record.next_due is not None and not record.paused and _due_times_max(record, policy):
         times.append(record.next_due)
     return begin, min(times, default=math.inf)
 
@@ -205,7 +205,7 @@ def trigger(record: Record, id: str, policy: JobPolicy, now: float) -> None:
 
 
 def _follow_clock(record: Record, policy: JobPolicy, now: float) -> None:
-    """Undo the plans of a clock that was ahead of this one."""
+    """Undo what was planned under a clock that was ahead of this worker's clock."""
     if record.is_ahead(now):
         record.rewound_from, record.after = record.after, now
         record.active = [run for run in record.active if run.attempts or run.due <= now]
@@ -232,8 +232,8 @@ def _follow_schedule(record: Record, schedule: Schedule, now: float) -> None:
     record.schedule = repr(schedule)
 
 
-def _room(record: Record, policy: JobPolicy) -> int:
-    """Return how many due times a step may take from the schedule."""
+def _due_times_max(record: Record, policy: JobPolicy) -> int:
+    """Return how many of the schedule's due times may be turned into runs now."""
     if policy.missed != "all":
         return 1
     return max(WAITING_MAX - len(record.active) if policy.overlap == "allow" else BACKLOG_MAX - len(record.waiting), 0)
@@ -241,11 +241,11 @@ def _room(record: Record, policy: JobPolicy) -> int:
 
 def _plan_due_times(record: Record, job: str, schedule: Schedule, policy: JobPolicy, now: float, since: float) -> None:
     past = itertools.takewhile(lambda due: due <= now, schedule.after(record.after))
-    dues = list(itertools.islice(past, _room(record, policy)))
-    # The slow latest() is called only if more times are due than fit into `dues`.
+    dues = list(itertools.islice(past, _due_times_max(record, policy)))
+    # Unless missed="all", only the last due time gets a run. latest() is slow, so call it only if several are due.
     if dues and policy.missed != "all" and next(past, None) is not None:
         dues = [schedule.latest(now) or dues[0]]
-    known = record.ids()  # due times come again after a clock was set back
+    known = record.ids()  # skip existing runs, because a due time repeats if a clock was set back
     for due in dues:
         id, interval, record.after = run_id(job, due), due - record.after, due
         if id in known or (policy.missed == "skip" and now - due > LATE_SECONDS):
@@ -254,13 +254,13 @@ def _plan_due_times(record: Record, job: str, schedule: Schedule, policy: JobPol
         if policy.missed == "all":
             # Runs that fall due while the job catches up are queued too, unless the queue would then never drain.
             is_behind = len(dues) > 1 or any(other.catches_up for other in record.active + record.waiting)
-            run.catches_up = due <= since or (is_behind and _duration(record, now) < interval)
+            run.catches_up = due <= since or (is_behind and _estimate_run_seconds(record, now) < interval)
         elif policy.missed == "once":
             run.catches_up = due <= since and not record.waiting
         _plan(record, run, policy, now)
 
 
-def _duration(record: Record, now: float) -> float:
+def _estimate_run_seconds(record: Record, now: float) -> float:
     """Estimate how long a run takes."""
     last = next((run.seconds for run in reversed(record.history) if run.attempts), 0.0)
     return max([last, *(now - run.starts for run in record.active if run.begun)])

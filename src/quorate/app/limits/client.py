@@ -60,7 +60,7 @@ class Ticket:
         return self.waiter.state in (GRANTED, STARTED)
 
     def start(self) -> None:
-        """Report that the work begins now. A rate counts the start from this moment."""
+        """Report that the work begins now. If the limit has a rate, the start counts toward it from this moment."""
         if self.waiter.state == GRANTED:
             self.waiter.state = STARTED
             self._client.note_start(self.waiter)
@@ -79,7 +79,7 @@ class PermitClient:
         self._numbers = itertools.count(1)
 
     @property
-    def waits_for_worker(self) -> bool:
+    def waits_for_step_concurrency(self) -> bool:
         """Whether tickets now wait because of the step's own ``concurrency=``, rather than because of a limit."""
         return False
 
@@ -121,7 +121,7 @@ class LocalClient(PermitClient):
         self._queue = WaitQueue(Bounds(concurrency))
 
     @property
-    def waits_for_worker(self) -> bool:
+    def waits_for_step_concurrency(self) -> bool:
         """Always True, because only the step's own ``concurrency=`` applies."""
         return True
 
@@ -170,14 +170,14 @@ class RemoteClient(PermitClient):
         """What :meth:`_find_session_and_claim` returned when the current stream was opened."""
         self._link_numbers = itertools.count(1)
         self._received_notice_count = 0
-        self._is_open = self._is_sending = self._has_rate = False
+        self._is_link_open = self._is_sending = self._has_rate = False
         clients.watcher.listen(self._check_link)
 
     @property
     def is_busy(self) -> bool:
         """Whether the stream is not open yet, or there are changes that the server has not received."""
         has_pending_update = self._is_sending or self._must_send_update.is_set()
-        return not self._is_open or has_pending_update or any(user.is_busy for user in self.joint_clients)
+        return not self._is_link_open or has_pending_update or any(user.is_busy for user in self.joint_clients)
 
     def note_ask(self, waiter: Waiter) -> None:
         """Send a new ticket to the server with the next update."""
@@ -221,8 +221,8 @@ class RemoteClient(PermitClient):
             finally:
                 link.cancel()
             await asyncio.wait([link])
-            pause = RETRY_SECONDS if self._is_open else min(2 * pause, RETRY_SECONDS_MAX)
-            self._is_open = False
+            pause = RETRY_SECONDS if self._is_link_open else min(2 * pause, RETRY_SECONDS_MAX)
+            self._is_link_open = False
 
     def _build_call_arguments(self, method: str, seconds: float, *arguments: Any) -> Any:
         reference = self._clients.caller.reference(self._definition, b"", 0, seconds)
@@ -244,15 +244,15 @@ class RemoteClient(PermitClient):
                     if not host.is_alive():
                         # This worker's session may have ended, and the server may have granted these permits to others.
                         break
-                    if not self._is_open:
-                        self._is_open = True
+                    if not self._is_link_open:
+                        self._is_link_open = True
                         self._must_send_update.set()
                         stack.callback(host.environment.tasks.start(self._send_updates(session, link)).cancel)
-                    self._receive(turns)
-        if not self._is_open:
+                    self._handle_grants(turns)
+        if not self._is_link_open:
             await asyncio.sleep(pause)
 
-    def _receive(self, turns: Turns) -> None:
+    def _handle_grants(self, turns: Turns) -> None:
         self._received_notice_count += 1
         self._has_rate = turns.has_rate
         # A deployment may have just added a rate to the limit. The starts that are not reported yet count against that
@@ -267,7 +267,7 @@ class RemoteClient(PermitClient):
             if (ticket := self.tickets.get(number)) is not None:
                 ticket.notify()
         if self._clients.host.environment.runtime.clock.is_manual:
-            # Acknowledge each message of the server, because a test waits until none is in flight.
+            # A test's clock waits until no message is in flight. The server knows that only if each is acknowledged.
             self._must_send_update.set()
 
     async def _send_updates(self, session: int, link: int) -> None:

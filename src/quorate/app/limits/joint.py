@@ -61,7 +61,7 @@ class JointClient(PermitClient):
         remote.joint_clients.append(self)
 
     @property
-    def waits_for_worker(self) -> bool:
+    def waits_for_step_concurrency(self) -> bool:
         """Whether all permits of the step's own ``concurrency=`` are held."""
         return not self._free_permits
 

@@ -27,7 +27,7 @@ T = TypeVar("T")
 LEND_PLACE_AFTER_SECONDS: Final = 0.02
 """How long a function may block in ``q.wait()`` before another function may use its place in the thread pool.
 
-This is long enough for a read of a component's state.
+A read of a component's state ends sooner, so the function keeps its place during such a read.
 """
 
 
@@ -43,15 +43,15 @@ async def resolve(result: Any) -> Any:
 
     A decorator that is unaware of coroutines may return a coroutine without awaiting it.
     """
-    while _is_unfinished(type(result)):  # type: ignore[arg-type]
+    while _is_awaitable_or_generator(type(result)):  # type: ignore[arg-type]
         if type(result) in (AsyncGeneratorType, GeneratorType) and not inspect.isawaitable(result):
             raise TypeError(f"{result.__qualname__} yields values, so its code has not run: only a @stream may yield")
         result = await result
     return result
 
 
-@functools.lru_cache(maxsize=256)  # issubclass() with an ABC takes longer than an empty middleware
-def _is_unfinished(cls: type) -> bool:
+@functools.lru_cache(maxsize=256)  # issubclass() with an ABC is slow, and this runs for every call
+def _is_awaitable_or_generator(cls: type) -> bool:
     return issubclass(cls, (Awaitable, AsyncGeneratorType, GeneratorType))
 
 

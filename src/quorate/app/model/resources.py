@@ -37,7 +37,7 @@ _VALUES: Final = (
 _log = logging.getLogger("quorate.app")
 
 
-class _Unprovided:
+class _ResourcePlaceholder:
     def __getattr__(self, name: str) -> Any:
         raise AttributeError(f"q.resource() has no {name!r}: only a worker provides it, so pass one in a direct call")
 
@@ -45,7 +45,7 @@ class _Unprovided:
         return "q.resource()"
 
 
-RESOURCE: Final = _Unprovided()
+RESOURCE: Final = _ResourcePlaceholder()
 
 
 def resource() -> Any:
@@ -116,7 +116,7 @@ class Resources:
         return {"resources": self._select(f"the task {cls.__name__}: the parameter ", needs)}
 
     def for_function(self, function: Callable[..., Any], where: str, *, skip: int = 0) -> dict[str, object]:
-        """Return keyword arguments for the parameters after the first ``skip``. Raises ConfigError."""
+        """Return resources as keyword arguments for a function, skipping ``skip`` parameters. Raises ConfigError."""
         return self._select(f"{where}: the parameter ", (need for need, _ in _parameters(function, skip)))
 
     def named(self, kind: str, name: str) -> object:
@@ -209,7 +209,9 @@ def resource_names(component: type[Any]) -> set[str]:
 
 def _assigned_by(classes: Iterable[type]) -> set[str]:
     members = [member for cls in classes for member in vars(cls).values() if inspect.isfunction(member)]
-    return {name for member in members for name in _assigned(getattr(inspect.unwrap(member), "__code__", None))}
+    return {
+        name for member in members for name in _assigned_attributes(getattr(inspect.unwrap(member), "__code__", None))
+    }
 
 
 def _attributes(component: type[Any]) -> Iterable[_Need]:
@@ -242,12 +244,12 @@ def _annotations(cls: type) -> dict[str, Any]:
 
 
 @functools.lru_cache(maxsize=1024)  # all workflows and limits inherit the same methods, and disassembling is slow
-def _assigned(code: types.CodeType | None) -> frozenset[str]:
+def _assigned_attributes(code: types.CodeType | None) -> frozenset[str]:
     """Return the names of the attributes that a function assigns, also in its inner functions."""
     if code is None:
         return frozenset()
     names = frozenset(step.argval for step in dis.get_instructions(code) if step.opname == "STORE_ATTR")
-    return names.union(*map(_assigned, filter(inspect.iscode, code.co_consts)))
+    return names.union(*map(_assigned_attributes, filter(inspect.iscode, code.co_consts)))
 
 
 def _resolve(annotation: Any, namespace: dict[str, Any]) -> Any:

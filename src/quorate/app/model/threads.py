@@ -23,10 +23,10 @@ from typing import Final, Literal, NamedTuple, TypeAlias, final
 __all__ = ["LateThread", "StepThreads", "ThreadPlace", "ThreadPool", "current_place"]
 
 IDLE_SECONDS: Final = 10.0
-"""A thread without work ends after this long, and with it the connections that libraries keep for each thread."""
+"""A thread without work ends after this long. That also frees the connections that libraries keep for the thread."""
 STARTS_PER_MEASUREMENT_MAX: Final = 2
 """How many functions may start before the event loop measures again how long it waits for the GIL."""
-LIGHT_WEIGHT: Final = 1 / 8
+QUICK_FUNCTION_WEIGHT: Final = 1 / 8
 """How much a function counts toward ``STARTS_PER_MEASUREMENT_MAX``, instead of 1, if it needs little CPU time.
 
 That is the case if its last call used less than one switch interval (``sys.getswitchinterval()``).
@@ -42,7 +42,7 @@ UNUSED_PLACE_SECONDS: Final = 1.0
 The place is then released, because the attempt may be waiting for other code that needs a thread.
 """
 BEGIN_WAIT_SECONDS: Final = 0.1
-"""How long measuring the wait for the GIL is put off for a function that may start but has not begun to run."""
+"""How long the pool waits for a newly admitted function to begin, before it measures the wait for the GIL anyway."""
 
 
 @final
@@ -68,7 +68,7 @@ class ThreadPlace:
 class LateThread(NamedTuple):
     """A function that still runs in its thread although it was canceled.
 
-    ``subject`` names what it belongs to in messages, such as a component and its key, or a workflow and a run's id.
+    ``subject`` names the function's owner for messages: a component and its key, or a workflow and a run's id.
     """
 
     component: str
@@ -100,7 +100,8 @@ class ThreadPool:
         self.component_max: Final = component_max
         """How many functions of one component may be running, including functions that are blocked in ``q.wait()``."""
         self.canceled: Final[dict[ThreadPlace, LateThread]] = {}
-        self._names = (f"{name}_{number}" for number in itertools.count())
+        """The functions that were canceled, but still run in their threads."""
+        self._thread_names = (f"{name}_{number}" for number in itertools.count())
         self._loop = asyncio.get_running_loop()
         self._queues: dict[str, deque[ThreadPlace]] = {}
         """For each component, its pending requests for a place in the pool. The first component is served next.
@@ -113,15 +114,16 @@ class ThreadPool:
 
         Each has the weight with which it counts toward ``_unmeasured_limit``.
         """
-        self._weights: dict[tuple[str, str], float] = {}
-        """By component and function name, how much a start counts toward ``_unmeasured_limit``: 1 or ``LIGHT_WEIGHT``.
+        self._start_weights: dict[tuple[str, str], float] = {}
+        """By component and function name, how much a start counts toward ``_unmeasured_limit``.
 
-        Written by the threads.
+        Each weight is 1 or ``QUICK_FUNCTION_WEIGHT``. Written by the threads.
         """
         self._unmeasured_limit = STARTS_PER_MEASUREMENT_MAX
+        """How many functions may start before the wait for the GIL has to be measured again."""
         self._gil_wait_seconds = 0.0
         """The moving average of the loop's wait for the GIL."""
-        self._measure_at = 0.0
+        self._next_measurement_at = 0.0
         self._timer: asyncio.TimerHandle | None = None
         self._lock = threading.Lock()
         """Guards the next four attributes, which the threads share with the event loop."""
@@ -211,7 +213,7 @@ class ThreadPool:
             if not place.granted.cancelled():
                 place.state, place.granted_at = "held", time.monotonic()
                 self._held_counts[component] += 1
-                self._unmeasured_starts[place] = self._weights.get((component, place.name), 1.0)
+                self._unmeasured_starts[place] = self._start_weights.get((component, place.name), 1.0)
                 place.granted.set_result(None)
 
     def _grant_later(self) -> None:
@@ -220,13 +222,13 @@ class ThreadPool:
             self._grant()
 
         if self._timer is None:
-            self._timer = self._loop.call_later(max(self._measure_at - time.monotonic(), 0.001), grant)
+            self._timer = self._loop.call_later(max(self._next_measurement_at - time.monotonic(), 0.001), grant)
 
     def _can_start_thread(self) -> bool:
         """Return whether another thread may start without making the event loop wait too long for the GIL."""
         if (
             sum(self._unmeasured_starts.values()) >= self._unmeasured_limit
-            and (now := time.monotonic()) >= self._measure_at
+            and (now := time.monotonic()) >= self._next_measurement_at
         ):
             measured = [
                 place
@@ -248,7 +250,7 @@ class ThreadPool:
         seconds = min(time.monotonic() - began, 8 * (time.process_time() - used))
         self._gil_wait_seconds += (min(seconds, 8 * interval) - self._gil_wait_seconds) / 4
         if self._gil_wait_seconds > GIL_WAIT_INTERVALS_MAX * interval:
-            self._unmeasured_limit, self._measure_at = 0, time.monotonic() + min(4 * seconds, 1.0)
+            self._unmeasured_limit, self._next_measurement_at = 0, time.monotonic() + min(4 * seconds, 1.0)
         else:
             self._unmeasured_limit = STARTS_PER_MEASUREMENT_MAX if seconds < interval else 1
 
@@ -274,10 +276,10 @@ class ThreadPool:
             if self._idle:
                 self._idle.popitem()[0].put(None)  # the most recently used thread, so that the others can time out
             else:
-                threading.Thread(target=self._serve, name=next(self._names)).start()
+                threading.Thread(target=self._run_thread, name=next(self._thread_names)).start()
             self._is_wakeup_pending = True
 
-    def _serve(self) -> None:
+    def _run_thread(self) -> None:
         wakeups: queue.SimpleQueue[None] = queue.SimpleQueue()
         work = self._take_work(wakeups, was_woken=True)
         while work is not None or self._wait_for_wakeup(wakeups):
@@ -289,7 +291,7 @@ class ThreadPool:
             function()
             if place.name:
                 is_light = time.thread_time() - used < sys.getswitchinterval()
-                self._weights[place.component, place.name] = LIGHT_WEIGHT if is_light else 1.0
+                self._start_weights[place.component, place.name] = QUICK_FUNCTION_WEIGHT if is_light else 1.0
             # Take more work or become idle before on_end runs. Otherwise the event loop would find no idle thread, and
             # would start a new one for the next function.
             work = self._take_work(wakeups)
@@ -298,7 +300,7 @@ class ThreadPool:
             del function, on_end  # an idle thread keeps no arguments alive
 
     def _take_work(self, wakeups: queue.SimpleQueue[None], *, was_woken: bool = False) -> _Work | None:
-        """Return the oldest work, or else count the thread as idle."""
+        """Return the oldest waiting work. If there is none, register the calling thread as idle and return None."""
         with self._lock:
             if was_woken:
                 self._is_wakeup_pending = False
@@ -333,19 +335,19 @@ class StepThreads:
     def __init__(self, threads: ThreadPool, workflow: str) -> None:
         self._threads = threads
         self._workflow = workflow
-        self._attempts = asyncio.Semaphore(threads.component_max)
-        self._timers: dict[ThreadPlace, asyncio.TimerHandle] = {}
+        self._attempt_limit = asyncio.Semaphore(threads.component_max)
+        self._release_timers: dict[ThreadPlace, asyncio.TimerHandle] = {}
 
     async def acquire(self, step: str) -> None:
         """Wait for a place in the pool for a step, and store it in ``current_place`` of the current asyncio task."""
-        await self._attempts.acquire()
+        await self._attempt_limit.acquire()
         try:
             place = await self._threads.acquire(self._workflow, step)
         except asyncio.CancelledError:
-            self._attempts.release()
+            self._attempt_limit.release()
             raise
         current_place.set(place)
-        self._timers[place] = asyncio.get_running_loop().call_later(
+        self._release_timers[place] = asyncio.get_running_loop().call_later(
             UNUSED_PLACE_SECONDS, self._release_if_unused, place
         )
 
@@ -355,9 +357,9 @@ class StepThreads:
 
     def release(self) -> None:
         """Release the place in the pool that :meth:`acquire` reserved in the current asyncio task."""
-        self._attempts.release()
-        # The place is not found if the garbage collector closes the attempt's coroutine, which it does in another
-        # context.
-        if (place := current_place.get()) in self._timers:
-            self._timers.pop(place).cancel()
+        self._attempt_limit.release()
+        # If the garbage collector closes the attempt's coroutine, this runs in another context. `current_place` is then
+        # not the attempt's place.
+        if (place := current_place.get()) in self._release_timers:
+            self._release_timers.pop(place).cancel()
             self._threads.release(place)

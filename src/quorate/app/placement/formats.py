@@ -34,7 +34,7 @@ from quorate.app.placement.table import (
     RUNS_FORMAT,
     component_key,
     put_declaration,
-    put_requests,
+    put_finalize_requests,
 )
 from quorate.app.placement.watcher import TableWatcher
 from quorate.app.state.store import Address
@@ -131,11 +131,13 @@ class FormatGuard:
         key, table = component_key(component), self._table
         row = await self._client.get(key)
         # The comparisons keep a worker whose table is behind from replacing a later marker.
-        if row is not None and row.mod_revision <= table.revision and table.marked.get(component, 1) < format:
+        if row is not None and row.mod_revision <= table.revision and table.marker_formats.get(component, 1) < format:
             marked = put_declaration(component, table.declarations[component], format)
             unchanged = op.mod_revision(key) == row.mod_revision
             await commit_with_reserve(self._client.transaction().when(unchanged).then(marked))
-        if table.marked.get(component, 1) < format:  # a table with the marker also has every worker that joined before
+        if (
+            table.marker_formats.get(component, 1) < format
+        ):  # a table with the marker also has every worker that joined before
             await self._watcher.change(POLL_SECONDS)
 
     async def prepare_message(self) -> None:
@@ -189,8 +191,8 @@ class FormatGuard:
 
         Returns the older workers that have to leave first, without waiting for them. A worker then does the rest.
         """
-        if FINALIZE[format] not in self._table.requests:
-            await commit_with_reserve(self._client.transaction().then(*put_requests(format)))
+        if FINALIZE[format] not in self._table.finalize_requests:
+            await commit_with_reserve(self._client.transaction().then(*put_finalize_requests(format)))
         return await self.finish_finalizing(format)
 
     async def finish_finalizing(self, format: int) -> list[str]:

@@ -34,7 +34,7 @@ from quorate.app.placement.table import (
     Worker,
     component_key,
     put_declaration,
-    put_requests,
+    put_finalize_requests,
 )
 from quorate.app.placement.watcher import TableWatcher
 from quorate.app.stores.reserve import commit_with_reserve
@@ -207,7 +207,7 @@ class Membership:
         if new and not (table.declarations or table.receipts):
             writes.append(op.put(RECEIPTS, NEW_APP))
             common_format = min([NEW_APP_FORMAT, *(other.format for other in table.workers.values())])
-            if requests := put_requests(common_format):
+            if requests := put_finalize_requests(common_format):
                 writes += requests
                 format = max(format, common_format)
         writes += [put_declaration(name, declaration, format) for name, declaration in new.items()]

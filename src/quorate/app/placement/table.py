@@ -32,20 +32,23 @@ from quorate.ring import SlotMap
 __all__ = ["LIVE", "Table", "Worker", "component_key"]
 
 FORMAT: Final = 2
-"""The format version of stored state and calls that messages, maps and operator requests require."""
+"""The version of the format of stored state and calls. Messages, maps and operator requests need at least this one."""
 ERASING_FORMAT: Final = 3
-"""The version that erasing, expiry, indexes and workflows need."""
+"""The format version that is needed for erasing, expiry, indexes and workflows."""
 RUNS_FORMAT: Final = 4
-"""The version that repairs of runs, the present meaning of a cancel, and attempts that outlast a move need.
+"""The format of Quorate 0.4. It adds repairs of runs, the current rules for cancels, and attempts that outlast a move.
 
-Only a finalized app uses it.
+An app uses it only after it has been *finalized*, that is, closed to workers of older releases.
 """
 NEWEST_FORMAT: Final = 5
 """The format that workers of Quorate 0.4 cannot read. An app that was finalized on 0.4 must be finalized again."""
 RELEASES: Final = {1: "0.1", 2: "0.2", 3: "0.3", 4: "0.4", 5: "0.5"}
 """The first release with each format."""
 MARKERS: Final = {format: f", for Quorate {release} and later" for format, release in RELEASES.items() if format > 1}
-"""Appended to the stored kind of a component that older workers must not host; see formats.py."""
+"""For each format, the text that is appended to the ``kind`` in a component's stored declaration.
+
+An older worker then finds that the declaration differs from its own, and refuses to start; see formats.py.
+"""
 
 SECRET: Final = "secret"
 """The row with which the processes of an app authenticate each other. It is not a part of the table."""
@@ -66,14 +69,16 @@ DRAINS: Final = "live/drains/"
 CERTIFICATES: Final = "live/certificates/"
 IMPORTED: Final = "live/imported"
 FINALIZE: Final = {RUNS_FORMAT: "live/finalize", NEWEST_FORMAT: "live/finalize-5"}
-"""The row that requests each format.
+"""For each format, the row that asks to finalize the app for it, that is, to shut out workers of lower formats.
 
 Format 5 has a row of its own, because commands of Quorate 0.4 overwrite ``live/finalize``.
 """
 RECEIPTS: Final = "live/receipts"
+"""The row that says whether the receipts of messages are released. An app that an older worker created may lack it."""
 NEW_APP: Final = b"new"
+"""The value of the row ``RECEIPTS`` in a new app, until its first message."""
 RELEASED: Final = b"released"
-"""The values of the row ``RECEIPTS``. An app that an older worker has created has no such row."""
+"""The value of the row ``RECEIPTS`` once the app releases the receipts of messages."""
 
 NOT_DEDICATED: Final = ("(not dedicated)",)
 """The ``where`` with which a dedicated worker offers the components that have no ``where`` of their own.
@@ -109,10 +114,14 @@ class Worker(msgspec.Struct, frozen=True, omit_defaults=True):
     version: str = ""
     """The version of the user's program, from ``App(version=)``."""
     survived: tuple[int, ...] = ()
+    """The epochs of slots that this worker lost because its session ended, while its process stayed alive.
+
+    Work that was running in those epochs is not suspected of killing a worker; see ``delivery/poison.py``.
+    """
     blockers: tuple[str, ...] = ()
-    """The epochs that it has lost with a session although it lived on, and the attempts that had blocked its event loop
-    then; see ``delivery/poison.py``."""
+    """The attempts that were blocking the worker's event loop when it lost a session. They remain suspects."""
     dedicated: bool = False
+    """Whether the worker hosts only components that ask for its labels with ``where=``."""
 
     def restrict(self, offer: Offer, *, is_internal: bool) -> Offer:
         """Return the offer that this worker announces for a component.
@@ -144,19 +153,25 @@ def put_declaration(component: str, declaration: Declaration, format: int) -> op
     return op.put(component_key(component), msgspec.json.encode(_with_marker(declaration, format)))
 
 
-def put_requests(format: int) -> list[op.Operation[Any]]:
-    """Return the writes that ask to finalize an app for a format. Older releases see only the rows that they know."""
+def put_finalize_requests(format: int) -> list[op.Operation[Any]]:
+    """Return the writes that ask to finalize an app for a format.
+
+    The rows of lower formats are written too, because an older release looks only at the rows that it knows.
+    """
     return [op.put(row, b"") for requested, row in FINALIZE.items() if requested <= format]
 
 
-def for_catalog(components: Mapping[str, Declaration], format: int) -> dict[str, Declaration]:
-    """Return declarations as a database records them. It has only the marker of a finalized app, for ``adopt``."""
+def declarations_for_catalog(components: Mapping[str, Declaration], format: int) -> dict[str, Declaration]:
+    """Return the declarations in the form in which an app's state database stores them.
+
+    They carry a format marker only if the app is finalized. The command ``adopt`` reads that marker.
+    """
     format = format if format >= RUNS_FORMAT else 1
     return {name: _with_marker(declaration, format) for name, declaration in components.items()}
 
 
 def without_markers(components: Mapping[str, Declaration]) -> tuple[dict[str, Declaration], int]:
-    """Return stored declarations as a program makes them, and the highest format that their markers name."""
+    """Remove the format markers from stored declarations. Also return the highest format that the markers named."""
     plain, highest = {}, 1
     for name, declaration in components.items():
         kind = declaration.kind
@@ -179,17 +194,19 @@ class Table:
         self.revision = 0
         self.workers: dict[str, Worker] = {}
         self.declarations: dict[str, Declaration] = {}
-        self.marked: dict[str, int] = {}
-        """The format of each component whose declaration has a marker."""
-        self.requests: set[str] = set()
+        self.marker_formats: dict[str, int] = {}
+        """For each component whose stored declaration has one of the ``MARKERS``, the format of that marker."""
+        self.finalize_requests: set[str] = set()
         """The rows of ``FINALIZE`` that exist."""
         self.receipts = b""
+        """The value of the row ``RECEIPTS``, or empty if that row does not exist."""
         self.imported_at = 0.0
+        """When the state was last imported, in seconds since 1970."""
         self.plans: dict[str, SlotMap] = {}
         self.plan_revisions: dict[str, int] = {}
         self.claims: dict[str, dict[Slot, Claim]] = {}
         self.vacated: dict[str, set[Slot]] = {}
-        """The numbered slots of each component whose claim this table has seen deleted, and not made again."""
+        """For each component, the numbered slots that had an owner in this table, and have none now."""
         self.claims_made = Counter[str]()
         """A number for each worker that grows whenever it claims slots, until it leaves."""
         self.cordons: set[str] = set()
@@ -200,9 +217,12 @@ class Table:
         self._plan_changes = 0
         self._claims_by_folder: dict[bytes, _ComponentClaims] = {}
         self._slot_numbers: dict[bytes, int] = {}
-        """The parsed halves of the keys of claims, cached because thousands change when a worker joins or dies."""
+        """Caches for parsing a claim's key: the part before its last slash, and the slot number after it.
+
+        Thousands of claims change when a worker joins or dies.
+        """
         self._last_claim, self._last_owner = Claim("", 0, 0), b""
-        """The slots that one transaction claims share this object."""
+        """The claim that was parsed last, and its row's value. Slots claimed in one transaction share one ``Claim``."""
 
     @property
     def worker_changes(self) -> int:
@@ -211,17 +231,20 @@ class Table:
 
     @property
     def format(self) -> int:
-        """The highest format that a marker names."""
-        return max(self.marked.values(), default=1)
+        """The highest format that the marker of any stored declaration names, or 1."""
+        return max(self.marker_formats.values(), default=1)
 
     @property
     def requested_format(self) -> int:
         """The highest format for which the app is finalized or will be, or 0.
 
-        The markers of declarations count too, because a copy made by an older command lacks the request rows.
+        A marker on a declaration also counts as a request. That is because an older release, when it copies an app,
+        keeps the markers but leaves out the rows of ``FINALIZE``.
         """
         marked = self.format
-        return max((format for format, row in FINALIZE.items() if row in self.requests or format <= marked), default=0)
+        return max(
+            (format for format, row in FINALIZE.items() if row in self.finalize_requests or format <= marked), default=0
+        )
 
     @property
     def finalized_format(self) -> int:
@@ -255,7 +278,7 @@ class Table:
 
     def unmarked(self, format: int) -> list[str]:
         """Return the components with which a worker that does not understand a format could start."""
-        return [name for name in self.declarations if self.marked.get(name, 1) < format]
+        return [name for name in self.declarations if self.marker_formats.get(name, 1) < format]
 
     def clear(self) -> None:
         """Remove everything, before all rows are read again."""
@@ -265,7 +288,7 @@ class Table:
 
     def put(self, key: bytes, value: bytes, created: int | None, revision: int, session: int) -> None:
         """Add or update a row. ``created`` is its create revision, or None for an update of a known row."""
-        place = self._place_claim(key)
+        place = self._locate_claim(key)
         if place is not None:
             (claims, vacated), slot = place
             vacated.discard(slot)
@@ -299,11 +322,11 @@ class Table:
             component = name[len(COMPONENTS) :]
             plain, format = without_markers({component: _declaration_decoder.decode(value)})
             self.declarations.update(plain)
-            self.marked.pop(component, None)
+            self.marker_formats.pop(component, None)
             if format in MARKERS:
-                self.marked[component] = format
+                self.marker_formats[component] = format
         elif name in FINALIZE.values():
-            self.requests.add(name)
+            self.finalize_requests.add(name)
         elif name == RECEIPTS:
             self.receipts = value
         elif name == IMPORTED:
@@ -317,7 +340,7 @@ class Table:
 
     def delete(self, key: bytes) -> None:
         """Remove a row."""
-        place = self._place_claim(key)
+        place = self._locate_claim(key)
         if place is not None:
             (claims, vacated), slot = place
             if isinstance(slot, int):  # the names of daemons' slots may never come back
@@ -334,9 +357,9 @@ class Table:
             self.plan_revisions.pop(name[len(PLANS) :], None)
         elif name.startswith(COMPONENTS):
             self.declarations.pop(name[len(COMPONENTS) :], None)
-            self.marked.pop(name[len(COMPONENTS) :], None)
+            self.marker_formats.pop(name[len(COMPONENTS) :], None)
         elif name in FINALIZE.values():
-            self.requests.discard(name)
+            self.finalize_requests.discard(name)
         elif name == RECEIPTS:
             self.receipts = b""
         elif name.startswith(CORDONS):
@@ -346,8 +369,8 @@ class Table:
         elif name.startswith(CERTIFICATES):
             self.certificates.pop(int(name[len(CERTIFICATES) :]), None)
 
-    def _place_claim(self, key: bytes) -> tuple[_ComponentClaims, Slot] | None:
-        """Return the claims of a component and a slot, or None if this is not the key of a claim."""
+    def _locate_claim(self, key: bytes) -> tuple[_ComponentClaims, Slot] | None:
+        """Parse the key of a claim into its component's claims and its slot. Returns None for any other key."""
         folder, _, number = key.rpartition(b"/")
         try:
             return self._claims_by_folder[folder], self._slot_numbers[number]
@@ -376,7 +399,7 @@ class Table:
             and (offer := worker.offers.get(component)) is not None
         ]
         workers = [worker for worker, offer in offers if not offer.where or set(offer.where) <= set(worker.labels)]
-        # Workers of earlier releases ignore is_standby, so they see no candidate here. Their plans cannot conflict with
-        # ours, because only a candidate writes a plan.
+        # If no worker qualifies, fall back to the dedicated workers that stand by. Earlier releases lack this fallback,
+        # and find no candidate. That causes no conflicting plans, because only a candidate writes a plan.
         workers = workers or [worker for worker, offer in offers if offer.is_standby]
         return sorted(workers, key=lambda worker: (worker.joined, worker.name))

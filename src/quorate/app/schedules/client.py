@@ -55,7 +55,7 @@ class Schedules:
 
         Raises InvalidArgument, and LimitExceeded for arguments of over 32 KiB. In both cases, nothing is stored.
         """
-        reference = self._at(name)
+        reference = self._reference(name)
         if not isinstance(when, (Cron, Every)):
             raise InvalidArgument(f"invalid due times {when!r}: expected q.Cron(EXPRESSION) or q.Every(SECONDS)")
         workflow = vars(cls).get("__quorate__") if isinstance(cls := workflow_of(target), type) else None
@@ -76,7 +76,7 @@ class Schedules:
 
     async def get(self, name: str) -> ScheduleStatus | None:
         """Return the schedule called ``name``, or None. Raises InvalidArgument for an invalid name."""
-        stored = await self._at(name).look()
+        stored = await self._reference(name).look()
         return None if stored is None else status_of(stored)
 
     def list(self, *, prefix: str = "") -> Listing[ScheduleStatus]:
@@ -94,18 +94,19 @@ class Schedules:
 
     async def pause(self, name: str) -> None:
         """Skip the due times of the schedule ``name`` until :meth:`resume`. Raises InvalidArgument if it is unknown."""
-        await self._at(name).set_paused(True)
+        await self._reference(name).set_paused(True)
 
     async def resume(self, name: str) -> None:
         """Let the schedule ``name`` continue with its next due time. Raises InvalidArgument if it is unknown."""
-        await self._at(name).set_paused(False)
+        await self._reference(name).set_paused(False)
 
     async def trigger(self, name: str) -> str | None:
         """Add a run of the schedule ``name`` now, even if it is paused. The run is started shortly after this returns.
 
-        Returns the id of the run, or None if ``overlap`` skips it. Raises InvalidArgument if the schedule is unknown.
+        Returns the id of the run, or None if the schedule's ``overlap`` option skips it because another run is active.
+        Raises InvalidArgument if the schedule is unknown.
         """
-        id: str | None = await self._at(name).trigger()
+        id: str | None = await self._reference(name).trigger()
         return id
 
     async def delete(self, name: str) -> bool:
@@ -115,10 +116,10 @@ class Schedules:
 
         Raises InvalidArgument for an invalid name.
         """
-        existed: bool = await self._at(name).delete()
+        existed: bool = await self._reference(name).delete()
         return existed
 
-    def _at(self, name: str) -> Any:
+    def _reference(self, name: str) -> Any:
         if not (isinstance(name, str) and name.isprintable() and 0 < len(name.encode()) <= NAME_BYTES_MAX):
             raise InvalidArgument(
                 f"invalid name of a schedule {name!r:.60}: expected printable text of 1 to {NAME_BYTES_MAX} bytes"

@@ -43,7 +43,8 @@ __all__ = [
 NO_DEFAULT: Final[Any] = object()
 _WRAPPERS: Final = ("Required", "NotRequired", "ReadOnly", "Final")
 """Qualifiers that wrap a type without changing it, as in ``Required[int]``."""
-_READ_FROM_TEXT: Final = (date, time, timedelta, Decimal)
+_TEXT_CLASSES: Final = (date, time, timedelta, Decimal)
+"""The classes whose values can be decoded from strings."""
 _TEXT_MODULES: Final = ("uuid", "pathlib", "ipaddress", "pydantic.networks", "fractions")
 """The modules whose classes are encoded as strings."""
 
@@ -57,11 +58,11 @@ class Field(NamedTuple):
     default: Any = NO_DEFAULT
     factory: Callable[..., Any] | None = None
     is_settable: bool = True
-    """False if decoding may not set the field, as for attrs' private fields and those with ``init=False``."""
+    """False if decoding might not set the field: a private field of attrs, or a field with ``init=False``."""
 
 
 def class_of(annotation: Any) -> Any:
-    """Return ``list`` for ``list[int]``."""
+    """Return an annotation without its type arguments, such as ``list`` for ``list[int]``."""
     return get_origin(annotation) or annotation
 
 
@@ -98,7 +99,7 @@ def members(annotation: Any) -> list[Any]:
         return members(get_args(annotation)[0])
     if isinstance(annotation, NewType):
         return members(annotation.__supertype__)
-    # By name, because typing_extensions has its own TypeAliasType.
+    # Compare the class's name, because typing_extensions has its own TypeAliasType.
     if type(origin).__name__ == "TypeAliasType":
         return members(_substitute(origin.__value__, origin.__type_params__, get_args(annotation)))
     return [types.NoneType if annotation is None else annotation]
@@ -227,7 +228,7 @@ def _look_alike(first: Any, second: Any) -> bool:
         if issubclass(other, Enum):
             return any(member.value in values for member in other)
         return any(type(value) is other for value in values)
-    if issubclass(cls, _READ_FROM_TEXT) or cls.__module__.startswith(_TEXT_MODULES):
+    if issubclass(cls, _TEXT_CLASSES) or cls.__module__.startswith(_TEXT_MODULES):
         return other is str or (cls, other) in ((Decimal, float), (Decimal, int), (datetime, date))
     if is_record(cls) and is_record(other):
         return _literal_fields(first) == _literal_fields(second) and _keys(first) == _keys(second)

@@ -48,10 +48,13 @@ Position: TypeAlias = tuple[str | int, ...]
 """The fields and indexes that lead into a value."""
 
 TEST_DECODES_MAX: Final = 100
-"""How many times ``_Reader`` may decode one value again, each time with a test string at one position."""
+"""The most extra decodes that ``_Reader`` spends on one value.
+
+Each extra decode puts a test string into one field, to find out whether the type keeps what is in that field.
+"""
 
 _TAGS: Final = frozenset({"$bytes", "$time", "$float", "$map", "$msgpack"})
-_SECONDS_MAX: Final = 253_402_300_799
+_TIMESTAMP_MAX: Final = 253_402_300_799  # the last second of the year 9999
 _ERROR_PATH: Final = re.compile(r" - at `(?:key` in `)?\$(.*)`$")
 _EXPECTS_TEXT: Final = re.compile(r"Expected `str[^`]*`, got `(int|float|bool|null)`|should be a valid string")
 
@@ -115,13 +118,13 @@ def to_json(data: bytes | msgspec.Raw) -> Any:
         return {"$msgpack": _base64(bytes(data))}
 
 
-def show(data: bytes | msgspec.Raw, *, has_encoded: bool = False) -> Any:
+def show(data: bytes | msgspec.Raw, *, has_encoded_values: bool = False) -> Any:
     """Return a stored value for an operator: in the types of JSON, and with secrets and excluded fields masked.
 
-    Pass ``has_encoded`` for one of Quorate's own records, which hold the app's encoded values as bytes.
+    Pass ``has_encoded_values`` for one of Quorate's own records, which hold the app's encoded values as bytes.
     """
     shown = conceal(data, shows_names=True)
-    return to_json(conceal_encoded(shown) if has_encoded else shown)
+    return to_json(conceal_encoded(shown) if has_encoded_values else shown)
 
 
 def _tagged(value: Any) -> Any:
@@ -255,10 +258,10 @@ def read_value(value: Any, annotation: Any, codec: Codec, *, name: str = "", is_
     A ``Decimal`` gets the digits that were written. A field that the type would ignore is refused, and so is a number
     that would be rounded, unless it is declared as a ``float``. Keys of a dict may be numbers in quotes.
 
-    With ``is_shell``, the hints in errors are quoted for a shell. Without it, a string for ``bytes`` is read as Base64,
-    as in a JSON schema.
+    ``is_shell`` says that the value was typed on a command line, so the hints in errors are quoted for a shell.
+    If it is false, a string given for ``bytes`` is read as Base64, as in a JSON schema.
     """
-    if _is_plain(value, annotation):
+    if _has_declared_type(value, annotation):
         return value
     try:
         if _fast_path_check(annotation)(value):
@@ -271,7 +274,7 @@ def read_value(value: Any, annotation: Any, codec: Codec, *, name: str = "", is_
         raise _invalid(name, f"{name or 'the value'} is nested too deeply") from None
 
 
-def _is_plain(value: Any, annotation: Any) -> bool:
+def _has_declared_type(value: Any, annotation: Any) -> bool:
     """Return whether a value already has its declared type, and needs no conversion."""
     return type(value) is annotation and (
         (annotation is str and value.isascii()) or (annotation is int and value.bit_length() < 64)
@@ -290,7 +293,7 @@ def _fast_path_check(annotation: Any) -> Callable[[Any], bool]:
     kinds = [kind for kind in members(annotation) if kind is not type(None)]
     kind = kinds[0] if len(kinds) == 1 else Any
     cls, arguments = class_of(kind), get_args(kind)
-    takes_text = not _is_only(_with_root_types(kinds), (bytes, bytearray))
+    takes_text = not _are_all_subclasses(_with_root_types(kinds), (bytes, bytearray))
     is_root = getattr(kind, "__pydantic_root_model__", False)
     checks: dict[Any, Callable[[Any], bool]] = {}  # filled on first use, because a type may contain itself
 
@@ -391,7 +394,9 @@ class _Reader:
             return float(value)
         if isinstance(value, str):
             is_base64 = (
-                not self._is_shell and _is_only(kinds, (bytes, bytearray)) and id(kinds) not in self._pydantic_kind_ids
+                not self._is_shell
+                and _are_all_subclasses(kinds, (bytes, bytearray))
+                and id(kinds) not in self._pydantic_kind_ids
             )
             return {"$bytes": value} if is_base64 else value
         if isinstance(value, list):
@@ -406,7 +411,7 @@ class _Reader:
             value, is_tagged = {"$map": pairs}, True
         prepared = {}
         for key, item in value.items():
-            if key in declared and _is_plain(item, declared[key]):
+            if key in declared and _has_declared_type(item, declared[key]):
                 prepared[key] = item
                 continue
             inner, at = self._kinds_inside(kinds, key), (*position, key)
@@ -416,7 +421,10 @@ class _Reader:
         return prepared
 
     def _kinds_inside(self, kinds: list[Any], step: str | int) -> list[Any]:
-        """Return the types of a field or an item. Positions with the same declaration get the same list object."""
+        """Return the types of the field or item ``step`` inside a value that has one of the types ``kinds``.
+
+        The result is cached. So all items of a list get the same list object, whose ``id()`` identifies them later.
+        """
         if not any(is_record(class_of(kind)) or class_of(kind) is tuple for kind in kinds) and step not in _TAGS:
             step = "" if isinstance(step, str) else 0
         if (inner := self._inner_kinds.get((id(kinds), step))) is None:
@@ -504,7 +512,7 @@ def _with_root_types(kinds: list[Any]) -> list[Any]:
     return [kind for kind in (*kinds, *inner) if kind is not type(None)]
 
 
-def _is_only(kinds: list[Any], classes: tuple[type, ...]) -> bool:
+def _are_all_subclasses(kinds: list[Any], classes: tuple[type, ...]) -> bool:
     return bool(kinds) and all(isinstance(kind, type) and issubclass(kind, classes) for kind in kinds)
 
 
@@ -521,7 +529,7 @@ def _takes_only_integers(kinds: list[Any]) -> bool:
 
 def _with_number_keys(value: dict[str, Any], kinds: list[Any]) -> list[list[Any]]:
     """Return an object's pairs with their keys parsed, if the keys are declared as numbers, and else an empty list."""
-    if any(is_record(class_of(kind)) for kind in kinds) or not _is_only(item_kinds(kinds, 0), (int, float)):
+    if any(is_record(class_of(kind)) for kind in kinds) or not _are_all_subclasses(item_kinds(kinds, 0), (int, float)):
         return []
     with contextlib.suppress(ValueError):
         return [[json.loads(key, parse_float=Number), item] for key, item in value.items()]
@@ -538,9 +546,12 @@ def _is_encodable(part: Any) -> bool:
 
 
 def _path_inside(error: msgspec.DecodeError) -> str:
-    """Return the rest of the path to an invalid field. msgspec's path stops at a model, or before a missing field."""
+    """Return the end of the path to an invalid field, which msgspec's error leaves out.
+
+    The path in that error does not lead into a pydantic model, and does not include a missing or unknown field.
+    """
     if hasattr(cause := error.__cause__ and error.__cause__.__context__, "errors"):
-        has_few_errors = cause.error_count() <= models.PROBLEMS_MAX  # type: ignore[union-attr]
+        has_few_errors = cause.error_count() <= models.VALIDATION_ERRORS_MAX  # type: ignore[union-attr]
         return _format_position(cause.errors()[0]["loc"]) if has_few_errors else ""  # type: ignore[union-attr]
     named = re.match(r"Object (?:missing required|contains unknown) field `(.*?)`", str(error))
     return f".{named[1]}" if named else ""
@@ -613,7 +624,7 @@ def timestamp(seconds: float) -> str:
     >>> timestamp(1.5)
     '1970-01-01T00:00:01Z'
     """
-    return time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(min(seconds, _SECONDS_MAX)))
+    return time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(min(seconds, _TIMESTAMP_MAX)))
 
 
 def _base64(data: bytes) -> str:

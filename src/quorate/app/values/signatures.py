@@ -33,10 +33,11 @@ _SET_EXTENSION: Final = 1
 
 The set's items are sorted, because each process iterates over a set in its own order.
 """
-_PLAIN_MODULES: Final = ("builtins", "collections", "datetime", "decimal", "fractions", "pathlib")
+_CONSTANT_CLASS_MODULES: Final = ("builtins", "collections", "datetime", "decimal", "fractions", "pathlib")
+"""The modules whose classes are assumed to construct the same value each time, if used as a default's factory."""
 
 
-class _Entry(NamedTuple):
+class _SignatureField(NamedTuple):
     """A field in a signature: its encoded default (empty if none), and the indexes of the records it may contain."""
 
     default: bytes
@@ -46,7 +47,7 @@ class _Entry(NamedTuple):
 class _Record(NamedTuple):
     """A class in a signature. ``keys`` has a two-byte checksum of each field's key, or None if any key may be sent."""
 
-    entries: dict[str | int, _Entry]
+    entries: dict[str | int, _SignatureField]
     keys: bytes | None
 
     def may_send(self, key: str | int) -> bool:
@@ -66,16 +67,16 @@ def signature_of(parameters: Sequence[Field], codec: Codec, *, has_notes: bool =
     annotations: list[Any] = [None]
     records: list[_Record] = []
     while len(records) < len(annotations):
-        annotation, entries = annotations[len(records)], dict[str | int, _Entry]()
+        annotation, entries = annotations[len(records)], dict[str | int, _SignatureField]()
         for field in fields_of(annotation) if records else parameters:
             inner = _records_in(field.annotation)
             annotations += [kind for number, kind in enumerate(inner) if kind not in annotations + inner[:number]]
-            entries[field.key] = _Entry(_encode_default(field, codec), list(map(annotations.index, inner)))
+            entries[field.key] = _SignatureField(_encode_default(field, codec), list(map(annotations.index, inner)))
         is_open = sends_other_keys(annotation) if records else not has_notes
         records.append(_Record(entries, None if is_open else b"".join(map(_checksum, entries))))
     digest = hashlib.blake2b(msgspec.msgpack.encode(records), digest_size=6).digest()
-    # Keep the signature small. A required field is needed only if it contains a record, or if another member of a union
-    # has a field of that name with a default.
+    # To keep the signature small, leave out the fields without a default. Such a field stays only if it contains a
+    # record, or if a field of that name has a default in another class, which may be a member of the same union.
     optional = {key for record in records for key, entry in record.entries.items() if entry.default}
     needed = [
         _Record({key: entry for key, entry in entries.items() if key in optional or entry.records}, keys)
@@ -127,8 +128,10 @@ def _is_constant(factory: Callable[..., Any]) -> bool:
     """Return whether a factory can be called without effects: ``list`` or ``lambda: ["a"]``, but not ``uuid4``."""
     if inspect.isfunction(factory):
         constructors = [factory.__globals__.get(name, dict) for name in factory.__code__.co_names]
-        return not factory.__closure__ and all(map(_is_constructor, constructors)) and not _uses_attributes(factory)
-    return _is_constructor(factory)
+        return (
+            not factory.__closure__ and all(map(_constructs_constant, constructors)) and not _uses_attributes(factory)
+        )
+    return _constructs_constant(factory)
 
 
 def _uses_attributes(function: Any) -> bool:
@@ -140,10 +143,12 @@ def _uses_attributes(function: Any) -> bool:
     return any(name not in known and name not in members for name in names)
 
 
-def _is_constructor(cls: Any) -> bool:
+def _constructs_constant(cls: Any) -> bool:
     if is_record(cls):
         return all(_is_constant(field.factory) for field in fields_of(cls) if field.factory)
-    return isinstance(cls, enum.EnumMeta) or (isinstance(cls, type) and cls.__module__.split(".")[0] in _PLAIN_MODULES)
+    return isinstance(cls, enum.EnumMeta) or (
+        isinstance(cls, type) and cls.__module__.split(".")[0] in _CONSTANT_CLASS_MODULES
+    )
 
 
 def dropped_arguments(names: Sequence[str], arguments: Sequence[Any], data: bytes, signature: bytes = b"") -> list[str]:
@@ -152,7 +157,7 @@ def dropped_arguments(names: Sequence[str], arguments: Sequence[Any], data: byte
     A value that equals the sender's default, according to ``signature``, does not count as lost.
     """
     records = _decode(signature)[1] if signature else []
-    sender = _Sender(records, records[:1])
+    sender = _SenderTypes(records, records[:1])
     dropped: list[str] = []
     for position, raw in enumerate(msgspec.msgpack.decode(data, type=list[msgspec.Raw])):
         try:
@@ -166,25 +171,29 @@ def dropped_arguments(names: Sequence[str], arguments: Sequence[Any], data: byte
     return list(dict.fromkeys(dropped))
 
 
-class _Sender(NamedTuple):
-    """The classes in the sender's signature. ``candidates`` are the classes that the current value may have had."""
+class _SenderTypes(NamedTuple):
+    """The classes in the sender's signature.
+
+    ``records`` has them all. ``candidates`` are the classes that the sender may have used for the value being checked.
+    """
 
     records: list[_Record]
     candidates: list[_Record]
 
-    def inside(self, key: str | int) -> _Sender:
+    def inside(self, key: str | int) -> _SenderTypes:
+        """Return the sender's classes for the field ``key`` of the value being checked."""
         numbers = {number for entries, _ in self.candidates if key in entries for number in entries[key].records}
-        return _Sender(self.records, [self.records[number] for number in numbers])
+        return _SenderTypes(self.records, [self.records[number] for number in numbers])
 
     def may_drop(self, key: str | int, sent: Any) -> bool:
         """Return whether a value may be dropped: it is the sender's default, or the sender's type lacks the field."""
         if self.candidates and not any(record.may_send(key) for record in self.candidates):
             return True
         defaults = [entries[key].default for entries, _ in self.candidates if key in entries]
-        return bool(defaults) and all(_is_same(sent, default) for default in defaults)
+        return bool(defaults) and all(_equals_default(sent, default) for default in defaults)
 
 
-def _is_same(sent: Any, default: bytes) -> bool:
+def _equals_default(sent: Any, default: bytes) -> bool:
     if msgspec.msgpack.encode(sent) == default or (isinstance(sent, list) and _encode_set(sent) == default):
         return True  # compare the bytes first, because NaN is not equal to itself
     try:
@@ -194,7 +203,7 @@ def _is_same(sent: Any, default: bytes) -> bool:
         return False
 
 
-def _dropped_parts(value: Any, sent: Any, sender: _Sender, path: str) -> Iterator[str]:
+def _dropped_parts(value: Any, sent: Any, sender: _SenderTypes, path: str) -> Iterator[str]:
     if type(sent) in SCALARS:
         return
     if _is_root_model(value):
@@ -229,7 +238,7 @@ def _one_of_each_type(items: Any) -> list[Any]:
     return list({type(item): item for item in items}.values())
 
 
-def _dropped_fields(value: Any, sent: dict[Any, Any] | list[Any], sender: _Sender, path: str) -> Iterator[str]:
+def _dropped_fields(value: Any, sent: dict[Any, Any] | list[Any], sender: _SenderTypes, path: str) -> Iterator[str]:
     fields = {field.key: field.name for field in fields_of(type(value))}
     retained_keys = set(getattr(value, "__pydantic_extra__", None) or ())
     if isinstance(value, msgspec.Struct) and (config := value.__struct_config__).tag is not None:
@@ -239,11 +248,13 @@ def _dropped_fields(value: Any, sent: dict[Any, Any] | list[Any], sender: _Sende
             yield from _dropped_parts(
                 getattr(value, fields[key], None), item, sender.inside(key), f"{path}.{fields[key]}"
             )
-        elif key not in retained_keys and not sender.may_drop(key, item) and not _is_consumed(value, sent, key):
+        elif (
+            key not in retained_keys and not sender.may_drop(key, item) and not _is_used_by_validator(value, sent, key)
+        ):
             yield f"{path}.{key}"
 
 
-def _is_consumed(value: Any, sent: Any, key: Any) -> bool:
+def _is_used_by_validator(value: Any, sent: Any, key: Any) -> bool:
     """Return whether a validator of a model uses a field that the model does not have, such as a field's old name."""
     if not (models.is_model(type(value)) and value.__pydantic_decorators__.model_validators):
         return False

@@ -29,17 +29,17 @@ from quorate.postgres.url import DatabaseUrl
 __all__ = ["Head", "StatementChannel"]
 
 CONNECTIONS: Final = 3
-"""The most connections for statements. Requests leave one of them to the renewal of sessions."""
+"""The most connections that a client uses for statements. One of them is kept free for renewing sessions."""
 STATEMENT_SECONDS: Final = 6.0
-"""The minimum timeout of a statement. The ``timeout`` of a URL also limits calls, and may be much shorter.
+"""The minimum timeout of a statement. It applies if the URL's ``timeout``, which also limits calls, is shorter.
 
 This value exceeds the routines' ``lock_timeout``, so a commit that waits for a lock gets an error from the server, and
 keeps its connection.
 """
 PAUSE_SECONDS: Final = (0.05, 0.5)
 """The first and the longest pause between attempts to attach."""
-CHANGES_MAX: Final = 3
-"""How many runs one request tries."""
+SERVER_CHANGES_MAX: Final = 3
+"""How many times one request is tried if the database server keeps restarting or changing."""
 
 _ATTACH: Final = "CALL {schema}.quorate_kv_attach(NULL, $1, $2)"
 
@@ -63,9 +63,10 @@ class Head(NamedTuple):
 
 @final
 class StatementChannel:
-    """The statements of one client. ``follow`` is called with each new run, before any statement uses it.
+    """Runs the statements of one client.
 
-    Its argument says whether the database has lost a revision that this client has seen.
+    ``follow`` is called whenever the client finds a new *run* of the database, as after a restart or a failover, and
+    before any statement goes there. Its argument says whether the database has lost a revision that this client saw.
     """
 
     def __init__(self, url: DatabaseUrl, follow: Callable[[bool], None]) -> None:
@@ -77,10 +78,13 @@ class StatementChannel:
         self.head: Head | None = None
         self.trouble = ""
         self.withheld_until = 0.0
-        """The time of ``time.monotonic()`` until which a holder that the database has forgotten may rely on its grant.
-        Any thread may read these three."""
-        self._follow = follow
-        self._turns = asyncio.Semaphore(max(connections - 1, 1))
+        """The time of ``time.monotonic()`` until which no lock or slot gets a new holder. Until then, a holder that the
+        database has forgotten may still rely on its grant.
+
+        Any thread may read ``head``, ``trouble`` and ``withheld_until``.
+        """
+        self._on_server_run = follow
+        self._ordinary_statement_limit = asyncio.Semaphore(max(connections - 1, 1))
         self._attaching: asyncio.Task[QuorateError | None] | None = None
         self._is_attached = False
         self._attached_at = self._pause = 0.0
@@ -108,10 +112,10 @@ class StatementChannel:
         With ``urgent_seconds`` as its time limit, the statement does not wait for its turn. A commit is never canceled,
         because other clients would then see it before a synchronous standby has it.
         """
-        for _ in range(CHANGES_MAX):
+        for _ in range(SERVER_CHANGES_MAX):
             if not self._is_attached:
                 await self.attached()
-            async with contextlib.nullcontext() if urgent_seconds else self._turns:
+            async with contextlib.nullcontext() if urgent_seconds else self._ordinary_statement_limit:
                 if not self._is_attached or (head := self.head) is None:
                     continue  # a statement has failed meanwhile, so all waiting ones share the next attempt
                 values = (head.run, self.revision, *arguments())
@@ -131,7 +135,7 @@ class StatementChannel:
             if head.run == self.head.run:
                 self.revision = max(self.revision, rows[-1][0])
                 return rows
-            if is_commit:  # the next run was judged without this revision
+            if is_commit:  # the check for lost revisions on the new server did not include this commit
                 raise Indeterminate(f"the database {self.url.shown} got a new server during the commit")
         raise Unreachable(self.trouble or f"the database {self.url.shown} is unavailable: it leads to changing servers")
 
@@ -153,11 +157,11 @@ class StatementChannel:
         try:
             rows = await self.database.fetch(_ATTACH, self.url.schema, self.revision, is_urgent=True)
         except NotReady as error:
-            if self.head is None:  # check only at the start; a client that has seen rows waits for their restore
+            if self.head is None:  # a client that has attached before has seen rows, so it waits for a restore
                 await refuse_empty_copy(self.database, TABLES)
             raise Unreachable(str(error)) from None
         except ConfigError as error:
-            if self.head is not None:  # new tables would get in the way of a restore
+            if self.head is not None:  # the tables have vanished; creating new ones would obstruct their restore
                 raise Unreachable(f"{error}; restore its tables, or restart this process to create new ones") from None
             await self._create()
             rows = await self.database.fetch(_ATTACH, self.url.schema, self.revision)
@@ -199,4 +203,4 @@ class StatementChannel:
                     head.withheld_ms / 1000,
                 )
         self.head, self.revision = head, max(self.revision, head.era)
-        self._follow(has_lost)
+        self._on_server_run(has_lost)

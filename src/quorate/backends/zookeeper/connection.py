@@ -103,15 +103,15 @@ class SessionConnection:
 
     def __init__(self, client: Any, ttl: float, report: Callable[[str], None], shown: str) -> None:
         self.opened: Final[Reply[None]] = Reply()
-        self.ended: Final[Reply[None]] = Reply()  # when the client stops using it
+        self.ended: Final[Reply[None]] = Reply()  # set when the client stops using this session
         self.watchers: Final[set[Watcher]] = set()
         self.is_over = False
         self.id = 0
         self.ttl = ttl
-        self._wanted = ttl
+        self._requested_ttl = ttl
         self._shown = shown
         self._report = report
-        self._confirmed = 0.0  # when the last request that the leader answered was sent, by `lease_clock`
+        self._confirmed_at = 0.0  # the send time, by `lease_clock`, of the last request that the leader answered
         self._renewing_since: float | None = None  # when the unanswered renewal was sent
         self._closed: Reply[None] | None = None
         self.client: Final = client
@@ -127,8 +127,8 @@ class SessionConnection:
         self._probes = Probes(lambda address: self._describe(address, self.ttl * PROBE_SHARE))
         self._authenticate = self.client._connection._authenticate_with_sasl
         self.client._connection._authenticate_with_sasl = self._log_in
-        self._denial = "ZooKeeper refused the user or password"
-        self._heard = 0.0  # when the last answer arrived
+        self._denial_message = "ZooKeeper refused the user or password"
+        self._last_answer_at = 0.0  # when the last answer arrived
         self.client.add_listener(self._handle_state)
         self.client.start_async()
 
@@ -140,7 +140,7 @@ class SessionConnection:
     @property
     def deadline(self) -> float:
         """See :attr:`quorate.backends.service.Session.deadline`."""
-        return self._confirmed + self.ttl * (1 - MARGIN_SHARE)
+        return self._confirmed_at + self.ttl * (1 - MARGIN_SHARE)
 
     def _try_server(self, host: str, ip: str, port: int, retry: Any) -> Any:
         """Connect to a server and use it until the connection ends. An open session skips a silent server."""
@@ -157,7 +157,7 @@ class SessionConnection:
         try:
             answer = self._invoke(timeout, request, xid)
         except SessionClosedRequireSaslError as error:
-            self._denial = SASL_REQUIRED
+            self._denial_message = SASL_REQUIRED
             raise AuthFailedError from error
         except Exception as error:
             self._handler.trouble = f"a server did not accept the connection: {error or type(error).__name__}"
@@ -165,7 +165,7 @@ class SessionConnection:
         self._handler.trouble = ""
         if isinstance(request, Connect) and answer[0].time_out > 0:
             self.ttl = answer[0].time_out / 1000
-            self._confirmed = max(self._confirmed, began)
+            self._confirmed_at = max(self._confirmed_at, began)
             self._probes.forget()
         return answer
 
@@ -177,12 +177,14 @@ class SessionConnection:
             if self.id and isinstance(error.__cause__, ConnectionDropped):
                 raise error.__cause__ from None  # the same login has worked before, so try another server
             reason = error.__cause__ or type(error).__name__
-            self._denial = f"the SASL login to ZooKeeper failed: {reason}; check the user and password, or the ticket"
+            self._denial_message = (
+                f"the SASL login to ZooKeeper failed: {reason}; check the user and password, or the ticket"
+            )
             raise AuthFailedError from error
 
     def _read_answer(self, *arguments: Any) -> Any:
         """Connect again when an answer is missing. kazoo raises RuntimeError, which would end its thread."""
-        self._heard = time.monotonic()
+        self._last_answer_at = time.monotonic()
         try:
             return self._read_response(*arguments)
         except RuntimeError as error:
@@ -216,8 +218,8 @@ class SessionConnection:
             self.close()
         elif answered.error is not None:
             return  # the next connection tries again
-        elif self.ttl > self._wanted * 1.001:
-            self.opened.fail(too_short(self._wanted, self.ttl))
+        elif self.ttl > self._requested_ttl * 1.001:
+            self.opened.fail(too_short(self._requested_ttl, self.ttl))
             self.close()
         else:
             self.id = self.client._session_id & (1 << 63) - 1
@@ -226,7 +228,7 @@ class SessionConnection:
     def _end_lost_session(self) -> None:
         denied = self.client.client_state == "AUTH_FAILED"
         self.close()
-        self.opened.fail(AccessDenied(self._denial) if denied else SessionLost())
+        self.opened.fail(AccessDenied(self._denial_message) if denied else SessionLost())
         self._report("lost")
 
     def close(self) -> Reply[None]:
@@ -259,7 +261,9 @@ class SessionConnection:
         elif self._renewing_since is None:
             self._renewing_since = time.monotonic()
             self.call("sync_async", "/").then(self._renewed)
-        elif time.monotonic() - max(self._renewing_since, self._heard) > max(self.ttl * SILENCE_SHARE, SILENCE_SECONDS):
+        elif time.monotonic() - max(self._renewing_since, self._last_answer_at) > max(
+            self.ttl * SILENCE_SHARE, SILENCE_SECONDS
+        ):
             self._renewing_since = None
             with contextlib.suppress(OSError, AttributeError):  # it is being closed
                 self.client._connection._socket.shutdown(socket.SHUT_RDWR)
@@ -303,7 +307,7 @@ class SessionConnection:
 
         def settle(answered: Any) -> None:
             if proves and answered.exception is None:
-                self._confirmed = max(self._confirmed, sent)
+                self._confirmed_at = max(self._confirmed_at, sent)
             _settle(reply, answered, self.is_over)
 
         result.rawlink(settle)

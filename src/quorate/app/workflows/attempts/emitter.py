@@ -33,28 +33,28 @@ class Emitter:
         self, engine: Engine, stored: StoredRun, step: Step, context: StepContext, is_stopped: Callable[[], bool]
     ) -> None:
         assert stored.outputs is not None, "the workflow has outputs"
-        self._log: OutputLog = stored.outputs
+        self._output_log: OutputLog = stored.outputs
         self._engine = engine
         self._stored = stored
         self._step = step
         self._context = context
         self._is_stopped = is_stopped
-        self._id = random_id(6)
+        self._attempt_id = random_id(6)
         self._pending: list[tuple[str, bytes]] = []
         self._pending_bytes = self._sent_count = 0
-        self._sender: asyncio.Task[None] | None = None
+        self._sending_task: asyncio.Task[None] | None = None
         self._is_open = True
 
     async def run(self, proceed: Callable[[], Awaitable[Any]]) -> Any:
         """Run the step's code, wait until its items are durable, and then return its result or raise its error."""
-        log, key = self._log, self._step.key
-        self._context.emit, log.attempts[key] = self._emit, self._id
+        log, key = self._output_log, self._step.key
+        self._context.emit, log.attempts[key] = self._emit, self._attempt_id
         try:
             if self._context.transaction is None:
                 await self.retract()
             else:
-                # Items of an earlier attempt must stay if that attempt has committed. Only the transaction can find
-                # that out, so it calls retract() itself.
+                # The items of an earlier attempt must stay if that attempt has committed its SQL. That is known only
+                # inside the step's transaction, so the transaction calls retract() itself.
                 self._context.transaction.emitter = self
             return await proceed()
         finally:
@@ -63,33 +63,33 @@ class Emitter:
                 await self.flush()
             finally:
                 self._pending.clear()
-                if log.attempts.get(key) == self._id:
+                if log.attempts.get(key) == self._attempt_id:
                     del log.attempts[key]
 
     async def retract(self) -> None:
         """Withdraw the output items that the step has emitted so far, because its code is about to run from the top."""
         await self.flush()
-        if self._log.has_items_of(key := self._step.key):
+        if self._output_log.has_items_of(key := self._step.key):
             # Shield the write, because an interrupted write would force the worker to reload the run.
-            await asyncio.shield(self._log.retract_step(key))
+            await asyncio.shield(self._output_log.retract_step(key))
         self._sent_count = 0
 
     async def flush(self) -> None:
         """Wait until the items that were emitted so far are durable."""
-        if self._sender is not None and not self._is_stopped():
-            await asyncio.wait([self._sender])
+        if self._sending_task is not None and not self._is_stopped():
+            await asyncio.wait([self._sending_task])
 
     async def _emit(self, name: str, data: bytes) -> None:
-        while self._pending_bytes > PENDING_BYTES_MAX and self._sender is not None:
-            await asyncio.wait([self._sender])
+        while self._pending_bytes > PENDING_BYTES_MAX and self._sending_task is not None:
+            await asyncio.wait([self._sending_task])
         if self._context.mistake is not None:
             raise LimitExceeded(self._context.mistake[0])
         if not self._is_open:
             raise ConfigError(f"the step {self._step.name}() has ended, so its tasks cannot emit: await them in it")
         self._pending.append((name, data))
         self._pending_bytes += len(data) + 16
-        if self._sender is None:
-            self._sender = self._engine.environment.tasks.start(self._send_all())
+        if self._sending_task is None:
+            self._sending_task = self._engine.environment.tasks.start(self._send_all())
 
     async def _send_all(self) -> None:
         while self._pending and not self._is_stopped() and self._stored.record.ended is None:
@@ -109,13 +109,13 @@ class Emitter:
             self._sent_count += len(items)
             self._pending_bytes -= sum(len(data) + 16 for _, data in items)
         self._pending.clear()
-        self._sender, self._pending_bytes = None, 0
+        self._sending_task, self._pending_bytes = None, 0
 
     async def _send(self, items: list[tuple[str, bytes]]) -> bool:
         """Store a batch, directly or through the run's current owner. Return False if the run has too many items."""
-        state, arguments = self._stored.state, (self._step.key, self._id, self._sent_count, items)
+        state, arguments = self._stored.state, (self._step.key, self._attempt_id, self._sent_count, items)
         if state.refusal is None:
-            return await self._log.append(*arguments)
+            return await self._output_log.append(*arguments)
         address = state.key.address
         run = self._engine.caller.reference(state.definition, address.key, address.slot, SEND_TIMEOUT_SECONDS)
         return bool(await run.add_items(self._stored.record.incarnation, *arguments))

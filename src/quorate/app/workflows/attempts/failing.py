@@ -28,8 +28,8 @@ class Failures:
         self.total = 0
         self._failures = Starts()
         self._last_error = ""
-        self._totals: deque[tuple[float, int]] = deque()
-        """Samples of ``total`` within the window, as pairs of a time and a value."""
+        self._total_samples: deque[tuple[float, int]] = deque()
+        """Samples of ``total`` from the last ``WINDOW_SECONDS``, as pairs of a time and a value."""
         self._total_before_window = 0
         """The total at the beginning of the window."""
 
@@ -43,7 +43,7 @@ class Failures:
 
         Call this every few seconds, because it also samples ``total``.
         """
-        totals = self._totals
+        totals = self._total_samples
         if not totals or totals[-1][1] != self.total:
             totals.append((now, self.total))
         while totals and totals[0][0] <= now - WINDOW_SECONDS:

@@ -191,7 +191,7 @@ class RunPermits:
         """Yield a journal entry for each waiting step, to show to operators."""
         for key, ticket in self._tickets.items():
             step, limit = steps[key], steps[key].policy.limit
-            is_local = self._parking.client_of(step.policy).waits_for_worker
+            is_local = self._parking.client_of(step.policy).waits_for_step_concurrency
             where = "its worker" if is_local or limit is None else f"the limit {limit.name}"
             yield key, JournalEntry("sleep", f"{step.name}: a place in {where}", ticket.waiter.since, step.line)
 

@@ -18,7 +18,7 @@ from quorate.app.workflows.replay.replay import Replay, Step
 __all__ = ["advance", "is_code_behind", "leave", "waits_of"]
 
 ENTRIES_TO_END_RUN: Final = 3
-"""To also end the run, a commit needs room for this many entries besides the last step's outcome."""
+"""How many extra entries a commit needs to store the end of a run together with the outcome of its last step."""
 
 
 def advance(run: RunState) -> None:
@@ -70,9 +70,10 @@ def leave(run: RunState, error: BaseException | None = None, *, is_retried: bool
 
 
 def _resume(run: RunState) -> None:
-    """Ask for a commit before any attempt starts.
+    """Continue a run that was loaded or woken: ask for a commit before any attempt starts.
 
-    If the store refuses writes, that commit fails first. So no step is executed again and again in vain.
+    If the store refuses writes, that commit fails and no step runs. Without it, a step would run again and again,
+    because its outcome could never be stored.
     """
     replay = run.replay
     assert replay is not None, "the run is loaded"
@@ -139,7 +140,11 @@ def _reuse_outcome(run: RunState, open_step: OpenStep, step: Step) -> None:
 
 
 def _store_or_wait(run: RunState, replay: Replay) -> None:
-    """Store the results of finished steps and ended waits. If there are none, set the alarm or let the run wait."""
+    """Store the results of finished steps and ended waits.
+
+    If there are none but steps are in progress, set the alarm for the next timer. If no step is in progress either,
+    ask for a commit that records the run as waiting.
+    """
     steps = run.steps
     waits = waits_of(run) if replay.waits or replay.new_waits else None
     finished = steps.finished
@@ -160,7 +165,7 @@ def _may_deliver_early(run: RunState, open_step: OpenStep) -> bool:
     """Return whether ``run()`` may receive a step's outcome before that outcome is durable.
 
     If ``run()`` then kills the worker, the outcome is lost, and the next owner repeats the step with ``is_inherited``
-    set. The outcome of such a step is always stored first, so that the step is not repeated after every crash.
+    set. An inherited step's outcome is never delivered early. Otherwise each new owner would repeat the step and die.
     """
     return not (
         open_step.is_inherited or open_step.runner is not None or run.program.outputs or run.surroundings.replays_always
@@ -187,7 +192,7 @@ def _deliver_early(run: RunState, replay: Replay, open_step: OpenStep) -> None:
 
 
 def _rest(run: RunState) -> None:
-    """Keep a waiting run loaded until ``rests_until``, and then unload it."""
+    """Keep a waiting run in memory until the time ``run.rests_until``, and then unload it."""
     replay = run.replay
     assert replay is not None, "the run is loaded"
     if run.steps.has_work():  # a step has received its permit in the meantime
@@ -209,7 +214,7 @@ def _rest(run: RunState) -> None:
 
 
 def is_code_behind(run: RunState) -> bool:
-    """Return whether ``run()`` has not processed the last stored outcome, whether not yet or because of a fault."""
+    """Return whether the journal has an outcome that ``run()`` has not processed, for example because it hit a bug."""
     return run.replay is None or run.steps_done != run.position
 
 
@@ -229,8 +234,8 @@ def _settle(run: RunState) -> None:
 def _close(run: RunState) -> None:
     """Store the results of a deactivating run's attempts, or hand the attempts over to the next owner.
 
-    A pending cancel is stored before the outcomes of those attempts. Otherwise it would come too late, because the next
-    owner replays all stored outcomes before it looks for a cancel in the record.
+    A pending cancel is written to the journal before the outcomes of the attempts. The next owner replays the whole
+    journal before it looks for a cancel in the run's record, so the cancel would otherwise take effect too late.
     """
     steps, replay = run.steps, run.replay
     if steps.finished and replay is not None and replay.fault is None and is_cancel_due(run, replay):

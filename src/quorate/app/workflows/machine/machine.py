@@ -1,4 +1,4 @@
-"""The entry point of the state machine."""
+"""The entry point of a run's state machine: :func:`step` applies one event, and returns what to do."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ from quorate.app.workflows.machine.run import ACTIVE, DECISIONS, RunState
 __all__ = ["holdings_of", "step", "wanted_rows"]
 
 PARENTS_PER_READ: Final = 100
-"""The most rows of waiting parent runs that an ended run reads at a time, to send them its outcome."""
-_ACTIVE: Final = frozenset(ACTIVE)
+"""An ended run sends its outcome to the parent runs that wait for it. It reads at most this many at a time."""
+_ACTIVE_PHASES: Final = frozenset(ACTIVE)
 
 
 def step(run: RunState, event: RunEvent, now: float) -> Decision:
@@ -27,7 +27,7 @@ def step(run: RunState, event: RunEvent, now: float) -> Decision:
 
 def holdings_of(run: RunState) -> Holdings:
     """Return the resources that the run needs in its worker. The same object is returned until they change."""
-    is_active = run.awaits is not None or run.phase in _ACTIVE
+    is_active = run.awaits is not None or run.phase in _ACTIVE_PHASES
     is_busy = is_active and (run.awaits is not None or run.phase != "resting")
     held = run.holdings
     if (

@@ -35,7 +35,10 @@ StepState: TypeAlias = Literal["due", "queued", "running", "stopping", "finished
 
 
 class OpenStep:
-    """A step without a durable outcome. ``step`` is None if the current execution of ``run()`` has not begun it."""
+    """A step whose outcome is not stored yet.
+
+    The attribute ``step`` is None if the current execution of ``run()`` has not reached the step.
+    """
 
     __slots__ = ("entry", "is_inherited", "key", "runner", "state", "step")
 
@@ -48,8 +51,8 @@ class OpenStep:
         self.is_inherited = False
         """Whether it may have been running when a worker died."""
         self.runner: AttemptToken | None = None
-        """If a former owner of the run executes the attempt, the token that locates it. That worker keeps the result
-        until this worker has stored it."""
+        """Set if the attempt runs in a former owner of the run; the token locates the attempt there. The former owner
+        keeps the result until this worker has stored it."""
 
     @property
     def kind(self) -> str:
@@ -120,8 +123,8 @@ class OpenSteps:
         if open_step.state == "running":
             actions.append(AbandonAttempt(open_step.key))
         elif open_step.state == "queued" or (open_step.state == "paused" and open_step.entry.error is None):
-            # A pause before a retry ends now. But a paused entry with an error is a call that has failed for good, and
-            # whose receiver must still be told to skip it. That pause continues.
+            # Do not wait for a permit or a retry. A paused step with an error is different, and stays paused: it is a
+            # call that has failed for good, and it waits to tell its receiver to skip the call.
             self.make_due(open_step)
 
     def make_due(self, open_step: OpenStep) -> None:

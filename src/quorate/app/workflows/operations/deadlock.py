@@ -34,10 +34,10 @@ REQUESTS_MAX: Final = 1000
 
 @functools.cache
 def record_method(workflow: str) -> Method:
-    """Return a caller-side declaration of ``Runs.record`` as a ``@read`` method, so that a call returns one value.
+    """Return a ``Method`` with which a caller gets a run's record as a single value.
 
-    The run itself serves ``record`` as a stream, because streams do not wait for other calls. If it served a read, that
-    read would queue behind the ``status`` call that started the search and is waiting for it.
+    The run serves ``Runs.record`` as a stream, and only the caller declares it as ``@read``. A stream does not wait for
+    other calls. A real read could queue behind a ``status`` call that is itself waiting for this search for deadlocks.
     """
 
     async def record() -> RunRecord:
@@ -59,7 +59,7 @@ class DeadlockFinder:
     async def find(self, limit: str, group: str | None = None) -> str:
         """Describe a deadlock of a limit, or of one of its groups. Returns an empty string if there is none."""
         with contextlib.suppress(QuorateError, LookupError):
-            for name, holders in await self._ask(PREFIX + limit, b"", "rivals", group):
+            for name, holders in await self._call_method(PREFIX + limit, b"", "rivals", group):
                 self._seen = {(PREFIX + limit, name)}
                 if await self._are_blocked(holders):
                     workflow, _, id = split_run(holders[0])
@@ -70,7 +70,7 @@ class DeadlockFinder:
                     )
         return ""
 
-    async def _ask(self, component: str, key: bytes, method: str, *arguments: Any) -> Any:
+    async def _call_method(self, component: str, key: bytes, method: str, *arguments: Any) -> Any:
         self._request_count += 1
         if self._request_count > REQUESTS_MAX:
             raise LookupError("the search is too long")
@@ -88,16 +88,16 @@ class DeadlockFinder:
     async def _is_blocked(self, workflow: str, id: str, *, is_holder: bool = False) -> bool:
         if (workflow, id) in self._seen:
             return True
-        record: RunRecord = await self._ask(workflow, id.encode(), "record")
+        record: RunRecord = await self._call_method(workflow, id.encode(), "record")
         if record.is_queued:
-            # A queued run that holds a permit is about to begin. A queued run without a limit only waits for
-            # ``after=``.
+            # Two kinds of queued run are not blocked. One that already holds a permit is about to begin. One without a
+            # limit only waits for the start time that was given with ``after=``.
             if is_holder or not record.limit:
                 return False
             if (queue := (PREFIX + record.limit, record.group)) in self._seen:
                 return True
             self._seen.add(queue)
-            blockers = await self._ask(queue[0], b"", "rivals", record.group)
+            blockers = await self._call_method(queue[0], b"", "rivals", record.group)
             return bool(blockers) and await self._are_blocked(blockers[0][1])
         if not (record.is_waiting and record.waits) or record.timer is not None:
             return False

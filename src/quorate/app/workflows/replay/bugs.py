@@ -19,7 +19,7 @@ from quorate.app.workflows.replay.steps import Fault
 
 __all__ = ["CanceledBug", "describe_bug", "find_waiting_line", "report_unawaited"]
 
-_AWAITS: Final = ("YIELD_FROM", "JUMP_BACKWARD_NO_INTERRUPT", "YIELD_VALUE", "RESUME")
+_AWAIT_OPCODES: Final = ("YIELD_FROM", "JUMP_BACKWARD_NO_INTERRUPT", "YIELD_VALUE", "RESUME")
 """The bytecode instructions at which a traceback shows an exception that was thrown into a coroutine at an await.
 
 These cover Python 3.10 to 3.13.
@@ -31,8 +31,8 @@ _log = logging.getLogger("quorate.app")
 class CanceledBug(msgspec.Struct, frozen=True):
     """How far a run had come when it hit a bug: its number of compensations, and the keys of its open steps.
 
-    It is stored in the journal entry of the cancel that ends such a run. Once the bug is fixed, a replay gets further
-    before it reaches that entry. The replay uses these values to discard the extra progress, so that the run ends in
+    If the run is then canceled, this is stored in the cancel's journal entry. A replay with the fixed code runs past
+    the bug before it sees the cancel. It uses these values to discard what it did past the bug, so that the run ends in
     the same way as before the fix.
     """
 
@@ -71,7 +71,7 @@ def _is_from_asyncio(error: BaseException) -> bool:
     while last.tb_next is not None:
         last = last.tb_next
     frame = last.tb_frame
-    is_at_await = last.tb_lasti >= 0 and dis.opname[frame.f_code.co_code[last.tb_lasti]] in _AWAITS
+    is_at_await = last.tb_lasti >= 0 and dis.opname[frame.f_code.co_code[last.tb_lasti]] in _AWAIT_OPCODES
     return is_at_await or frame.f_globals.get("__name__") == "asyncio.mixins"
 
 
