@@ -172,7 +172,9 @@ class TaskApp:
         definition, key = self.queues[queue].__quorate__, f"{queue}-{random_id(15)}".encode()
         # Do not call at(). In a forked process it would reconnect to the app, and that fails if no worker is running.
         # Inserting the row needs no such connection.
-        run: Any = q.WorkflowHandle(definition, self.app._detached, key, definition.slot_of(key), CALL_TIMEOUT, None)
+        run: Any = q.WorkflowHandle(
+            definition, self.app._detached_caller, key, definition.slot_of(key), CALL_TIMEOUT, None
+        )
         after = None if enqueued.run_after is None else enqueued.run_after - enqueued.enqueued_at
         connection = connections[self.database.name]
         self.database.send_sync(connection, run.start, enqueued, priority=enqueued.priority, after=after)

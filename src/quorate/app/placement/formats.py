@@ -34,7 +34,7 @@ from quorate.app.placement.table import (
     RUNS_FORMAT,
     component_key,
     put_declaration,
-    put_requests,
+    put_finalize_requests,
 )
 from quorate.app.placement.watcher import TableWatcher
 from quorate.app.state.store import Address
@@ -135,12 +135,12 @@ class FormatGuard:
         key, table = component_key(component), self._table
         row = await self._client.get(key)
         # The comparisons keep a worker whose table is behind from replacing a later marker.
-        if row is not None and row.mod_revision <= table.revision and table.marked.get(component, 1) < format:
+        if row is not None and row.mod_revision <= table.revision and table.marker_formats.get(component, 1) < format:
             marked = put_declaration(component, table.declarations[component], format)
             unchanged = op.mod_revision(key) == row.mod_revision
             await commit_with_reserve(self._client.transaction().when(unchanged).then(marked))
         # Wait for the marker to appear in the table. By then, the table also lists every worker that joined before it.
-        if table.marked.get(component, 1) < format:
+        if table.marker_formats.get(component, 1) < format:
             await self._watcher.change(POLL_SECONDS)
 
     async def prepare_message(self) -> None:
@@ -194,8 +194,8 @@ class FormatGuard:
 
         Returns the older workers, without waiting for them. When they have left, a worker finalizes the app.
         """
-        if FINALIZE[format] not in self._table.requests:
-            await commit_with_reserve(self._client.transaction().then(*put_requests(format)))
+        if FINALIZE[format] not in self._table.finalize_requests:
+            await commit_with_reserve(self._client.transaction().then(*put_finalize_requests(format)))
         return await self.finish_finalizing(format)
 
     async def finish_finalizing(self, format: int) -> list[str]:
