@@ -178,7 +178,7 @@ class Membership:
     async def _register_name(self, session: Session) -> None:
         """Register the given name, or the node's name with the first free number."""
         if not self.worker.name:
-            for number in range(1, NAMES_MAX):
+            for number in range(1, NAMES_MAX + 1):
                 name = f"{self.worker.node}-{number}"
                 if name in self._watcher.table.workers:
                     continue
