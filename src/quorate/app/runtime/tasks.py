@@ -64,6 +64,7 @@ class _WithoutExit(Coroutine[Any, Any, Any]):
     cr_code = property(attrgetter("coroutine.cr_code"))
     cr_frame = property(attrgetter("coroutine.cr_frame"))
     cr_running = property(attrgetter("coroutine.cr_running"))
+    cr_state = property(attrgetter("coroutine.cr_state"))  # since Python 3.15
     cr_suspended = property(attrgetter("coroutine.cr_suspended"))
 
 

@@ -71,6 +71,8 @@ cdef class InvocationCoroutine(Awaitable):
             return False
         if name in ("cr_frame", "cr_await"):
             return None
+        if name == "cr_state":  # since Python 3.15, inspect.getcoroutinestate() reads only this
+            return "CORO_CLOSED"
         if name in ("__name__", "__qualname__") and self.invocation is not None and self.invocation.name is not None:
             return self.invocation.name if self.invocation.method is None else self.invocation.method.path
         raise AttributeError(name)

@@ -22,7 +22,7 @@ __all__ = ["CanceledBug", "describe_bug", "find_waiting_line", "report_unawaited
 _AWAIT_OPCODES: Final = ("YIELD_FROM", "JUMP_BACKWARD_NO_INTERRUPT", "YIELD_VALUE", "RESUME")
 """The bytecode instructions at which a traceback shows an exception that was thrown into a coroutine at an await.
 
-These cover Python 3.10 to 3.13.
+These cover Python 3.10 to 3.15.
 """
 
 _log = logging.getLogger("quorate.app")
