@@ -70,8 +70,12 @@ class Emitter:
         """Withdraw the output items that the step has emitted so far, because its code is about to run from the top."""
         await self.flush()
         if self._output_log.has_items_of(key := self._step.key):
-            # Shield the write, because an interrupted write would force the worker to reload the run.
-            await asyncio.shield(self._output_log.retract_step(key))
+            # Write in a separate asyncio task, because an interrupted write would force the worker to reload the run.
+            # If this attempt is interrupted, an error of the write concerns nobody. asyncio.shield() would log it.
+            write = asyncio.ensure_future(self._output_log.retract_step(key))
+            write.add_done_callback(lambda _: write.cancelled() or write.exception())
+            await asyncio.wait([write])
+            write.result()
         self._sent_count = 0
 
     async def flush(self) -> None:
