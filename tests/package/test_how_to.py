@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import importlib.util
 import json
 import sys
 from collections.abc import Callable
@@ -25,17 +26,18 @@ Load = Callable[..., ModuleType]
 
 
 @pytest.fixture
-def load(monkeypatch: pytest.MonkeyPatch) -> Load:
+def load(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Load:
     """Return a function that imports recipes as one module. ``inside`` is added to the body of each component."""
 
     def load_recipes(*names: str, inside: str = "") -> ModuleType:
-        module = ModuleType("recipes")
-        monkeypatch.setitem(sys.modules, module.__name__, module)
         source = "\n".join(RECIPES[name] for name in ("start", *names))
-        exec(
-            compile(source.replace("[str]):\n", f"[str]):\n{inside}"), "how-to.md", "exec", dont_inherit=True),
-            vars(module),
+        (path := tmp_path / "recipes.py").write_text(
+            source.replace("[str]):\n", f"[str]):\n{inside}"), encoding="utf-8"
         )
+        spec = importlib.util.spec_from_file_location("recipes", path)
+        module = importlib.util.module_from_spec(spec)
+        monkeypatch.setitem(sys.modules, "recipes", module)
+        spec.loader.exec_module(module)
         return module
 
     return load_recipes
