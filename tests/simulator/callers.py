@@ -187,15 +187,15 @@ class Caller:
     async def settle(self, how="retry"):
         """Retry or drop the messages that Quorate has stopped delivering because they failed too often."""
         admin = self._stage.admin
-        for component, key, name in self._stage.ledger.find_rows("failed"):
+        for component, key, name in self._stage.store_history.find_rows("failed"):
             await admin.change(Settle(address_of(admin, component, key or None), name, how))
 
     async def drop_for_limits(self):
         """Try to drop the undelivered messages that a limit has sent or is to receive."""
-        admin, ledger = self._stage.admin, self._stage.ledger
-        for component, key, name in ledger.find_rows("message"):
-            data = ledger.rows[component, key].get(("message", name))
-            if data and "limit:" in component + ledger.read_message(data)[0]:
+        admin, store_history = self._stage.admin, self._stage.store_history
+        for component, key, name in store_history.find_rows("message"):
+            data = store_history.rows[component, key].get(("message", name))
+            if data and "limit:" in component + store_history.read_message(data)[0]:
                 await admin.change(Settle(address_of(admin, component, key or None), name, "drop"))
 
     async def look_at_limit(self, limit):

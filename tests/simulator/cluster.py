@@ -41,7 +41,8 @@ class Cluster:
         self.index = self._last_session_id = 0
         self.sender = None
         """A pair for the command being applied: the process that sent it, and the wall time of sending."""
-        self.watchers = []
+        self.waiting_query_retries = []
+        """For each query that waits for a change of the store, a function that tries again to answer it."""
         self.on_placement = lambda event: None
         """Called with each change of the keys below ``live/``: the app's workers, slot plans and slot claims.
 
@@ -75,8 +76,8 @@ class Cluster:
         if placement_events := [event for event in events if b"/live/" in event.name]:
             for event in placement_events:
                 self.on_placement(event)
-            watchers, self.watchers = self.watchers, []
-            for recheck in watchers:
+            waiting_query_retries, self.waiting_query_retries = self.waiting_query_retries, []
+            for recheck in waiting_query_retries:
                 recheck()
         return result
 
@@ -334,7 +335,7 @@ class Runner:
         if not self._connection.cut_off:
             is_answered, value = query.look()
             if not is_answered and world.now < query.until:
-                self._cluster.watchers.append(lambda: self._answer_query(query, callback))
+                self._cluster.waiting_query_retries.append(lambda: self._answer_query(query, callback))
                 return
             query.tell(value)
         elif world.now < query.until:

@@ -126,7 +126,7 @@ def _make_consistent(settings, features, workflows, events):
 
 
 def _draw_limit_options(features):
-    """Return random options for a limit; see ``spelling.BOUNDS``."""
+    """Return random options for a limit; see ``spelling.LIMIT_OPTIONS``."""
     bounds = features.maybe(0.45, concurrency=[1, 1, 2], per_group=[1], rate=[(1, 1.0), (2, 2.0)]) or {"concurrency": 1}
     changes = [{"since": 2}, {"until": 2}, *[{"rate_since": 2}] * 2 * ("rate" in bounds and len(bounds) > 1)]
     return bounds | (features.one_of(*changes) if features.has("deployments", 0.6) else {})

@@ -37,7 +37,7 @@ _MAP_STOP_CHECK = "if self._must_stop(task):\n                    raise asyncio.
 _SETTLING_SHARES_NO_COMMIT = Edit(ADVANCING, "run.replay is None or run.steps_done != run.position", "False")
 _IS_REFUSAL = "if not is_transient(error):"
 
-CANCELS = (
+CANCEL_BUGS = (
     Mutation(
         "cancel-is-an-ordinary-error",
         "gather(return_exceptions=True) hides a cancel, a task on a plain future misses it, and it breaks locks.",
@@ -149,7 +149,7 @@ CANCELS = (
     ),
 )
 
-TIME = (
+TIMING_BUGS = (
     Mutation(
         "stored-signal-loses-to-timeout",
         "A wait times out although its signal was stored before the run reached that wait.",
@@ -200,7 +200,7 @@ TIME = (
     ),
 )
 
-DEPLOYMENTS = (
+DEPLOYMENT_BUGS = (
     Mutation(
         "old-code-takes-other-branch",
         "Code without a patch runs the old step although the run has begun the step behind that patch.",
@@ -275,7 +275,7 @@ DEPLOYMENTS = (
     ),
 )
 
-MOVES = (
+SLOT_MOVE_BUGS = (
     Mutation(
         "planned-move-repeats-step",
         "A step is interrupted after two seconds and repeated when its slot moves to a worker that joins.",
@@ -342,7 +342,7 @@ MOVES = (
     ),
 )
 
-REPAIRS = (
+RESUME_BUGS = (
     Mutation(
         "failed-parent-drops-outcome-of-child",
         "A resumed run waits forever for a child that has ended while the run was failed.",
@@ -425,7 +425,7 @@ REPAIRS = (
     ),
 )
 
-OUTPUTS = (
+OUTPUT_BUGS = (
     Mutation(
         "item-of-bug-replaces-right-one",
         "Readers get an item that code with a bug has emitted, and never the one of the corrected code.",
@@ -455,7 +455,7 @@ OUTPUTS = (
     ),
 )
 
-REQUESTS = (
+RUN_REQUEST_BUGS = (
     Mutation(
         "signals-share-idempotency-keys",
         "A signal is dropped or refused because another signal of that run has had the same idempotency_key.",
@@ -526,7 +526,7 @@ REQUESTS = (
     ),
 )
 
-LIMITS = (
+LIMIT_BUGS = (
     Mutation(
         "rate-counts-step-before-its-code",
         "Steps start closer together than their rate allows if middleware or the retraction of items delays some.",
@@ -642,7 +642,7 @@ LIMITS = (
     ),
 )
 
-MESSAGES = (
+MESSAGE_BUGS = (
     Mutation(
         "signal-message-to-ended-run-fails",
         "A signal that is sent as a message to a run that has ended is retried, and then set aside as failed.",
@@ -683,7 +683,7 @@ MESSAGES = (
     ),
 )
 
-OTHERS = (
+OTHER_BUGS = (
     Mutation(
         "journal-overflows-small-head",
         "A run cannot store its steps or its end in a store that takes only small values.",
@@ -799,4 +799,15 @@ OTHERS = (
     ),
 )
 
-OLD_BUGS = (*CANCELS, *TIME, *DEPLOYMENTS, *MOVES, *REPAIRS, *OUTPUTS, *REQUESTS, *LIMITS, *MESSAGES, *OTHERS)
+OLD_BUGS = (
+    *CANCEL_BUGS,
+    *TIMING_BUGS,
+    *DEPLOYMENT_BUGS,
+    *SLOT_MOVE_BUGS,
+    *RESUME_BUGS,
+    *OUTPUT_BUGS,
+    *RUN_REQUEST_BUGS,
+    *LIMIT_BUGS,
+    *MESSAGE_BUGS,
+    *OTHER_BUGS,
+)

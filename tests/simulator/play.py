@@ -68,9 +68,11 @@ def play(story):
     violations = director.play()
     stage = director.stage
     transcript = [(round(time - director.began, 6), name, text) for time, name, text in stage.world.transcript]
-    counts = collections.Counter(write.status for history in stage.ledger.histories for write in history.writes[-1:])
-    counts |= {"attempts": len(stage.witness.attempts), "effects": len(stage.ledger.effects)}
-    counts |= {"scheduled runs": len(stage.ledger.schedules.runs)}
+    counts = collections.Counter(
+        write.status for history in stage.store_history.histories for write in history.writes[-1:]
+    )
+    counts |= {"attempts": len(stage.witness.attempts), "effects": len(stage.store_history.effects)}
+    counts |= {"scheduled runs": len(stage.store_history.schedules.runs)}
     transactions = [attempt.transaction for attempt in stage.witness.attempts if attempt.transaction]
     counts |= {"commits of steps": sum(transaction.committed_at < math.inf for transaction in transactions)}
     counts |= {"troubles": len(stage.fault_intervals), "passes": stage.world.passes}
@@ -185,7 +187,7 @@ class Director:
         """Wait until the schedules have started all runs due so far. Then delete them, so that the app can be idle."""
         if self.story.schedules is None:
             return []
-        rows, requests = self.stage.ledger.schedules, self.stage.requests
+        rows, requests = self.stage.store_history.schedules, self.stage.requests
         rows.faults_ended_at = self.world.now
         violations = self._wait_until_resolved(lambda: due_times.find_missing_runs(self.judge), 4 * PROGRESS_SECONDS)
 
@@ -251,7 +253,7 @@ class Director:
     # The end
 
     def _open_runs(self):
-        return [history for history in self.stage.ledger.histories if history.last.record.ended is None]
+        return [history for history in self.stage.store_history.histories if history.last.record.ended is None]
 
     def _request_for_each_run(self, action, runs, **options):
         requests = [callers.submit(self.stage, action, **options, **({"run": run} if run else {})) for run in runs]
@@ -259,18 +261,18 @@ class Director:
         return self._await_progress()
 
     def _end_runs(self):
-        while self.stage.ledger.find_rows("message") and self.world.now < self.judge.first_idle_at + 10_000:
+        while self.stage.store_history.find_rows("message") and self.world.now < self.judge.first_idle_at + 10_000:
             self._jump_clock(61)  # triggers the next retry of each message that a run refuses
         for action in ("cancel", "end", "end", "end"):  # a clean-up may start further runs
             if violations := self._request_for_each_run(action, [history.name for history in self._open_runs()]):
                 return violations
-        if self.stage.ledger.find_rows("failed") and (
+        if self.stage.store_history.find_rows("failed") and (
             violations := self._request_for_each_run("settle", [None], how="drop")
         ):
             return violations
         if "expire" in (self.story.accounts or {}):
             return self._request_for_each_run("erase", ["Bank/"] * ("has_others" in self.story.accounts))
-        keys = {f"{component}/{key.decode()}" for component, key, _ in self.stage.ledger.find_rows("head")}
+        keys = {f"{component}/{key.decode()}" for component, key, _ in self.stage.store_history.find_rows("head")}
         return self._request_for_each_run("erase", sorted(key for key in keys if key.startswith(("Account/", "Bank/"))))
 
     def _let_days_pass(self):

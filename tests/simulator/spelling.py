@@ -54,7 +54,7 @@ store. "attempt" and "attempt ends": a step's code begins or ends. "call": a met
 transaction begins, sends its commit, or has committed. "marked": a row is inserted into quorate_marks. The remaining
 names are statuses, and mean that a run is stored with that status.
 """
-BOUNDS = ("concurrency", "per_group", "rate", "since", "until", "rate_since")
+LIMIT_OPTIONS = ("concurrency", "per_group", "rate", "since", "until", "rate_since")
 """The options of a limit in a story.
 
 ``since`` is the program version that adds the limit, ``until`` removes it, and ``rate_since`` adds its rate.
@@ -66,7 +66,7 @@ TIMING_OPTIONS = ("cue", "of", "skip", "delay")
 def check(story):
     """Raise ValueError for the first name that is unknown."""
     _require_known("store", [story.store], ("cluster", "database"))
-    _require_known("bound of a limit", [*(story.pool or ()), *(story.gate or ())], BOUNDS)
+    _require_known("bound of a limit", [*(story.pool or ()), *(story.gate or ())], LIMIT_OPTIONS)
     _require_known("option of the accounts", story.accounts or (), inspect.getfullargspec(declare_accounts).kwonlyargs)
     for node in story.nodes():
         _require_known("kind of node", [node.kind], OPTIONS)

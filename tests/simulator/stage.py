@@ -17,9 +17,9 @@ from simulator.app_database import AppDatabase, Pool
 from simulator.cluster import Cluster
 from simulator.database import Database, Store
 from simulator.laws.placement import Placement
-from simulator.ledger import Ledger
 from simulator.network import Network
 from simulator.program import Program
+from simulator.store_history import StoreHistory
 from simulator.witness import Witness
 from simulator.world import Process, World
 
@@ -81,8 +81,8 @@ class Stage:
             module = importlib.import_module(f"quorate.app.{module}")
             assert hasattr(module, constant), name
             setattr(module, constant, value)
-        self.ledger = Ledger(world, story.workflows)
-        self.witness = Witness(world, self.ledger)
+        self.store_history = StoreHistory(world, story.workflows)
+        self.witness = Witness(world, self.store_history)
         _capture_logs(self.witness)
         self.fate = None
         """The fault to inject into the commit that is being sent, or None. ``Faults.spoil`` sets it."""
@@ -105,11 +105,11 @@ class Stage:
         self.cluster.on_placement = self.placement.on_change
 
     def _note_rows(self, rows, process, sent_at):
-        """Record the rows of a commit in the ledger, and check that the process was allowed to write them."""
+        """Record the rows of a commit in the store's history, and check that the process was allowed to write them."""
         for component, key, kind, _, _ in rows if self.store_database is None else ():
             if kind == "head" and process is not self.caller:  # the caller writes only to remove a component
                 self.placement.check_writer(component, key, process)
-        self.ledger.record_commit(rows, process, sent_at)
+        self.store_history.record_commit(rows, process, sent_at)
 
     def _choose_commit_fault(self, command, process):
         """Return the fault to inject into a commit, or None. Events that wait for a commit run here, and may set it."""

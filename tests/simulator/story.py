@@ -15,7 +15,7 @@ SETTINGS = {
     "skew": 0.0,  # the largest error of a new process's wall clock, in seconds
     "stop_seconds": 30.0,
     "seconds": 10.0,  # no fault or request begins after this time
-    "pool": None,  # the options of the app's limit on steps: its bounds, and which versions have it (spelling.BOUNDS)
+    "pool": None,  # the bounds of the app's limit on steps, and which versions have it (spelling.LIMIT_OPTIONS)
     "gate": None,  # the options of the app's limit on runs; the same as for "pool"
     "accounts": None,  # the options of accounts.declare_accounts(); None leaves its components out
     "schedules": None,  # the options of schedules.declare(); None leaves them out

@@ -101,9 +101,9 @@ class AcquireBlock(Work):
 class Witness(logging.Handler):
     """The observations of one story. It is also the log handler for what ``run()`` logs, and for Quorate's errors."""
 
-    def __init__(self, world, ledger):
+    def __init__(self, world, store_history):
         super().__init__()
-        self.world, self.ledger = world, ledger
+        self.world, self.store_history = world, store_history
         self.attempts, self.executions, self.acquire_blocks = [], [], []
         self.exposed_values = []
         """The time, description and text of each value that Quorate has shown to a caller, a step or the log.
@@ -121,7 +121,7 @@ class Witness(logging.Handler):
         self._tokens = itertools.count(1)
 
     def token(self, label):
-        """Return a new unique string such as ``[s3.17]``, which ``ledger.py`` can recognize in stored rows."""
+        """Return a new unique string such as ``[s3.17]``, which ``store_history.py`` can recognize in stored rows."""
         return f"[{label}.{next(self._tokens)}]"
 
     def begin(self, kind, **fields):
@@ -165,7 +165,7 @@ class Witness(logging.Handler):
         With ``sets_tenant``, clear the attribute ``run.tenant`` at the end, so that a step can notice if ``run()`` has
         ended before it. With ``cancels_itself``, cancel the current asyncio task if ``run()`` raises.
         """
-        world, history = self.world, self.ledger.history(type(run).__name__, run.id)
+        world, history = self.world, self.store_history.history(type(run).__name__, run.id)
         execution = self.begin(Execution, history=history, is_replay=q.is_replaying())
         self.executions.append(execution)
         run.tenant, how = "set", "returns"
@@ -208,7 +208,7 @@ class Witness(logging.Handler):
         """
         world, process = self.world, self.world.current
         name = f"{step}/{current.get().run_id}" if run is None else f"{type(run).__name__}/{run.id}"
-        histories = self.ledger.histories_of(name)
+        histories = self.store_history.histories_of(name)
         if process.is_dead or not histories:
             self.record_exposed(f"the step {step} of {name}, whose start", "[unstored.0]")
             await asyncio.Future()

@@ -46,7 +46,7 @@ async def _compare(judge, waiting):
 
 
 def _existing_runs(judge):
-    return [history for history in judge.ledger.histories if history.until == math.inf]
+    return [history for history in judge.store_history.histories if history.until == math.inf]
 
 
 async def _compare_runs(waiting, judge, caller):
@@ -75,9 +75,9 @@ async def _compare_health(judge, caller):
     reasons = {reason["kind"] for reason in (await read_health(admin, 5.0))["health"]["reasons"]}
     expected = {
         "runs_stuck": any(history.last.status == "stuck" for history in _existing_runs(judge)),
-        "messages_set_aside": bool(judge.ledger.find_rows("failed")),
+        "messages_set_aside": bool(judge.store_history.find_rows("failed")),
     }
-    if judge.ledger.find_rows("message"):
+    if judge.store_history.find_rows("message"):
         expected["messages_waiting"] = "messages_waiting" in reasons  # either is valid, depending on their age
     for reason in (
         "runs_stuck",
@@ -119,9 +119,9 @@ async def _compare_limits(judge, caller):
 async def _compare_accounts(judge, caller):
     if judge.story.accounts is None:
         return
-    reported, ledger = await caller.search(), judge.ledger
-    keys = sorted(key.decode() for component, key in ledger.rows if component == "Account" and key)
-    sizes = {key: len(ledger.values[f"Account/{key}"]) for key in keys if ledger.values[f"Account/{key}"]}
-    maps = {key: items for key in keys if (items := ledger.items("Account", key, "notes"))}
+    reported, store_history = await caller.search(), judge.store_history
+    keys = sorted(key.decode() for component, key in store_history.rows if component == "Account" and key)
+    sizes = {key: len(store_history.values[f"Account/{key}"]) for key in keys if store_history.values[f"Account/{key}"]}
+    maps = {key: items for key in keys if (items := store_history.items("Account", key, "notes"))}
     if reported != (stored := (sizes, len(sizes), sorted(sizes | maps), maps)):
         yield Violation(LAW, "indexes and listings agree with the rows", f"they have {reported}, and the rows {stored}")

@@ -16,11 +16,11 @@ ANSWER_SECONDS = 1.0
 def check(judge):
     for request in judge.requests:
         if request.action == "cancel" and request.has_succeeded:
-            histories = judge.ledger.histories_of(request.run, request.began, request.ended)
+            histories = judge.store_history.histories_of(request.run, request.began, request.ended)
             writes = [write for history in histories for write in history.writes if write.at <= request.ended]
             if not any(write.record.cancel or write.record.ended for write in writes):
                 yield Violation(LAW, "an acknowledged cancel is stored", f"{request} has left nothing in the store")
-    for history in judge.ledger.histories:
+    for history in judge.store_history.histories:
         requested_at = next((write.at for write in history.writes if write.record.cancel), math.inf)
         yield from _check_cancel_has_cause(judge, history, requested_at)
         yield from _check_cancel_overrides_bug(judge, history)

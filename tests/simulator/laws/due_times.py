@@ -16,7 +16,7 @@ CHANGES = ("set", "delete", "pause", "resume")
 
 def check(judge):
     runs = collections.defaultdict(list)
-    for run in judge.ledger.schedules.runs.values():
+    for run in judge.store_history.schedules.runs.values():
         runs[run.name].append(run)
     for name in sorted({*runs, *(_schedule_name(request) for request in _requests(judge))}):
         for rule in (_check_once, _check_cause, _check_overlap, _check_triggers):
@@ -117,7 +117,7 @@ def find_missing_runs(judge):
 
     Only due times before the end of the faults are checked, and only those of each schedule's last ``set()``.
     """
-    violations, story, stage, rows = [], judge.story, judge.stage, judge.ledger.schedules
+    violations, story, stage, rows = [], judge.story, judge.stage, judge.store_history.schedules
     slack = 1 + stage.clock_spread + 30 * (story.latency + story.commit_latency + story.pass_seconds)
     for name in sorted({_schedule_name(request) for request in _requests(judge)}):
         *earlier, last = _requests(judge, name, *CHANGES) or [None]

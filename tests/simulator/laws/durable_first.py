@@ -3,7 +3,7 @@
 import math
 
 from simulator.laws.judge import Violation
-from simulator.ledger import TOKEN
+from simulator.store_history import TOKEN
 
 LAW = "durable first"
 
@@ -13,7 +13,7 @@ def check(judge):
         for token in TOKEN.findall(text):
             # A token that begins with "[c" comes from an account (accounts.py). Its write may never appear in the
             # store, if the same commit also closes the account.
-            if judge.ledger.token_stored_at.get(token, math.inf) > time and not (
+            if judge.store_history.token_stored_at.get(token, math.inf) > time and not (
                 token[1] == "c" and judge.may_miss_account_writes
             ):
                 yield Violation(

@@ -21,7 +21,7 @@ class Judge:
 
     def __init__(self, stage):
         self.stage, self.story, self.world, self.program = stage, stage.story, stage.world, stage.program
-        self.ledger, self.witness, self.requests = stage.ledger, stage.witness, stage.requests
+        self.store_history, self.witness, self.requests = stage.store_history, stage.witness, stage.requests
         self.first_idle_at = None
         """The first time after the end of the faults at which no work was due."""
         self._models = {}
@@ -40,7 +40,7 @@ class Judge:
 
         A segment is one version of a run's journal. A new one begins at a restart, and when ``resume()`` rewrites it.
         """
-        return [segment for history in self.ledger.histories for segment in history.segments]
+        return [segment for history in self.store_history.histories for segment in history.segments]
 
     def attempts_in(self, segment):
         """Return the step attempts that began during a journal segment, in workers that still had their session."""

@@ -16,7 +16,7 @@ _SHARED_CLASSES = ("App", "Definition", "Extensions", "Limit", "Method", "Progra
 
 def find_in_store(judge):
     violations = find_leftover_step_rows(judge)
-    for (component, key), rows in judge.ledger.rows.items():
+    for (component, key), rows in judge.store_history.rows.items():
         # Two kinds of row may stay: the main row ("head") of a limit or of an outbox's relay, and any row of the daemon
         # Branch, which no story erases.
         kinds = {kind for kind, _ in rows} - ({"head"} if component.startswith(("limit:", "outbox:")) else set())
@@ -28,7 +28,7 @@ def find_in_store(judge):
 
 def find_in_workers(judge):
     """Return a violation if a worker or one of its asyncio tasks still refers to the id of a run, as str or bytes."""
-    ids = {history.id for history in judge.ledger.histories}
+    ids = {history.id for history in judge.store_history.histories}
     ids |= {id.encode() for id in ids}
     for worker in judge.stage.live_workers() if ids else ():
         if path := _find_reference_chain(ids, [worker.running, *asyncio.all_tasks(worker.loop)]):

@@ -95,8 +95,8 @@ def _check_effects(judge):
 
     A run's call may be repeated after ``resume()`` has rewritten the journal, and in each new run with the same id.
     """
-    for mark, count in collections.Counter(effect.mark for effect in judge.ledger.effects).items():
-        histories = judge.ledger.histories_of(mark.partition(" ")[0])
+    for mark, count in collections.Counter(effect.mark for effect in judge.store_history.effects).items():
+        histories = judge.store_history.histories_of(mark.partition(" ")[0])
         allowed = sum(1 + sum(segment.repair is not None for segment in history.segments) for history in histories) or 1
         if count > allowed:
             yield Violation(LAW, "an effect is stored once", f"{mark!r} has taken effect {count} times")
@@ -118,7 +118,7 @@ def _check_call(judge, model, operation):
     If a call could take effect after its error was stored, a compensation could run before the write that it undoes.
     """
     segment, entry = model.segment, operation.entry
-    effects = [effect for effect in judge.ledger.effects if effect.mark == operation.arguments[0]]
+    effects = [effect for effect in judge.store_history.effects if effect.mark == operation.arguments[0]]
     is_stored = judge.may_miss_account_writes or any(effect.token == entry.value for effect in effects)
     if entry.error is None and entry.value and not is_stored:
         yield Violation(
@@ -134,9 +134,9 @@ def _check_call(judge, model, operation):
 def _check_messages(judge):
     if judge.first_idle_at is None or judge.may_miss_account_writes:
         return
-    effects, last_sent = {effect.mark: effect for effect in judge.ledger.effects}, {}
-    order = {effect.mark: number for number, effect in enumerate(judge.ledger.effects)}
-    undeliverable = b"".join(judge.ledger.given_up_messages)
+    effects, last_sent = {effect.mark: effect for effect in judge.store_history.effects}, {}
+    order = {effect.mark: number for number, effect in enumerate(judge.store_history.effects)}
+    undeliverable = b"".join(judge.store_history.given_up_messages)
     sent = [request for request in judge.requests if request.token in effects]
     for request in sorted(sent, key=lambda request: order[request.token]):
         if request.action == "send":
@@ -154,13 +154,13 @@ def _check_messages(judge):
             if order[mark] < order[last_sent.get(pair, mark)]:
                 yield Violation(LAW, "messages keep their order", f"{mark!r} has overtaken {last_sent[pair]!r}")
             last_sent[pair] = mark
-    for effect in judge.ledger.effects:
+    for effect in judge.store_history.effects:
         if (sender := re.sub(r" message \d+$", "", effect.mark)) not in effects:
             yield Violation(LAW, "a message belongs to its commit", f"{effect.mark!r} has no stored sender {sender!r}")
 
 
 def _check_message_to_run(judge, request, sent_at, undeliverable):
-    how, histories = request.options.get("how", "start"), judge.ledger.histories_of(request.run, sent_at)
+    how, histories = request.options.get("how", "start"), judge.store_history.histories_of(request.run, sent_at)
     if how == "start" and not histories and request.value.encode() not in undeliverable:
         yield Violation(LAW, "a message takes effect", f"{request} has started no run")
     for history in histories if how == "signal" else ():
@@ -170,7 +170,7 @@ def _check_message_to_run(judge, request, sent_at, undeliverable):
         )
         # Messages between two keys keep their order, so the signal waits behind a start that the run keeps refusing.
         is_behind_refused_start = any(
-            run == request.run and "start" in method for _, run, method in judge.ledger.failed_messages
+            run == request.run and "start" in method for _, run, method in judge.store_history.failed_messages
         )
         if is_open and not is_behind_refused_start and request.value not in history.signals:
             text = f"{history.name} has not kept the signal of {request}"
@@ -179,13 +179,14 @@ def _check_message_to_run(judge, request, sent_at, undeliverable):
 
 def _check_signals(judge):
     """Check that each signal that a run has stored is either still unread or has been read once."""
-    for time, receiver, method in judge.ledger.failed_messages:
+    for time, receiver, method in judge.store_history.failed_messages:
         has_existed = any(
-            history.since < time - 1.0 and history.until > time for history in judge.ledger.histories_of(receiver)
+            history.since < time - 1.0 and history.until > time
+            for history in judge.store_history.histories_of(receiver)
         )
         if method == "signal" and has_existed and not judge.stage.had_fault(time - 1.0, time):
             yield Violation(LAW, "a message to a run is taken or dropped", f"a signal for {receiver} is retried")
-    for history in judge.ledger.histories:
+    for history in judge.store_history.histories:
         read = collections.Counter(value for values in history.last.unread.values() for value in values)
         for segment in history.segments:
             if segment.has_restarted or segment is history.segments[-1]:

@@ -49,7 +49,7 @@ def _check_reported_holders(judge):
             begin = request.began - 1.5 - 10 * judge.story.commit_latency
             if judge.stage.had_fault(begin, request.ended) or judge.stage.had_slot_moves(begin, request.ended):
                 continue
-            for history in judge.ledger.histories:
+            for history in judge.store_history.histories:
                 is_named = any(name.startswith(f"{history.workflow} {history.id!r}:") for name in request.result[0])
                 if is_named and history.statuses(begin, request.ended) == {"stuck"}:
                     yield Violation(LAW, "every holder is alive", f"the stuck run {history.name} holds a place")
@@ -68,7 +68,7 @@ def holders_of_pool(judge):
         """
         earlier = [other for other in attempts if other.step_id == attempt.step_id and other.began < attempt.began]
         is_repeated = earlier and earlier[-1].transaction and earlier[-1].transaction.has_conflict
-        return -math.inf if is_repeated else judge.ledger.token_stored_at.get(attempt.last, 0.0)
+        return -math.inf if is_repeated else judge.store_history.token_stored_at.get(attempt.last, 0.0)
 
     attempts = [attempt for attempt in judge.witness.attempts if judge.uses_pool(attempt)]
     holders = [
@@ -85,7 +85,7 @@ def holders_of_pool(judge):
 def holders_of_gate(judge):
     """Return a holder for each interval in which a run had a permit of "gate", the limit for runs."""
     holders = []
-    for history in judge.ledger.histories:
+    for history in judge.store_history.histories:
         requested_at, since = history.since, None
         for write in history.writes:
             holds = bool(write.record.limit) and write.status in ("running", "stuck")

@@ -119,7 +119,7 @@ def find_due_work(judge):
         for attempt in judge.witness.attempts
         if attempt.until > now and not (attempt.is_long or _may_wait_in_acquire(judge, attempt))
     ]
-    for history in judge.ledger.histories:
+    for history in judge.store_history.histories:
         if history.until == math.inf and history.last.status in ("queued", "running"):
             due += _find_due_in_run(judge, history)
     return due
@@ -134,17 +134,17 @@ def _may_wait_in_acquire(judge, attempt):
 def _find_due_rows(judge):
     """Yield a candidate violation for each stored message or reminder that should have been delivered by now."""
     wall_time = judge.stage.caller.wall_time()
-    for (component, key), rows in judge.ledger.rows.items():
+    for (component, key), rows in judge.store_history.rows.items():
         refused = set()
         for kind, name in sorted(rows):
             if kind == "message":
-                receiver, method, failures = judge.ledger.read_message(rows[kind, name])
+                receiver, method, failures = judge.store_history.read_message(rows[kind, name])
                 if failures and method in ("start", "start_with", "signal", "cancel"):
                     # The receiving run refuses this message, and the retries take minutes.
                     refused.add(name[:PAIR_BYTES])
                 elif name[:PAIR_BYTES] not in refused:
                     text = f"{component}/{key.decode()} still has a message for {receiver}.{method}, after {failures} "
-                    text += f"failures and {len(judge.ledger.effects)} effects"
+                    text += f"failures and {len(judge.store_history.effects)} effects"
                     yield Violation(LAW, "a stored message is delivered", text)
             elif component == "Branch":  # a daemon's reminders wait for its own worker
                 continue
@@ -156,7 +156,7 @@ def _find_due_rows(judge):
         for request in judge.requests
     ):
         for name in judge.witness.reminders.keys() - reminded:
-            if name.encode() in judge.ledger.reminder_removed_at:
+            if name.encode() in judge.store_history.reminder_removed_at:
                 yield Violation(LAW, "a reminder is delivered", f"the reminder {name} is gone, and has not come")
 
 
@@ -165,7 +165,7 @@ def _find_due_requests(judge):
     for request in judge.requests:
         if request.ended < math.inf or request.process.is_dead:
             continue
-        history = judge.ledger.history(*request.run.split("/", 1)) if request.run else None
+        history = judge.store_history.history(*request.run.split("/", 1)) if request.run else None
         if (
             request.action not in ("execute", "result", "read")
             or history is None
@@ -218,7 +218,7 @@ def _violation_if_operation_is_due(judge, model, operation, name, now):
     elif operation.kind == "signal" and history.last.unread.get(operation.name):
         rule = "a stored signal is read"
     elif operation.kind == "child":
-        child = judge.ledger.history(*operation.target.split("/", 1))
+        child = judge.store_history.history(*operation.target.split("/", 1))
         rule = (child is None or child.last.status in ENDED_STATUSES) and "a parent wakes when its child has ended"
     return rule and Violation(LAW, rule, f"{name} waits for {operation}")
 

@@ -40,7 +40,7 @@ def _check_reader(judge, request):
     first = numbers[0] if request.options.get("after") is None and numbers else (request.options.get("after") or 0) + 1
     if numbers != list(range(first, first + len(numbers))):
         yield Violation(LAW, "a reader gets each item once, in order", f"{request} has got {numbers}")
-    histories = judge.ledger.histories_of(request.run, request.began, request.ended)
+    histories = judge.store_history.histories_of(request.run, request.began, request.ended)
     seen = {number: item for _, number, item in request.items}
     matching = [history for history in histories if seen.items() <= _stored_items(history).items()]
     if seen and not matching:

@@ -9,10 +9,10 @@ LAW = "once"
 
 
 def check(judge):
-    ledger, set_aside = judge.ledger, b"".join(judge.ledger.given_up_messages)
+    store_history, set_aside = judge.store_history, b"".join(judge.store_history.given_up_messages)
     for row in judge.stage.sent_rows:
-        histories = [history for history in ledger.histories_of(row.receiver) if history.input == row.mark]
-        times = [effect.at for effect in ledger.effects if effect.mark == row.mark] + [
+        histories = [history for history in store_history.histories_of(row.receiver) if history.input == row.mark]
+        times = [effect.at for effect in store_history.effects if effect.mark == row.mark] + [
             history.since for history in histories
         ]
         text = f"{row.mark!r} for {row.receiver} has taken effect {len(times)} times"
@@ -23,7 +23,7 @@ def check(judge):
             yield Violation(LAW, "a committed row takes effect once", text)
         for history in histories:
             yield from _check_times(judge, row, history)
-    order = {effect.mark: number for number, effect in enumerate(ledger.effects)}
+    order = {effect.mark: number for number, effect in enumerate(store_history.effects)}
     rows = [row for row in judge.stage.sent_rows if row.mark in order and row.mark.encode() not in set_aside]
     for first, second in itertools.combinations(rows, 2):
         is_before = first.transaction is second.transaction or first.transaction.committed_at <= second.at
@@ -55,8 +55,8 @@ def find_unrelayed_rows(judge):
 
 
 def _failing_messages(judge):
-    ledger = judge.ledger
-    for component, key, name in ledger.find_rows("message"):
-        receiver, method, failures = ledger.read_message(ledger.rows[component, key]["message", name])
+    store_history = judge.store_history
+    for component, key, name in store_history.find_rows("message"):
+        receiver, method, failures = store_history.read_message(store_history.rows[component, key]["message", name])
         if failures:
             yield component, receiver, method

@@ -127,9 +127,11 @@ def _check_calls(judge):
 
     Each call stores a label, ``effect.mark``, that begins with the name of the calling run.
     """
-    for effect in judge.ledger.effects:
+    for effect in judge.store_history.effects:
         segments = [
-            segment for history in judge.ledger.histories_of(effect.mark.split()[0]) for segment in history.segments
+            segment
+            for history in judge.store_history.histories_of(effect.mark.split()[0])
+            for segment in history.segments
         ]
         models = list(map(judge.model, segments))
         is_known = models and all(model and judge.find_difference(model) is None for model in models)

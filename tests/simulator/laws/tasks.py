@@ -15,7 +15,7 @@ _NO_DUPLICATE_RULE = "a retry starts no task twice"
 
 def check(judge):
     ids = collections.defaultdict(set)
-    for history in judge.ledger.histories:
+    for history in judge.store_history.histories:
         if history.workflow == judge.program.task:
             ids[history.input].add(history.id)
     for attempt in judge.witness.attempts:
@@ -31,6 +31,6 @@ def check(judge):
         # discard the start and so repeat it.
         if is_of_run and len(started) > sum(
             1 + sum("from_step" in (segment.repair or ()) for segment in history.segments)
-            for history in judge.ledger.histories_of(parent)
+            for history in judge.store_history.histories_of(parent)
         ):
             yield Violation(LAW, _NO_DUPLICATE_RULE, f"{input!r} has started {len(started)} tasks")

@@ -58,7 +58,7 @@ def _check_wait(judge, model, operation):
 
 
 def _check_delays(judge):
-    for history in judge.ledger.histories:
+    for history in judge.store_history.histories:
         executions = [
             execution.began
             for execution in judge.witness.executions

@@ -53,7 +53,7 @@ def check(judge):
 
 def _check_options(judge):
     """Check that a run's record has the group and deadline of its start. The other laws read both from the record."""
-    for history in judge.ledger.histories:
+    for history in judge.store_history.histories:
         record = history.writes[0].record
         stored = record.group, None if record.deadline is None else round(record.deadline - record.started, 3)
         requested = [(options.get("group") or "", options.get("deadline")) for _, options in judge.starts_of(history)]
@@ -68,7 +68,7 @@ def _has_unique_token(judge, request):
 
 def _rule_broken_by_call(judge, request):
     method = request.options.get("method", "add")
-    effects = [effect for effect in judge.ledger.effects if effect.mark.startswith(request.token)]
+    effects = [effect for effect in judge.store_history.effects if effect.mark.startswith(request.token)]
     direct_effects = [effect for effect in effects if effect.mark == request.token]
     is_stored = any(effect.token == request.result and effect.at <= request.ended for effect in direct_effects)
     if request.result and not (is_stored or judge.may_miss_account_writes):
@@ -89,7 +89,7 @@ def _rule_broken_by_call(judge, request):
 def _rule_broken_by_run_request(judge, request):
     if request.action not in ("start", "execute", "result", "signal", "cancel", "resume", "status", "end", "read"):
         return None
-    histories, error = judge.ledger.histories_of(request.run, request.began, request.ended), request.error
+    histories, error = judge.store_history.histories_of(request.run, request.began, request.ended), request.error
     statuses = {status for history in histories for status in history.statuses(request.began, request.ended)}
     is_start = request.action in ("start", "execute")
     has_existed = any(history.since <= request.began and history.until >= request.ended for history in histories)
@@ -109,7 +109,7 @@ def _rule_broken_by_run_request(judge, request):
         return "a signal is not refused for the key of another"
     is_refusal = isinstance(error, (NotHappened, InvalidArgument)) or type(error) is CallFailed
     if is_refusal and request.action in ("start", "signal"):
-        is_stored = request.token in judge.ledger.token_stored_at and _has_unique_token(judge, request)
+        is_stored = request.token in judge.store_history.token_stored_at and _has_unique_token(judge, request)
         return is_stored and "NotHappened means that nothing is stored"
     if is_refusal or isinstance(error, Indeterminate) or request.action == "read":
         return None
@@ -226,14 +226,15 @@ def _rule_broken_by_child_request(judge, model, operation):
     if not operation.target or operation.target.startswith("Account/"):
         return None
     entry, began = operation.entry, judge.earliest_begin(model, operation)
-    histories = judge.ledger.histories_of(operation.target, began, entry.stored_at)
+    histories = judge.store_history.histories_of(operation.target, began, entry.stored_at)
     was_absent = not any(history.since <= began and history.until >= entry.stored_at for history in histories)
     if operation.kind == "child":
         return _rule_broken_by_child_result(judge, model, operation, histories, was_absent)
     if operation.name == "start":
         if entry.error is None:
             has_input = any(
-                history.input == operation.arguments[0] for history in judge.ledger.histories_of(operation.target)
+                history.input == operation.arguments[0]
+                for history in judge.store_history.histories_of(operation.target)
             )
             return not has_input and "a start that has returned is stored"
         return (
@@ -259,10 +260,12 @@ def _rule_broken_by_child_result(judge, model, operation, histories, was_absent)
         begin, end = judge.earliest_begin(model, operation.start), operation.start.entry.stored_at
         # After resume(), the repeated start finds the child that was started before.
         may_reuse_child = segment.repair is not None and end >= segment.since
-        histories = judge.ledger.histories_of(operation.target, 0.0 if may_reuse_child else begin, end)
+        histories = judge.store_history.histories_of(operation.target, 0.0 if may_reuse_child else begin, end)
         histories = [history for history in histories if history.input == operation.start.arguments[0]]
     else:
-        histories = judge.ledger.histories_of(operation.target, segment.entries["input"].stored_at, entry.stored_at)
+        histories = judge.store_history.histories_of(
+            operation.target, segment.entries["input"].stored_at, entry.stored_at
+        )
     since = segment.since if segment.repair and "from_step" in segment.repair else 0.0
     is_correct = _has_outcome(histories, entry.value, entry.error and entry.error["kind"], since, entry.stored_at)
     return not is_correct and "a child's outcome is that of the run that was started"

@@ -52,6 +52,8 @@ def _restore_hidden(new: bytes, stored: bytes | None) -> bytes:
         items, old_items = marks.items_of(new), marks.items_of(stored)
         if len(items) == len(old_items):
             # A changed item may have moved here from another position, so it must not get the secrets of the old item.
+            # _refuse_masks() therefore rejects any mask in it. _restore_hidden() then has no masks to fill in, and
+            # restores the flags that say which fields are secret or excluded.
             return marks.build_array(
                 old if _is_unchanged(item, old) else _restore_hidden(_refuse_masks(item), old)
                 for item, old in zip(items, old_items, strict=True)

@@ -187,7 +187,7 @@ class RequestHandler:
                             )
                     elif request.action == "drop":
                         changes.remove_message(entry.name)
-                if changes:  # a waiting message is tried anyway when its pair is released
+                if changes:  # a waiting message needs no write, because it is tried when its pair is released
                     await state.commit(changes)
                 count += len(entries)
                 outbox = self._dispatcher.scheduler.kinds["message"]

@@ -21,13 +21,13 @@ __all__ = [
 
 
 class Load(msgspec.Struct, tag=True):
-    """See :meth:`StateStore.load`. Any worker answers this and the other reads."""
+    """Asks for the main row of a key, as :meth:`StateStore.load` does. Any worker answers this and the other reads."""
 
     address: Address
 
 
 class Scan(msgspec.Struct, tag=True):
-    """See :meth:`StateStore.scan`."""
+    """Asks for a range of one key's entries of one kind, as :meth:`StateStore.scan` does."""
 
     address: Address
     kind: Kind
@@ -37,7 +37,7 @@ class Scan(msgspec.Struct, tag=True):
 
 
 class Keys(msgspec.Struct, tag=True):
-    """See :meth:`StateStore.keys`."""
+    """Asks for a page of a component's keys, as :meth:`StateStore.keys` does."""
 
     component: str
     start: bytes
@@ -45,7 +45,7 @@ class Keys(msgspec.Struct, tag=True):
 
 
 class Entries(msgspec.Struct, tag=True):
-    """See :meth:`StateStore.entries`."""
+    """Asks for a page of entries across a component's keys, as :meth:`StateStore.entries` does."""
 
     component: str
     kind: Listed

@@ -162,7 +162,7 @@ class Transfer:
         if not self.may_replace and await self._is_occupied(target):
             if not await self._is_copied(target, components, expected):
                 raise Rejected(f"{target.shown} has other state of the app {app.name}: add --replace to delete it")
-            if catalog is not None:  # the last step may have been interrupted
+            if catalog is not None:  # declare again: the earlier transfer may have stopped just before this
                 await catalog.declare(app.record.cluster, declarations_for_catalog(components, app.format))
             return expected.rows
 

@@ -27,7 +27,7 @@ from quorate.client.keys import prefix_end
 __all__ = ["Sweeps"]
 
 SWEEPING: Final = QueuePolicy(512, 512)
-"""As many start at a time as a pipelined key can create during one commit."""
+"""As many sweeps start at a time as a key with ``pipeline=True`` can create during one commit."""
 PAGES_MAX: Final = 8
 """The maximum number of commits that the sweep of one map has in the queue of its key."""
 
@@ -54,7 +54,8 @@ class Sweeps(WorkKind):
         """See :class:`WorkKind`."""
         with contextlib.closing(item.owned.open(item.key)) as state:
             due = await _sweep(state, cast(Kind, item.entry_kind), item.name)
-            if due is None and state.latest.incarnation and not state.latest.value:  # it may have been the last row
+            # The swept row may have been the key's last one. If so, compact() removes what is left of the key.
+            if due is None and state.latest.incarnation and not state.latest.value:
                 await compact(state)
             return Done(due=due)
 

@@ -347,7 +347,7 @@ class Relay(Component[None]):
         return selection
 
     def _delete_and_select_rows(self, undeleted: list[RowId], selection: RowSelection) -> Script[dict[RowId, bytes]]:
-        yield from self._table.configure()
+        yield from self._table.set_transaction_options()
         if undeleted:
             yield from self._table.delete(undeleted)
         yield from selection.select()

@@ -132,8 +132,11 @@ class OutboxTable(NamedTuple):
         """Return whether the outbox has any row for this relay. An idle relay runs only this query."""
         return bool((yield f"SELECT 1 {_FROM_APP_ROWS} ORDER BY component LIMIT 1", self.app))
 
-    def configure(self) -> Script[None]:
-        """Apply ``_SET_OPTIONS`` to the current transaction. Call this before the methods below."""
+    def set_transaction_options(self) -> Script[None]:
+        """On PostgreSQL, make the current transaction use indexes, time out if it stalls, and commit synchronously.
+
+        Call this before the methods below.
+        """
         if self.dialect == "postgresql":
             yield (_SET_OPTIONS,)
 
@@ -166,7 +169,7 @@ class OutboxTable(NamedTuple):
     def measure(self, now: float) -> Script[WorkCount]:
         """Return the number of waiting rows, and the age of the oldest."""
         waiting = WorkCount()
-        yield from self.configure()
+        yield from self.set_transaction_options()
         for component in (yield from self.components()):
             first = f"SELECT sent_at {_BY_AGE[self.dialect]} LIMIT {COUNTED_MAX}"
             [(count, sent_at)] = yield f"SELECT count(*), min(sent_at) FROM ({first}) t", self.app, component, component

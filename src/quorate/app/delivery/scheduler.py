@@ -236,13 +236,14 @@ class Scheduler:
                 _log.warning("cannot read the reminders and messages of %s: %s", component, error)
                 await asyncio.sleep(RETRY_SECONDS)
         del self._reading[component]
-        self._dispatcher.wake()  # it may have room for items that it has dropped
+        self._dispatcher.wake()  # so that it has its dropped items read again, if it has room by now
 
     async def _skip_empty(self, slots: dict[OwnedSlot, dict[Part, float]]) -> set[OwnedSlot]:
         """Remove waiting slots that have no stored work, if the store can check many at once. Returns those checked."""
         checked = set(slots)
         store: Any = next(iter(slots)).state.storage.store
-        if len(slots) == 1 or not hasattr(type(store), "slots_without_due"):  # a wrapper may have its own due()
+        # Look at the class: a wrapper may forward slots_without_due() to a store, and yet have its own due().
+        if len(slots) == 1 or not hasattr(type(store), "slots_without_due"):
             return checked
         requests = slots.copy()
         with contextlib.suppress(Exception):  # the read of each slot reports the error, and is retried

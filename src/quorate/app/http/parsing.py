@@ -190,7 +190,7 @@ class RequestParser:
             raise HttpProblem("TooLarge", f"a body may have at most {self._limits.size:,} bytes")
         request._body = b"".join(chunks)  # as request.body() does, so that authorize can read it again
         is_encoded = any(coding.lower() != "identity" for coding in headers.get("Content-Encoding", ()))
-        # Middleware may have decompressed the body without removing the header.
+        # Middleware may have decompressed the body without removing the header. So accept any UTF-8 body.
         if is_encoded and not _is_utf8(request._body):
             raise HttpProblem("Compressed", "send the body without compression")
         return request._body

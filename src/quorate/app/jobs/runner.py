@@ -114,7 +114,7 @@ class Runner:
         for attempt in ended:
             del self._ended[attempt]
         if owned.closing:
-            self.wake()  # the slot may have come back during this step
+            self.wake()  # look again, because this worker may have regained the slot meanwhile
         else:
             self._unstarted.clear()
             self.due = min(self.due, again)

@@ -62,7 +62,8 @@ class JointClient(PermitClient):
         """For each ticket whose grant may be in flight, the time until which the grant is expected."""
         self._missed_grants = 0
         """How many expected grants have failed to arrive since the last grant."""
-        self._scheduled_ask: asyncio.Handle | None = None
+        self._next_requests_handle: asyncio.Handle | None = None
+        """The scheduled call of ``_ask_next``, which requests permits from the limit for further tickets."""
         remote.joint_clients.append(self)
 
     @property
@@ -77,7 +78,7 @@ class JointClient(PermitClient):
     @property
     def is_busy(self) -> bool:
         """Whether this client is about to pass more tickets on to the limit."""
-        return self._scheduled_ask is not None
+        return self._next_requests_handle is not None
 
     def note_ask(self, waiter: Waiter) -> None:
         """Add a new ticket to the backlog, from which it is later passed on to the limit."""
@@ -106,12 +107,12 @@ class JointClient(PermitClient):
         self._grant_expected_until.pop(number, None)
 
     def _ask_soon(self) -> None:
-        if self._scheduled_ask is not None:
-            self._scheduled_ask.cancel()
-        self._scheduled_ask = asyncio.get_running_loop().call_soon(self._ask_next)
+        if self._next_requests_handle is not None:
+            self._next_requests_handle.cancel()
+        self._next_requests_handle = asyncio.get_running_loop().call_soon(self._ask_next)
 
     def _ask_next(self) -> None:
-        self._scheduled_ask = None
+        self._next_requests_handle = None
         if not self._free_permits:
             return
         now = time.monotonic()
@@ -128,7 +129,7 @@ class JointClient(PermitClient):
             self._grant_expected_until[entry.number] = now + EXPECTED_GRANT_SECONDS
         if self._grant_expected_until and self._backlog.lanes:
             seconds = max(next(iter(self._grant_expected_until.values())) - now, 0.001)
-            self._scheduled_ask = asyncio.get_running_loop().call_later(seconds, self._ask_next)
+            self._next_requests_handle = asyncio.get_running_loop().call_later(seconds, self._ask_next)
 
     def _on_limit_notice(self, number: int) -> None:
         """Handle the limit's notice that the ticket ``number`` is granted, or soon will be."""

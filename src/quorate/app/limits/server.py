@@ -107,7 +107,7 @@ class LimitServer(Component[None]):
     _activation: Activation = None  # type: ignore[assignment]
 
     async def on_activate(self) -> None:
-        """Read the runs and the recent starts."""
+        """Load the workflow runs that hold or wait for a permit, and the recent starts of work, which rates count."""
         state, environment = self._activation.state, self._activation.environment
         self._name, self._table, self._clock = (
             state.definition.name,

@@ -318,10 +318,14 @@ class Method(BaseMethod):
         """Sent with the arguments, so that another version of this method can detect the values that it would drop."""
         self._shapes: Final = Shapes(codec, self.parameters)
         self.match_varying: Final = self._shapes.match_varying
-        """Compares two shapes whose values are encoded differently each time, such as encrypted ones."""
+        """Compares two results of :meth:`shape` for values whose encoding differs each time, as with encryption."""
         self._may_have_records: Final = self._has_records or any(map(has_untyped_parts, types))
         self.needs_shape_if_stored: Final = not (self._has_records and all(map(is_comparable_without_shape, types)))
-        """Whether a replay needs :meth:`shape` to compare arguments, even if the journal stores them in full."""
+        """Whether the journal needs the arguments' :meth:`shape`, a digest of each field, besides their full values.
+
+        A replay uses the digests to compare old and new arguments after their classes have changed. It can do without
+        them if the stored values can still be decoded after such a change.
+        """
         self._encode_without_paths: Final = self._encode_arguments
         if self._sends_generated_paths:
             self._encode_arguments = lambda arguments: self._append_generated_paths(

@@ -42,7 +42,11 @@ UNUSED_PLACE_SECONDS: Final = 1.0
 The place is then released, because the attempt may be waiting for other code that needs a thread.
 """
 BEGIN_WAIT_SECONDS: Final = 0.1
-"""How long the pool waits for a newly admitted function to begin, before it measures the wait for the GIL anyway."""
+"""How long a function that has been given a thread may take to begin.
+
+The pool measures contention for the GIL after new functions have begun, to decide whether to start more threads. After
+this time, it treats the function as begun, so that one late function cannot hold up the others.
+"""
 
 
 @final

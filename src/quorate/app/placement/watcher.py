@@ -105,7 +105,7 @@ class TableWatcher:
                     await self._client._runner.run(history.fetch(POLL_SECONDS))
                     self._apply(history.events)
                     history.events.clear()
-                    await asyncio.sleep(0)  # a backend may have the next page ready
+                    await asyncio.sleep(0)  # let other tasks run: fetch() does not yield if the next page is ready
             except Compacted:
                 # This process was cut off for so long that the history has been compacted.
                 await self._read_again()

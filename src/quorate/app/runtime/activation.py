@@ -292,7 +292,7 @@ class Activation(Mailbox):
         is_in_use = self._running or self._uncommitted or self._streams or self.activating or self.state.pending
         if is_in_use or self._has_hook or reason == "failed":  # a write may still need the key's state
             self.ending = self.environment.tasks.start(self._deactivate(reason, deadline))
-        else:  # a slot may have many thousands of such keys
+        else:  # deactivate without an asyncio task, because a slot may have many thousands of such keys
             self._refuse_writes()
             self.state.key.close()
             self.ending = self.environment.tasks.loop.create_future()

@@ -221,7 +221,7 @@ class StateView(BaseStateView, State):
             await self.key.load()
             if value_bytes:
                 await make_room(self.key, value_bytes)
-                await self.key.load()  # another commit may have failed meanwhile
+                await self.key.load()  # load again, because another commit may have failed meanwhile
         except (QuorateError, asyncio.CancelledError) as error:
             if not isinstance(error, Unsupported):  # a program may do without the feature
                 self.mark_stale()

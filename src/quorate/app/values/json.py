@@ -290,10 +290,10 @@ def _fast_path_check(annotation: Any) -> Callable[[Any], bool]:
 
     Such a value has no ``$`` tag, no Base64, no unknown field, and no number whose digits must be kept.
     """
-    kinds = [kind for kind in members(annotation) if kind is not type(None)]
-    kind = kinds[0] if len(kinds) == 1 else Any
+    types = [kind for kind in members(annotation) if kind is not type(None)]
+    kind = types[0] if len(types) == 1 else Any
     cls, arguments = class_of(kind), get_args(kind)
-    takes_text = not _are_all_subclasses(_with_root_types(kinds), (bytes, bytearray))
+    takes_text = not _are_all_subclasses(_with_root_types(types), (bytes, bytearray))
     is_root = getattr(kind, "__pydantic_root_model__", False)
     checks: dict[Any, Callable[[Any], bool]] = {}  # filled on first use, because a type may contain itself
 
@@ -352,10 +352,11 @@ class _Reader:
 
         Positions with the same id, such as the items of one list, need only one call of ``_does_text_survive``.
         """
-        self._test_results: dict[object, bool | None] = {}
-        self._inner_kinds: dict[tuple[int, str | int], list[Any]] = {}
-        self._pydantic_kind_ids: set[int] = set()
-        """The ids of the lists in ``_inner_kinds`` that pydantic decodes.
+        self._text_survives: dict[object, bool | None] = {}
+        """The cached results of ``_does_text_survive``."""
+        self._inner_types: dict[tuple[int, str | int], list[Any]] = {}
+        self._pydantic_type_list_ids: set[int] = set()
+        """The ids of the lists in ``_inner_types`` that pydantic decodes.
 
         Pydantic reads a string for ``bytes`` as plain text, not as Base64.
         """
@@ -384,59 +385,61 @@ class _Reader:
                 raise self._error(_format_position(position), number.loss)
         return self._decode(value) if digits else result
 
-    def _prepare(self, value: Any, kinds: list[Any], position: Position) -> Any:
+    def _prepare(self, value: Any, types: list[Any], position: Position) -> Any:
         """Record the numbers and fields to check. Add ``$`` tags where strings stand for bytes or numeric keys."""
         if isinstance(value, Number):
-            if value.is_integer() and abs(value) <= 2**53 and _takes_only_integers(kinds) and value.is_exact:
+            if value.is_integer() and abs(value) <= 2**53 and _takes_only_integers(types) and value.is_exact:
                 return int(value)  # in a JSON schema, 1.0 is an integer
             self._numbers[position] = value
-            self._declaration_ids.setdefault(position, id(kinds) if kinds else _without_indexes(position))
+            self._declaration_ids.setdefault(position, id(types) if types else _without_indexes(position))
             return float(value)
         if isinstance(value, str):
             is_base64 = (
                 not self._is_shell
-                and _are_all_subclasses(kinds, (bytes, bytearray))
-                and id(kinds) not in self._pydantic_kind_ids
+                and _are_all_subclasses(types, (bytes, bytearray))
+                and id(types) not in self._pydantic_type_list_ids
             )
             return {"$bytes": value} if is_base64 else value
         if isinstance(value, list):
             return [
-                self._prepare(item, self._kinds_inside(kinds, at), (*position, at)) for at, item in enumerate(value)
+                self._prepare(item, self._types_inside(types, at), (*position, at)) for at, item in enumerate(value)
             ]
         if not isinstance(value, dict):
             return value
         is_tagged = len(value) == 1 and value.keys() <= _TAGS
-        declared = _declared_fields(kinds[0]) if len(kinds) == 1 and isinstance(kinds[0], type) else {}
-        if not (is_tagged or declared) and (pairs := _with_number_keys(value, kinds)):
+        declared = _declared_fields(types[0]) if len(types) == 1 and isinstance(types[0], type) else {}
+        if not (is_tagged or declared) and (pairs := _with_number_keys(value, types)):
             value, is_tagged = {"$map": pairs}, True
         prepared = {}
         for key, item in value.items():
             if key in declared and _has_declared_type(item, declared[key]):
                 prepared[key] = item
                 continue
-            inner, at = self._kinds_inside(kinds, key), (*position, key)
+            inner, at = self._types_inside(types, key), (*position, key)
             if not (is_tagged or key in declared):
                 self._declaration_ids[at] = id(inner) if inner else _without_indexes(at)
             prepared[key] = self._prepare(item, inner, at)
         return prepared
 
-    def _kinds_inside(self, kinds: list[Any], step: str | int) -> list[Any]:
-        """Return the types of the field or item ``step`` inside a value that has one of the types ``kinds``.
+    def _types_inside(self, types: list[Any], element: str | int) -> list[Any]:
+        """Return the possible types of one part of a value. ``element`` is its field name or index.
+
+        ``types`` are the possible types of the whole value.
 
         The result is cached. So all items of a list get the same list object, whose ``id()`` identifies them later.
         """
-        if not any(is_record(class_of(kind)) or class_of(kind) is tuple for kind in kinds) and step not in _TAGS:
-            step = "" if isinstance(step, str) else 0
-        if (inner := self._inner_kinds.get((id(kinds), step))) is None:
-            if step == "$map":
-                inner = [list[tuple[key, item]] for key in item_kinds(kinds, 0) for item in item_kinds(kinds, 1)]  # type: ignore[valid-type]
+        if not any(is_record(class_of(kind)) or class_of(kind) is tuple for kind in types) and element not in _TAGS:
+            element = "" if isinstance(element, str) else 0
+        if (inner := self._inner_types.get((id(types), element))) is None:
+            if element == "$map":
+                inner = [list[tuple[key, item]] for key in item_kinds(types, 0) for item in item_kinds(types, 1)]  # type: ignore[valid-type]
             else:
-                fields = [field for kind in kinds for field in fields_of(kind) if field.key == step]
+                fields = [field for kind in types for field in fields_of(kind) if field.key == element]
                 inner = [kind for field in fields for kind in members(field.annotation)]
-                inner += [] if step in _TAGS else item_kinds(kinds, 1 if isinstance(step, str) else step)
-            inner = self._inner_kinds[id(kinds), step] = _with_root_types(inner)
-            if id(kinds) in self._pydantic_kind_ids or any(models.is_pydantic(class_of(kind)) for kind in kinds):
-                self._pydantic_kind_ids.add(id(inner))
+                inner += [] if element in _TAGS else item_kinds(types, 1 if isinstance(element, str) else element)
+            inner = self._inner_types[id(types), element] = _with_root_types(inner)
+            if id(types) in self._pydantic_type_list_ids or any(models.is_pydantic(class_of(kind)) for kind in types):
+                self._pydantic_type_list_ids.add(id(inner))
         return inner
 
     def _decode(self, value: Any) -> Any:
@@ -466,15 +469,15 @@ class _Reader:
         Returns None if the type refuses that value.
         """
         test_key = (self._declaration_ids[position], text.startswith("probe"))
-        if test_key not in self._test_results:
-            if len(self._test_results) == TEST_DECODES_MAX:
+        if test_key not in self._text_survives:
+            if len(self._text_survives) == TEST_DECODES_MAX:
                 raise self._error(_format_position(position), "too many fields cannot be checked: send a smaller value")
-            self._test_results[test_key] = None
+            self._text_survives[test_key] = None
             with contextlib.suppress(InvalidField):
-                self._test_results[test_key] = (
+                self._text_survives[test_key] = (
                     text in self._reencode(self._decode(_replaced(value, {position: text}))).values()
                 )
-        return self._test_results[test_key]
+        return self._text_survives[test_key]
 
     def _check_fields(self, value: Any, reencoded: Mapping[Position, Any]) -> None:
         """Raise InvalidField if ``value`` has a field that its type ignores.
@@ -505,21 +508,21 @@ class _Reader:
         return _invalid(field, f"{field}: {problem}" if field else problem)
 
 
-def _with_root_types(kinds: list[Any]) -> list[Any]:
-    """Return ``kinds`` without ``NoneType``, and with the root type of each pydantic ``RootModel`` added."""
-    roots = [kind for kind in kinds if getattr(kind, "__pydantic_root_model__", False)]
+def _with_root_types(types: list[Any]) -> list[Any]:
+    """Return ``types`` without ``NoneType``, and with the root type of each pydantic ``RootModel`` added."""
+    roots = [kind for kind in types if getattr(kind, "__pydantic_root_model__", False)]
     inner = [kind for root in roots for kind in members(fields_of(root)[0].annotation)]
-    return [kind for kind in (*kinds, *inner) if kind is not type(None)]
+    return [kind for kind in (*types, *inner) if kind is not type(None)]
 
 
-def _are_all_subclasses(kinds: list[Any], classes: tuple[type, ...]) -> bool:
-    return bool(kinds) and all(isinstance(kind, type) and issubclass(kind, classes) for kind in kinds)
+def _are_all_subclasses(types: list[Any], classes: tuple[type, ...]) -> bool:
+    return bool(types) and all(isinstance(kind, type) and issubclass(kind, classes) for kind in types)
 
 
-def _takes_only_integers(kinds: list[Any]) -> bool:
+def _takes_only_integers(types: list[Any]) -> bool:
     """Return whether some of these types accept an integer, and none accepts any other number."""
     classes: set[Any] = set()
-    for kind in kinds:
+    for kind in types:
         if isinstance(cls := class_of(kind), type) and issubclass(cls, Enum):
             classes |= {type(member.value) for member in cls}
         else:
@@ -527,9 +530,9 @@ def _takes_only_integers(kinds: list[Any]) -> bool:
     return int in classes and classes.isdisjoint((float, Decimal, Any, object))
 
 
-def _with_number_keys(value: dict[str, Any], kinds: list[Any]) -> list[list[Any]]:
+def _with_number_keys(value: dict[str, Any], types: list[Any]) -> list[list[Any]]:
     """Return an object's pairs with their keys parsed, if the keys are declared as numbers, and else an empty list."""
-    if any(is_record(class_of(kind)) for kind in kinds) or not _are_all_subclasses(item_kinds(kinds, 0), (int, float)):
+    if any(is_record(class_of(kind)) for kind in types) or not _are_all_subclasses(item_kinds(types, 0), (int, float)):
         return []
     with contextlib.suppress(ValueError):
         return [[json.loads(key, parse_float=Number), item] for key, item in value.items()]
@@ -578,8 +581,8 @@ def _digits_of_decimals(numbers: Mapping[Position, Number], reencoded: Mapping[P
 def _parts(value: Any, position: Position = ()) -> Iterator[tuple[Position, Any]]:
     yield position, value
     if isinstance(value, (dict, list)):
-        for step, item in value.items() if isinstance(value, dict) else enumerate(value):
-            yield from _parts(item, (*position, step))
+        for element, item in value.items() if isinstance(value, dict) else enumerate(value):
+            yield from _parts(item, (*position, element))
 
 
 def _replaced(value: Any, parts: Mapping[Position, Any], position: Position = ()) -> Any:
@@ -594,11 +597,11 @@ def _replaced(value: Any, parts: Mapping[Position, Any], position: Position = ()
 
 def _without_indexes(position: Position) -> Position:
     """Return a position without its indexes."""
-    return tuple(step for step in position if isinstance(step, str))
+    return tuple(element for element in position if isinstance(element, str))
 
 
 def _format_position(position: Position) -> str:
-    return "".join(f"[{step}]" if isinstance(step, int) else f".{step}" for step in position)
+    return "".join(f"[{element}]" if isinstance(element, int) else f".{element}" for element in position)
 
 
 def key_fields(key: bytes, name: str = "key") -> dict[str, str]:

@@ -107,7 +107,7 @@ def constant_default(field: Field) -> Any:
 
 def _encode_default(field: Field, codec: Codec) -> bytes:
     data = b""
-    with contextlib.suppress(Exception):  # the default may have no encoding
+    with contextlib.suppress(Exception):  # a default that cannot be encoded is treated like no default
         if (default := constant_default(field)) is not NO_DEFAULT:
             try:
                 data = codec.encode(default)

@@ -63,7 +63,8 @@ class _Map:
 
     def __init__(self, function: Callable[[Any], Awaitable[Any]], results: list[Any], return_exceptions: bool) -> None:
         self._function = function
-        self._results = results
+        self._items_then_results = results
+        """Holds the input items at first. Each is overwritten with its result."""
         self._return_exceptions = return_exceptions
         self._pending = enumerate(results)
         self._tasks: dict[asyncio.Future[None], None] = {}
@@ -74,7 +75,7 @@ class _Map:
         """Resolved when a task fails, and when the last task ends."""
 
     async def run(self, window: int) -> None:
-        for _ in range(min(window, len(self._results))):
+        for _ in range(min(window, len(self._items_then_results))):
             task = asyncio.ensure_future(self._work())
             task.add_done_callback(self._remove_task)
             self._tasks[task] = None
@@ -95,7 +96,7 @@ class _Map:
             if self._must_stop(task):
                 raise asyncio.CancelledError
             try:
-                self._results[index] = await self._function(item)
+                self._items_then_results[index] = await self._function(item)
             except Exception as error:
                 if not self._return_exceptions:
                     self._is_ending = True
@@ -104,7 +105,7 @@ class _Map:
                 # too, and a clean-up may raise any error.
                 if self._must_stop(task):
                     raise asyncio.CancelledError from error
-                self._results[index] = error
+                self._items_then_results[index] = error
 
     def _must_stop(self, task: object) -> bool:
         return self._is_ending or _is_canceled_by_run(task)

@@ -104,15 +104,18 @@ class JournalEntry(msgspec.Struct, omit_defaults=True, gc=False):
     """The most recent failures."""
     until: float | None = None
     """The time of the next attempt, or the end of the wait."""
+    # The next five fields detect a step that kills its workers; see ``TrialMark`` in delivery/poison.py. A step is a
+    # "suspect" if a worker has died while running it.
     epoch: int = 0
+    """The epoch of the run's slot when the attempt started. The epoch changes with each new owner of the slot."""
     is_alone: bool = False
+    """Whether no other suspect ran beside this attempt."""
     level: int = 0
+    """How many workers in a row have died while running the step."""
     rounds: int = 0
+    """How often the step has become a suspect."""
     cause: int = 0
-    """The five fields from ``epoch`` to ``cause`` serve to detect a step that kills its workers.
-
-    They are the fields of ``TrialMark`` in ``delivery/poison.py``.
-    """
+    """The epoch of the worker whose death has made the step a suspect."""
     shape: bytes = b""
     """Data for comparing the arguments after their types have changed; see :meth:`Program.arguments_difference`."""
     generation: int = 0

@@ -118,7 +118,7 @@ class Call(msgspec.Struct, array_like=True, gc=False, tag=2):
     sent_at: float = 0.0
     """The send time on the caller's monotonic clock. It shows the worker how long the call has waited in buffers."""
     lowest_of_key: int = 0
-    """See :class:`CallId`."""
+    """The lowest unanswered number among the caller's own calls to this key; see :class:`CallId`."""
     signature: bytes = b""
     """The signature of the caller's version of the method; see ``values/signatures.py``."""
 

@@ -65,7 +65,7 @@ class Engine:
     def __init__(
         self, host: Host, dispatcher: Dispatcher, caller: Caller, watcher: TableWatcher, programs: Sequence[Program],
         resources: Resources, worker_name: Callable[[], str], limit_clients: LimitClients | None,
-        marks: Mapping[str, Marks],
+        mark_tables_by_database: Mapping[str, Marks],
     ) -> None:  # fmt: skip
         self.environment: Final = host.environment
         self.clock: Final = host.environment.runtime.clock
@@ -89,11 +89,11 @@ class Engine:
         self.table: Final = watcher.table
         self.runtime = runtime_for_runs(host.environment.runtime)
         self.resources = {program: resources.for_component(program.cls) for program in programs}
-        self.marks: Final = marks
-        """By database name, its table ``quorate_marks``. A row there proves that a step's transaction has committed."""
+        self.mark_tables_by_database: Final = mark_tables_by_database
+        """Each database's table ``quorate_marks``. A row there proves that a step's transaction has committed."""
         for program in programs:
             for shown, transaction in program.transactions:
-                marks[transaction.database.name].check_step(shown, transaction.is_async)
+                mark_tables_by_database[transaction.database.name].check_step(shown, transaction.is_async)
         self.loading: Final = asyncio.Semaphore(LOADING_RUNS_MAX)
         """Bounds how many runs are read and replayed at a time."""
         self.reading_budget: Final = ReadingBudget()

@@ -127,7 +127,7 @@ class StepTransaction:
         self.seconds: Final[float] = policy.timeout
         """The step's timeout."""
         self._database: Final[str] = policy.transaction.database.name
-        self._marks: Final[Marks] = site.engine.marks[self._database]
+        self._marks: Final[Marks] = site.engine.mark_tables_by_database[self._database]
         self.emitter: Any = None
         """The :class:`Emitter` of the attempt, if its workflow has outputs. The emitted items are stored before the
         transaction commits."""

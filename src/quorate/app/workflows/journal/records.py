@@ -75,7 +75,9 @@ def identity_of(incarnation: str) -> str:
 
 
 def subscription_name(key: str, record: RunRecord) -> str:
-    """Return the name under which a child sends its outcome to the parent's call ``key``.
+    """Return the name under which a child run sends its outcome to its parent.
+
+    ``key`` is the key of the entry in the parent's journal that started the child or asked for its outcome.
 
     The name includes ``record.renewals``, the number of times that ``resume()`` has discarded starts of children. So
     the parent can recognize an outcome that is meant for a discarded start.

@@ -171,9 +171,10 @@ def _abort(run: RunState, event: Abort) -> None:
     """Drop the run's state in memory, because it may now differ from the store. The run will be loaded again."""
     if run.phase in _INACTIVE_PHASES and run.awaits is None:
         return
-    # An attempt may keep running in a former owner of the run. Its journal entry names that worker (``runner``), so
-    # that the next owner can fetch the result. If the entry may not have been stored, the next owner repeats the step
-    # instead. So tell that worker to drop the result.
+    # When a run moves, an attempt may keep running on its original worker. The step's journal entry names that attempt
+    # (``runner``), so that the run's next owner can fetch its result. But an entry that is not stored yet, or whose
+    # commit has failed, may never reach the store, and the next owner then repeats the step. For each such entry, tell
+    # the original worker to drop the result.
     for open_step in run.steps.in_state("finished", "storing"):
         if open_step.entry.runner is not None and (open_step.state == "finished" or event.error is not None):
             run.actions.append(ForgetAttempt(open_step.entry.runner))
@@ -321,7 +322,10 @@ def _begin_to_close(run: RunState, event: Close) -> None:
 
 @on(Detached, "closing")
 def _store_detached_attempts(run: RunState, event: Detached) -> None:
-    """Queue the entries of attempts that continue here after the run has moved. The next owner finds them that way."""
+    """Add to the next commit the journal entries of attempts that continue on this worker after the run has moved.
+
+    The run's next owner reads these entries, and fetches each attempt's result instead of repeating the step.
+    """
     for key, entry in event.entries.items():
         run.steps.finish(run.steps.by_key[key], entry)
     advance(run)

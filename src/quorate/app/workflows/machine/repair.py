@@ -54,8 +54,8 @@ class RepairBatch:
     """The removed outcomes of waits for signals, newest first. Each signal goes back to the front of its queue."""
     rejoins: list[Rejoin] = field(default_factory=list)
     """The requests to send to children for their current outcomes."""
-    fields: dict[str, Any] = field(default_factory=dict)
-    """The fields to change in the record."""
+    record_changes: dict[str, Any] = field(default_factory=dict)
+    """The new values of fields of the run's record, by field name."""
 
 
 class RepairPlan(NamedTuple):
@@ -184,11 +184,11 @@ def plan_repair(
     )
     changed = retries.reopened | retries.forgotten | retries.displaced.keys()
     starts = find_repeated_starts(entries, retries.forgotten, repair.from_step) if may_write_newest_format else []
-    first = RepairBatch(fields={"renewals": record.renewals + 1} if starts else {})
+    first = RepairBatch(record_changes={"renewals": record.renewals + 1} if starts else {})
     position = min([repair.position, *(entries[key].position for key in changed if entries[key].position)])
     if position < repair.position:
-        first.fields["repairs"] = (*record.repairs[:-1], msgspec.structs.replace(repair, position=position))
-        first.fields["patch_marks"] = {
+        first.record_changes["repairs"] = (*record.repairs[:-1], msgspec.structs.replace(repair, position=position))
+        first.record_changes["patch_marks"] = {
             name: mark for name, mark in record.patch_marks.items() if mark.position < position
         }
     if repair.from_step is None or not may_write_newest_format:
@@ -196,7 +196,7 @@ def plan_repair(
     else:
         # A failed child may have been resumed meanwhile. So ask each child for its outcome, unless it is started again.
         children = {name[len(CHILD) :] for name in entries if name.startswith(CHILD)} - set(starts)
-    renewals = first.fields.get("renewals", record.renewals)
+    renewals = first.record_changes.get("renewals", record.renewals)
     parts = [
         first,
         # An earlier resume() may have saved an outcome that a step has since reused. Only that step's entry records the
@@ -214,6 +214,7 @@ def plan_repair(
     staying = [key for key, _ in _outcomes_in_order(entries) if key not in changed]
     last = staying[-1] if staying else INPUT
     # An earlier resume() may have left a gap in the positions, between the last remaining outcome and `position`.
+    # So retract the output items of run() from the start of that gap, and not only from `position` on.
     items_from = min(position, entries[last].position + 1)
     return RepairPlan(
         _merge_batches(parts, entries_max, value_max), items_from, frozenset((*staying, *retries.displaced)), last
@@ -268,7 +269,7 @@ def _plan_entry_change(key: str, entry: JournalEntry, retries: Retries, record: 
     elif step is not None:
         batch.entries.update([save_outcome(entry, step, record.generation)])
     elif entry.kind == "cancel":
-        batch.fields["cancel"] = "requested"
+        batch.record_changes["cancel"] = "requested"
     elif entry.kind == "signal" and entry.error is None:
         batch.unread.append(entry)
     return batch
@@ -287,5 +288,5 @@ def _merge_batches(parts: list[RepairBatch], entries_max: int, value_max: int) -
         batch.entries |= part.entries
         batch.unread += part.unread
         batch.rejoins += part.rejoins
-        batch.fields |= part.fields
+        batch.record_changes |= part.record_changes
     return batches

@@ -85,8 +85,8 @@ def _requeue_for_limit(run: RunState) -> None:
 
 def _apply_batch(batch: RepairBatch, run: RunState) -> None:
     """Add one batch of the changes that ``resume()`` has planned to the run's next commit."""
-    if batch.fields:
-        run.change(**batch.fields | (pending_cancel_fields(run) if "cancel" in batch.fields else {}))
+    if batch.record_changes:
+        run.change(**batch.record_changes | (pending_cancel_fields(run) if "cancel" in batch.record_changes else {}))
     if batch.entries:
         run.write().replaced += tuple(batch.entries.items())
     for outcome in batch.unread:

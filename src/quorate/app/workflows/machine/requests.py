@@ -125,7 +125,7 @@ def _refuse_while_moving(run: RunState, event: Request) -> None:
     raise Moved(f"{run.shown} is being deactivated")
 
 
-# Start, and the time until a run begins
+# Starting a run, and making it wait for its delay or for a permit of its limit
 
 ignore(Start, *QUEUED, "asleep", *WORKING, *STUCK)  # the run keeps its first input and options
 

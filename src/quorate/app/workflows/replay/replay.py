@@ -292,7 +292,8 @@ class Replay(BaseReplay):
         self.begin(input)
         # When run() hits a bug, more outcomes may follow in the journal: those of the steps that were open, and then a
         # cancel. If no version of the code has acted on them, deliver them despite the bug. Otherwise stop the replay,
-        # and clear _bug: that other version may have added compensations, which a cancel would now miss.
+        # and clear _bug so that a cancel cannot end the run. The version that acted on them may have added
+        # compensations, which the cancel would miss.
         acted_on = -1 if "cancel" in entries and entries["cancel"].cancels_tasks else self._record.passed
         done = 0
         while done < len(outcomes):
@@ -318,8 +319,9 @@ class Replay(BaseReplay):
                 ):
                     self._bug, self.fault = None, Fault(reason, step.line)
             elif entry.kind == "step" and key not in self.steps:
-                # An earlier version of the code began this step, so it got past the bug. It may have added a
-                # compensation that a cancel would now miss.
+                # An earlier version of the code began this step, so that version got past the bug and may have
+                # added a compensation. A cancel would miss that compensation, so clear _bug: the run then stays stuck
+                # even if it is canceled.
                 self._bug = None
         if self._record.ended is None and (reason := self._load_patches().describe_missing_patch(entries)):
             self._bug = None

@@ -59,7 +59,7 @@ class Retries(NamedTuple):
     The resumed code reaches these steps later than the failed run did, or under another key.
     """
     children: set[str]
-    """The calls that have started or followed a child whose failure has made the run fail."""
+    """For each child run whose failure has made this run fail, the entry that started it or asked for its outcome."""
 
 
 class _TrialLoop(RunLoop):  # type: ignore[misc]

@@ -120,7 +120,7 @@ Effect = collections.namedtuple("Effect", "at key mark token")
 """One write to an account. ``mark`` identifies the request, and ``token`` the execution of the method that wrote."""
 
 
-class Ledger:
+class StoreHistory:
     """Records every commit of a story. ``workflows`` maps the name of each workflow to its ``story.Node``."""
 
     def __init__(self, world, workflows):
