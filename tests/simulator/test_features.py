@@ -49,7 +49,7 @@ SAME_NAME_AS_ANOTHER = (
     "wait",
 )
 """Stories call a method with the same name on another class, so finding the name proves nothing."""
-INTERNAL = {"WorkflowStatus": ("of", "without_queued_status"), "Retry": ("pause_after",), "Running": ("provide",)}
+INTERNAL = {"WorkflowStatus": ("of", "for_any_caller"), "Retry": ("pause_after",), "Running": ("provide",)}
 """Methods without an underscore that only Quorate itself calls."""
 
 

@@ -201,7 +201,7 @@ class TaskApp:
         except (NoQuorum, Unreachable) as error:  # on SQLite, the node runs in a worker and stops with it
             raise Unreachable(
                 f"cannot read the result {id}: no worker of the queue {match[1]!r} answers; start one with "
-                "`python manage.py quorate_worker`, and let this process reach its port"
+                "`python manage.py quorate_worker`, and check that this process can reach it and the cluster"
             ) from error
 
     async def _find_past_outbox(self, workflow: type[q.Workflow[Enqueued, str]], id: str) -> TaskState | None:

@@ -249,7 +249,7 @@ class WorkflowStatus(msgspec.Struct, frozen=True):
         if self.status == "running" and self.waits[:1] and self.waits[0].startswith(_QUEUED_PREFIXES):
             msgspec.structs.force_setattr(self, "status", "queued")
 
-    def without_queued_status(self) -> WorkflowStatus:
+    def for_any_caller(self) -> WorkflowStatus:
         """Return a copy with the status "running" in place of "queued", because Quorate 0.3 cannot decode "queued".
 
         In a newer caller, ``__post_init__`` restores "queued" from ``waits``.

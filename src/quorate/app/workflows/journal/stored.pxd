@@ -10,4 +10,4 @@ cdef class StoredRun(BaseStoredRun):
 
     cpdef submit(self, RunCommit commit)
     cpdef bint can_write(self, RunCommit commit)
-    cdef _encode(self, RunCommit commit)
+    cdef _build_changes(self, RunCommit commit)

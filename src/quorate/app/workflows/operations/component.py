@@ -222,7 +222,7 @@ class Runs(Component[str]):
         status = WorkflowStatus.of(self.__quorate_program__.name, self.key, record := await self._require_record())
         if record.is_queued:
             reason = record.limit and await find_deadlock(self.engine, record.limit, record.group)
-            return msgspec.structs.replace(status, reason=reason).without_queued_status()
+            return msgspec.structs.replace(status, reason=reason).for_any_caller()
         if record.ended:
             return status
         return msgspec.structs.replace(

@@ -9,7 +9,7 @@ from quorate.app.workflows.machine.machine cimport holdings_of, step, wanted_row
 from quorate.app.workflows.machine.run cimport RunState
 
 cdef object AttemptsEnded, Committed, partial
-cdef dict _PERFORMERS
+cdef dict _ACTION_HANDLERS
 
 
 @cython.final
@@ -18,20 +18,20 @@ cdef class Driver:
     cdef readonly RunState run
     cdef public object waiters
     cdef Engine _engine
-    cdef Holdings _held
-    cdef object _activation, _commit, _extensions, _became_inactive, _hold, _alarm
+    cdef Holdings _holdings
+    cdef object _activation, _request_commit, _extensions, _became_inactive, _activation_hold, _alarm
     cdef list _events
     cdef RunningAttempts _attempts
     cdef bint _is_scheduled, _is_closing, _has_turn, _wants_turn
 
-    cpdef _schedule(self)
-    cpdef _send(self, event)
+    cpdef _schedule_advance(self)
+    cpdef _queue_event(self, event)
     cdef _next_event(self)
     cdef Decision _decide(self, event)
     cdef _perform(self, Decision decision)
-    cdef _update_holdings(self, Holdings holds)
+    cdef _update_holdings(self, Holdings holdings)
     cdef _submit(self, RunCommit commit)
     cdef _after_write(self, RunCommit commit)
     cdef _take_turn(self)
     cdef _end_turn(self)
-    cdef _turn(self, rows)
+    cdef _turn_event(self, rows)
