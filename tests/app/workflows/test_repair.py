@@ -294,7 +294,7 @@ async def test_repair_is_carried_out_if_a_new_owner_has_just_loaded_the_stuck_ru
     def take_turn_later(self):
         monkeypatch.undo()
         self._wants_turn = False
-        self._start(commit_later(self))
+        self._start_task(commit_later(self))
 
     results = {2: "repaired"}
     run = await world.run(script)
