@@ -9,6 +9,8 @@ import logging
 import os
 import random
 import signal
+import sys
+import sysconfig
 from collections.abc import Generator, Iterable
 from pathlib import Path
 
@@ -18,6 +20,10 @@ from hypothesis import HealthCheck, settings
 from effort import effort
 
 pytest_plugins = ["allowed_skips", "app_variants", "lag"]
+
+# Importing gevent turns the GIL back on, and Sentry imports it if it can. Our tests use it only in child processes.
+if sysconfig.get_config_var("Py_GIL_DISABLED"):
+    sys.modules["gevent"] = None
 
 # Every machine tries the same examples, however long they take. Only long runs outside of CI look for new ones.
 settings.register_profile(

@@ -11,8 +11,6 @@ from app.support.paths import APPS
 from app.test_web_servers import serve
 from cli.running import Command
 
-pytest.importorskip("gevent")
-
 PATCH = """
 import warnings; warnings.filterwarnings("ignore", "The global interpreter lock .*gevent")  # gevent needs the GIL
 from gevent import monkey; monkey.patch_all()

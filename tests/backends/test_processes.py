@@ -9,8 +9,6 @@ import json
 import subprocess
 import sys
 
-import pytest
-
 from recipes.test_gevent import PROGRAM as GREEN
 from services.test_processes import FORKED
 
@@ -26,7 +24,6 @@ def test_forked_worker_continues_with_the_settings_of_its_parent(plain_url: str)
 
 
 def test_other_greenlets_run_while_one_waits_for_a_lock(plain_url: str) -> None:
-    pytest.importorskip("gevent")
     report = json.loads(run(GREEN, plain_url, "remote"))
     assert report["lock"][0] == 1
     for name in ("lock", "on_lost", "watch", "waits", "asyncio"):

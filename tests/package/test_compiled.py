@@ -53,3 +53,4 @@ def test_importing_all_modules_leaves_the_gil_disabled() -> None:
         f"import sys, importlib; [importlib.import_module(name) for name in {NAMES}]; sys.exit(sys._is_gil_enabled())"
     )
     subprocess.run([sys.executable, "-W", "error", "-c", code], check=True)
+    assert not sys._is_gil_enabled(), "a library that the tests import has turned the GIL on, so they all run with it"

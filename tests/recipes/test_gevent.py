@@ -11,8 +11,6 @@ import pytest
 import quorate
 from api.faces import url_of
 
-pytest.importorskip("gevent")
-
 PROGRAM = """
 import warnings; warnings.filterwarnings("ignore", "The global interpreter lock .*gevent")  # gevent needs the GIL
 from gevent import monkey; monkey.patch_all()

@@ -91,5 +91,4 @@ def test_forked_worker_continues_with_the_settings_of_its_parent(one_node: quora
 
 
 def test_other_greenlets_run_during_waits(one_node: quorate.Node) -> None:
-    pytest.importorskip("gevent")
     assert_program_succeeds(GREEN, one_node, "green")
