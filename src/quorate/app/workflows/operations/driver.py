@@ -529,7 +529,7 @@ class Driver:
 
     def _remove_step_row(self, action: actions.RemoveStepRow) -> None:
         """Delete a transactional step's row in ``quorate_marks``, because its result is now in the journal."""
-        if (marks := self._engine.marks.get(action.database)) is not None:
+        if (marks := self._engine.mark_tables_by_database.get(action.database)) is not None:
             marks.remove(action.step_id)
 
     # Logs and counts
