@@ -234,7 +234,9 @@ async def queued(options: argparse.Namespace) -> None:
         setups = (first.url, database.store_url("few")), (second.url, database.store_url("many"))
         for setup, count in zip(setups, (FEW, options.queued), strict=True):
             await fill_queue(*setup, count)
-        rounds = [[await measure_queue(*setup) for setup in setups] for _ in range(3)]
+        rounds = []
+        for _ in range(3):
+            rounds += [[await measure_queue(*setup) for setup in setups]]
     few, many = (
         [statistics.median(column) for column in zip(*side, strict=True)] for side in zip(*rounds, strict=True)
     )

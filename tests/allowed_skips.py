@@ -39,7 +39,7 @@ ALLOWED = [
     Allowed("a release build cannot put bugs back", DEFAULT, "`debug` runs them"),
     Allowed("the sanitizer has an allocator of its own", ("sanitize",), "`test` runs them"),
     Allowed("Python code can export a buffer since 3.12", ANY, "`py312` runs it"),
-    Allowed("needs Python 3.11|TaskGroup is new in Python 3.11", ANY, "only Python 3.10 skips them"),
+    Allowed("needs Python 3.11|(TaskGroup|asyncio.timeout) is new in Python 3.11", ANY, "only Python 3.10 skips them"),
     Allowed("could not import '_testcapi'", PYTHONS, "`test` runs them; some builds of Python lack it"),
     Allowed("this system does not .* the end of a process", (*PYTHONS, "portable"), "`test` runs them"),
     Allowed("this system does not tell processes apart", ("portable",), "`test` runs them"),

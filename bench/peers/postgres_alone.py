@@ -92,7 +92,9 @@ async def repeat(operation: Operation, callers: int, seconds: float) -> tuple[fl
 
 async def in_turns(options: argparse.Namespace, *measures: Callable[[], Awaitable[float]]) -> list[float]:
     """Return the median of each measure, after one round that warms up."""
-    rounds = [[await measure() for measure in measures] for _ in range(options.rounds + 1)]
+    rounds = []
+    for _ in range(options.rounds + 1):
+        rounds += [[await measure() for measure in measures]]
     return [statistics.median(column) for column in zip(*rounds[1:], strict=True)]
 
 

@@ -110,7 +110,10 @@ async def measure(url: str, names: Sequence[str], rounds: int) -> dict[str, tupl
         for one in app, measured, traced:
             await stack.enter_async_context(one.run(url, ttl=30))
         orders = [random.Random(number).sample(names, len(names)) for number in range(rounds + 1)]
-        turns = [{name: await take_turn(VARIANTS[name]) for name in order} for order in orders][1:]
+        turns = []
+        for order in orders:
+            turns += [{name: await take_turn(VARIANTS[name]) for name in order}]
+        del turns[0]
     return {
         name: (
             1e6 * statistics.median(turn[name] for turn in turns),

@@ -95,7 +95,9 @@ async def print_large_runs() -> None:
         async with app.connect(cluster.url):
             with worker(cluster.url):
                 for kind, count in WIDTHS.items():
-                    rounds = [[await time_wide_run(kind, n) for n in (count // 10, count)] for _ in range(ROUNDS)]
+                    rounds = []
+                    for _ in range(ROUNDS):
+                        rounds += [[await time_wide_run(kind, n) for n in (count // 10, count)]]
                     few, many = (1e6 * statistics.median(column) for column in zip(*rounds, strict=True))
                     print(f"| `gather` over {count:,} {kind}, for each | {few:,.0f} | {many:,.0f} | {many / few:.2f} |")
             wakes = [await time_wakes(cluster.url) for _ in range(ROUNDS)]

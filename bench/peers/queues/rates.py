@@ -150,7 +150,9 @@ async def print_rates(peers: Collection[str], rounds: int, seconds: float) -> No
             return candidate.styles[rates.index(max(rates))]
 
         chosen = [(candidate, await choose_style(candidate)) for candidate in candidates]
-        results = [[await measure(server, *choice, seconds) for choice in chosen] for _ in range(rounds)]
+        results = []
+        for _ in range(rounds):
+            results += [[await measure(server, *choice, seconds) for choice in chosen]]
     rows, setups, ours = [], [], list[float]()
     for (candidate, style), series in zip(chosen, zip(*results, strict=True), strict=True):
         queue, rates = series[0].queue, [result.rate for result in series]
