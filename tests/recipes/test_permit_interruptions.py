@@ -133,8 +133,16 @@ def is_interrupted(name, point):
     def count(frame, event, argument):
         nonlocal point
         point -= event in ("call", "c_return")
-        if point == 0:
+        if point == 0 and sys.version_info < (3, 11) and event == "call" and frame.f_lasti >= 0:
+            # If a profiler raises while Python 3.10 resumes a generator, the generator's handlers are skipped. That is
+            # not so for a signal, so raise at the next instruction.
+            frame.f_trace, frame.f_trace_opcodes = interrupt, True
+            sys.settrace(lambda *_: None)
+        elif point == 0:
             raise KeyboardInterrupt
+    def interrupt(*_):
+        sys.setprofile(None)
+        raise KeyboardInterrupt
     try:
         sys.setprofile(count)
         with make(name):
