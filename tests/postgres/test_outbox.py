@@ -150,7 +150,7 @@ async def test_rows_of_an_absent_component_are_not_read_whatever_the_statistics_
     table = rows.OutboxTable("shop/db", "postgresql")
 
     def script():
-        yield from table.configure()
+        yield from table.set_transaction_options()
         [(before,)] = yield (read,)
         assert (yield from table.components()) in ([], ["Account", "Render"])
         page = (yield from table.oldest("Account", 256)) + (yield from table.by_receiver("Account", b"", 256))
