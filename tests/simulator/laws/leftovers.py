@@ -10,6 +10,7 @@ from simulator.laws.transactions import find_leftover_step_rows
 LAW = "nothing stays"
 _SKIPPED_TYPES = (type, types.ModuleType, types.FunctionType, types.BuiltinFunctionType, types.FrameType, BaseException)
 """The types that ``_find_reference_chain`` does not follow, because they lead to everything in the process."""
+_SKIPPED_TYPES += (types.CodeType,)  # without a GIL, gc also lists its constants, and one may equal the id of a run
 _SHARED_CLASSES = ("App", "Definition", "Extensions", "Limit", "Method", "Program")
 """The classes that ``_find_reference_chain`` also skips, because all workers of a version share their instances."""
 

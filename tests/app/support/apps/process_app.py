@@ -63,7 +63,7 @@ def fail(how: str, path: str = "") -> int:
         before = resource.getrlimit(resource.RLIMIT_AS)
         resource.setrlimit(resource.RLIMIT_AS, (1, before[1]))
         try:
-            bytearray(1 << 27)
+            bytearray(1 << 33)  # free-threaded Python has reserved a gigabyte of addresses in advance
         finally:
             resource.setrlimit(resource.RLIMIT_AS, before)
     elif how == "exit":
