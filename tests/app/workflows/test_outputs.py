@@ -204,6 +204,23 @@ async def test_reader_gives_up_when_no_worker_serves_the_run(world, monkeypatch)
         await world.words(world.Flow.at("run", timeout=0.05))
 
 
+@pytest.mark.parametrize("words", [["x", "y"], ["x" * 60_000] * 5], ids=["at its end", "in emit"])
+@scenario(Streaming)
+async def test_attempt_fails_if_its_items_meet_an_unexpected_error(world, monkeypatch, words):
+    append = output_log.OutputLog.append
+
+    async def fail_once(*arguments):
+        monkeypatch.setattr(output_log.OutputLog, "append", append)
+        raise RuntimeError("the items were not stored")
+
+    monkeypatch.setattr(output_log.OutputLog, "append", fail_once)
+    world.scripts["speak"] = speak(*words)
+    run = await world.start(lambda self, input: self.do("speak"))
+    await world.rig.settle()
+    await world.rig.clock.advance(100)
+    assert kept(await world.words(run)) == words
+
+
 @scenario(Streaming)
 async def test_bad_requests_say_what_is_wrong(world):
     run = await world.start(lambda self, input: self.words.emit("only"))

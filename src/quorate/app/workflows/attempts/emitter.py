@@ -81,11 +81,18 @@ class Emitter:
     async def flush(self) -> None:
         """Wait until the items that were emitted so far are durable."""
         if self._sending_task is not None and not self._is_stopped():
-            await asyncio.wait([self._sending_task])
+            await self._wait_for(self._sending_task)
+
+    @staticmethod
+    async def _wait_for(sending: asyncio.Task[None]) -> None:
+        """Wait for the sending task. Raise its error, so that the attempt fails and a later one emits the items."""
+        await asyncio.wait([sending])
+        if not sending.cancelled():
+            sending.result()
 
     async def _emit(self, name: str, data: bytes) -> None:
         while self._pending_bytes > PENDING_BYTES_MAX and self._sending_task is not None:
-            await asyncio.wait([self._sending_task])
+            await self._wait_for(self._sending_task)
         if self._context.mistake is not None:
             raise LimitExceeded(self._context.mistake[0])
         if not self._is_open:
