@@ -10,7 +10,6 @@ from __future__ import annotations
 import argparse
 import json
 import random
-import select
 import sys
 import tempfile
 import time
@@ -26,6 +25,7 @@ from common.nodes import ServedCluster, run_quorate
 from common.output import machine, table
 from common.processes import MAIN, TIMEOUT, child, receive
 from coordination.clients import single_puts
+from quorate._system import wait_readable
 from quorate.client.native import NativeBackend
 from quorate.limits import KEY_BYTES_MAX
 from quorate.store import Store, commands
@@ -66,7 +66,7 @@ def be_greedy(load: str, url: str, secret: str) -> None:
         if not writes:
             client.put_many([(f"greedy/{number}", bytes(100)) for number in range(10_000)])
         has_started = False
-        while not select.select([sys.stdin], [], [], 0)[0]:
+        while not wait_readable([sys.stdin], 0):
             if writes:
                 backend.load(writes, count=count, window=window, timeout=TIMEOUT)
             else:

@@ -10,12 +10,14 @@ import contextlib
 import ctypes
 import os
 import resource
+import select
 import signal
 import socket
 import subprocess
 import sys
 import time
-from typing import Final, Literal, final
+from collections.abc import Sequence
+from typing import Final, Literal, Protocol, TypeVar, final
 
 from quorate._system_calls import USES_LINUX, forget_cached, sync_file
 
@@ -35,6 +37,7 @@ __all__ = [
     "poll_child",
     "raise_descriptor_limit",
     "sync_file",
+    "wait_readable",
 ]
 
 _IS_MACOS: Final = sys.platform == "darwin"
@@ -48,6 +51,7 @@ TCP_KEEPIDLE: Final = "TCP_KEEPALIVE" if _IS_MACOS else "TCP_KEEPIDLE"
 _LEASE_CLOCK: Final[int] = getattr(time, "CLOCK_MONOTONIC_RAW" if _IS_MACOS else "CLOCK_BOOTTIME")
 _MACOS_DESCRIPTORS_MAX: Final = 10_240  # OPEN_MAX
 _PR_SET_PDEATHSIG: Final = 1
+_POLL_MILLISECONDS_MAX: Final = 2**31 - 1
 
 _prctl = _renameat2 = None
 if USES_LINUX:
@@ -63,6 +67,26 @@ def lease_clock() -> float:
 
 
 # Files and sockets
+
+
+class _HasDescriptor(Protocol):
+    def fileno(self) -> int: ...
+
+
+_Source = TypeVar("_Source", bound="int | _HasDescriptor")
+
+
+def wait_readable(sources: Sequence[_Source], seconds: float) -> list[_Source]:
+    """Return the sources that have input or have reached their end. Wait for one up to ``seconds`` (at most 24 days).
+
+    Unlike ``select.select``, it also accepts descriptors above 1,023.
+    """
+    by_descriptor = {source if isinstance(source, int) else source.fileno(): source for source in sources}
+    poll = select.poll()
+    for descriptor in by_descriptor:
+        poll.register(descriptor, select.POLLIN)
+    milliseconds = min(max(seconds, 0.0) * 1000, _POLL_MILLISECONDS_MAX)
+    return [by_descriptor[descriptor] for descriptor, _ in poll.poll(milliseconds)]
 
 
 def expand_home(path: str | os.PathLike[str]) -> str:

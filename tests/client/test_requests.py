@@ -6,7 +6,6 @@ import asyncio
 import contextvars
 import inspect
 import os
-import select
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
@@ -16,6 +15,7 @@ import pytest
 import quorate
 import quorate.aio
 from quorate import op
+from quorate._system import wait_readable
 from quorate.client.flow import Flow, Pause, run
 from quorate.client.native import NativeBackend
 from quorate.client.runner import AsyncRunner
@@ -74,7 +74,7 @@ class HeldReplies:
         # The engine handles this request after it has queued the last answer.
         run(self.client._core.backend.barrier(LONG))
         assert self.runner._answers is not None
-        assert select.select([self.runner._answers.completions.fd], [], [], LONG)[0]
+        assert wait_readable([self.runner._answers.completions.fd], LONG)
 
 
 @pytest.mark.parametrize("debug", [False, True])

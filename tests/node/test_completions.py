@@ -5,13 +5,13 @@ from __future__ import annotations
 import asyncio
 import gc
 import os
-import select
 import weakref
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
 from node.clusters import Cluster, completions_of, until
+from quorate._system import wait_readable
 from quorate.engine._engine import Completions, Cork, PendingReply
 from quorate.errors import InvalidArgument, NodeFailed, RequestTimeout
 from quorate.node.node import NativeNode
@@ -27,7 +27,7 @@ def drain(completions: Completions, count: int) -> list[tuple[object, object, Ex
     """Take ``count`` completions as an event loop does: only when the descriptor is readable."""
     completed: list[tuple[object, object, Exception | None]] = []
     while len(completed) < count:
-        assert select.select([completions.fd], [], [], 10.0)[0], "the descriptor did not become readable"
+        assert wait_readable([completions.fd], 10.0), "the descriptor did not become readable"
         completed += completions.drain()
     return completed
 

@@ -6,7 +6,6 @@ import contextlib
 import http.client
 import json
 import logging
-import select
 import socket
 import sys
 import time
@@ -15,6 +14,7 @@ from typing import Any
 
 import pytest
 
+from quorate._system import wait_readable
 from quorate.errors import ConfigError, NodeFailed, NoQuorum
 from quorate.node.health import WAITING_MAX, Health
 from quorate.node.metrics import metrics_available, metrics_text
@@ -132,7 +132,7 @@ def test_request_that_never_ends_is_closed(port: int, monkeypatch: pytest.Monkey
     monkeypatch.setattr("quorate.node.health.PATIENCE_SECONDS", 0.2)
     deadline = time.monotonic() + PATIENCE
     with socket.create_connection(("127.0.0.1", port)) as connection, contextlib.suppress(ConnectionError):
-        while not select.select([connection], [], [], 0.05)[0]:
+        while not wait_readable([connection], 0.05):
             assert time.monotonic() < deadline
             connection.sendall(b"G")
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import select
 import subprocess
 import sys
 from pathlib import Path
@@ -13,6 +12,7 @@ from storage_support import SMALL, OpenLog, content, fill
 
 from polling import until
 from quorate import ConfigError, InvalidArgument, NodeFailed, StorageError
+from quorate._system import wait_readable
 from quorate.limits import ENTRY_BYTES_MAX
 from quorate.storage import DataDirectory, Faults, Identity, Log
 
@@ -156,7 +156,7 @@ def test_completion_is_signaled_through_a_file_descriptor(open_log: OpenLog) -> 
         log = open_log(notify_fd=writing)
         ticket = log.append([(1, b"x")])
         while log.completed[0] < ticket:
-            assert select.select([reading], [], [], 10)[0], "no completion was signaled"
+            assert wait_readable([reading], 10), "no completion was signaled"
             os.read(reading, 8)
         log.close()
     finally:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import ctypes
 import json
 import os
-import select
 import signal
 import subprocess
 import sys
@@ -17,6 +16,7 @@ from typing import Any
 
 from common.processes import BENCH, TIMEOUT, processor_seconds, resident_bytes
 from peers.harness.contract import Layout, Peer
+from quorate._system import wait_readable
 from quorate.testing.processes import reserve_port
 
 PR_SET_PDEATHSIG = 1
@@ -101,7 +101,7 @@ class ClientProcess:
         deadline = time.monotonic() + timeout
         line = bytearray()
         while not line.endswith(b"\n"):
-            if not select.select([self.process.stdout], [], [], max(deadline - time.monotonic(), 0.0))[0]:
+            if not wait_readable([self.process.stdout], deadline - time.monotonic()):
                 _kill(self.process)  # a late reply would be mistaken for that of the next command
                 raise PeerFailed(f"a client did not reply within {timeout:g} s")
             data = os.read(self.process.stdout.fileno(), 1 << 16)

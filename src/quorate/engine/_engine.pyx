@@ -8,7 +8,6 @@ either one "the loop".
 
 import os
 import secrets
-import select
 import time
 from importlib.util import find_spec
 
@@ -31,6 +30,7 @@ from quorate.store._csrc cimport (
     command_number, command_part, command_part_next,
 )
 
+from quorate._system import wait_readable
 from quorate.errors import (
     AccessDenied,
     ConfigError,

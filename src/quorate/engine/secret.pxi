@@ -121,7 +121,7 @@ cdef class Channel:
 
     cdef int wait(self, double deadline) except -1:
         seconds = deadline - time.monotonic()
-        if seconds <= 0 or not select.select([self.socket], [], [], seconds)[0]:
+        if seconds <= 0 or not wait_readable([self.socket], seconds):
             raise TimeoutError("no answer within the timeout")
         return 0
 

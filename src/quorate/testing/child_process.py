@@ -10,7 +10,6 @@ from __future__ import annotations
 import contextlib
 import json
 import os
-import select
 import signal
 import subprocess
 import sys
@@ -145,7 +144,7 @@ class Child:
         deadline = time.monotonic() + timeout
         descriptor = self.process.stdout.fileno()
         while b"\n" not in self._buffer:
-            if not select.select([descriptor], [], [], max(deadline - time.monotonic(), 0.0))[0]:
+            if not _system.wait_readable([descriptor], deadline - time.monotonic()):
                 raise RequestTimeout(f"{self.name} did not answer within {timeout:g} s")
             data = os.read(descriptor, 1 << 16)
             if not data:

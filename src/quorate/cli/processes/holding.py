@@ -9,12 +9,11 @@ from __future__ import annotations
 import contextlib
 import errno
 import os
-import select
 import signal
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final
 
-from quorate._system import lease_clock
+from quorate._system import lease_clock, wait_readable
 from quorate.cli.processes.children import shell_exit_code
 from quorate.cli.processes.signals import do_nothing, handling
 from quorate.cli.processes.supervisor import Supervisor, is_foreground
@@ -118,7 +117,7 @@ class _HeldCommand:
     def run(self) -> int:
         try:
             while True:
-                select.select([self.supervisor.fileno(), self.notifier.fileno()], [], [], self.lease / 6)
+                wait_readable([self.supervisor.fileno(), self.notifier.fileno()], self.lease / 6)
                 code = self._step()
                 if code is not None:
                     return code
@@ -134,7 +133,7 @@ class _HeldCommand:
             self.supervisor.end()
         elif not self.is_lost:
             self.supervisor.hold(lease_clock() + self.remaining())
-        if select.select([self.supervisor.fileno()], [], [], 0)[0]:
+        if wait_readable([self.supervisor.fileno()], 0):
             for event in self.supervisor.events():
                 code = self._handle(event)
                 if code is not None:

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import contextlib
-import select
 import signal
 import socket
 from collections.abc import Callable, Iterable, Iterator
 from types import FrameType
 from typing import Final, NoReturn
+
+from quorate._system import wait_readable
 
 __all__ = ["TERMINATING", "Signals", "do_nothing", "exit_on_signal", "handling"]
 
@@ -74,5 +75,5 @@ class Signals:
     def wait(self, seconds: float) -> bool:
         """Wait up to ``seconds``. Return whether to stop."""
         if not self._is_stopping:
-            select.select([self._reader], [], [], seconds)
+            wait_readable([self._reader], seconds)
         return self._is_stopping

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import json
 import os
-import select
 import socket
 import subprocess
 import time
@@ -13,6 +12,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final
 
+from quorate._system import wait_readable
 from quorate.cli.data.cluster_directory import ClusterDirectory, NodeLayout
 from quorate.cli.processes.children import Child, signal_name, stop_all
 from quorate.engine.python import python_module
@@ -137,7 +137,7 @@ class Nodes:
             self._status_due_at = now + STATUS_SECONDS
             for child in self.children:
                 child.request_status()
-        ready, _, _ = select.select([child.connection for child in self.children], [], [], POLL_SECONDS)
+        ready = wait_readable([child.connection for child in self.children], POLL_SECONDS)
         for child in self.children:
             if child.connection in ready:
                 child.receive_status()
