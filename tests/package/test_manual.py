@@ -85,7 +85,7 @@ def test_index_lists_every_page_for_a_repository_browser_and_for_sphinx() -> Non
 
 
 def test_only_the_pages_on_upgrades_and_formats_speak_of_earlier_releases() -> None:
-    exempt = {"docs/guide/upgrading.md", "docs/internals/formats.md", "docs/internals/state.md", "docs/benchmarks.md"}
+    exempt = {"docs/guide/upgrading.md", "docs/internals/formats.md", "docs/internals/state.md"}
     earlier = re.compile(r"\b(?:Quorate|[Rr]eleases?|[Ww]orkers of|[Nn]odes of)\s0\.[1-4]\b")
     assert [page for page in PAGES.keys() - exempt if earlier.search(PAGES[page])] == []
 
