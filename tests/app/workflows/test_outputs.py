@@ -205,13 +205,14 @@ async def test_reader_gives_up_when_no_worker_serves_the_run(world, monkeypatch)
 
 
 @pytest.mark.parametrize("words", [["x", "y"], ["x" * 60_000] * 5], ids=["at its end", "in emit"])
+@pytest.mark.parametrize("error", [RuntimeError, asyncio.CancelledError])
 @scenario(Streaming)
-async def test_attempt_fails_if_its_items_meet_an_unexpected_error(world, monkeypatch, words):
+async def test_attempt_fails_if_its_items_meet_an_unexpected_error(world, monkeypatch, words, error):
     append = output_log.OutputLog.append
 
     async def fail_once(*arguments):
         monkeypatch.setattr(output_log.OutputLog, "append", append)
-        raise RuntimeError("the items were not stored")
+        raise error("the items were not stored")
 
     monkeypatch.setattr(output_log.OutputLog, "append", fail_once)
     world.scripts["speak"] = speak(*words)

@@ -85,10 +85,9 @@ class Emitter:
 
     @staticmethod
     async def _wait_for(sending: asyncio.Task[None]) -> None:
-        """Wait for the sending task. Raise its error, so that the attempt fails and a later one emits the items."""
+        """Wait for the sending task. If it fails or is canceled, raise, so that a later attempt emits the items."""
         await asyncio.wait([sending])
-        if not sending.cancelled():
-            sending.result()
+        sending.result()
 
     async def _emit(self, name: str, data: bytes) -> None:
         while self._pending_bytes > PENDING_BYTES_MAX and self._sending_task is not None:
