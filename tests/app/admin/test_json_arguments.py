@@ -86,6 +86,16 @@ def test_call_reads_a_file_unless_its_parameter_takes_the_word_as_text(shell, re
     assert "missing: No such file" in shell.run(command, f"@{tmp_path}/missing", code=2).stderr
 
 
+@pytest.mark.parametrize("words", ["result", "events", "signal paid 5"])
+def test_call_that_misuses_a_run_names_the_command_for_runs(shell, words):
+    assert "`quorate app runs show till Pay ID`" in shell.run(f"call {__name__}:app Pay a {words}", code=2).stderr
+
+
+@pytest.mark.parametrize("words", ["Pay a start 1 2", "Cell a show"])
+def test_call_with_other_wrong_arguments_does_not_name_that_command(shell, words):
+    assert "app runs" not in shell.run(f"call {__name__}:app {words}", code=2).stderr
+
+
 def test_state_is_set_from_a_file(shell, result, tmp_path):
     (file := tmp_path / "value.json").write_text('{"name": "grüß"}', encoding="utf-16")
     shell.run("state set till Cell a", f"@{file}")

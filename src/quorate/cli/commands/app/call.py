@@ -53,7 +53,17 @@ def call(
         problem = f"unknown method {readable(rest[0])!r}" if rest else "KEY or METHOD is missing"
         raise InvalidArgument(f"{problem}; the methods of {component} are {listed(definition.methods)}")
     method = definition.methods[readable(rest[0])]
-    destination, arguments = _parse_destination(definition, key), parse_arguments(method, rest[1:], read_json)
+    destination = _parse_destination(definition, key)
+    try:
+        arguments = parse_arguments(method, rest[1:], read_json)
+    except InvalidArgument as error:
+        if not definition.is_workflow or method.name in ("start", "execute"):
+            raise
+        # The other methods of a run take arguments that only the Python handle knows how to make.
+        raise InvalidArgument(
+            f"{error}; use `quorate app runs show {program.name} {component} ID` to see a run and its result, "
+            "or `quorate app runs --help` to find the other commands for runs"
+        ) from None
 
     def show(result: Any) -> None:
         data = method.encode_result(result)
