@@ -22,7 +22,7 @@ PARENTS: Final = "parents"
 
 
 class Message(NamedTuple):
-    """A call that is stored with a commit, and then takes effect exactly once."""
+    """A one-way call that is stored with a commit. It is delivered afterward, and takes effect exactly once."""
 
     component: str
     key: bytes
@@ -48,7 +48,7 @@ class RunCommit:
         self.erases = erases
         """Whether to erase the whole run. The other fields are then ignored."""
         self.clears_journal = clears_journal
-        """Whether to drop all journal entries and all items of outputs."""
+        """Whether to drop all journal entries, and all items that the run has emitted to its outputs."""
         self.cleared = cleared
         """The names of maps, other than the journal, whose rows are all dropped."""
         self.record = record
@@ -57,7 +57,7 @@ class RunCommit:
         """Journal entries to overwrite, by name, even if they already have an outcome. None deletes the entry."""
         self.entries = [] if entries is None else entries
         """Journal entries to write for steps that have no stored outcome yet, as (name, entry, has_scalars).
-        ``has_scalars`` says that the entry's digest can be recomputed from its arguments, and need not be stored."""
+        ``has_scalars`` says that all arguments are scalars. Their digest can then be recomputed, and is not stored."""
         self.rows = rows
         """Rows of maps other than the journal, as (map, name, value). The value None deletes the row."""
         self.reminders = reminders
@@ -71,13 +71,13 @@ class WantedRows(NamedTuple):
     signals: tuple[str, ...] = ()
     """For each of these signal names, read the oldest unread signal."""
     child: str = ""
-    """Read one child's outcome, which was too large to keep in memory. This is the key of the call that awaits it."""
+    """Read a child's outcome that was too large to keep in memory. This is the subscribing call's journal key."""
     parents: int = 0
     """Read up to this many of the runs that wait for this run's outcome."""
     outcome: bool = False
     """Whether to read the run's own outcome."""
     children_bytes: int = 0
-    """Read the newest outcomes that children have sent, up to this many bytes."""
+    """Read the newest outcomes that children have sent, up to this many bytes, to keep them across ``restart()``."""
 
 
 class ReadRows(NamedTuple):

@@ -1,7 +1,7 @@
 """Keeps the outcomes of a run's children across ``restart()``, in case the children are erased later.
 
-Each outcome is stored under the child's workflow and id. To bound their number, two maps take turns. When the current
-map has received ``OUTCOMES_PER_MAP`` outcomes, the other map is cleared and becomes the current one.
+Each outcome is stored under the child's workflow and id. To bound their number, two stored maps are used in rotation.
+When the current map has received ``OUTCOMES_PER_MAP`` outcomes, the other map is cleared and becomes the current one.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ async def find_outcomes(state: StateView, count_max: int, size_max: int) -> dict
     async for name, outcome in state.map(JOURNAL, JournalEntry).items(CHILD):
         outcomes.append((name[len(CHILD) :], outcome))
         outcomes.sort(key=lambda item: item[1].started)
-        while len(outcomes) > min(count_max, OUTCOMES_PER_MAP) or sum(one.size for _, one in outcomes) > size_max:
+        while len(outcomes) > min(count_max, OUTCOMES_PER_MAP) or sum(entry.size for _, entry in outcomes) > size_max:
             del outcomes[0]
     return dict(outcomes)
 
@@ -68,7 +68,7 @@ async def add_earlier_outcome(state: StateView, record: RunRecord, step: Step) -
     """Return the encoded arguments of a call. To a ``follow`` call, add the child's outcome from before ``restart()``.
 
     A parent sends ``follow`` when it awaits the ``result()`` of a child without starting it. If the child has been
-    erased meanwhile, the parent gets the added outcome back.
+    erased meanwhile, the reply to ``follow`` is the outcome that was added here.
     """
     key, arguments = step.key, step.arguments
     if not (record.earlier and ".follow@" in key and step.reference.definition.is_workflow):

@@ -1,9 +1,9 @@
-"""Preserves the outcomes of steps that must not run again, although ``resume()`` goes back to before them. No I/O.
+"""Preserves the outcomes of steps that must not run again, although ``resume()`` rewinds the run past them. No I/O.
 
-When the resumed code reaches such a step, it reuses the stored outcome. There are two ways to store one. The start of a
-child is *kept*: it is stored under the key of its call. Any other outcome is *saved*: it is found by the step's name
-and arguments. The step's key cannot be used for that, because keys number the steps of one name, and the numbers shift
-if ``resume()`` has forgotten an earlier step of that name.
+When the resumed code reaches such a step, it reuses the stored outcome. An outcome is stored in one of two ways. The
+start of a child is *kept*: it is stored under the key of its call. Any other outcome is *saved*: it is found by the
+step's name and arguments. The step's key would not find it reliably: a key such as ``charge#2`` counts the steps of one
+name, so the number shifts if the resumed run omits an earlier step of that name.
 """
 
 from __future__ import annotations
@@ -29,33 +29,32 @@ __all__ = [
 ]
 
 KEPT: Final = "kept/"
-"""The prefix of the journal entry that replaces a call which ``resume()`` removes, if the call started or subscribed
-to a child.
+"""The prefix of the journal entry that ``resume()`` leaves in place of a call that started or subscribed to a child.
 
-If the entry has a value, that value is reused as the call's result. Otherwise the call is made again, and the entry's
-``generation`` is the lowest valid subscription number (see ``RunRecord.renewals``). If the child sends its outcome for
-an older subscription, that outcome is dropped.
+If the entry has a value, that value is reused as the call's result. Otherwise the call is made again, and subscribes
+under a higher number (``RunRecord.renewals``). The entry's ``generation`` holds that number. If the child sends its
+outcome for a lower number, that outcome is dropped.
 """
 SAVED: Final = "saved/"
 """The prefix of a journal entry that preserves the outcome of a step across ``resume()``, for the step to reuse."""
 
 
 def has_same_arguments(step: Step, other: Step | JournalEntry) -> bool:
-    """Return whether two steps have the same arguments, also if encryption gives them different digests."""
+    """Return whether two steps have the same arguments, even if encryption gives them different digests."""
     return step.digest == other.digest or bool(step.shape and step.method.match_varying(other.shape, step.shape))
 
 
 def find_saved_key(step: Step, saved: Mapping[Any, list[Any]], source_of: Callable[[Any], Step | JournalEntry]) -> Any:
     """Return the key of ``saved`` under which to look for a reusable outcome of ``step``.
 
-    The key is (target, digest of the arguments). Arguments that encode differently each time, such as encrypted ones,
-    have no stable digest, so they are compared one by one. For that, ``source_of`` turns an item of ``saved`` into the
-    step or entry that describes its arguments.
+    The key is (target, digest of the arguments), where the target names the method that the step calls. Arguments that
+    encode differently each time, such as encrypted ones, have no stable digest, so they are compared one by one. For
+    that, ``source_of`` turns an item of ``saved`` into the step or entry that describes its arguments.
     """
     if has_varying(step.shape):
-        for name in reversed(list(saved)):  # ``saved`` has the oldest last, so this tries the oldest first
-            if saved[name] and name[0] == step.target and has_same_arguments(step, source_of(saved[name][-1])):
-                return name
+        for key in reversed(list(saved)):  # ``saved`` is ordered newest first; try the oldest first
+            if saved[key] and key[0] == step.target and has_same_arguments(step, source_of(saved[key][-1])):
+                return key
     return step.target, step.digest
 
 
@@ -64,32 +63,32 @@ def save_outcome(outcome: JournalEntry, step: Step, generation: int) -> tuple[st
 
     A replay must skip the entry. So the entry always has the kind "child" and no position, which replays ignore.
     """
-    saved = JournalEntry(
+    saved_entry = JournalEntry(
         "child", step.target, outcome.started, digest=step.digest, value=outcome.value, error=outcome.error,
         attempts=outcome.attempts, failures=outcome.failures, shape=step.shape if has_varying(step.shape) else b"",
     )  # fmt: skip
-    return f"{SAVED}{generation:05}/{outcome.position:05}", saved
+    return f"{SAVED}{generation:05}/{outcome.position:05}", saved_entry
 
 
 def find_unused_outcomes(entries: Mapping[str, JournalEntry]) -> list[str]:
     """Return the names of the entries from :func:`save_outcome` that no step has reused yet, oldest first."""
-    saved = {name for name in entries if name.startswith(SAVED)}
-    return sorted(saved - {entry.saved_as for entry in entries.values()}) if saved else []
+    saved_names = {name for name in entries if name.startswith(SAVED)}
+    return sorted(saved_names - {entry.saved_as for entry in entries.values()}) if saved_names else []
 
 
 def find_preserved_outcomes(entries: Mapping[str, JournalEntry]) -> dict[Any, list[JournalEntry]]:
     """Return the outcomes that ``resume()`` has preserved in a journal, in the form that :func:`reuse` takes.
 
-    A call that started or followed a child is listed under its key. Other outcomes are listed under (target, digest of
-    the arguments), with the oldest last.
+    A call that started or subscribed to a child is listed under its key. Other outcomes are listed under (target,
+    digest of the arguments), with the oldest last.
     """
-    kept: dict[Any, list[JournalEntry]] = {
+    preserved: dict[Any, list[JournalEntry]] = {
         name[len(KEPT) :]: [entry] for name, entry in entries.items() if name.startswith(KEPT) and entry.value
     }
     for name in reversed(find_unused_outcomes(entries)):
         entry = entries[name]
-        kept.setdefault((entry.name, entry.digest), []).append(msgspec.structs.replace(entry, saved_as=name))
-    return kept
+        preserved.setdefault((entry.name, entry.digest), []).append(msgspec.structs.replace(entry, saved_as=name))
+    return preserved
 
 
 def reuse(kept: dict[Any, list[JournalEntry]], step: Step, entry: JournalEntry) -> None:

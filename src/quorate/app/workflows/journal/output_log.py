@@ -1,4 +1,4 @@
-"""The stored items of a run's outputs, in the map ``outputs`` of its key. The format has version 1.
+"""Stores the items that a run emits to its outputs, in the map ``outputs`` of its key. The format has version 1.
 
 ::
 
@@ -6,9 +6,9 @@
     <output>/<last number>     a batch of items that one step emitted, or that run() emitted between two outcomes
 
 Each commit of batches rewrites the summary. Items have ids, so that none is stored twice. An item that ``run()`` itself
-emits is identified by the position of the last outcome before it, and by its number since that outcome. A replay emits
-the same ids, and so adds nothing. An item that a step emits is identified by its attempt and by its index in that
-attempt, so the step can safely send it again after the run has moved to another worker.
+emits is identified by the position of the last outcome before it, and by a counter that restarts at each outcome. A
+replay emits the same ids, and so adds nothing. An item that a step emits is identified by its attempt and by its index
+in that attempt, so the step can safely send it again after the run has moved to another worker.
 """
 
 from __future__ import annotations
@@ -61,7 +61,7 @@ Emitted: TypeAlias = tuple[str, bytes]
 """The name of an output, and an encoded item."""
 RunItem: TypeAlias = tuple[tuple[int, int], str, bytes, str]
 """An item that ``run()`` has emitted, as (id, output, encoded item, source line). The id is the position of the last
-outcome before the item, and the item's number since that outcome."""
+outcome before the item, and a counter of the items emitted since that outcome."""
 
 _encode: Final = msgspec.msgpack.Encoder().encode
 
@@ -84,7 +84,7 @@ class _Batch(msgspec.Struct, array_like=True, gc=False):
 class _AttemptProgress(msgspec.Struct, array_like=True):
     """What the last attempt of an unfinished step has stored so far.
 
-    ``count`` is the number of its items, and ``firsts`` has the number of its first item in each output.
+    ``count`` is how many items the attempt has stored. ``firsts`` maps each output to the attempt's first item number.
     """
 
     attempt: str
@@ -109,7 +109,7 @@ class _Summary(msgspec.Struct, omit_defaults=True):
 
 
 class OutputPage(msgspec.Struct, array_like=True):
-    """The items that follow the number ``after``. If items were dropped, ``after`` is higher than requested."""
+    """The items numbered above ``after``. If ``restart()`` has dropped items, ``after`` is higher than requested."""
 
     started: float
     """When the run was started."""
@@ -119,7 +119,7 @@ class OutputPage(msgspec.Struct, array_like=True):
 
 
 def take_batch(items: Iterable[Emitted]) -> list[Emitted]:
-    """Return the first items, as many as fit into a commit."""
+    """Return as many items from the front of ``items`` as fit into one commit."""
     batch, size, names = list[Emitted](), 0, set[str]()
     for item in items:
         batch.append(item)
@@ -169,8 +169,8 @@ class OutputLog:
         Returns the source line of the first item that exceeds ``ITEMS_MAX``, or an empty string.
         """
         summary = self._summary
-        new = [emit for emit in emitted if emit[0] > summary.last_emit]
-        for position, group in itertools.groupby(new, key=lambda emit: emit[0][0]):
+        new_emits = [emit for emit in emitted if emit[0] > summary.last_emit]
+        for position, group in itertools.groupby(new_emits, key=lambda emit: emit[0][0]):
             emits = deque(group)
             while emits:
                 await self._prepare_write()
@@ -216,7 +216,7 @@ class OutputLog:
         await self._store({})
 
     async def retract_forgotten(self, position: int, kept: Container[str]) -> None:
-        """Tell the readers to discard the items from the part of the run that ``resume()`` has forgotten.
+        """Tell the readers to discard the items from the part of the run that ``resume()`` has rewound.
 
         These are the items of each step whose key is not in ``kept``, and the items that ``run()`` itself emitted after
         the outcome at ``position``. It is safe to repeat this after a crash.
@@ -229,9 +229,9 @@ class OutputLog:
                     for number in batch.items[0]:
                         is_kept.pop(number, None)
                 else:
-                    stays = batch.step in kept if batch.step else batch.position < position
-                    is_kept.update(dict.fromkeys(batch.numbers, stays))
-            await self._retract(name, [number for number, stays in is_kept.items() if not stays])
+                    is_valid = batch.step in kept if batch.step else batch.position < position
+                    is_kept.update(dict.fromkeys(batch.numbers, is_valid))
+            await self._retract(name, [number for number, is_valid in is_kept.items() if not is_valid])
             count += sum(is_kept.values())
         await self._prepare_write()
         summary.count, summary.marks, summary.last_emit = count, {}, min(summary.last_emit, (position, 0))
@@ -256,7 +256,7 @@ class OutputLog:
             await self._store({name: _Batch(number, [tuple(numbers[start : start + RETRIED_NUMBERS_MAX])], "", 0)})
 
     async def _prepare_write(self) -> None:
-        """Load the run's state, and raise if it refuses writes. Await nothing between this and :meth:`_store`."""
+        """Load the run's key, and raise if the key refuses writes. Await nothing between this and :meth:`_store`."""
         if not self._state.key.is_loaded:
             await self._state.prepare()
         if (refusal := self._state.refusal) is not None:

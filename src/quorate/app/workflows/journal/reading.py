@@ -64,19 +64,19 @@ class JournalReader:
         return short_journal.unpack(self._head.journal, self._record)
 
     async def pages(self, after: str | None = None) -> AsyncIterator[dict[str, JournalEntry]]:
-        """Yield the entries that have rows of their own, sorted by name. Pages grow longer if the rows are small."""
+        """Yield the entries that have rows of their own, sorted by name. Small rows are read in larger pages."""
         if not has_journal_rows(self._head, self._record):
             return
-        prefix, skip = self._prefix, len(self._prefix)
+        prefix, prefix_length = self._prefix, len(self._prefix)
         start, limit, largest = prefix if after is None else prefix + after.encode() + b"\0", FIRST_PAGE_ROWS, 1
-        # The first page uses scan() and not scan_page(), because a store can combine the scan() calls of many runs.
+        # The first page uses scan() and not scan_page(), because a store can batch the scan() calls of many runs.
         rows = await self._scan("item", start, prefix + b"\xff", limit)
         has_more = len(rows) == limit
         while True:
-            yield {row.name[skip:].decode(): _decode(row.value or b"") for row in rows}
+            yield {row.name[prefix_length:].decode(): _decode(row.value or b"") for row in rows}
             if not has_more:
                 return
-            start, largest = rows[-1].name + b"\0", max(largest, *[len(row.value or b"") for row in rows[-limit:]])
+            start, largest = (rows[-1].name + b"\0", max(largest, *[len(row.value or b"") for row in rows[-limit:]]))
             rows, limit = [], min(4 * limit, PAGE_ROWS, 1 + PAGE_BYTES // largest)
             rows, has_more = await self._scan_page(start, prefix + b"\xff", limit)
 

@@ -70,7 +70,7 @@ def compute_step_id(incarnation: str, key: str, generation: int) -> str:
 
 
 def identity_of(incarnation: str) -> str:
-    """Return the part of ``incarnation`` that survives ``restart()``. A later run with the same id has another one."""
+    """Return the part of ``incarnation`` that survives ``restart()``. It differs for a new run that reuses the id."""
     return incarnation[-8:]
 
 
@@ -118,7 +118,7 @@ def find_child(call: JournalEntry) -> tuple[str, bytes]:
 
 
 def to_stored_error(error: BaseException, exceptions: Exceptions) -> Error | None:
-    """Convert an exception that may end a run to its stored form. Return None for any other, which counts as a bug."""
+    """Return the stored form of an exception that may end a run. Return None for a bug, which makes the run stuck."""
     if isinstance(error, StepFailed):
         return Error("StepFailed", shorten(str(error)), error.type, shorten(error.text), position=error._position)
     if isinstance(error, (WaitTimeout, Canceled)):
@@ -127,24 +127,24 @@ def to_stored_error(error: BaseException, exceptions: Exceptions) -> Error | Non
         name, text = type(error).__name__, shorten(exceptions.text_of(error))
         return Error("declared", f"{name}: {text}", name, text, declared)
     members = members_of(error)
-    errors = [one for member in members if (one := to_stored_error(member, exceptions)) is not None]
+    errors = [cause for member in members if (cause := to_stored_error(member, exceptions)) is not None]
     if not errors or len(errors) < len(members):
         return None
-    earliest = min((one.position for one in errors if one.position), default=0)  # where resume() would begin
+    earliest = min((cause.position for cause in errors if cause.position), default=0)  # where resume() would begin
     return msgspec.structs.replace(errors[0], position=earliest) if errors[0].position else errors[0]
 
 
 def restore_error(error: Error, exceptions: Exceptions) -> Exception:
     """Recreate a stored exception. A declared exception whose class this process does not know becomes CallFailed."""
     if error.kind == "StepFailed":
-        failed = StepFailed(error.message, type=error.type, text=error.text)
-        failed._position = error.position
-        return failed
+        step_failure = StepFailed(error.message, type=error.type, text=error.text)
+        step_failure._position = error.position
+        return step_failure
     if error.kind != "declared":
         return Canceled(error.message) if error.kind == "Canceled" else WaitTimeout(error.message)
-    failure = CallFailed(error.message, type=error.type, text=error.text)
-    failure._declared = error.declared
-    return exceptions.restore(failure) or failure
+    call_failure = CallFailed(error.message, type=error.type, text=error.text)
+    call_failure._declared = error.declared
+    return exceptions.restore(call_failure) or call_failure
 
 
 class StartOptions(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -155,8 +155,8 @@ class StartOptions(msgspec.Struct, frozen=True, omit_defaults=True):
     after: float = 0.0
     deadline: float | None = None
     since: float | None = None
-    """For a start that was relayed from an outbox: when the outbox row was written, in seconds since 1970. ``after``
-    and ``deadline`` count from this time."""
+    """For a start that was first written to an outbox and sent later: the time of that write, in seconds since 1970.
+    ``after`` and ``deadline`` count from this time."""
 
     def counted_from(self, now: float) -> StartOptions:
         """Return these options with ``after`` and ``deadline`` reduced by the time between ``since`` and ``now``."""
@@ -171,7 +171,7 @@ class StartOptions(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Parent(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
-    """A run that waits for the outcome of another run, its child. ``step`` comes from :func:`subscription_name`."""
+    """A run that waits for the outcome of its child. ``step`` names the subscription; see :func:`subscription_name`."""
 
     workflow: str
     key: bytes
@@ -180,7 +180,8 @@ class Parent(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
     options: StartOptions | None = None
     """The start options of the child, if this call starts it."""
     earlier: JournalEntry | None = None
-    """The outcome that the child sent before the parent's ``restart()``. It is the reply if the child was erased."""
+    """The outcome that the child sent before the parent's ``restart()``. If the child has been erased since, the parent
+    gets this copy back."""
 
     @classmethod
     def of(cls, workflow: str, id: str, record: RunRecord, key: str) -> Parent:
@@ -229,7 +230,7 @@ class WorkflowStatus(msgspec.Struct, frozen=True):
     """The state of one run. ``status`` is "queued", "running", "stuck", "completed", "failed" or "canceled".
 
     ``reason`` says why the run is stuck or has failed, and ``line`` is the source line where that happened. ``waits``
-    names what a waiting run waits for. In a listing, ``steps`` is the number of steps at the time the run last waited.
+    names what a waiting run waits for. In a list of runs, ``steps`` is the number of steps when the run last waited.
     """
 
     workflow: str

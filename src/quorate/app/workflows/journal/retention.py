@@ -1,9 +1,9 @@
 """Erases the runs whose retention has passed: for each slot, oldest first, in batches, and without activating them.
 
 A run that has only its main row (the head), or a few more rows, is deleted by one commit. A larger run is erased like a
-component's key: the commit hides its rows, and background sweeps delete them later.
+component's key: the commit hides its rows, and background tasks (*sweeps*) delete them later.
 
-Runs with a journal of version 1 are erased by their own reminder instead.
+Runs with a journal of version 1, the format of Quorate 0.3, are erased by their own reminder instead.
 """
 
 from __future__ import annotations
@@ -36,17 +36,18 @@ from quorate.errors import Moved, QuorateError
 __all__ = ["Retention"]
 
 ERASURE_POLICY: Final = QueuePolicy(8, 1)
-"""The limits of the queue in which the erasures of slots wait to run."""
+"""The concurrency limits of the queue of erasures. One item in that queue erases the due runs of one slot."""
 RUNS_PER_BATCH: Final = 128
 ERASURE_DELAY_FRACTION: Final = 0.2
 ERASURE_DELAY_SECONDS_MAX: Final = 30.0
 """To erase a slot's runs in batches, an erasure may be delayed by ``ERASURE_DELAY_FRACTION`` of the retention, but
-at most by this many seconds. Keep it well below one minute, after which health reports an erasure as overdue."""
+at most by this many seconds. Keep the maximum well below one minute, because the health report lists an erasure that is
+a minute late as overdue."""
 BUSY_RUN_SECONDS: Final = 5.0
 """How long an erasure waits for a run that is busy."""
 EXPIRY_MARGIN_SECONDS: Final = 60.0
-"""If the stored result of an idempotent call expires within this time, a background sweep may be changing its row.
-The erasure then deletes none of the run's rows itself, and leaves them all to sweeps."""
+"""If a run has a stored call result that expires within this time, the background task that deletes expired results may
+be changing that row. The erasure then deletes none of the run's rows itself, and leaves them to background tasks."""
 CALLERS_MAX: Final = 10_000
 """How many callers :meth:`Retention.note_caller` remembers. At this number, it forgets them all."""
 
@@ -77,9 +78,10 @@ class Retention(WorkKind):
     def note_caller(self, caller: str, lowest: int) -> None:
         """Record that all calls of ``caller`` below the number ``lowest`` are answered; see :class:`CallId`.
 
-        The caller will not repeat those calls. So erasing their runs need not leave tombstones to detect duplicates.
+        The caller will not repeat those calls. So when a run is erased, no tombstones are needed to detect duplicates
+        of those calls.
         """
-        # A caller name with "/" is made up for the calls within one other call. It rarely recurs, so do not store it.
+        # A caller name with "/" is generated for a call nested in another call. It rarely recurs, so do not store it.
         if lowest > self._answered_below.get(caller, 0) and "/" not in caller:
             if len(self._answered_below) >= CALLERS_MAX:
                 self._answered_below.clear()
@@ -115,8 +117,8 @@ class Retention(WorkKind):
                 errors, batch = (errors + await self._erase_all(owned, batch, retention))[:1], []
         if errors := errors + await self._erase_all(owned, batch, retention):
             raise errors[0]
-        pause = 0.0 if self._clock.is_manual else min(retention * ERASURE_DELAY_FRACTION, ERASURE_DELAY_SECONDS_MAX)
-        return Done(due=None if next_due == math.inf else max(next_due, now + pause))
+        delay = 0.0 if self._clock.is_manual else min(retention * ERASURE_DELAY_FRACTION, ERASURE_DELAY_SECONDS_MAX)
+        return Done(due=None if next_due == math.inf else max(next_due, now + delay))
 
     async def _erase_all(self, owned: OwnedSlot, rows: list[Due], retention: float) -> list[QuorateError]:
         if owned.closing:
@@ -164,9 +166,9 @@ class Retention(WorkKind):
             if _record_of(state.latest).has_results:
                 rows += await state.scan("result", b"", b"\xff", limit)
             await state.load()
-            soon = self._clock.now() + EXPIRY_MARGIN_SECONDS
+            safe_expiry = self._clock.now() + EXPIRY_MARGIN_SECONDS
             can_delete_rows = len(rows) < limit and not any(
-                row.kind == "result" and (row.due or 0.0) < soon for row in rows
+                row.kind == "result" and (row.due or 0.0) < safe_expiry for row in rows
             )
             await self._erase(state, name, retention, rows if can_delete_rows else None).wait()
 
@@ -202,15 +204,16 @@ class Retention(WorkKind):
         )
         generations = head.generations
         has_leftovers = head.incarnation or head.spilled_until or (generations and any(generations.values()))
-        # The counters that number the key's messages must stay if a message is still unsent. They must also stay if the
-        # receivers' receipts cannot be released yet: a new numbering would leave a second set of receipts behind.
-        # Unlike compact(), this need not look for failed messages, because a run never stores any.
+        # Keep the counters that number the key's messages if a message is still unsent. Also keep them until the app's
+        # format allows deleting receipts, the rows by which receivers detect duplicates: new counters would leave a
+        # second set of receipts behind. Unlike compact() in cleanup/compaction.py, this need not look for failed
+        # messages, because a run never stores any.
         needs_counters = head.unsent or (head.sent and not state.slot.storage.formats.releases_receipts)
         if rows is None or has_leftovers or needs_counters:
             erasure = Changes(results=tombstones)
             erasure.erase(head)
-            # Changes.erase() has also asked for a search for the key's other reminders, to delete them. Withdraw that:
-            # an ended run has no other reminders, and the search would read the whole slot.
+            # Changes.erase() has added a "bundle" row, which starts a search for the key's other reminders to delete
+            # them. Remove it: an ended run has no other reminders, and the search would read the whole slot.
             del erasure.entries["bundle", BUNDLE]
             erasure.fields.update(is_erasing=False, has_bundle=False)
             state.submit(erasure, merge=True)
@@ -219,8 +222,8 @@ class Retention(WorkKind):
                 schema=0, value=(), journal=(), generations=None, results=tombstones, sent=0, series=0
             )
             for row in rows:
-                if erased := Entry("item", row.name, None) if row.kind == "item" else erase_result(row, 1):
-                    changes.add(erased)
+                if erasing_write := Entry("item", row.name, None) if row.kind == "item" else erase_result(row, 1):
+                    changes.add(erasing_write)
         return state.submit(changes)
 
     def _call_may_be_repeated(self, result: Result, now: float) -> bool:

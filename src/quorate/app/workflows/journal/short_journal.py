@@ -1,13 +1,14 @@
 """Decodes the journal entries that are stored in a key's main row, so that a short run needs no other rows. No I/O.
 
-Each entry is a MessagePack array that begins with its name. The usual ones have a short form::
+Each entry is a MessagePack array that begins with its name. The common kinds of entry have a short form::
 
     ["input" or "end", time, value]      the time is nil if it equals the record's ``started`` or ``ended``
     [key, position, ended, microseconds, line, arguments, value, digest]      a step whose first attempt has succeeded
     [key, entry]                         any other outcome
 
-``line`` is "file:number", or just the number if the previous step is in the same file. ``digest`` is omitted if it can
-be computed from the arguments. ``core/runs/journal.pxi`` writes these forms.
+``microseconds`` is the duration of the attempt. ``line`` is "file:number", or just the number if the previous step is
+in the same file. ``digest`` is omitted if it can be computed from the arguments. ``core/runs/journal.pxi`` writes these
+forms.
 """
 
 from __future__ import annotations

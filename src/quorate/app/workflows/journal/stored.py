@@ -78,7 +78,7 @@ class StoredRun(BaseStoredRun):
         return outcome
 
     async def read(self, wanted: WantedRows) -> ReadRows:
-        """Read the rows that the state machine needs for a decision. The caller must have the key to itself."""
+        """Read the rows that the state machine needs for a decision. This requires exclusive access to the run."""
         signals, unread = {}, self.state.map(SIGNALS, JournalEntry)
         for name in wanted.signals:
             signal = await unread.get(f"{name}/{self.record.signals[name][0]}")
@@ -96,7 +96,7 @@ class StoredRun(BaseStoredRun):
     # Writing
 
     async def write(self, commit: RunCommit) -> None:
-        """Add a commit to the running call's transaction. Without one, write the commit and wait for the store."""
+        """Add a commit to the running call's transaction. Without a transaction, write it and wait for the store."""
         try:
             if commit.erases:
                 await self.state.erase()
@@ -124,8 +124,8 @@ class StoredRun(BaseStoredRun):
     async def prepare(self, commit: RunCommit) -> None:
         """Wait until a commit can be written.
 
-        Background sweeps and the outbox also write to the key. If one of their commits has failed, this reloads the
-        key.
+        Background cleanup and message delivery also write to the run's key. If one of their commits has failed, this
+        method reloads the key.
         """
         key = self.state.key
         if commit.messages:
@@ -135,7 +135,7 @@ class StoredRun(BaseStoredRun):
             await self.state.prepare(value_bytes=sum(map(len, key.latest.value)) + len(JOURNAL))
         while not self.is_prepared():
             await self.state.prepare()
-            if key.latest.has_bundle:  # an earlier erasure stored changes to reminders in one row; apply them
+            if key.latest.has_bundle:  # an earlier erasure has deferred its changes to reminders; apply them now
                 await key.unbundle()
 
     def _build_changes(self, commit: RunCommit) -> Changes:

@@ -18,7 +18,7 @@ from quorate.app.workflows.replay.replay import Replay, Step
 __all__ = ["advance", "is_code_behind", "leave", "waits_of"]
 
 ENTRIES_TO_END_RUN: Final = 3
-"""How many extra entries a commit needs to store the end of a run together with the outcome of its last step."""
+"""The entries that a commit needs for the end of a run, in addition to the outcome of the run's last step."""
 
 
 def advance(run: RunState) -> None:
@@ -53,12 +53,13 @@ def waits_of(run: RunState) -> Waits:
 def leave(run: RunState, error: BaseException | None = None, *, is_retried: bool = False) -> None:
     """Unload the run, and move it to the phase that its record implies.
 
-    If the run has work left, its reminder is delivered, which loads it again.
+    If the run has work left, or ``error`` is set, have its reminder delivered, which loads the run again. Skip that if
+    ``is_retried`` says that the reminder is being retried anyway.
     """
     record = run.record
     awaits_permits = run.phase == "resting" and run.steps.queued
-    is_at_rest = record.is_waiting or record.status != "running" or awaits_permits
-    if (error is not None or not is_at_rest) and not is_retried:
+    has_nothing_to_do = record.is_waiting or record.status != "running" or awaits_permits
+    if (error is not None or not has_nothing_to_do) and not is_retried:
         run.actions.append(DeliverReminder(error))
     run.phase = "closed" if run.phase == "closing" else phase_of(record)
     run.permits = frozenset(open_step.key for open_step in run.steps.in_state("queued")) if awaits_permits else ()
@@ -72,8 +73,8 @@ def leave(run: RunState, error: BaseException | None = None, *, is_retried: bool
 def _resume(run: RunState) -> None:
     """Continue a run that was loaded or woken: ask for a commit before any attempt starts.
 
-    If the store refuses writes, that commit fails and no step runs. Without it, a step would run again and again,
-    because its outcome could never be stored.
+    If the store refuses writes, that commit fails and no step runs. Without this test, a step would run again and
+    again, because its outcome could never be stored.
     """
     replay = run.replay
     assert replay is not None, "the run is loaded"
@@ -84,9 +85,9 @@ def _resume(run: RunState) -> None:
 
 
 def _store_items(run: RunState, replay: Replay) -> None:
-    """Store the output items that ``run()`` itself has emitted. They depend only on durable outcomes.
+    """Store the output items that ``run()`` itself has emitted. The outcomes that led to them are durable.
 
-    Callers skip this if ``run()`` has hit a bug, because the fixed workflow may emit other items.
+    Callers skip this if a bug has made the run stuck, because the corrected code may emit different items.
     """
     items, replay.emitted = replay.emitted, []
     run.wait_for(StoreItems(items))
@@ -164,8 +165,8 @@ def _store_or_wait(run: RunState, replay: Replay) -> None:
 def _may_deliver_early(run: RunState, open_step: OpenStep) -> bool:
     """Return whether ``run()`` may receive a step's outcome before that outcome is durable.
 
-    If ``run()`` then kills the worker, the outcome is lost, and the next owner repeats the step with ``is_inherited``
-    set. An inherited step's outcome is never delivered early. Otherwise each new owner would repeat the step and die.
+    If ``run()`` then crashes the worker, the outcome is lost, and the next owner repeats the step with ``is_inherited``
+    set. With that flag, the outcome is stored first. Otherwise every new owner would repeat the step and crash again.
     """
     return not (
         open_step.is_inherited or open_step.runner is not None or run.program.outputs or run.surroundings.replays_always
@@ -175,7 +176,7 @@ def _may_deliver_early(run: RunState, open_step: OpenStep) -> bool:
 def _deliver_early(run: RunState, replay: Replay, open_step: OpenStep) -> None:
     """Deliver the only open step's outcome before it is committed, so that the run's end can share that commit.
 
-    This has no visible effect yet: no attempt starts while the run awaits a commit, and log records are held back.
+    Until that commit is durable, nothing is visible from outside: no attempt starts, and log records are held back.
     """
     entry = open_step.entry
     set_position(run, entry)
@@ -219,7 +220,7 @@ def is_code_behind(run: RunState) -> bool:
 
 
 def _settle(run: RunState) -> None:
-    """Store the results of the remaining attempts as they end. Then load the run again, or leave it unloaded."""
+    """Store the results of the remaining attempts as they end. Then reload a "reopening" run, and unload any other."""
     steps = run.steps
     if steps.finished:
         store_results(run, is_code_behind=is_code_behind(run))
@@ -235,7 +236,8 @@ def _close(run: RunState) -> None:
     """Store the results of a deactivating run's attempts, or hand the attempts over to the next owner.
 
     A pending cancel is written to the journal before the outcomes of the attempts. The next owner replays the whole
-    journal before it looks for a cancel in the run's record, so the cancel would otherwise take effect too late.
+    journal before it looks for a cancel in the run's record. If the cancel were only in the record, ``run()`` would act
+    on those outcomes before it received the cancel.
     """
     steps, replay = run.steps, run.replay
     if steps.finished and replay is not None and replay.fault is None and is_cancel_due(run, replay):

@@ -1,8 +1,8 @@
 """Builds the commits with which a run makes progress, waits, becomes stuck, restarts or ends.
 
-Only the machine assigns positions to outcomes. A commit that changes the record is made in the key's turn, that is,
-with exclusive access to the run, so it never overlaps a signal or a cancel. A commit that holds only the results of
-attempts needs no turn.
+Only the state machine assigns journal positions to outcomes. A commit that changes the record is made in the key's
+turn, that is, with exclusive access to the run, so it never overlaps a signal or a cancel. A commit that holds only the
+results of attempts needs no turn.
 """
 
 from __future__ import annotations
@@ -99,7 +99,7 @@ def commit_turn(run: RunState, replay: Replay, turn: Turn) -> None:
 
 
 def set_position(run: RunState, entry: JournalEntry) -> None:
-    """Give an outcome the next position."""
+    """Give an outcome the next journal position. This does not increment ``run.position``."""
     entry.position = position = run.position + 1
     if entry.error is not None and entry.error.kind == "StepFailed":
         entry.error = msgspec.structs.replace(entry.error, position=position)
@@ -140,9 +140,9 @@ def store_results(run: RunState, is_code_behind: bool = False) -> None:
 
 
 def pending_cancel_fields(run: RunState) -> dict[str, Any]:
-    """Return the changes to the record that make an earlier cancel pending again.
+    """Return the changes to the record that make a resumed run receive its earlier cancel again.
 
-    One cancel is withdrawn instead: a cancel that only the deadline caused, if ``resume()`` has set a new deadline.
+    If only the deadline caused that cancel, and ``resume()`` has set a new deadline, the changes withdraw the cancel.
     """
     record = run.record
     is_obsolete = record.is_cancel_by_deadline and record.deadline is not None and run.now < record.deadline
@@ -201,27 +201,28 @@ def _status_warning(run: RunState, replay: Replay) -> Fault:
 
 
 def _store_progress(run: RunState, replay: Replay, queued: Sequence[JournalEntry]) -> None:
-    """Record whether the run has work to do or waits. Only a waiting run stores the time of its next event."""
-    steps, note = run.steps, _status_warning(run, replay)
-    if note.reason:
-        run.actions.append(Warn(note))
+    """Record whether the run has work to do or waits. If it waits, also record when its next timer is due."""
+    steps, warning = run.steps, _status_warning(run, replay)
+    if warning.reason:
+        run.actions.append(Warn(warning))
     for open_step in run.storing:
         if open_step.entry.ended is None:
             steps.pause(open_step, open_step.entry)
     steps.find_due(replay, run.now, run.actions)
     is_waiting = not (run.outcomes or steps.has_work())
     fields: dict[str, Any] = {
-        "status": "running", "is_waiting": False, "waits": (), "timer": None, "reason": note.reason, "line": note.line,
+        "status": "running", "is_waiting": False, "waits": (), "timer": None,
+        "reason": warning.reason, "line": warning.line,
     }  # fmt: skip
     if is_waiting:
         fields |= _describe_waits(run, replay, queued)
-    # known_patches names the patched() calls that were in every version of the code that has executed this run. After a
-    # load, remove the names that this version lacks. This cannot wait for the next write of the record: by then, this
-    # version may have started a step of the old, unpatched branch.
+    # known_patches names the patched() calls that were in every version of the code that has executed this run. A
+    # replay may take the new branch of those patches. So remove the names that this version lacks, in the first commit
+    # after a load. By any later commit, this version may have started a step of the old, unpatched branch.
     if run.phase != "running":
         fields["known_patches"] = tuple(name for name in run.record.known_patches if name in run.program.patches)
-    is_changed = run.commit is not None and run.commit.record is not None
-    if run.phase != "running" or is_changed or any(getattr(run.record, name) != fields[name] for name in fields):
+    is_record_changed = run.commit is not None and run.commit.record is not None
+    if run.phase != "running" or is_record_changed or any(getattr(run.record, name) != fields[name] for name in fields):
         run.change(steps=run.position, epoch=run.epoch, **fields)
     run.phase = "resting" if is_waiting else "running"
     if is_waiting:
@@ -244,11 +245,11 @@ def _seconds_to_linger(run: RunState) -> float:
 def _describe_waits(run: RunState, replay: Replay, queued: Sequence[JournalEntry]) -> dict[str, Any]:
     """Return the fields to change in the record of a run that begins to wait."""
     steps = run.steps
-    shown = itertools.chain(queued, steps.paused.values(), map(entry_of_wait, replay.waits.values()))
+    wait_entries = itertools.chain(queued, steps.paused.values(), map(entry_of_wait, replay.waits.values()))
     timer = min(math.inf if run.waits is None else run.waits.next_time, steps.next_time)
     return {
         "is_waiting": not steps.queued,  # with queued steps, the next owner must load the run to request their permits
-        "waits": tuple(entry.summary() for entry in itertools.islice(shown, WAITS_SHOWN)),
+        "waits": tuple(entry.summary() for entry in itertools.islice(wait_entries, WAITS_SHOWN)),
         "timer": None if timer == math.inf else timer,
         "passed": run.position,
         "has_paused_call": any(entry.kind == "call" for entry in steps.paused.values()),
@@ -264,7 +265,7 @@ def become_stuck(run: RunState, fault: Fault) -> None:
         status="stuck", reason=fault.reason, line=fault.line, is_waiting=False, steps=run.position, epoch=run.epoch,
         timer=None, waits=(), stuck_at=record.stuck_at if record.status == "stuck" else run.now,
     )  # fmt: skip
-    # Store a compensation's entry even if it has no outcome yet: resume() must see that the compensation has run.
+    # Store a compensation's entry even without an outcome, so that resume() sees it and rewinds only to step 1.
     for open_step in steps.finished:
         if open_step.entry.is_compensation and open_step.entry.ended is None:
             commit.entries.append((open_step.key, open_step.entry, False))
@@ -298,7 +299,7 @@ def _restart(run: RunState, input: bytes, rows: ReadRows) -> None:
     if run.record.has_ignored_cancel:
         run.actions.append(Warn(_IGNORED_CANCEL))
     run.unload()
-    run.is_past_deadline = False  # a run that caught its cancel and restarted is not canceled a second time
+    run.is_past_deadline = False  # if run() caught the deadline's cancel and restarted, do not cancel it again
     if (
         (record.admitted or record.left_limit_at is not None)
         and run.surroundings.may_write_newest_format
@@ -316,8 +317,8 @@ def _end_after_run_method(run: RunState, replay: Replay, ending: Ending, rows: R
         store_results(run)
     error, record = ending.error, run.record
     has_survived_cancel = error is None and (record.cancel == "raised" or record.has_ignored_cancel)
-    note = _status_warning(run, replay) if has_survived_cancel else None
-    end(run, ending.value, error, rows.parents or run.first_parent, note)
+    warning = _status_warning(run, replay) if has_survived_cancel else None
+    end(run, ending.value, error, rows.parents or run.first_parent, warning)
     has_failed = error is not None and error.kind != "declared" and run.phase == "failed"
     run.actions.append(CountEnd(error.message if error is not None and has_failed else ""))
 
@@ -343,15 +344,15 @@ def end(
     if record.begins is not None or record.deadline is not None:
         commit.reminders += ((START, None),) * (record.begins is not None)
         commit.reminders += ((DEADLINE, None),) * (record.deadline is not None)
-    waiting, run.first_parent = record.parents, ()
+    parents_left, run.first_parent = record.parents, ()
     if parents and outcome.size < run.value_max // 2:
-        waiting -= notify_parents(run, parents, outcome)
+        parents_left -= notify_parents(run, parents, outcome)
     status = "completed" if error is None else "canceled" if error.kind == "Canceled" and record.cancel else "failed"
     reason, line, _ = note or _NO_WARNING
     run.change(
         status=status, ended=now, reason=reason if error is None else error.message[:500], line=line, waits=(),
-        is_waiting=False, parents=waiting, steps=run.position if run.replay is not None else record.steps,
-        timer=now if waiting else now + run.program.retention if record.version == 1 else None,
+        is_waiting=False, parents=parents_left, steps=run.position if run.replay is not None else record.steps,
+        timer=now if parents_left else now + run.program.retention if record.version == 1 else None,
     )  # fmt: skip
     run.phase = "failed" if status == "failed" else "ended"
     run.alarm, run.permits, run.failing_steps = math.inf, (), NO_FAILING_STEPS
@@ -375,7 +376,8 @@ def drop_steps(run: RunState) -> None:
 def erasure_time(run: RunState) -> float | None:
     """Return the time at which an ended run with a version 1 journal is erased, or None for any other run.
 
-    Such a run is erased by its own reminder. ``journal/retention.py`` erases runs with later journal versions.
+    Version 1 is the format of Quorate 0.3. A run in that format is erased by its own reminder. ``journal/retention.py``
+    erases runs with later journal versions.
     """
     record = run.record
     return record.ended + run.program.retention if record.version == 1 and record.ended is not None else None
@@ -386,11 +388,11 @@ def erasure_time(run: RunState) -> float | None:
 
 def notify_parents(run: RunState, parents: Sequence[tuple[str, Parent]], outcome: JournalEntry) -> int:
     """Send the outcome to as many of these waiting parents as fit into the commit, and return how many."""
-    notified = parents[: max(min(run.value_max // 2 // outcome.size, run.entries_max // 2), 1)]
-    for name, parent in notified:
+    parents_that_fit = parents[: max(min(run.value_max // 2 // outcome.size, run.entries_max // 2), 1)]
+    for name, parent in parents_that_fit:
         send_outcome(run, parent, outcome)
         run.write().rows += ((PARENTS, name, None),)
-    return len(notified)
+    return len(parents_that_fit)
 
 
 def send_outcome(run: RunState, parent: Parent, outcome: JournalEntry) -> None:
@@ -418,7 +420,7 @@ def must_queue(run: RunState) -> bool:
 
 
 def enqueue(run: RunState, since: float) -> None:
-    """Ask the workflow's limit for a permit. A queued run has no timer, so nothing loads it."""
+    """Ask the workflow's limit for a permit. The run stays unloaded for as long as it is queued."""
     assert run.program.limit is not None, "the workflow has a limit"
     run.phase = "queued"
     run.change(

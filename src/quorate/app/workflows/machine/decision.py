@@ -44,7 +44,8 @@ __all__ = [
 class Action(msgspec.Struct, eq=False, gc=False):
     """Something for the driver (``operations/driver.py``) to do at once.
 
-    An action that starts an attempt, stores an output item or writes a log record depends only on durable outcomes.
+    The machine starts an attempt, stores an output item or writes a log record of ``run()`` only after the outcomes
+    that led to it are durable.
     """
 
 
@@ -68,14 +69,14 @@ class Holdings:
         self.alarm: Final = alarm
         """The time at which the run needs a ``Tick``; infinity means never."""
         self.permits: Final = permits
-        """The keys of the steps that may keep waiting for permits, even if ``is_active`` is false. None means that
-        these keys have not changed."""
+        """The keys of the steps whose requests for a limit's permits stay open, even if ``is_active`` is false. The
+        driver withdraws all other requests. None means that these keys have not changed."""
         self.failing_steps: Final = failing_steps
         """The run's steps that have failed and will be retried, by name. None means that they have not changed."""
 
 
 class Decision:
-    """The machine's output for one event. Effects that depend on ``commit`` follow after its ``Committed`` event."""
+    """The machine's output for one event. Actions that need ``commit`` to be durable come in a later decision."""
 
     __slots__ = ("actions", "commit", "holds")
 
@@ -95,18 +96,18 @@ class ScheduleTick(Action):
 class AskForTurn(Action):
     """Ask for the key's turn, that is, for exclusive access to the run.
 
-    The driver sends a ``Turn`` event once no request is running or uncommitted. The event carries the rows that
-    ``wanted_rows()`` names.
+    The driver sends a ``Turn`` event once the earlier requests to the run have ended and been committed. The event
+    carries the rows that ``wanted_rows()`` names.
     """
 
 
 class LoadReplay(Action):
     """Read and replay the journal, with exclusive access to the run, and send ``Loaded``.
 
-    ``run()`` has already been executed up to the position ``seen``, so its logging is muted up to there.
+    This worker has already executed ``run()`` up to the journal position ``seen``, so logging is muted up to there.
 
-    With ``is_in_request``, the replay happens inside the request that delivers the run's reminder. If ``run()`` kills
-    the worker, the crash is then blamed on that reminder; see ``delivery/poison.py``.
+    With ``is_in_request``, the replay happens inside the request that delivers the run's reminder. If ``run()`` crashes
+    the worker, crash detection then attributes the crash to that reminder; see ``delivery/poison.py``.
     """
 
     seen: int = -1
@@ -124,7 +125,7 @@ class StoreItems(Action):
 
 
 class RetractItems(Action):
-    """Retract the output items that a ``resume()`` has made invalid, and send ``ItemsStored``.
+    """Tell readers to discard the output items that a ``resume()`` has made invalid, and send ``ItemsStored``.
 
     A step's items are retracted unless its key is in ``kept``. The items that ``run()`` itself emitted are retracted
     from the journal position ``position`` on.
@@ -137,7 +138,7 @@ class RetractItems(Action):
 class StartAttempt(Action):
     """Start an attempt, or send ``PermitsChanged`` if the step has to wait for a permit.
 
-    ``entry`` records the earlier attempts. It may already hold an outcome from before a ``resume()``. The attempt then
+    ``entry`` records the earlier attempts. If it already holds an outcome from before a ``resume()``, the attempt
     returns that outcome without executing the step. ``is_inherited`` says that the step may have been running when a
     worker died.
     """
@@ -151,7 +152,7 @@ class StartAttempt(Action):
 class CollectAttempt(Action):
     """Wait for the result of an attempt that is still running in a former owner of the run.
 
-    With ``is_abandoned``, the step is no longer awaited, so the attempt is canceled.
+    With ``is_abandoned``, ``run()`` no longer awaits the step, so the attempt is canceled.
     """
 
     key: str
@@ -182,7 +183,7 @@ class StopAttempt(Action):
 
 
 class DropAttempts(Action):
-    """Stop all attempts, and send no event for them."""
+    """Stop all attempts, and send no ``AttemptsEnded`` event for them."""
 
 
 class ForgetAttempt(Action):
@@ -192,7 +193,7 @@ class ForgetAttempt(Action):
 
 
 class RemoveStepRow(Action):
-    """Delete a transactional step's row from ``quorate_marks``, because the row's result is now in the journal."""
+    """Delete a transactional step's row from the SQL table ``quorate_marks``. Its result is now in the journal."""
 
     database: str
     step_id: str
@@ -205,7 +206,7 @@ class Unload(Action):
 
 
 class ReleaseLogs(Action):
-    """Write the log records of ``run()`` that were held back until the outcome before them was durable."""
+    """Write the log records that were held back because ``run()`` had received an outcome that was not durable yet."""
 
     lines: list[Callable[[], object]]
 
@@ -213,7 +214,7 @@ class ReleaseLogs(Action):
 class DeliverReminder(Action):
     """Deliver the run's stored reminder, which loads the run again so that it can do its remaining work.
 
-    ``error`` is the error that unloaded the run, if any. The driver may then delay the delivery.
+    ``error`` is the error that unloaded the run, if any. If the error may persist, the driver delays the delivery.
     """
 
     error: BaseException | None
@@ -234,13 +235,14 @@ class Warn(Action):
 class CountEnd(Action):
     """Count a run whose ``run()`` has returned or raised, for the worker's health report.
 
-    ``failure`` is the message of the undeclared error that ended the run, or empty.
+    ``failure`` is the message of the error with which the run failed. It is empty if the run did not fail, or failed
+    with an exception that the workflow declares.
     """
 
     failure: str
 
 
 class CountDropped(Action):
-    """Count a signal that was dropped. It arrived as a message, so its sender cannot be sent an error."""
+    """Count a signal that was dropped. It came as a one-way message, so no error can be returned to its sender."""
 
     reason: str

@@ -53,7 +53,7 @@ class RunEvent(msgspec.Struct, eq=False, gc=False):
 class Request(RunEvent):
     """An event that may be refused. Its commit becomes part of the call that delivered it.
 
-    That call has the key's turn, so nothing else changes the run's record in the meantime.
+    That call has exclusive access to the run, so nothing else changes the run's record in the meantime.
     """
 
 
@@ -63,7 +63,8 @@ class Request(RunEvent):
 class Start(Request):
     """A call of ``start()`` or ``execute()``. ``input`` is encoded, and ``parent`` is the calling run, if any.
 
-    ``digest`` and ``shape`` describe the input, so that a repeated start can be compared with the first one.
+    ``digest`` is a hash of the input, and ``shape`` allows comparing the input after its type has changed. Both serve
+    to check that a repeated start has the same input as the first start.
     """
 
     input: bytes
@@ -75,7 +76,7 @@ class Start(Request):
 
 
 class SignalRequest(Request):
-    """A call of ``signal()``. With ``is_message``, it came from an outbox, and its sender cannot be sent an error."""
+    """A call of ``signal()``. With ``is_message``, it is a one-way message, so no error can reach its sender."""
 
     name: str
     value: bytes
@@ -99,7 +100,7 @@ class Admit(Request):
 
     token: str
     must_confirm: bool
-    """Whether the limit expects a "confirm" message from the run."""
+    """Whether the run must send "confirm" when it begins, so that a rate limit can count the start."""
     limit: str = ""
     """The name of the limit that granted the permit, or empty if the message does not say."""
     input: JournalEntry | None = None
@@ -109,8 +110,9 @@ class Admit(Request):
 class Resume(Request):
     """A call of ``resume()``.
 
-    ``position`` is the first outcome to remove from the journal, or 0 to remove none. If the run is only waiting, it is
-    0 unless this worker's code does not match the journal. ``deadline`` is in seconds from now.
+    ``position`` is the position of the first outcome to remove from the journal, or 0 to remove none. For a run that is
+    waiting, ``position`` is nonzero only if this worker's code no longer matches the journal. ``deadline`` is in
+    seconds from now.
     """
 
     from_step: int | None
@@ -143,8 +145,9 @@ class ChildEnded(Request):
     """A child sends its outcome to this run, which has subscribed to it.
 
     ``incarnation`` is this run's incarnation when it subscribed; each ``restart()`` begins a new one. ``subscription``
-    consists of the key of the subscribing call and a number, the value of ``RunRecord.renewals`` when it was made.
-    ``resume()`` has discarded the subscriptions with a number below ``forgotten_before``. Their outcomes are dropped.
+    consists of the journal key of the subscribing call and a number. That number counts how often ``resume()`` had
+    discarded starts of children before the call (``RunRecord.renewals``). If it is below ``forgotten_before``, a later
+    ``resume()`` has discarded this subscription, and the outcome is dropped.
     """
 
     incarnation: str
@@ -158,6 +161,7 @@ class Remind(Request):
 
     rows: ReadRows
     is_store_failing: bool = False
+    """Whether the store may be refusing writes, because an error has recently unloaded a run in this worker."""
 
 
 # Happenings
@@ -186,7 +190,7 @@ class Committed(RunEvent):
 class ItemsStored(RunEvent):
     """A ``StoreItems`` or ``RetractItems`` action has ended.
 
-    If the run has emitted too many output items, ``excess`` is the source line that first exceeded the limit.
+    If the run has emitted too many output items, ``excess`` is the source line of the first item over the limit.
     """
 
     action: object
@@ -235,7 +239,7 @@ class AttemptsEnded(RunEvent):
 class PermitsChanged(RunEvent):
     """The ``queued`` steps must wait for permits, and the ``granted`` ones may try to start again.
 
-    ``expects_grant`` says that another permit may be granted soon.
+    ``expects_grant`` says that a waiting step may get its permit soon, so the run should stay loaded.
     """
 
     queued: list[str]
@@ -257,7 +261,7 @@ class Close(RunEvent):
 class Detached(RunEvent):
     """The run is moving to another worker, and these attempts now continue in this worker without it.
 
-    Their entries hold the tokens by which the next owner finds the attempts.
+    ``entries`` has their journal entries, by step key. The next owner finds each attempt through ``entry.runner``.
     """
 
     entries: dict[str, JournalEntry]
@@ -268,9 +272,9 @@ class CloseOverdue(RunEvent):
 
 
 class Abort(RunEvent):
-    """The run can write nothing more: a commit was refused or is in doubt, a read failed, or the slot was lost.
+    """The run can write nothing more: a commit failed or may have failed, a read failed, or the slot was lost.
 
-    ``is_retried`` says that the error occurred while a reminder was loading the run. That reminder will come again.
+    ``is_retried`` says that the error occurred while a reminder was loading the run. That reminder will be retried.
     """
 
     error: BaseException | None

@@ -101,7 +101,7 @@ def _use_turn_for_cancel(run: RunState, event: Turn) -> None:
 
 @on(Turn, *_INACTIVE_PHASES, "starting", "loading", "settling", "reopening")
 def _skip_turn(run: RunState, event: Turn) -> None:
-    """Commit nothing in this turn, because a request has changed the phase since the run asked for it."""
+    """Commit nothing in this turn, because a request has changed the phase since the run asked for the turn."""
     if run.awaits is ASK_FOR_TURN:
         _end_turn(run)
 
@@ -120,10 +120,10 @@ def _act_on_commit(run: RunState, event: Committed) -> None:
     """Act on a commit that has become durable. An outcome has no visible effect before this point."""
     if run.awaits is not event.commit:
         return
-    stored, outcomes, replay = run.storing, run.outcomes, run.replay
+    stored_steps, outcomes, replay = run.storing, run.outcomes, run.replay
     run.awaits, run.storing, run.outcomes = None, [], []
     open_step: OpenStep
-    for open_step in stored:
+    for open_step in stored_steps:
         if open_step.state == "storing":
             run.steps.by_key.pop(open_step.key, None)
         if open_step.runner is not None:
@@ -171,10 +171,10 @@ def _abort(run: RunState, event: Abort) -> None:
     """Drop the run's state in memory, because it may now differ from the store. The run will be loaded again."""
     if run.phase in _INACTIVE_PHASES and run.awaits is None:
         return
-    # When a run moves, an attempt may keep running on its original worker. The step's journal entry names that attempt
-    # (``runner``), so that the run's next owner can fetch its result. But an entry that is not stored yet, or whose
-    # commit has failed, may never reach the store, and the next owner then repeats the step. For each such entry, tell
-    # the original worker to drop the result.
+    # When a run moves, an attempt may keep running on its original worker. The run's next owner finds the attempt
+    # through ``runner`` in the step's journal entry. If that entry is in no commit yet, or its commit has failed, the
+    # next owner may never see it, and then repeats the step. Nobody would fetch the first attempt's result, so tell the
+    # original worker to drop it.
     for open_step in run.steps.in_state("finished", "storing"):
         if open_step.entry.runner is not None and (open_step.state == "finished" or event.error is not None):
             run.actions.append(ForgetAttempt(open_step.entry.runner))
@@ -205,7 +205,7 @@ def _continue_from_replay(run: RunState, event: Loaded) -> None:
         if name.startswith(CHILD):
             waits_of(run).add_child(name[len(CHILD) :], entry)
     run.permits = replay.steps
-    # Rebuild the list of failing steps from the stored entries. This drops any failure whose commit was lost.
+    # Rebuild the list of failing steps from the stored entries, so that it lists no failure that was never stored.
     run.failing_steps = {
         entry.name: _describe_failing_step(entry) for entry in run.steps.paused.values() if entry.failures
     }
@@ -266,7 +266,7 @@ def _note_attempt_result(run: RunState, open_step: OpenStep, result: AttemptResu
             _update_failing_steps(run, entry)
         return
     steps.running -= 1
-    if fault is None and open_step.state == "running":  # its worker is gone or stopping, so try the step again
+    if fault is None and open_step.state == "running":  # the attempt's worker is gone or stopping, so retry
         open_step.is_inherited, open_step.runner = result.is_inherited, None
         steps.pause(open_step, entry)
     else:
@@ -308,8 +308,8 @@ ignore(CloseOverdue, *_INACTIVE_PHASES, *_active_phases_except("closing"))
 def _begin_to_close(run: RunState, event: Close) -> None:
     """Stop the attempts that need not finish before the key is deactivated.
 
-    A step whose method is already executing continues. A call to a component continues too, unless the run is being
-    handed over to its next owner, which sends the call again at once.
+    A step whose method is already executing continues. A call to a component normally continues too. But if the run is
+    being handed over, the call is stopped, because the next owner sends it again at once.
     """
     run.phase, run.permits = "closing", ()
     if run.awaits is ASK_FOR_TURN or isinstance(run.awaits, (LoadReplay, ReadJournal)):

@@ -14,7 +14,7 @@ from quorate.app.workflows.machine.run import ACTIVE, DECISIONS, RunState
 __all__ = ["holdings_of", "step", "wanted_rows"]
 
 PARENTS_PER_READ: Final = 100
-"""An ended run sends its outcome to the parent runs that wait for it. It reads at most this many at a time."""
+"""An ended run sends its outcome to the parent runs that wait for it. This many parents are read at a time."""
 _ACTIVE_PHASES: Final = frozenset(ACTIVE)
 
 
@@ -29,14 +29,14 @@ def holdings_of(run: RunState) -> Holdings:
     """Return the resources that the run needs in its worker. The same object is returned until they change."""
     is_active = run.awaits is not None or run.phase in _ACTIVE_PHASES
     is_busy = is_active and (run.awaits is not None or run.phase != "resting")
-    held = run.holdings
+    holdings = run.holdings
     if (
-        held is None
-        or (held.is_active != is_active or held.is_busy != is_busy or held.alarm != run.alarm)
-        or (held.permits is not run.permits or held.failing_steps is not run.failing_steps)
+        holdings is None
+        or (holdings.is_active != is_active or holdings.is_busy != is_busy or holdings.alarm != run.alarm)
+        or (holdings.permits is not run.permits or holdings.failing_steps is not run.failing_steps)
     ):
-        held = run.holdings = Holdings(is_active, is_busy, run.alarm, run.permits, run.failing_steps)
-    return held
+        holdings = run.holdings = Holdings(is_active, is_busy, run.alarm, run.permits, run.failing_steps)
+    return holdings
 
 
 def wanted_rows(run: RunState) -> WantedRows | None:

@@ -1,8 +1,8 @@
 """Plans a *repair*: the changes that ``resume()`` makes to a run's journal, so that steps run again.
 
 ``resume()`` only notes the repair in the record, because a journal may be too long for one commit. The plan then
-*forgets* outcomes, that is, removes them from the journal. It goes from the last to the first, so that the next owner
-can plan again after a crash at any point. ``repairing.py`` turns the plan into commits.
+*forgets* outcomes, that is, removes them from the journal. The newest outcome goes first, so after a crash at any
+point, the next owner can plan again from what is left. ``repairing.py`` turns the plan into commits.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ DISPLACED_STEPS_MAX: Final = 20
 """The most displaced steps that ``resume()`` without ``from_step`` executes again.
 
 A step is *displaced* if its outcome is still valid, but the resumed run reaches it later or under another key. The
-limit applies only until the app is finalized for Quorate 0.5. After that, such outcomes are reused.
+limit applies only until the app's upgrade to Quorate 0.5 is final. After that, displaced steps reuse their outcomes.
 """
 
 
@@ -53,7 +53,7 @@ class RepairBatch:
     unread: list[JournalEntry] = field(default_factory=list)
     """The removed outcomes of waits for signals, newest first. Each signal goes back to the front of its queue."""
     rejoins: list[Rejoin] = field(default_factory=list)
-    """The requests to send to children for their current outcomes."""
+    """The requests that ask children to send their current outcomes again."""
     record_changes: dict[str, Any] = field(default_factory=dict)
     """The new values of fields of the run's record, by field name."""
 
@@ -71,7 +71,7 @@ class RepairPlan(NamedTuple):
 
 
 def check_deadline(run_name: str, record: RunRecord, now: float) -> None:
-    """Raise InvalidArgument if a failed run's deadline has passed: resuming it would cancel it for good."""
+    """Raise InvalidArgument if a failed run's deadline has passed. Once resumed, the run would be canceled at once."""
     if record.status == "failed" and record.deadline is not None and record.deadline <= now:
         raise InvalidArgument(
             f"the deadline of {run_name} has passed at {to_datetime(record.deadline):%Y-%m-%d %H:%M:%S} UTC, so it "
@@ -98,26 +98,27 @@ def find_repair_position(
         return from_step
     error = entries[END].error
     assert error is not None, "the run has failed"
-    failures = [
+    failure_positions = [
         entry.position
         for key, entry in outcomes
         if entry.error and entry.error.kind == error.kind
         and (may_write_newest_format if is_child_failure(key, entry) else error.kind == "StepFailed")
         and (entry.position == error.position or (not error.position and shorten(entry.error.message) == error.message))
     ]  # fmt: skip
-    if not failures:
+    if not failure_positions:
         raise InvalidArgument(
             f"{run_name} has failed with {error.type if error.kind == 'declared' else error.kind}, and not because a "
             "step ran out of attempts: choose where it continues with from_step= (--from-step)"
         )
     if error.kind != "StepFailed":
-        return failures[-1]
+        return failure_positions[-1]
     # An error stored by Quorate 0.3 has no position, so several steps may match it. Matching steps with no success
     # between them count as having failed together, and the repair begins at the first of them.
-    succeeded = max(
-        (entry.position for _, entry in outcomes if not entry.error and entry.position < failures[-1]), default=0
+    last_success = max(
+        (entry.position for _, entry in outcomes if not entry.error and entry.position < failure_positions[-1]),
+        default=0,
     )
-    return next(position for position in failures if position > succeeded)
+    return next(position for position in failure_positions if position > last_success)
 
 
 def find_journal_changes(
@@ -145,8 +146,8 @@ def find_journal_changes(
         return retries
     if retries is not None and len(retries.displaced) <= DISPLACED_STEPS_MAX:
         return retries._replace(forgotten=retries.forgotten | retries.displaced.keys(), displaced={})
-    # The workflow's code does not match the journal, or too many valid steps would run again. So it is not known which
-    # steps are safe to repeat. Attempt only the failed and canceled steps again, even though the run may then become
+    # The workflow's code does not match the journal, or too many valid steps would run again. So fall back to the
+    # change that repeats no successful step: attempt only the failed and canceled steps again. The run may then become
     # stuck.
     reopened = {
         key
@@ -158,15 +159,15 @@ def find_journal_changes(
 
 
 def find_repeated_starts(entries: Entries, forgotten: set[str], from_step: int | None) -> list[str]:
-    """Return the keys of the ``start()`` calls of children that the run makes again after ``resume()``.
+    """Return the journal keys of the calls that start children, and that the run makes again after ``resume()``.
 
     Use this only once the app's upgrade to Quorate 0.5 is finalized.
     """
     starts = [key for key in sorted(forgotten) if is_subscription(entries[key]) and ".start@" in key]
     # Add the starts whose results an earlier resume() stored for reuse, and that run() has not reached since then.
     if from_step is not None:
-        kept = (name[len(KEPT) :] for name, entry in entries.items() if name.startswith(KEPT) and entry.value)
-        starts += [key for key in kept if ".start@" in key and key not in entries]
+        kept_keys = (name[len(KEPT) :] for name, entry in entries.items() if name.startswith(KEPT) and entry.value)
+        starts += [key for key in kept_keys if ".start@" in key and key not in entries]
     return starts
 
 
@@ -182,25 +183,29 @@ def plan_repair(
     retries = find_journal_changes(
         entries, repair.from_step, repair.position, create_trial, may_write_newest_format=may_write_newest_format
     )
-    changed = retries.reopened | retries.forgotten | retries.displaced.keys()
+    changed_keys = retries.reopened | retries.forgotten | retries.displaced.keys()
     starts = find_repeated_starts(entries, retries.forgotten, repair.from_step) if may_write_newest_format else []
-    first = RepairBatch(record_changes={"renewals": record.renewals + 1} if starts else {})
-    position = min([repair.position, *(entries[key].position for key in changed if entries[key].position)])
+    first_batch = RepairBatch(record_changes={"renewals": record.renewals + 1} if starts else {})
+    position = min([repair.position, *(entries[key].position for key in changed_keys if entries[key].position)])
     if position < repair.position:
-        first.record_changes["repairs"] = (*record.repairs[:-1], msgspec.structs.replace(repair, position=position))
-        first.record_changes["patch_marks"] = {
+        first_batch.record_changes["repairs"] = (
+            *record.repairs[:-1],
+            msgspec.structs.replace(repair, position=position),
+        )
+        first_batch.record_changes["patch_marks"] = {
             name: mark for name, mark in record.patch_marks.items() if mark.position < position
         }
     if repair.from_step is None or not may_write_newest_format:
         children = retries.children
     else:
-        # A failed child may have been resumed meanwhile. So ask each child for its outcome, unless it is started again.
+        # A failed child may have been resumed meanwhile. So ask again for the outcome of each child, except for the
+        # children that this run starts again.
         children = {name[len(CHILD) :] for name in entries if name.startswith(CHILD)} - set(starts)
-    renewals = first.record_changes.get("renewals", record.renewals)
+    renewals = first_batch.record_changes.get("renewals", record.renewals)
     parts = [
-        first,
-        # An earlier resume() may have saved an outcome that a step has since reused. Only that step's entry records the
-        # reuse. So delete the saved outcome before the step's entry, or a replay would reuse the outcome again.
+        first_batch,
+        # An earlier resume() may have saved an outcome that a step has since reused. Only the step's entry records that
+        # reuse. Delete the saved outcome first: without the step's entry, it would look unused and be reused again.
         *(RepairBatch({name: None}) for name in sorted(_find_used_saved_outcomes(entries))),
         *_plan_rejoins(entries, children, resumes=repair.from_step is None),
         *(_forget_start(key, entries, renewals) for key in starts if key not in entries),
@@ -208,16 +213,19 @@ def plan_repair(
             _forget_start(key, entries, renewals)
             if key in starts
             else _plan_entry_change(key, entries[key], retries, record)
-            for key in sorted(changed, key=lambda key: (-(entries[key].position or len(entries) << 20), key))
+            for key in sorted(changed_keys, key=lambda key: (-(entries[key].position or len(entries) << 20), key))
         ),
     ]
-    staying = [key for key, _ in _outcomes_in_order(entries) if key not in changed]
-    last = staying[-1] if staying else INPUT
+    remaining_keys = [key for key, _ in _outcomes_in_order(entries) if key not in changed_keys]
+    last = remaining_keys[-1] if remaining_keys else INPUT
     # An earlier resume() may have left a gap in the positions, between the last remaining outcome and `position`.
     # So retract the output items of run() from the start of that gap, and not only from `position` on.
     items_from = min(position, entries[last].position + 1)
     return RepairPlan(
-        _merge_batches(parts, entries_max, value_max), items_from, frozenset((*staying, *retries.displaced)), last
+        _merge_batches(parts, entries_max, value_max),
+        items_from,
+        frozenset((*remaining_keys, *retries.displaced)),
+        last,
     )
 
 
@@ -241,8 +249,8 @@ def _plan_rejoins(entries: Entries, children: set[str], *, resumes: bool) -> Ite
 def _forget_start(key: str, entries: Entries, renewals: int) -> RepairBatch:
     """Remove a child's ``start()`` call and the child's outcome from the journal.
 
-    An outcome of that child may still be on its way. So a placeholder entry is left, which makes the run drop outcomes
-    that are sent to the old subscription.
+    An outcome of that child may still be on its way. So leave a placeholder entry that holds ``renewals``, the number
+    of the next subscription. The run drops any outcome that the child sends for a lower number.
     """
     call = entries.get(key) or entries[KEPT + key]
     placeholder = JournalEntry("child", call.name, call.started, generation=renewals)
@@ -253,19 +261,20 @@ def _plan_entry_change(key: str, entry: JournalEntry, retries: Retries, record: 
     """Return the writes that remove one outcome from the journal, and save it for reuse if that is needed."""
     batch, step = RepairBatch({key: None}), retries.displaced.get(key)
     if key in retries.reopened:
-        # A step keeps its entry, without the outcome, and so keeps its id. A call loses its entry and gets a new id,
-        # because its receiver has recorded the old id as skipped.
+        # A step keeps its entry, without the outcome, and so keeps its q.step_id(). A call loses its entry and gets a
+        # new id: when the run gave up the call, it told the receiver never to execute the old id.
         if entry.kind == "step":
             batch.entries[key] = JournalEntry(
                 entry.kind, entry.name, entry.started, entry.line, entry.digest, entry.arguments,
                 failures=entry.failures, shape=entry.shape, generation=entry.generation,
             )  # fmt: skip
     elif is_subscription(entry) and entry.value and (step is None or is_workflow(step.reference)):
-        # This call started or followed a child, which may have been erased since. So the call must not be sent again:
-        # store its result for reuse. The child's outcome is in the journal under CHILD + key, or will arrive there.
-        kept = JournalEntry("child", entry.name, entry.started, digest=entry.digest, value=entry.value)
-        kept.shape = entry.shape if has_varying(entry.shape) else b""
-        batch.entries[KEPT + key] = kept
+        # This call started a child or subscribed to its outcome, and the child may have been erased since. So do not
+        # send the call again, but store its result for reuse. The child's outcome is in the journal under CHILD + key,
+        # or will arrive there.
+        kept_entry = JournalEntry("child", entry.name, entry.started, digest=entry.digest, value=entry.value)
+        kept_entry.shape = entry.shape if has_varying(entry.shape) else b""
+        batch.entries[KEPT + key] = kept_entry
     elif step is not None:
         batch.entries.update([save_outcome(entry, step, record.generation)])
     elif entry.kind == "cancel":
@@ -279,7 +288,7 @@ def _merge_batches(parts: list[RepairBatch], entries_max: int, value_max: int) -
     """Merge the parts, in order, into as few commits as the limits allow."""
     batches, rows, size = [RepairBatch()], 0, 0
     for part in parts:
-        written = [*filter(None, part.entries.values()), *part.unread, *(one.outcome for one in part.rejoins)]
+        written = [*filter(None, part.entries.values()), *part.unread, *(rejoin.outcome for rejoin in part.rejoins)]
         part_rows, part_size = len(part.entries) + 1, sum(entry.size for entry in written)
         if rows and (rows + part_rows > entries_max or size + part_size > value_max):
             batches.append(RepairBatch())

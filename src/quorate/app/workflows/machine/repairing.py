@@ -1,7 +1,7 @@
 """Carries out a *repair*: the changes to a run's journal that ``resume()`` has only noted in the record.
 
-The run first ends the attempts that are still running in other workers. It then removes outcomes from the last to the
-first, so that the next owner can start over after a crash at any point. ``repair.py`` chooses the outcomes.
+The run first ends the attempts that are still running in other workers. It then removes outcomes, newest first, so that
+after a crash at any point the next owner can plan again from what is left. ``repair.py`` chooses the outcomes.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ def advance_repair(run: RunState) -> None:
 
 
 def commit_next(run: RunState) -> None:
-    """Make the next commit that ``resume()`` has planned. The caller must have the key's turn."""
+    """Make the next commit that ``resume()`` has planned. The caller must have exclusive access to the run."""
     assert run.repair, "the run has asked for the turn"
     change = run.repair.popleft()
     assert not isinstance(change, Action), "it would not have asked"
@@ -49,7 +49,7 @@ def commit_next(run: RunState) -> None:
 
 
 def plan_commits(run: RunState, entries: Mapping[str, JournalEntry]) -> None:
-    """Plan the commits of a ``resume()``. If attempts are running in other workers, cancel them, and plan later."""
+    """Plan the commits of a ``resume()``. If attempts run in other workers, cancel them, and plan after they end."""
     steps, repair = run.steps, run.record.repairs[-1]
     run.position = max(entry.position for entry in entries.values())
     for key, entry in entries.items():
@@ -57,19 +57,19 @@ def plan_commits(run: RunState, entries: Mapping[str, JournalEntry]) -> None:
             run.actions.append(steps.track_remote_attempt(key, None, entry, True))
     if steps.running:
         return
-    left_at = run.record.left_limit_at
-    if left_at is not None and left_at >= repair.position - (repair.from_step is not None):
+    left_limit_at = run.record.left_limit_at
+    if left_limit_at is not None and left_limit_at >= repair.position - (repair.from_step is not None):
         run.repair = deque([_requeue_for_limit])
         return
-    batches, items_from, kept, last = plan_repair(
+    batches, items_from, steps_keeping_items, last_key = plan_repair(
         run.record, entries, lambda: run.surroundings.new_trial_replay(run.program, run.id, run.record),
         may_write_newest_format=run.surroundings.may_write_newest_format, entries_max=run.entries_max,
         value_max=run.value_max,
     )  # fmt: skip
     run.repair = deque(functools.partial(_apply_batch, batch) for batch in batches)
     if run.program.outputs:
-        run.repair.append(RetractItems(items_from, kept))
-    run.repair.append(functools.partial(_finish_repair, last, entries[last]))
+        run.repair.append(RetractItems(items_from, steps_keeping_items))
+    run.repair.append(functools.partial(_finish_repair, last_key, entries[last_key]))
 
 
 def _requeue_for_limit(run: RunState) -> None:
@@ -104,22 +104,22 @@ def _put_signal_back(run: RunState, outcome: JournalEntry) -> None:
     run.change(signals={**signals, name: (first - 1, last)}).rows += ((SIGNALS, f"{name}/{first - 1}", signal),)
 
 
-def _finish_repair(last: str, entry: JournalEntry, run: RunState) -> None:
-    """Make the last commit of a ``resume()``, which also drops the ``patched()`` calls after the resume point.
+def _finish_repair(last_key: str, entry: JournalEntry, run: RunState) -> None:
+    """Make the last commit of a ``resume()``. It also forgets what ``patched()`` returned after the resume point.
 
-    ``entry`` is the last entry that stays in the journal, and ``last`` is its key.
+    ``entry`` is the last entry that stays in the journal, and ``last_key`` is its key.
     """
     record, repair = run.record, run.record.repairs[-1]
-    marks, seen = record.patch_marks, repair.position - 1
+    marks, last_position = record.patch_marks, repair.position - 1
     if repair.from_step is not None:
-        marks = {name: mark for name, mark in marks.items() if mark.position < seen}
+        marks = {name: mark for name, mark in marks.items() if mark.position < last_position}
         # Move q.now() forward to the time of resume(), so that a wait that timed out does not time out again at once.
-        # If the run has waited in a limit's queue since then, move it to the present, so that the wait starts afresh.
+        # If the run has queued for a limit since then, move q.now() to the present, so that the wait starts afresh.
         has_queued = bool(record.limit) and record.queued_at >= repair.at
         resumed = run.now if has_queued else repair.at
-        run.write().replaced += ((last, msgspec.structs.replace(entry, resumed=resumed)),)
+        run.write().replaced += ((last_key, msgspec.structs.replace(entry, resumed=resumed)),)
     run.change(
-        is_repairing=False, steps=entry.position, passed=min(record.passed, seen - 1), patch_marks=marks,
+        is_repairing=False, steps=entry.position, passed=min(record.passed, last_position - 1), patch_marks=marks,
         patches=tuple(name for name in record.patches if name in marks or name not in record.patch_marks),
         known_patches=record.known_patches if repair.from_step is None else run.program.patches,
     )  # fmt: skip

@@ -1,8 +1,8 @@
 """How a run handles each request in each phase. ``run.py`` explains the phases.
 
-A handler has exclusive access to the run. To refuse a request, it raises an
-exception before changing anything. A request starts no attempt and does not execute ``run()``: it changes the record,
-and the run acts on that change once the commit is durable.
+A handler has exclusive access to the run. To refuse a request, it raises an exception before changing anything. A
+request starts no attempt and does not execute ``run()``: it changes the record, and the run acts on that change once
+the commit is durable.
 """
 
 from __future__ import annotations
@@ -133,14 +133,14 @@ ignore(Start, *QUEUED, "asleep", *WORKING, *STUCK)  # the run keeps its first in
 def would_replace_run(record: RunRecord, parent: Parent | None) -> bool:
     """Return whether a parent's ``start()`` replaces this failed or canceled run with a new run of the same id.
 
-    That is the case if the same parent created this run, and a ``resume()`` of the parent has since removed that
-    earlier ``start()`` from the parent's journal.
+    That is the case if the same parent created this run, and a ``resume()`` of the parent has since removed the
+    ``start()`` that created it from the parent's journal.
     """
     if parent is None or record.creator is None or record.status not in ("failed", "canceled"):
         return False
     incarnation, number, renewals = _identify_start(parent)
-    first_incarnation, first_number, first_renewals = record.creator
-    return incarnation == first_incarnation and number <= first_number and renewals > first_renewals
+    creator_incarnation, creator_number, creator_renewals = record.creator
+    return incarnation == creator_incarnation and number <= creator_number and renewals > creator_renewals
 
 
 def _identify_start(parent: Parent) -> tuple[str, int, int]:
@@ -153,7 +153,7 @@ def _identify_start(parent: Parent) -> tuple[str, int, int]:
 
 
 def check_parents_notified(run: RunState) -> None:
-    """Raise Overloaded if an ended run has parents left to notify. Until then it cannot be resumed or replaced."""
+    """Raise Overloaded if an ended run has parents left to notify. Such a run cannot be resumed or replaced yet."""
     if run.record.ended is not None and run.record.parents:
         raise Overloaded(f"{run.shown} is still sending its failure to the runs that wait for it: try again")
 
@@ -165,10 +165,10 @@ def _replace_ended_run(run: RunState, event: Start) -> None:
     check_parents_notified(run)
     if run.awaits is not None:
         raise Overloaded(f"{run.shown} has only just ended: try again")
-    cleared = (SIGNALS, *earlier_map_names(run.record.earlier))
+    maps_to_clear = (SIGNALS, *earlier_map_names(run.record.earlier))
     _start(run, event)
     commit = run.change(has_replaced=True)
-    commit.clears_journal, commit.cleared = True, cleared
+    commit.clears_journal, commit.cleared = True, maps_to_clear
 
 
 @on(Start, "absent")
@@ -235,7 +235,7 @@ def _return_stray_permit(run: RunState, event: Admit) -> None:
     """Give back a permit that the run no longer wants.
 
     The run has already withdrawn its request for the permit. But a late duplicate of that request may have put the run
-    into the limit's queue again.
+    into the limit's queue again. The limit would then count the permit as held, so send "leave" once more.
     """
     is_stray = run.phase == "absent" or run.record.token != event.token
     if is_stray and event.limit:
@@ -265,8 +265,8 @@ def _admit(run: RunState, event: Admit) -> None:
 
 
 def _begin_queued_run(run: RunState) -> None:
-    # Inside run(), the clock starts at `admitted`, or at the run's start time if `admitted` is 0. A resumed run has
-    # already read that clock, so its `admitted` must not change.
+    # Inside run(), q.now() starts at `admitted`, or at the run's start time if `admitted` is 0. A resumed run must see
+    # the same times when it is replayed, so its `admitted` must not change.
     run.change(is_queued=False, admitted=run.record.admitted if run.record.repairs else run.now)
     run.phase = "asleep"
     _wake(run)
@@ -310,7 +310,7 @@ def _request_cancel(run: RunState, event: CancelRequest | DeadlinePassed) -> Non
         run.change(cancel="requested", is_cancel_by_deadline=isinstance(event, DeadlinePassed))
         _wake(run)
     elif run.record.is_cancel_by_deadline and isinstance(event, CancelRequest):
-        # resume(deadline=) withdraws a cancel that only the deadline has caused. It must not withdraw this request.
+        # resume(deadline=) withdraws a cancel that has this flag. Clear the flag, so that this explicit cancel() stays.
         run.change(is_cancel_by_deadline=False)
 
 
@@ -348,7 +348,7 @@ def _signal(run: RunState, event: SignalRequest) -> None:
 
 @on(SignalRequest, "failed")
 def _signal_failed_run(run: RunState, event: SignalRequest) -> None:
-    """Refuse a signal, unless it is a message. A message's sender would not see the error, so store it for a resume."""
+    """Refuse a signal. Store a one-way message instead, for a later ``resume()``: its sender would see no error."""
     if not event.is_message:
         refuse_ended(run)
     try:
@@ -387,8 +387,8 @@ def _store_signal(run: RunState, event: SignalRequest) -> None:
 def has_many_parents(record: RunRecord) -> bool:
     """Return whether the run is open, and at least half of ``PARENTS_MAX`` parents already wait for it.
 
-    From then on, ``start()`` no longer subscribes a parent to the outcome. The other half of the limit is reserved for
-    parents that call ``result()``.
+    If so, ``start()`` does not subscribe another parent to the outcome. The other half of ``PARENTS_MAX`` is reserved
+    for parents that call ``result()``.
     """
     return record.ended is None and record.parents >= PARENTS_MAX // 2
 
@@ -420,11 +420,11 @@ ignore(ChildEnded, "absent", "ended")
 
 @on(ChildEnded, *QUEUED, "asleep", *WORKING, *STUCK, "failed")
 def _store_outcome_of_child(run: RunState, event: ChildEnded) -> None:
-    """Store a child's outcome. A failed run stores it too: it may be resumed, and the child sends it only once."""
+    """Store a child's outcome. A failed run does so too, because it may be resumed, and a child sends only once."""
     record = run.record
     if event.incarnation != record.incarnation:
         # The subscription is from before a restart(), or from an erased run with this id. In the first case, store the
-        # outcome outside the journal, in case the run asks for it after the child has been erased.
+        # outcome outside the journal, because the restarted run may ask for it after the child has been erased.
         has_restarted = identity_of(event.incarnation) == identity_of(record.incarnation)
         if has_restarted and run.surroundings.may_write_newest_format:
             run.change(earlier=keep_earlier_outcomes(run.write(), record.earlier, {event.subscription: event.outcome}))
@@ -446,7 +446,7 @@ ignore(Remind, "absent", *QUEUED)
 
 @on(Remind, "asleep", "stuck")
 def _load_for_reminder(run: RunState, event: Remind) -> None:
-    """Load the run. Each new owner of a stuck run retries it once, because that worker may have the bug fix."""
+    """Load the run. Each new owner of a stuck run retries it once, because the new owner's code may fix the bug."""
     if run.phase == "asleep" or run.record.epoch != run.epoch:
         if event.is_store_failing:
             # Test the store by rewriting the unchanged record. If that fails too, the reminder is retried later, and no
@@ -474,7 +474,7 @@ def _notify_parents_or_erase(run: RunState, event: Remind) -> None:
         assert event.rows.outcome is not None, "the run has wanted it"
         notified_count = notify_parents(run, event.rows.parents, event.rows.outcome)
         run.change(**{"timer": run.now} if notified_count else {"parents": 0, "timer": erase_at})
-    elif erase_at is not None and run.now < erase_at:  # the retention has been raised
+    elif erase_at is not None and run.now < erase_at:  # the workflow's retention is now longer
         run.change(timer=erase_at)
     elif erase_at is not None:
         run.write().erases = True
@@ -535,7 +535,7 @@ def _resume_failed(run: RunState, event: Resume) -> None:
 def _move_deadline(run: RunState, event: Resume) -> None:
     """Apply ``resume(deadline=)``.
 
-    If the run is still open and its old deadline has already passed, ignore the new one. The run is then canceled.
+    If the run has not ended and its old deadline has already passed, ignore the new one: the old deadline cancels it.
     """
     record = run.record
     if event.deadline is not None and (
@@ -553,7 +553,7 @@ def _begin_repair(run: RunState, event: Resume) -> None:
     _move_deadline(run, event)
     record, position = run.record, event.position
     marks = record.patch_marks
-    # Forget the patches that run() first met while it handled the failure. The resumed run will not reach them.
+    # Forget the patched() calls that run() first made while handling the failure. The resumed run will not reach them.
     if event.from_step is None:
         marks = {name: mark for name, mark in marks.items() if mark.position < position}
     commit = run.change(

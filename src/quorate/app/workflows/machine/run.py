@@ -17,16 +17,17 @@ A run that has work to do passes through the following phases, and then returns 
                              └──▶ stuck                    any of them ──▶ closing ──▶ closed
 
 * delayed: the run waits for the time set by ``after=``. queued: it waits for a permit from its limit.
-* asleep: the run is open, but not loaded. Either it waits, or the reminder that loads it has not been delivered yet.
+* asleep: the run is open, but not loaded. Either ``run()`` is at a wait, or the run has work to do and the reminder
+  that loads it has not been delivered yet.
 * starting: the run's start or restart is not durable yet.
 * repairing: the run ends its attempts in other workers, and changes its journal as the last ``resume()`` asked.
 * loading: the journal is being read and replayed.
-* resuming: the run is loaded, but no attempt starts until a commit has recorded that the run has work to do.
+* resuming: the run is loaded, but it starts no attempt until one commit has shown that the store accepts writes.
 * retrying: like resuming, but for a stuck run, which each new owner retries once.
 * running: the run starts the steps that ``run()`` awaits, stores their outcomes, and delivers them to ``run()``.
 * resting: the record says that the run waits. If its journal is long, the run stays in memory for a while.
 * settling: the run is stuck, and waits for its attempts to end.
-* reopening: the run waits for its attempts or its last commit to end, as after ``resume()``, and is then loaded again.
+* reopening: the run must be loaded again, as after ``resume()``, but first its attempts or its last commit must end.
 * closing: the run's key is being deactivated, as when its slot moves. ``run()`` does not continue. The results of
   attempts are stored, or the attempts are handed over to the next owner.
 * closed: the run writes nothing more.
@@ -164,7 +165,7 @@ class Surroundings(Protocol):
         """Return a new execution of ``run()`` that has not started yet."""
 
     def new_trial_replay(self, program: Program, id: str, record: RunRecord) -> TrialReplay:
-        """Return an execution of ``run()`` that has no effects, to find the outcomes that ``resume()`` must remove."""
+        """Return a dry run of ``run()``, which ``resume()`` uses to find the outcomes that it must remove."""
 
 
 class RunState:
@@ -190,8 +191,8 @@ class RunState:
         self.shown = shown
         """The run's name in error messages and logs."""
         self.epoch = epoch
-        """The slot's epoch, a number that grows with each new owner. If the record has another epoch, the run was last
-        executed by a former owner."""
+        """A number that grows whenever the run's slot gets a new owner. If ``record.epoch`` differs from it, the run
+        was last executed by a former owner."""
         self.value_max = value_max
         self.entries_max = entries_max
 
@@ -199,8 +200,8 @@ class RunState:
         self.record: RunRecord = record  # type: ignore[assignment]  # None only in the phase "absent"
         """The record with all decided commits applied, whether or not they are durable yet."""
         self.awaits: RunCommit | Action | None = None
-        """The commit or action that the run is waiting for. Until it ends, the run handles events but does not
-        advance."""
+        """The commit or action that the run is waiting for. Until that ends, the run handles events, but ``advance()``
+        starts no new work."""
         self.replay: Replay | None = None
         """The execution of ``run()``, or None while the run is not loaded. After replaying the journal, the same object
         goes on to execute new steps."""
@@ -213,7 +214,7 @@ class RunState:
         self.storing: list[OpenStep] = []
         """The steps whose journal entries are in the commit that the run awaits."""
         self.outcomes: list[tuple[str, JournalEntry]] = []
-        """The outcomes in the awaited commit, with their keys. ``run()`` receives them once it is durable."""
+        """The outcomes in the awaited commit, with their keys. ``run()`` receives them once the commit is durable."""
         self.repair: deque[Callable[[RunState], None] | Action] | None = None
         """The remaining commits and actions with which ``resume()`` changes the journal. None until they are
         planned."""
@@ -224,8 +225,8 @@ class RunState:
         self.rests_until = 0.0
         """The time at which the run is unloaded, if it is still in the phase "resting"."""
         self.first_parent: tuple[tuple[str, Parent], ...] = ()
-        """A cached copy of the row of the first parent that waits for this run. Empty unless this object wrote the row.
-        It saves a read when the run ends and notifies that parent."""
+        """The (row name, parent) of the first parent that waits for this run, if this object wrote that row. This copy
+        saves a read when the run ends and notifies that parent."""
 
         # The resources that the run needs in its worker. The class Holdings describes each field.
         self.holdings: Holdings | None = None
@@ -243,7 +244,7 @@ class RunState:
 
     @property
     def steps_done(self) -> int:
-        """The number of outcomes so far."""
+        """The number of durable outcomes that ``run()`` has received, or the record's count if it is not loaded."""
         replay = self.replay
         return self.record.steps if replay is None else replay.position - (replay.held is not None)
 
@@ -279,8 +280,8 @@ class RunState:
     def new_replay(self) -> Replay:
         """Return a new execution of ``run()`` that has not started yet."""
         replay = self.surroundings.new_replay(self.program, self.id, self.record)
-        # run() must not complete while a cancel is pending. That needs a check only if the record already has a cancel
-        # or a deadline. A later cancel request cannot race with the run's end, because both need exclusive access.
+        # run() must not complete while a cancel is pending. Install that check only if the record already has a cancel
+        # or a deadline. A later cancel() cannot race with the run's end: both need exclusive access to the run.
         if self.record.cancel or self.record.deadline is not None:
             replay.must_not_complete = self._must_not_complete
         return replay
@@ -291,14 +292,14 @@ class RunState:
     def load(self, *, is_in_request: bool = False) -> None:
         """Begin to load the run.
 
-        This method reads ``is_waiting`` from the record, so call it before clearing that field.
+        Call this before clearing ``record.is_waiting``, which it reads. For ``is_in_request``, see ``LoadReplay``.
         """
         if self.awaits is not None:  # the awaited commit or action must end before the run is loaded
             self.phase = "reopening"
             return
-        record, seen = self.record, -1 if self.replay is None else self.replay.position
-        # If another worker owned the run last, one of the run's steps may have killed that worker. But if the record
-        # shows the run as waiting, no attempt was running, so no step is to blame.
+        record, reached_position = self.record, -1 if self.replay is None else self.replay.position
+        # If another worker owned the run last, that worker may have crashed because of one of the run's steps. But if
+        # the record shows the run as waiting, no attempt was running, so no step is to blame.
         self.is_inherited = record.epoch != self.epoch and not (record.is_waiting or record.waits)
         self.steps = OpenSteps()
         self.unload()
@@ -307,7 +308,7 @@ class RunState:
             self.actions.append(SCHEDULE_TICK)
         else:
             self.phase = "loading"
-            self.wait_for(LoadReplay(seen, is_in_request))
+            self.wait_for(LoadReplay(reached_position, is_in_request))
 
     def unload(self) -> None:
         """Drop the execution of ``run()``, if there is one in memory."""

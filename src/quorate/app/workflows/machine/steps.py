@@ -47,9 +47,9 @@ class OpenStep:
         self.state = state
         self.step = step
         self.entry: JournalEntry = None  # type: ignore[assignment]  # None until its first attempt has ended
-        """The result of its last attempt."""
+        """The journal entry with the result of the step's last attempt."""
         self.is_inherited = False
-        """Whether it may have been running when a worker died."""
+        """Whether the step may have been running when a worker died, and so may have caused the crash."""
         self.runner: AttemptToken | None = None
         """Set if the attempt runs in a former owner of the run; the token locates the attempt there. The former owner
         keeps the result until this worker has stored it."""
@@ -85,8 +85,8 @@ class OpenSteps:
         self.expects_grant = False
         """Whether a queued step may be granted its permit soon."""
         self.reusable_outcomes: dict[Any, list[JournalEntry]] = {}
-        """Outcomes that ``resume()`` took out of their positions in the journal, but that are still valid. When
-        ``run()`` reaches such a step again, the outcome is reused; see ``journal/kept.py``."""
+        """The outcomes of steps that ``resume()`` has rewound past, but that must not execute again. When ``run()``
+        reaches one of these steps, its old outcome is reused; see ``journal/kept.py``."""
         self._pauses: list[tuple[float, str]] = []
         """A heap of (end of the pause, key of the step)."""
 
@@ -117,14 +117,14 @@ class OpenSteps:
     def _abandon(self, open_step: OpenStep, actions: list[Action]) -> None:
         """End a step that ``run()`` no longer awaits.
 
-        A step that is not running needs one more attempt, which does not execute the step and only produces its
-        outcome.
+        Every step needs an outcome, and only an attempt produces one. So a step that is not running gets one more
+        attempt, which does not execute the step.
         """
         if open_step.state == "running":
             actions.append(AbandonAttempt(open_step.key))
         elif open_step.state == "queued" or (open_step.state == "paused" and open_step.entry.error is None):
-            # Do not wait for a permit or a retry. A paused step with an error is different, and stays paused: it is a
-            # call that has failed for good, and it waits to tell its receiver to skip the call.
+            # Do not wait for a permit or a retry. But a paused step with an error stays paused. It is a call that the
+            # run has given up, and its next attempt only tells the receiver never to execute a delayed copy.
             self.make_due(open_step)
 
     def make_due(self, open_step: OpenStep) -> None:

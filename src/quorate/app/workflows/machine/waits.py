@@ -36,25 +36,25 @@ def _is_value_omitted(arrival: JournalEntry | None) -> bool:
 class Waits:
     """Orders and indexes the sleeps, signals and children that ``run()`` awaits.
 
-    A wait that ``run()`` has abandoned stays in the index until it comes first, and is dropped then.
+    A wait that ``run()`` has abandoned is dropped lazily, when it reaches the front of its heap or queue.
     """
 
     def __init__(self, replay: Replay, run_name: str) -> None:
         self._replay = replay
         self._run_name = run_name
         self._ends: list[tuple[float, int, Step, JournalEntry | None]] = []
-        """A heap of (time, order, wait, outcome). The outcome is one that a child has sent, or None for a timeout."""
+        """A heap of (time, order, wait, outcome). The outcome is a child's, or None for a sleep or a timeout."""
         self._tie_breaker = itertools.count()
         self._waits_by_source: dict[str, deque[Step]] = {}
         """The waits for signals and children, by ``Step.source``.
 
-        A signal's source is its name. A child's source is the journal key of the call that started or followed it.
+        A signal's source is its name. A child's source is the journal key of the call that subscribed to its outcome.
         """
         self._children: dict[str, JournalEntry] = {}
-        """The outcomes that children have sent, by the journal key of the call that started or followed the child."""
+        """The outcomes that children have sent, by the journal key of the call that subscribed to the outcome."""
 
     def add_child(self, source: str, outcome: JournalEntry) -> None:
-        """Register a child's stored outcome. ``source`` is the journal key of the call that started or followed it.
+        """Register a child's stored outcome. ``source`` is the journal key of the call that subscribed to it.
 
         A large value is not kept in memory. It is read from the store again when a wait for the child ends.
         """
@@ -70,8 +70,8 @@ class Waits:
             heapq.heappush(self._ends, (outcome.started, next(self._tie_breaker), step, outcome))
 
     def _index_new_waits(self) -> None:
-        new, self._replay.new_waits = self._replay.new_waits, []
-        for step in filter(self._is_awaited, new):
+        new_waits, self._replay.new_waits = self._replay.new_waits, []
+        for step in filter(self._is_awaited, new_waits):
             if step.kind == "child" and step.source in self._children:
                 self._add_child_outcome(step, self._children[step.source])
             elif step.source:
@@ -90,7 +90,7 @@ class Waits:
         return self._ends[0] if self._ends else None
 
     def _signaled_waits(self, record: RunRecord) -> list[Step]:
-        """Return the first wait for each name that has an unread signal."""
+        """Return the oldest open wait for each signal name that has an unread signal."""
         if not record.signals:
             return []
         queues = [self._waits_by_source[name] for name in record.signals if name in self._waits_by_source]
@@ -123,11 +123,11 @@ class Waits:
         events = list[tuple[tuple[float, float], Step, JournalEntry | None]]()
         if (end := self._peek_next_end()) is not None and (end[0] <= now or end[3] is not None):
             events.append(((end[0], math.inf), end[2], rows.child if _is_value_omitted(end[3]) else end[3]))
-        signaled = self._signaled_waits(record)
-        for step in signaled:
+        signaled_waits = self._signaled_waits(record)
+        for step in signaled_waits:
             signal = rows.signals[step.source]
-            # If this wait is new, that is, the run has not yet been suspended at it, a stored signal wins even if the
-            # timeout has passed.
+            # If this wait began after the run was last recorded as waiting (``record.passed``), it receives a stored
+            # signal even if its timeout has passed.
             if step.position > record.passed:
                 events.append(((min(signal.started, step.since), signal.started), step, signal))
             # Otherwise, a signal that arrived after the timeout is left for another wait.
@@ -137,32 +137,33 @@ class Waits:
             return [], ""
         (ended, _), step, arrival = min(events, key=lambda event: event[0])
         outcomes = [(step.key, self._create_outcome(step, arrival, now))]
-        if count_max > 1 and not signaled:
-            # Add more outcomes to the same commit. But run() may next wait for a stored signal or child outcome, which
-            # must come before any later timeout. So if one is stored, add no timeout that is later than `ended`.
+        if count_max > 1 and not signaled_waits:
+            # Add more outcomes to the same commit. But after the first outcome, run() may wait for a signal or a child
+            # outcome that is already stored, and must receive it before any later timeout. So if the run has stored
+            # either, add no timeout that is later than `ended`, the time at which the first wait ended.
             until = min(ended, now) if record.signals or self._children else now
             outcomes += self._take_more(step, until, now, count_max, size_max - outcomes[0][1].size)
         return outcomes, step.source if arrival is not None and step.kind == "signal" else ""
 
-    def _take_more(self, first: Step, until: float, now: float, count_max: int, room: int) -> Outcomes:
+    def _take_more(self, first: Step, until: float, now: float, count_max: int, bytes_left: int) -> Outcomes:
         """Return more outcomes for the commit that ends the wait ``first``, as many as fit.
 
         Only two kinds of ended wait are taken: sleeps, and waits for children. An earlier outcome in the commit may
         make ``run()`` abandon such a wait, which loses nothing. A wait for a signal is never taken, because abandoning
         it would lose the signal that it has consumed.
         """
-        taken: dict[str, JournalEntry | None] = {first.key: None}
-        while (end := self._peek_next_end()) is not None and len(taken) < count_max:
+        outcomes_by_key: dict[str, JournalEntry | None] = {first.key: None}
+        while (end := self._peek_next_end()) is not None and len(outcomes_by_key) < count_max:
             time, _, step, arrival = end
-            if step.key not in taken:
+            if step.key not in outcomes_by_key:
                 if (arrival is None and time > until) or step.kind == "signal" or _is_value_omitted(arrival):
                     break
                 entry = self._create_outcome(step, arrival, now)
-                if (room := room - entry.size) < 0:
+                if (bytes_left := bytes_left - entry.size) < 0:
                     break
-                entry.shares_commit, taken[step.key] = True, entry
+                entry.shares_commit, outcomes_by_key[step.key] = True, entry
             heapq.heappop(self._ends)
-        return [(key, entry) for key, entry in taken.items() if entry is not None]
+        return [(key, entry) for key, entry in outcomes_by_key.items() if entry is not None]
 
     def _create_outcome(self, step: Step, arrival: JournalEntry | None, now: float) -> JournalEntry:
         entry = entry_of_wait(step)
