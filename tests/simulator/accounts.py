@@ -1,7 +1,7 @@
 """The components that the simulator's test cases call. Each write appends one *effect* to a component's stored list.
 
-An effect is a pair of strings: a *mark*, which is a unique label of the request, and a *token*, which is a unique label
-of the method execution that stored it. So a request that takes effect twice shows up as a repeated mark.
+An effect is a pair of unique labels. The *mark* identifies the request, and the *token* identifies one execution of the
+method for that request. So a request that takes effect twice shows up as two effects with the same mark.
 """
 
 import asyncio
@@ -46,6 +46,7 @@ def declare_accounts(
 
         @contextlib.contextmanager
         def detect_overlap(self, mark):
+            """Report ``mark`` to ``witness`` if another call of this instance is already inside this block."""
             if self.running:
                 witness.overlapping_marks.append(mark)
             self.running += 1
@@ -58,8 +59,9 @@ def declare_accounts(
             """Append the pair of ``mark`` and a new token to the stored list, and return the token.
 
             ``plan`` lists how each execution with this ``mark`` behaves, for example "fail" or "crash".
-            ``self.effects`` changes before the write. So if Quorate drops the write but keeps the instance, a later
-            commit reveals the bug.
+
+            ``self.effects`` changes before the write. If Quorate drops the write, it must also drop this instance.
+            Otherwise the next call stores the dropped effect along with its own, and the checks notice that effect.
             """
             token, behavior = witness.token("c"), witness.next_behavior(plan, mark)
             witness.world.on_cue("call", f"Account/{self.key}", witness.world.current)
@@ -153,6 +155,7 @@ def declare_accounts(
             return await self.store(mark)
 
         async def on_reminder(self, name):
+            # Names look like "[k.13]". So about one reminder in ten fails at its first delivery.
             if witness.next_behavior(["fail"] if name.endswith("3]") else [], "reminder", name) == "fail":
                 raise Broken(name)
             witness.delivered_reminders.append((name, witness.world.now, q.now().timestamp()))

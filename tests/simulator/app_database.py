@@ -1,15 +1,15 @@
 """Simulates the app's own SQL database: SQLite in memory, behind an async driver with delays and faults.
 
-Transcripts call it "the team's database".
+The transcript of a simulated test calls it "the team's database".
 
 A transaction sees the committed data and its own writes. It keeps its writes as statements, and runs them again at its
-commit. As in PostgreSQL, a row of the outbox gets its number at the insert, so numbers are not in the order of commits.
+commit. As in PostgreSQL, an outbox row gets its sequence number at the insert, so rows may commit out of number order.
 A commit that has been sent reaches the server even if its sender dies. The server ends a transaction that is idle for
 too long, or whose process is dead.
 
 With the dialect "sqlite", the writing transactions of workers run one at a time. With "postgresql", they run
-concurrently at the level "read committed", and lock only the rows of quorate_marks that they insert or delete. Each
-such row proves that one step has committed.
+concurrently at the level "read committed", and lock only the rows of the table quorate_marks that they insert or
+delete. A workflow step inserts a row into that table in its own transaction, as proof that the step has committed.
 """
 
 import asyncio
@@ -30,9 +30,9 @@ With "postgresql", each transaction sets its own timeout.
 """
 LOCK_POLL_SECONDS = 0.05
 LATE_SECONDS = 3.0
-"""How long after reporting an error a commit may still take effect, unless the story sets another delay."""
+"""How long after reporting an error a commit may still take effect, unless a test case sets another delay."""
 FAILING_SHARE = 0.3
-"""The share of requests that fail before ``AppDatabase.flaky_until``."""
+"""The fraction of requests that fail until the simulated time reaches ``AppDatabase.flaky_until``."""
 COMMIT_FATES = {
     "unanswered": "takes effect, but its answer is lost",
     "lost": "is lost with its connection",
@@ -50,7 +50,7 @@ class SqlError(ConnectionError):
 
 
 class AppDatabase:
-    """The server. With ``reuses_numbers``, the numbers of deleted outbox rows are used again, as after a restore."""
+    """The SQL server. With ``reuses_numbers``, it reuses the numbers of deleted outbox rows, as after a restore."""
 
     def __init__(self, world, latency, *, reuses_numbers=False, dialect="sqlite"):
         self.world, self.latency, self.dialect = world, latency, dialect
@@ -63,7 +63,7 @@ class AppDatabase:
         A lock's name is the step id of a row in quorate_marks, or ``_DATABASE_LOCK``.
         """
         self.fates = {}
-        """For each process, how its next commit of a step goes wrong: a key of ``COMMIT_FATES``, and a delay."""
+        """For each process, the fault for its next commit of a step: a key of ``COMMIT_FATES``, and a delay."""
         self.failures = []
         """The times at which requests have failed."""
         self.running = None
@@ -85,13 +85,13 @@ class AppDatabase:
 
     def next_outbox_number(self, transaction):
         if self._reuses_numbers:
-            stored = [number for (number,) in self.rows("SELECT number FROM quorate_outbox")]
-            pending = [
+            committed_numbers = [number for (number,) in self.rows("SELECT number FROM quorate_outbox")]
+            uncommitted_numbers = [
                 number
                 for number, transaction in self._transaction_by_number.items()
                 if transaction.committed_at == math.inf
             ]
-            self._last_number = max([0, *stored, *pending])
+            self._last_number = max([0, *committed_numbers, *uncommitted_numbers])
         self._last_number += 1
         self._transaction_by_number[self._last_number] = transaction
         return self._last_number
@@ -111,7 +111,7 @@ class Transaction(SqlConnection):
         self.id, self.settings = next(database.ids), {}
         self.began, self.committed_at = database.world.now, math.inf
         self.left_at = math.inf
-        """When the process stopped waiting for this transaction."""
+        """When the process left the ``Pool.transaction()`` block of this transaction."""
         self.has_failed = self.has_conflict = False
         self.run_name = ""
         """The name of the run, such as ``A/r1``, whose step uses this transaction. Empty until the step's code begins.
@@ -135,6 +135,7 @@ class Transaction(SqlConnection):
         return self._is_open
 
     def _failure(self, text, sqlstate=""):
+        """Record that this transaction has failed, and return the error to raise."""
         self.has_failed, self.has_conflict = True, bool(sqlstate)
         self._database.failures.append(self._world.now)
         return SqlError(text, sqlstate)
@@ -169,25 +170,25 @@ class Transaction(SqlConnection):
 
     async def execute(self, text, *parameters):
         await self._reach_server()
-        is_mark = text.startswith("INSERT INTO quorate_marks")
-        for texts in (rows._IN_LIST, marks._IS_STEP_IN_LIST):
-            text = text.replace(texts["postgresql"], texts["sqlite"])
+        inserts_mark = text.startswith("INSERT INTO quorate_marks")
+        for sql_by_dialect in (rows._IN_LIST, marks._IS_STEP_IN_LIST):
+            text = text.replace(sql_by_dialect["postgresql"], sql_by_dialect["sqlite"])
         if text.startswith(("SAVEPOINT", "RELEASE")) or "pg_roles" in text:
             text = "SELECT 1 WHERE 0"
         elif text.startswith(_INSERT):
             text = text.replace("(", "(number, ", 1).replace("VALUES (", "VALUES (?, ")
             parameters = self._database.next_outbox_number(self), *parameters
-        elif is_mark:
+        elif inserts_mark:
             await self._lock(parameters[1])
         elif text.startswith("DELETE FROM quorate_marks"):
             parameters = parameters[0], json.dumps(await self._lock_visible_marks(json.loads(parameters[1])))
         result = self._run([*self._writes, (text, parameters)], "ROLLBACK")
         # An insert that ON CONFLICT DO NOTHING has skipped holds no lock.
-        if is_mark and "RETURNING" in text and not result:
+        if inserts_mark and "RETURNING" in text and not result:
             del self._database.locks[parameters[1]]
         elif text.startswith(("INSERT", "UPDATE", "DELETE")):
             self._writes.append((text, parameters))
-        if is_mark:
+        if inserts_mark:
             self._world.on_cue("marked", f"{parameters[2]}/{parameters[3].decode()}", self._process)
         await self._network_delay()
         return result
@@ -197,13 +198,14 @@ class Transaction(SqlConnection):
 
         Rows that other transactions have inserted but not yet committed are skipped.
         """
-        stored = self._run([*self._writes, ("SELECT step FROM quorate_marks", ())], "ROLLBACK")
-        visible = sorted(step_id for step_id in step_ids if (step_id,) in stored)
-        for step_id in visible:
+        visible_rows = self._run([*self._writes, ("SELECT step FROM quorate_marks", ())], "ROLLBACK")
+        visible_ids = sorted(step_id for step_id in step_ids if (step_id,) in visible_rows)
+        for step_id in visible_ids:
             await self._lock(step_id)
-        return visible
+        return visible_ids
 
     def _run(self, statements, ending):
+        """Run ``statements`` in SQLite, then "COMMIT" or "ROLLBACK" (``ending``). Return the last statement's rows."""
         sqlite, self._database.running = self._database.sqlite, self
         sqlite.execute("BEGIN")
         try:

@@ -1,7 +1,7 @@
-"""The requests that callers and operators make. The action of an ``Event`` can name any public method of ``Caller``.
+"""The requests that callers and operators make. Each public method of ``Caller`` can be a ``story.Event``'s action.
 
-Runs and keys are named like ``A/r1``: the workflow or component, then the id or key. A request is made in the caller's
-process, unless the option ``via`` gives the number of a worker that makes it.
+Runs and keys are named like ``A/r1``: the workflow or component, then the id or key. Requests come from one client
+process, ``Stage.caller``. An event with the option ``via=n`` makes its request from worker number n instead.
 """
 
 import asyncio
@@ -21,7 +21,7 @@ from simulator.library import Declined, with_options
 from simulator.program import SHARED_ID, SHARED_INPUT
 
 OPERATOR_ACTIONS = ("end", "check", "erase", "settle", "drop_for_limits", "look_at_limit")
-"""The requests that are always made in the caller's process, even with the option ``via``."""
+"""The requests that always come from the client process ``Stage.caller``, even if ``via`` names a worker."""
 
 
 @dataclasses.dataclass(eq=False)
@@ -29,7 +29,7 @@ class Request:
     """One request and its outcome.
 
     ``token`` is the unique string that the request sends: a run's input, a signal's value, or the label that a
-    component's method stores. For a ``read``, ``items`` has the time, number and value of each output item received.
+    component's method stores. ``Caller.read`` fills ``items`` with the time, number and value of each output item.
     """
 
     action: str
@@ -55,7 +55,7 @@ class Request:
 
 
 def submit(stage, action, via=None, **options):
-    """Begin a request, and return it."""
+    """Start the ``Caller`` method named ``action`` in the background, and return its ``Request``."""
     workers = [worker for worker in stage.workers if worker.is_serving]
     process = stage.caller if via is None or not workers or action in OPERATOR_ACTIONS else workers[via % len(workers)]
     request = Request(action, options, process, stage.world.now, stage.witness.token("k"))
@@ -102,7 +102,11 @@ class Caller:
         return with_options(self._class_of(run), run.partition("/")[2], options, timeout=5.0)[0] if is_task else None
 
     def _make_input(self, run, input):
-        """Return the ``Order`` with which to start a run. ``input`` is a number; equal numbers make equal orders."""
+        """Return the ``Order`` with which to start a run.
+
+        ``input`` is a number, and equal numbers make equal orders. None makes a unique order. A run whose id is
+        ``SHARED_ID`` always gets the same order.
+        """
         if run.endswith(f"/{SHARED_ID}"):
             self._request.token = SHARED_INPUT
         elif input is not None:
@@ -150,7 +154,7 @@ class Caller:
         return (await self._handle_of(run).status()).status
 
     async def read(self, run, after=None, pace=0.0):
-        """Read a run's output ``progress``, and sleep ``pace`` seconds per item. Return whether it has that output."""
+        """Read the run's output ``progress``, sleeping ``pace`` seconds per item. Return False if none is declared."""
         if hasattr(self._class_of(run), "progress"):
             async for number, item in self._handle_of(run).events(self._class_of(run).progress, after=after):
                 item = item.numbers if isinstance(item, q.Retried) else item
@@ -175,12 +179,13 @@ class Caller:
         await control_runs(self._stage.admin).end(*run.split("/", 1))
 
     async def check(self, run):
-        """Replay a run against this process's code, as ``quorate app runs check`` does."""
+        """Replay a run's journal against this process's version of the program, as ``quorate app runs check`` does."""
         journal = await control_runs(self._stage.admin).journal(*run.split("/", 1))
         with contextlib.suppress(AssertionError):  # this version of the program may not match the journal
             await quorate.testing.replay(self._class_of(run), journal)
 
     async def erase(self, run):
+        """Erase the stored state of a key. ``run`` may name a run, or a component's key such as ``Account/a``."""
         component, key = run.split("/", 1)
         await self._stage.admin.change(Erase(address_of(self._stage.admin, component, key.encode() or None)))
 
@@ -191,7 +196,7 @@ class Caller:
             await admin.change(Settle(address_of(admin, component, key or None), name, how))
 
     async def drop_for_limits(self):
-        """Try to drop the undelivered messages that a limit has sent or is to receive."""
+        """Try to drop the undelivered messages from or to the component of an ``app.limit``. Quorate must refuse."""
         admin, store_history = self._stage.admin, self._stage.store_history
         for component, key, name in store_history.find_rows("message"):
             data = store_history.rows[component, key].get(("message", name))
@@ -199,7 +204,7 @@ class Caller:
                 await admin.change(Settle(address_of(admin, component, key or None), name, "drop"))
 
     async def look_at_limit(self, limit):
-        """Return the names of a limit's holders, and the number of its queued runs."""
+        """Return the names of the holders of a limit's permits, and the number of runs that are queued for one."""
         declared_limit = self._globals.get(limit)
         status = await (declared_limit.status() if declared_limit else read_limit(self._stage.admin, limit))
         return [holder.name for holder in status.holders], status.queued_runs
@@ -226,7 +231,8 @@ class Caller:
     async def call(self, account="a", method="add", key=None, arguments=()):
         """Call a method of a component in ``accounts.py``, and pass the request's token as its first argument.
 
-        The token is unique, except that calls of ``add`` with the same ``key`` share a token and an idempotency key.
+        The token is a unique label. But calls of ``add`` with the same ``account`` and ``key`` count as retries of one
+        request: they share a token and an idempotency key. The daemon ``Branch`` ignores ``key``.
         """
         if "Account" not in self._globals:
             return None
@@ -255,7 +261,7 @@ class Caller:
             await outbox.transact(self._stage, self._globals, self._request, *options)
 
     async def look(self, account="a"):
-        """Read the token of the newest write to an account."""
+        """Return the unique label (token) that the newest write to an account has stored."""
         return await self._account(account).newest() if "Account" in self._globals else None
 
     async def follow(self, account="a", seconds=3.0):
@@ -272,8 +278,8 @@ class Caller:
     async def search(self):
         """Query the accounts through indexes and listings, and return four results.
 
-        They are the number of writes to each account according to the index, the number of accounts in the index, all
-        keys, and the items of each nonempty map.
+        The results are: the number of writes to each account according to the index; the number of accounts in the
+        index; the keys of all accounts; and the items of each account's map "notes", unless that map is empty.
         """
         if "Account" not in self._globals:
             return None

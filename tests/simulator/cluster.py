@@ -1,8 +1,9 @@
 """The simulated coordination service: a node's real store, reached through sessions with simulated delays.
 
-After a commit with an unknown outcome, Quorate sends a *fence*: a write that makes the store refuse the commit if it
-arrives later. A session applies its commands in order, so the fence waits for the commit, while a read can overtake
-both. If the client has lost its session, the fence is sent in a new session, and can overtake the commit too.
+After a commit with an unknown outcome, Quorate sends a write called a *fence*. If the commit arrives after the fence,
+the store refuses the commit. A session applies its commands in order, so the fence normally waits for the commit, while
+a read can overtake both. If the client has lost its session, it sends the fence in a new session, and the fence can
+then overtake the commit too.
 """
 
 import asyncio
@@ -26,7 +27,7 @@ NORMAL_STORE_BYTES = 1 << 32
 
 
 class Cluster:
-    """The simulated cluster: one real store. The sessions of ``quorate.testing`` use it as their ``rig``.
+    """The simulated cluster: one real store. The base classes from ``quorate.testing`` refer to it as ``rig``.
 
     ``on_rows(rows, process, sent_at)`` is called for each commit that changes rows of components. ``process`` sent the
     commit at ``sent_at``. ``fate_of(command, process)`` returns the fault to inject into a commit, or None.
@@ -44,9 +45,9 @@ class Cluster:
         self.waiting_query_retries = []
         """For each query that waits for a change of the store, a function that tries again to answer it."""
         self.on_placement = lambda event: None
-        """Called with each change of the keys below ``live/``: the app's workers, slot plans and slot claims.
+        """Called with each change of a key under ``live/``. Workers watch no other keys.
 
-        Workers watch no other keys.
+        These keys list the app's workers, and the planned and the actual owner of each slot.
         """
         self.clients = []
         self._on_rows = on_rows
@@ -58,7 +59,7 @@ class Cluster:
         return self.world.now
 
     def connect(self, process):
-        """Return the client of a process."""
+        """Connect a process to the cluster, and return its new ``Client``."""
         self.clients.append(connection := Connection(self, process))
         process.connection = connection
         return Client(Core(Backend(connection)), waker=Runner(connection))
@@ -77,8 +78,8 @@ class Cluster:
             for event in placement_events:
                 self.on_placement(event)
             waiting_query_retries, self.waiting_query_retries = self.waiting_query_retries, []
-            for recheck in waiting_query_retries:
-                recheck()
+            for retry_query in waiting_query_retries:
+                retry_query()
         return result
 
     def end_session(self, session, reason=SessionEnd.FORCED):
@@ -93,7 +94,10 @@ class Cluster:
 
 
 def _decode_row(event):
-    """Return the component, key, kind, name and value of a row, in the layout of docs/internals/state.md."""
+    """Return the component, key, kind, name and value of the row that a store event changes, or None for other keys.
+
+    docs/internals/state.md describes the layout of the rows.
+    """
     folder, component, rest = [*event.name.split(b"/", 5)[3:], b"", b""][:3]
     value, unquote = event.value if event.kind is EventKind.PUT else None, urllib.parse.unquote_to_bytes
     if folder == b"state":
@@ -107,7 +111,7 @@ def _decode_row(event):
     if folder == b"entries":
         kind, key, name = rest.split(b"/", 2)
         return component.decode(), unquote(key), kind.decode(), name, value
-    if folder == b"search":  # an index row; after a deletion, its key cannot be split off, so leave the key empty
+    if folder == b"search":  # an index row; leave the key empty, as a deletion does not say where in `rest` it starts
         return component.decode(), b"", "index", rest, value
     return None
 
@@ -137,7 +141,7 @@ class Connection:
         return not self.process.is_dead and self.rig.now >= self.process.paused_until
 
     def lane(self, ttl, label=""):
-        """Open a session and return it. ``quorate.testing`` calls this method by this name."""
+        """Open a session and return it. "Lane" is the word for a session in the interface of ``quorate.testing``."""
         self.sessions.append(session := Session(self, ttl, label or self.label))
         return session
 
@@ -148,7 +152,7 @@ class Connection:
                 callback(state)
 
     def _end_sessions(self, is_noticed):
-        """End the sessions of a dead process early, if a node on its machine has seen it exit."""
+        """End a dead process's sessions before they expire, if a node on its machine saw it exit (``is_noticed``)."""
         for session in self.sessions if is_noticed else ():
             self.rig.world.after(self.rig.latency, self.rig.end_session, session, SessionEnd.PROCESS_EXIT)
 
@@ -174,7 +178,7 @@ class Session(RigSession):
         super().__init__(connection, ttl, label)
         self.is_worker_session = label.startswith("worker")
         self.is_forced = False
-        """Whether the session was ended before its lease expired, so that its worker may still believe it is valid."""
+        """Whether ``Faults.end_session`` ended this session early. Its worker may still believe that it is valid."""
         self.opened_at = self.rig.now
         self.ended_at = self.lost_at = math.inf
         self._world = self.rig.world
@@ -198,7 +202,7 @@ class Session(RigSession):
         super().lose(why)
 
     def extend_deadlines(self, seconds):
-        """Extend the session's deadlines by ``seconds``, so that a clock jump of that length does not end it."""
+        """Extend the session's deadlines by ``seconds``, so that the session survives a clock jump of that length."""
         self.deadline, self.expires, self.most = self.deadline + seconds, self.expires + seconds, self.most + seconds
 
     def submit(self, command, timeout):
@@ -273,7 +277,8 @@ class Backend(RigBackend):
 class Runner:
     """Takes the place of :class:`quorate.client.runner.AsyncRunner`.
 
-    It drives a client's *flows*: generators that yield each request or pause, and are resumed with the answer.
+    It drives the client's operations, called *flows*. A flow is a generator that yields a ``Pause`` or a pending
+    request whenever it has to wait. The runner later resumes the flow with the request's answer.
     """
 
     def __init__(self, connection):

@@ -1,8 +1,10 @@
 """A ``StateStore`` that behaves as the PostgreSQL store does, without its SQL. It passes ``StateStoreSuite``.
 
-It models two kinds of late commits. A commit that waits for a standby server has been checked and holds its locks, but
-is not visible yet. Reads overtake it. Later commits of its key wait for it, and so does the next owner of its slot. A
-commit that hangs in a proxy holds no locks, so later writes overtake it too.
+It models two ways in which a commit can be late:
+
+* The commit waits for a standby server. It has passed the version checks and holds its locks, but reads do not see it
+  yet. Later commits of the same key wait for it, and so does the next owner of the key's slot.
+* The commit is held up in a proxy. It holds no locks, so later reads and later writes both overtake it.
 """
 
 import itertools
@@ -38,7 +40,7 @@ class Database:
         self.epochs = {}
         """For each component and slot, the epoch of its latest owner. A commit with another epoch is refused."""
         self.seals = {}
-        """For each component and index, the *seal*: bytes that ``Store.seal`` stores, and searches return."""
+        """For each component and index, the id of the index's last complete build, called its *seal*."""
         self.locked = []
         """The addresses of the locked keys. A commit locks its key while it waits for a standby server."""
         self.versions = itertools.count(1)
@@ -49,6 +51,7 @@ class Database:
         self.is_full = is_full
 
     def check(self, commit):
+        """Raise ``Moved`` or ``LimitExceeded`` if the database has to refuse ``commit``."""
         address = commit.address
         version = self.heads.get((address.component, address.key), (0, b""))[0]
         if self.epochs.get((address.component, address.slot)) != commit.epoch or version != commit.version:
@@ -99,7 +102,7 @@ class Store:
         self._process = process
 
     def _query(self, function, is_blocked=lambda: False):
-        """Call a function in the simulated server, and return a future for its result."""
+        """Call ``function`` in the simulated server once ``is_blocked()`` is false. Return a future for its result."""
 
         def arrive():
             if self._world.now < self._database.down_until:
@@ -166,8 +169,11 @@ class Store:
             return future
         if fault not in ("lost", "failed"):
             world.after(process.latency(database.latency) + (seconds if fault == "overtaken" else 0.0), arrive)
-        lost = OSError("the driver has failed") if fault == "failed" else ConnectionLost("the connection was lost")
-        self._answer(future, lost, TIMEOUT_SECONDS if fault in ("", "slow") else database.commit_latency)
+        fallback_error = (
+            OSError("the driver has failed") if fault == "failed" else ConnectionLost("the connection was lost")
+        )
+        # This error has no effect if the real answer arrives first.
+        self._answer(future, fallback_error, TIMEOUT_SECONDS if fault in ("", "slow") else database.commit_latency)
         return future
 
     # Reading
@@ -196,12 +202,14 @@ class Store:
         def find():
             rows = (row for kind in sorted(TIMED) for row in self._database.select(slot_id[0], kind))
             due_entries = [
-                Due(sort_key[2], timed.kind, timed.name, timed.due)
-                for sort_key, timed, slot in rows
+                Due(sort_key[2], due_entry.kind, due_entry.name, due_entry.due)
+                for sort_key, due_entry, slot in rows
                 if slot == slot_id[1]
             ]
-            later = sorted((timed for timed in due_entries if timed.due > until), key=lambda timed: timed.due)
-            return [timed for timed in due_entries if timed.due <= until] + later[:1]
+            not_yet_due = sorted(
+                (due_entry for due_entry in due_entries if due_entry.due > until), key=lambda due_entry: due_entry.due
+            )
+            return [due_entry for due_entry in due_entries if due_entry.due <= until] + not_yet_due[:1]
 
         for entry in await self._query(find):
             yield entry
@@ -216,11 +224,11 @@ class Store:
     async def entries(self, component, kind, of, after, limit):
         def find():
             prefix = (component, kind) if of is None else _sort_key_prefix(of, kind)
-            last = () if after is None else (*_sort_key_prefix(after, kind), after.name)
+            previous_sort_key = () if after is None else (*_sort_key_prefix(after, kind), after.name)
             return [
                 Row(component, sort_key[2], kind, slot if kind in TIMED else None, entry.name, entry.value, entry.due)
                 for sort_key, entry, slot in self._database.select(*prefix)
-                if sort_key > last
+                if sort_key > previous_sort_key
             ]
 
         return (await self._query(find))[:limit]

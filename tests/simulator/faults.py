@@ -1,4 +1,4 @@
-"""The faults of workers, stores, networks and clocks. Each public method of ``Faults`` is an ``Event`` action."""
+"""The faults of workers, stores, networks and clocks. A ``story.Event`` names a method of ``Faults`` as its action."""
 
 import asyncio
 import collections
@@ -20,12 +20,12 @@ FATES = {
 }
 """The ways in which a commit can go wrong, with their descriptions for the transcript.
 
-A *fence* is the write that Quorate sends after an unknown outcome, so that the store refuses the commit if it is late.
+After an unknown outcome, Quorate sends a write called a *fence*. The store refuses the commit if the fence came first.
 """
 RECOVERY_SECONDS = 6.0
 """How long a worker may need to notice that a fault is over, or that it has lost its session."""
 REMOVAL_ATTEMPTS_MAX = 20
-"""How often the operator tries to remove a component. No worker can start until a removal has finished."""
+"""How many times the operator tries to remove a component. No worker can start until a removal has finished."""
 
 
 class Faults:
@@ -34,13 +34,20 @@ class Faults:
     def __init__(self, stage):
         self._stage, self._world = stage, stage.world
         self.cued_process = None
-        """The process in which the current event's cue, such as a commit, occurred. None if the event has no cue."""
+        """The process that triggered the current event, for example by sending a commit.
+
+        An event names such a trigger with its option ``cue``. For an event without that option, this is None.
+        """
         self.all_ended_at = 0.0
         """The time at which all faults injected so far will have ended."""
         self._deployment_number = 0
 
     def _choose_worker(self, number):
-        """Return the live worker with this number, or a stopping one for "stopping". None prefers ``cued_process``."""
+        """Return the worker that a fault should hit, or None if there is no suitable worker.
+
+        ``number`` is an index into the live workers, or "stopping" for a worker that is shutting down. If it is None,
+        choose the worker that triggered the event (``cued_process``), or else the first live worker.
+        """
         workers = self._stage.live_workers()
         if number == "stopping":
             return next(
@@ -89,7 +96,7 @@ class Faults:
             self._world.after(seconds, lambda: caller.spawn(set_drained(True)))
 
     def remove(self, component):
-        """Stop all workers, remove a component as ``quorate app remove`` does, and start them again."""
+        """Stop all workers, remove a component as ``quorate app remove`` does, and start new workers."""
 
         async def remove():
             while not all(worker.is_dead for worker in stage.workers):
@@ -126,16 +133,16 @@ class Faults:
 
     def _replace_next_worker(self, deployment, gap):
         stage = self._stage
-        new = [worker for worker in stage.live_workers() if worker.version == stage.version]
-        old = [worker for worker in stage.live_workers() if worker not in new]
-        if deployment != self._deployment_number or not old:
+        new_workers = [worker for worker in stage.live_workers() if worker.version == stage.version]
+        old_workers = [worker for worker in stage.live_workers() if worker not in new_workers]
+        if deployment != self._deployment_number or not old_workers:
             return
-        if all(worker.is_serving for worker in new):
-            if len(new) + len(old) <= stage.story.workers or not new:
+        if all(worker.is_serving for worker in new_workers):
+            if len(new_workers) + len(old_workers) <= stage.story.workers or not new_workers:
                 stage.start_worker()
             else:
-                self._world.note("is told to stop", old[0])
-                old[0].stop()
+                self._world.note("is told to stop", old_workers[0])
+                old_workers[0].stop()
         self._world.after(gap, self._replace_next_worker, deployment, gap)
 
     def finish_deployment(self):
@@ -173,14 +180,17 @@ class Faults:
                 self._stage.cluster.end_session(session)
 
     def jump(self, worker=None, seconds=1.0):
-        """Move the wall clock of a worker. All clocks stay within a minute of each other, as the manual requires."""
+        """Shift a worker's wall clock. All clocks stay within a minute of each other, as Quorate requires."""
         if process := self._choose_worker(worker):
             process.clock_error = min(max(process.clock_error + seconds, -25.0), 25.0)
             self._stage.clock_errors.append(process.clock_error)
             self._world.note(f"has its wall clock moved by {seconds} s", process)
 
     def pass_hours(self, hours=2):
-        """Advance all clocks by ``hours`` at once, without ending any session. Do not use the option ``cue`` here."""
+        """Advance all clocks by ``hours`` at once, without ending any session.
+
+        The event must not have the option ``cue``: it would then happen inside ``World.run``, which sets the time back.
+        """
         self._stage.jump_clock(hours * 3600)
 
     # The network
@@ -206,7 +216,7 @@ class Faults:
             self._stage.network.reset(process)
 
     def lag(self, worker=None, seconds=3.0, most=0.5):
-        """For ``seconds``, delay each of a worker's frames by up to ``most`` seconds."""
+        """For the next ``seconds``, delay each network message of a worker by up to ``most`` seconds."""
         if process := self._choose_worker(worker):
             self._stage.note_fault("network", None, seconds + most + RECOVERY_SECONDS)
             process.delay = most
@@ -215,11 +225,11 @@ class Faults:
     # The store
 
     def spoil(self, fate="unanswered", seconds=1.0):
-        """Inject a fault from ``FATES`` into a commit to the store. The event picks it with ``cue="commit"``."""
+        """Inject a fault from ``FATES`` into the store commit that triggered this event, which has ``cue="commit"``."""
         if self.cued_process is not None:
             self._stage.fate = Fate(fate, seconds)
             self._record_fault(f"sends a commit that {FATES[fate]} ({seconds} s)", self.cued_process, seconds)
-            if fate != "refused":  # the pending commit holds locks and its session, which delays other commits
+            if fate != "refused":  # other commits may wait for this commit's locks, or behind it in its session
                 self._stage.note_fault("store", None, seconds + RECOVERY_SECONDS)
 
     def fill_store(self, seconds=2.0):
@@ -246,8 +256,8 @@ class Faults:
     def spoil_commit(self, fate="unanswered", seconds=0.0):
         """Inject a fault from ``COMMIT_FATES`` into the next SQL commit of a transactional step.
 
-        The fault hits the worker in which this event's cue occurred. The database keeps the transaction open for
-        ``seconds``.
+        The fault hits the worker that triggered this event (``cued_process``). After the commit arrives, the database
+        keeps the transaction open for ``seconds``.
         """
         if (database := self._stage.app_database) is not None and self.cued_process is not None:
             self._world.note(f"will have a commit that {COMMIT_FATES[fate]} ({seconds} s)", self.cued_process)

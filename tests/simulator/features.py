@@ -1,6 +1,7 @@
 """The features that a generated test case (a story) can have, and the random subset of them that one seed enables.
 
-A story with few features uses each of them several times, so rare pairs of features occur together (swarm testing).
+This is swarm testing. A story with only a few features uses each of them several times. So those features are likely to
+interact, which would be rare if every story drew from all features.
 """
 
 import asyncio
@@ -21,7 +22,7 @@ REQUESTS = {
     "status": 0.5, "read": 2, "check": 0.7, "list_runs": 0.2, "pause_limit": 1, "look_at_limit": 1,
     "drop_for_limits": 0.5, "call": 4, "send": 2, "look": 1, "settle": 0.7,
 }  # fmt: skip
-"""The kinds of request, with their weights. Unlike "resume", "repair" may pass ``from_step``."""
+"""The kinds of request, with their weights. "resume" and "repair" both resume a run; only "repair" sets from_step."""
 FAULTS = {
     "join": 2, "stop": 2, "drain": 1, "kill": 3, "pause": 1.5, "block": 0.7, "jump": 1, "cut_off": 1, "isolate": 1,
     "reset": 1, "lag": 1, "spoil": 6, "fill_store": 1, "fail_reads": 1, "take_store_down": 1, "pass_hours": 0.7,
@@ -34,7 +35,7 @@ OPTIONS = (
     "deployments", "rollbacks", "skew", "long waits", "short retention", "tenant", "decorator", "knobs", "observers",
     "typed arguments", "pydantic", "padding", "small store", "self-cancel",
 )  # fmt: skip
-"""The features that are simply on or off for a seed; see ``Features.has``."""
+"""The features that are simply on or off for a seed. "pool" is a limit on steps, and "gate" is a limit on runs."""
 THEMES = {
     "cancels": "cancel, deadline, finally, map, gather, try, undo, restart, bug, failures, stubborn, self-cancel",
     "repairs": "resume, repair, failures, bug, stuck steps, gather, group, try, finally, signal, undo, log, deadline",
@@ -55,9 +56,9 @@ KINDS_NEEDING_OPTION = {
     "pool": ([], ["look_at_limit"]),
     "gate": ([], ["drop_for_limits"]),
 }
-"""For an option: the kinds of statement and the kinds of request that a story can use only if it is enabled."""
+"""For a name in ``OPTIONS``: the kinds of statement and the kinds of request that need that option to be enabled."""
 LONG_SECONDS = 3000
-"""A duration that ends only when the simulation makes the clock jump."""
+"""A duration so long that it elapses only when the simulation makes the clock jump ahead."""
 
 
 class Features:
@@ -83,11 +84,11 @@ class Features:
             self.requests.pop("pause_limit", None)
 
     def _random_subset(self, weights):
-        share = self.rng.choice([0.1, 0.2, 0.4])
+        base_chance = self.rng.choice([0.1, 0.2, 0.4])
         return {
             name: weight
             for name, weight in weights.items()
-            if self.rng.random() < (0.75 if name in self._favored else share)
+            if self.rng.random() < (0.75 if name in self._favored else base_chance)
         }
 
     def has(self, option, chance=1.0):
@@ -105,7 +106,10 @@ class Features:
         return self.rng.choices(list(weights), list(weights.values()))[0]
 
     def maybe(self, chance, **choices):
-        """Return random options: ``maybe(0.3, x=[1, 2])`` is {"x": 1} or {"x": 2} in 30% of calls, and else {}."""
+        """Return a dict that has each keyword with the probability ``chance``, set to a random item of its list.
+
+        For example, ``maybe(0.3, x=[1, 2])`` returns {"x": 1} or {"x": 2} in 30% of calls, and otherwise {}.
+        """
         return {name: self.rng.choice(values) for name, values in choices.items() if self.happens(chance)}
 
     def between(self, least, most):

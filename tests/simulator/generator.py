@@ -5,6 +5,8 @@
     features.py ──▶ statements.py ──▶ the workflows ─┐
          │               idioms.py ──▶ more of both  ├──▶ Story
          └────────▶ plot.py ────────▶ the events ────┘
+
+The events are timed requests and faults. ``idioms.py`` adds both statements and events.
 """
 
 from simulator import outbox, schedules, tasks
@@ -27,14 +29,14 @@ KNOBS = {
 }
 """Constants of ``quorate.app`` that a story may override. These low values let a small story reach rare code paths."""
 IDIOM_SHARE = 0.75
-"""The share of workflows that are built around a pattern of ``idioms.py``. The others have only random statements."""
+"""The fraction of workflows built around a pattern of ``idioms.py``. The others have only random statements."""
 
 
 def generate(seed):
     story = _draw_story(seed)
-    for part in (outbox, tasks):
-        if seed >= part.SEEDS.start and (seed - part.SEEDS.start) % part.SEEDS.step == 0:
-            story = part.add_to(story)
+    for extension in (outbox, tasks):
+        if seed >= extension.SEEDS.start and (seed - extension.SEEDS.start) % extension.SEEDS.step == 0:
+            story = extension.add_to(story)
     return story
 
 
@@ -66,22 +68,27 @@ def _draw_settings(features):
     settings |= features.maybe(0.5, store=["database"], commit_latency=[0.01, 0.05, 0.15])
     settings |= features.maybe(0.2, latency=[0.01, 0.03], stop_seconds=[0.5, 2.0], pass_seconds=[0.001, 0.003])
     settings["knobs"] = {name: value for name, value in KNOBS.items() if features.has("knobs", 0.5)}
-    choices = {"skew": ("skew", features.one_of(0.05, 2.0)), "observers": ("is_observed", True)}
-    choices["pydantic"] = "uses_pydantic", True
-    return settings | dict(choice for option, choice in choices.items() if features.has(option))
+    setting_by_feature = {"skew": ("skew", features.one_of(0.05, 2.0)), "observers": ("is_observed", True)}
+    setting_by_feature["pydantic"] = "uses_pydantic", True
+    return settings | dict(setting for option, setting in setting_by_feature.items() if features.has(option))
 
 
 def _draw_workflow(draft):
     features, statements = draft.features, draft.statements
-    flags = {"limit": "gate", "sets_tenant": "tenant", "is_decorated": "decorator", "cancels_itself": "self-cancel"}
-    draft.options |= {name: True for name, option in flags.items() if features.has(option, 0.6)}
+    feature_by_flag = {
+        "limit": "gate",
+        "sets_tenant": "tenant",
+        "is_decorated": "decorator",
+        "cancels_itself": "self-cancel",
+    }
+    draft.options |= {name: True for name, option in feature_by_flag.items() if features.has(option, 0.6)}
     draft.options["retention"] = features.one_of(0.5, 3) if features.has("short retention", 0.7) else LONG_SECONDS
     draft.options |= features.maybe(0.6, slots=[2, 4]) | features.maybe(0.03, has_enum_name=[True])
     if features.happens(IDIOM_SHARE):
-        middle = features.one_of(*IDIOMS[features.one_of(*features.themes)])(draft)
+        idiom_statements = features.one_of(*IDIOMS[features.one_of(*features.themes)])(draft)
         block = (
             statements.random_block(features.one_of(0, 0, 0, 1))
-            + middle
+            + idiom_statements
             + statements.random_block(features.one_of(0, 0, 1, 2))
         )
     else:
@@ -114,13 +121,14 @@ def _make_consistent(settings, features, workflows, events):
     has_large_values = features.has("accounts") or any("padding" in node.options for node in nodes)
     if features.has("small store") and not has_large_values:
         settings |= {"store": "database", "value_max": 2048}
-    # With is_behind_flag, the old code contains a patched() call that it never executes. Only an orderly handover tells
-    # the run's next owner that the old code has passed that point. There is no handover after a crash, or during a call
-    # to a component or child. So remove the option from stories with unplanned moves, and from workflows with calls.
-    is_planned = not any(event.action in FAULTS.keys() - {"join", "stop", "drain"} for event in events)
-    is_planned &= "stop_seconds" not in settings and "crash" not in repr((nodes, events))
+    # With is_behind_flag, the old version of a program contains a patched() call, but skips it. The run's next owner
+    # learns that the run is past that call only if the old worker hands the run over in an orderly way. That does not
+    # happen after a crash, or while the run calls a component or child. So remove the option from every workflow that
+    # makes such calls, and from all workflows if the story may move a slot without a handover.
+    are_all_moves_planned = not any(event.action in FAULTS.keys() - {"join", "stop", "drain"} for event in events)
+    are_all_moves_planned &= "stop_seconds" not in settings and "crash" not in repr((nodes, events))
     for workflow in workflows.values():
-        if not is_planned or any(node.kind in ("call", "read", "child") for node in workflow.walk()):
+        if not are_all_moves_planned or any(node.kind in ("call", "read", "child") for node in workflow.walk()):
             for node in workflow.walk():
                 node.options.pop("is_behind_flag", None)
 
@@ -128,5 +136,5 @@ def _make_consistent(settings, features, workflows, events):
 def _draw_limit_options(features):
     """Return random options for a limit; see ``spelling.LIMIT_OPTIONS``."""
     bounds = features.maybe(0.45, concurrency=[1, 1, 2], per_group=[1], rate=[(1, 1.0), (2, 2.0)]) or {"concurrency": 1}
-    changes = [{"since": 2}, {"until": 2}, *[{"rate_since": 2}] * 2 * ("rate" in bounds and len(bounds) > 1)]
-    return bounds | (features.one_of(*changes) if features.has("deployments", 0.6) else {})
+    version_changes = [{"since": 2}, {"until": 2}, *[{"rate_since": 2}] * 2 * ("rate" in bounds and len(bounds) > 1)]
+    return bounds | (features.one_of(*version_changes) if features.has("deployments", 0.6) else {})

@@ -1,8 +1,8 @@
 """Finds the seeds that catch the bugs of ``old_bugs.py``. A mutation is the code edit that puts one bug back.
 
-Most seeds catch none of the rare bugs. So a seed is first played with all given mutations at once, and the set is
-bisected only if a law is then broken. A bug counts as caught if the seed fails with its mutation alone, and passes
-without it.
+Most seeds catch none of the rare bugs. So a seed's test case first runs with all given mutations at once, and the set
+is bisected only if a check in ``laws/`` then fails. A bug counts as caught if the test case fails with only that bug's
+mutation, and passes with no mutation.
 """
 
 import functools
@@ -13,12 +13,12 @@ from simulator.mutations import Mutation, MutationError, applied
 
 
 def caught_by(mutations, seed):
-    """Return the first violation for each mutation that a seed catches, by the mutation's name."""
+    """Return a dict from the name of each mutation that ``seed`` catches to the first violation the mutation causes."""
     story = generate(seed)
-    caught = {}
+    violation_by_name = {}
     for group in _compatible_groups(tuple(mutations)):
-        caught |= _bisect(group, story)
-    return {} if caught and search.violations_of(story) else caught
+        violation_by_name |= _bisect(group, story)
+    return {} if violation_by_name and search.violations_of(story) else violation_by_name
 
 
 def _bisect(mutations, story):

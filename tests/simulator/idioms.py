@@ -44,14 +44,14 @@ class Draft:
     def require(self, *options, **settings):
         """Turn on the features named in ``options``, such as "accounts", and add ``settings`` to the story.
 
-        The settings ``pool`` (the limit for steps) and ``gate`` (the limit for runs) also enable the option of that
-        name.
+        Passing the setting ``pool`` (the limit for steps) or ``gate`` (the limit for runs) also turns on the feature
+        with the same name.
         """
         self.features.options.update(options, settings.keys() & {"pool", "gate"})
         self.settings.update(settings | {"knobs": self.settings["knobs"] | settings.get("knobs", {})})
 
     def disable_faults(self):
-        """Generate no further faults, because the laws check delays only in the absence of faults."""
+        """Turn off the story's random faults. The checks in ``laws/`` excuse a delay if a fault may have caused it."""
         self.features.faults = {}
 
     def add(self, at, action, **options):
@@ -59,23 +59,24 @@ class Draft:
         self.events.append(Event(at, action, **options))
 
     def request_for_runs(self, action, earliest=0.0, latest=0.0, **options):
-        """Add a request for most of the runs, at a random time from ``earliest`` to ``latest``.
+        """Add the request ``action`` for about 80% of the runs, each at a random time from ``earliest`` to ``latest``.
 
         If the value of an option is a list, each request gets a random item of it.
         """
         for run in self.runs:
             if self.features.happens(0.8):
-                chosen = {
+                chosen_options = {
                     name: self.one_of(*value) if isinstance(value, list) else value for name, value in options.items()
                 }
-                self.add(self.between(earliest, latest), action, run=run, **chosen)
+                self.add(self.between(earliest, latest), action, run=run, **chosen_options)
 
     def resume_runs(self, *from_steps):
-        """Have an operator resume each run when it fails or gets stuck, with ``from_step`` one of ``from_steps``."""
+        """Have an operator resume each run when it fails or gets stuck, from a random step among ``from_steps``."""
         for run in self.runs:
             self.events += self.plot.resume_events(run, from_steps)
 
     def step(self, *seconds, **options):
+        """Return a step statement whose duration is a random item of ``seconds``."""
         return Node("step", **{"seconds": self.one_of(*seconds)} if seconds else {}, **options)
 
     def failing_step(self, times=1, **options):
@@ -93,28 +94,28 @@ class Draft:
 
 @idiom("cancels", "time")
 def map_that_cleans_up(draft):
-    release = [
+    clean_up = [
         draft.one_of(draft.failing_step(is_selective=True), draft.failing_step(), draft.any_step()),
         draft.any_step(),
     ]
-    item = Node("finally", [draft.one_of(draft.step(3), Node("sleep", seconds=4))], release)
+    item = Node("finally", [draft.one_of(draft.step(3), Node("sleep", seconds=4))], clean_up)
     options = {"count": 3, "window": draft.one_of(1, 1, 2, 3)} | draft.maybe(0.8, return_exceptions=[True])
     draft.request_for_runs("cancel", 1, 4)
-    mapping = Node("map", [item], **options)
-    return [draft.one_of(mapping, draft.timeout([mapping], 2))]
+    map_statement = Node("map", [item], **options)
+    return [draft.one_of(map_statement, draft.timeout([map_statement], 2))]
 
 
 @idiom("cancels", "deployments")
 def bug_beside_other_work(draft):
     draft.require("accounts", commit_latency=draft.one_of(0.01, 0.05))
-    other = draft.one_of(draft.step(1), Node("call", seconds=2.0, account=draft.one_of("a", "b")))
+    other_work = draft.one_of(draft.step(1), Node("call", seconds=2.0, account=draft.one_of("a", "b")))
     bug = Node("bug", **draft.maybe(0.4 * draft.features.has("deployments"), until=[2]))
-    if other.kind == "step":
+    if other_work.kind == "step":
         draft.request_for_runs("cancel", cue="attempt ends")
     else:
         draft.request_for_runs("cancel", cue="stuck", delay=[0.1, 2.0])
     draft.request_for_runs("resume", cue="stuck", delay=4.0)
-    return [Node("undo"), Node("gather", [draft.step(1), bug], [other, *draft.statements.clean_up()])]
+    return [Node("undo"), Node("gather", [draft.step(1), bug], [other_work, *draft.statements.clean_up()])]
 
 
 @idiom("cancels", "repairs")
@@ -200,8 +201,8 @@ def child_in_each_round(draft):
     draft.require("short retention", seconds=20.0)
     draft.resume_runs(None, 1, 1)
     child, pause = Node("child", **draft.maybe(0.3, is_shared=[True])), Node("sleep", seconds=4)
-    restart = Node("rounds", [draft.failing_step(), pause, Node("restart")], [])
-    return [child, draft.one_of(restart, restart, Node("repeat", [pause, child]))]
+    restart_after_first_round = Node("rounds", [draft.failing_step(), pause, Node("restart")], [])
+    return [child, draft.one_of(restart_after_first_round, restart_after_first_round, Node("repeat", [pause, child]))]
 
 
 # Time
@@ -228,9 +229,10 @@ def timeout_in_an_outage(draft):
 
 @idiom("deployments", "moves")
 def patch_before_a_running_step(draft):
-    """Deploy a patch while a later step runs.
+    """Deploy a version that adds a patch, while runs are in the step that follows the patch.
 
-    ``generator.py`` removes the option ``is_behind_flag`` if the story has a fault other than a planned move of slots.
+    Only faults that move slots in a planned way stay enabled. With any other fault, ``generator.py`` would remove the
+    patch's option ``is_behind_flag``.
     """
     draft.features.faults = {kind: 1 for kind in draft.features.faults if kind in ("join", "stop", "drain")}
     draft.add(draft.between(1, 2), "deploy")
@@ -254,7 +256,7 @@ def call_whose_type_changes(draft):
     return [Node("repeat", [Node("call", takes_order=True, seconds=draft.one_of(0, 0.3))], count=3)]
 
 
-# Moves and deaths
+# Runs that move to another worker, and workers that die
 
 
 @idiom("moves", "outputs")
@@ -265,8 +267,8 @@ def busy_runs_that_move(draft):
         draft.add(draft.between(1, 4), action, **{} if action == "join" else {"worker": draft.one_of(0, 1)})
     for _ in range(3):
         draft.request_for_runs("signal", 1, 5)
-    item = [draft.step(0.05, 0.3), Node("log"), draft.step(0.3, 1, plan=draft.one_of((), ("fail",))), Node("log")]
-    return [Node("repeat", [Node("map", item, count=4)])]
+    map_body = [draft.step(0.05, 0.3), Node("log"), draft.step(0.3, 1, plan=draft.one_of((), ("fail",))), Node("log")]
+    return [Node("repeat", [Node("map", map_body, count=4)])]
 
 
 @idiom("moves")
@@ -281,8 +283,8 @@ def long_step_in_many_outages(draft):
 def step_that_kills_its_workers(draft):
     draft.require(seconds=20.0, workers=1)
     del draft.runs[1:]
-    innocent = [draft.step(attempts=1, plan=("linger",) * 3)]
-    branches = [innocent, [draft.step(0.3, attempts=1, plan=("crash",) * 9)], innocent]
+    harmless_branch = [draft.step(attempts=1, plan=("linger",) * 3)]
+    branches = [harmless_branch, [draft.step(0.3, attempts=1, plan=("crash",) * 9)], harmless_branch]
     return [Node("gather", *branches[draft.one_of(0, 1) :], return_exceptions=True)]
 
 
@@ -368,7 +370,7 @@ def starts_that_are_repeated(draft):
     return [draft.step()]
 
 
-# Limits
+# Limits: "pool" is the limit for steps, and "gate" is the limit for runs
 
 
 @idiom("limits", "time")
@@ -378,13 +380,13 @@ def wait_beside_a_full_pool(draft):
         0.5, **{"workflows.attempts.permits.UNLOAD_SECONDS": [0.05]}
     )
     draft.require(pool={"concurrency": 1}, knobs=knobs)
-    slow = draft.step(3, 5, limit=True)
+    slow_step = draft.step(3, 5, limit=True)
     if draft.features.happens(0.5):
         draft.add(0.0, "pause_limit", limit="pool", seconds=8.0)
-        return [draft.step(), draft.timeout([slow], 2)]
+        return [draft.step(), draft.timeout([slow_step], 2)]
     for at in range(4, 10):
         draft.add(float(at), "look_at_limit", limit="pool")
-    return [Node("gather", [slow], [Node("sleep", seconds=2), Node("bug")])]
+    return [Node("gather", [slow_step], [Node("sleep", seconds=2), Node("bug")])]
 
 
 @idiom("limits", "outputs")

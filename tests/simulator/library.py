@@ -58,7 +58,8 @@ async def race(*coroutines):
 def with_options(target, id, options, **at):
     """Return a run's handle, and the options to pass to its ``start()``.
 
-    A task takes its options in ``at()``, so for a task the returned options are empty.
+    ``target`` is a workflow class or a ``q.Task``. A ``q.Task`` takes its start options in ``at()`` instead, so the
+    returned options are then empty. Further keyword arguments go to ``target.at()``.
     """
     if not isinstance(target, q.Task):
         return target.at(id, **at), options
@@ -76,7 +77,7 @@ def random_text():
 
 
 def set_precision():
-    """Give the running asyncio task a non-default decimal context, so that results change if Quorate loses it."""
+    """Give this asyncio task a non-default decimal context. Results then differ if Quorate does not propagate it."""
     decimal.setcontext(decimal.Context(prec=5))
 
 

@@ -1,8 +1,8 @@
-"""The reference model: it runs a generated program on plain asyncio, and feeds it a journal's outcomes in order.
+"""The reference model, which runs a generated program on plain asyncio with the outcomes from a real run's journal.
 
-``laws/same_story.py`` compares each real run with it. The model adds to asyncio only what the manual promises for runs.
-A cancel reaches every asyncio task as ``q.Canceled``. Timers fire when the journal says so. ``except`` and ``finally``
-blocks run to their end, and compensations run after them. The model shares no code with the engine.
+``laws/same_story.py`` compares each real run with the model. The model shares no code with the workflow engine, and
+adds to asyncio only what the manual promises for runs: A cancel reaches every asyncio task as ``q.Canceled``. Timers
+fire when the journal says so. ``except`` and ``finally`` blocks run to their end, and compensations run after them.
 """
 
 import asyncio
@@ -36,13 +36,14 @@ class Mismatch(Exception):
 class Operation:
     """A step, call or wait that the program awaits.
 
-    ``position`` is the journal position of the last outcome before the program began to await this operation, and
-    ``since`` is the time of that outcome.
+    ``position`` and ``since`` say when the program began to await this operation: they are the journal position and the
+    time of the latest outcome that the program had received by then. ``number`` counts from 1 among the operations with
+    the same kind, name and target.
     """
 
     kind: str
     name: str
-    """The name of the step or signal, or of the method of ``target``."""
+    """The name of the step or signal. For a call, the method's name; ``target`` is then like ``Account/a``."""
     line: int
     arguments: tuple = ()
     target: str = ""
@@ -53,7 +54,7 @@ class Operation:
     task: object = None
     resolve: object = None
     abandoned_at: int | None = None
-    """The position of the last outcome before the program stopped awaiting this operation."""
+    """If the program has stopped awaiting this operation: the journal position of the latest outcome at that moment."""
     is_compensation: bool = False
     is_transaction: bool = False
     delays_cancel: bool = False
@@ -85,6 +86,7 @@ class Task(asyncio.Task):
 
     def __init__(self, coroutine, loop, number):
         self.number, self.cancels, self.has_pending_run_cancel = number, 0, False
+        # The final cancel is the one that a task gets because run() has ended.
         self.was_canceled_by_run = self.has_had_final_cancel = self.ignores_cancels = False
         self.has_pending_cancel = self.is_in_handler = False  # a handler is an except or finally block
         super().__init__(_CancelConverter(coroutine, self), loop=loop)
@@ -119,17 +121,17 @@ class _CancelConverter(collections.abc.Coroutine):
         return self._coroutine.send(value)
 
     def throw(self, error, *_):
-        is_canceled, self._task.has_pending_run_cancel = self._task.has_pending_run_cancel, False
+        is_run_cancel_pending, self._task.has_pending_run_cancel = self._task.has_pending_run_cancel, False
         self._task.has_pending_cancel = self._task.is_in_handler = False
-        is_cancel = isinstance(error, (asyncio.CancelledError, q.Canceled))
-        return self._coroutine.throw(Canceled() if is_canceled and is_cancel else error)
+        is_cancel_error = isinstance(error, (asyncio.CancelledError, q.Canceled))
+        return self._coroutine.throw(Canceled() if is_run_cancel_pending and is_cancel_error else error)
 
     def __await__(self):
         raise NotImplementedError
 
 
 class TaskGroup(getattr(asyncio, "TaskGroup", object)):
-    """Treats ``Canceled`` as a cancellation. Before Python 3.13, asyncio ignores subclasses of CancelledError here."""
+    """Treats ``Canceled`` as a cancellation. Before Python 3.13, a TaskGroup missed CancelledError's subclasses."""
 
     async def __aexit__(self, kind, error, traceback):
         if not isinstance(error, Canceled):
@@ -186,8 +188,9 @@ class Loop(asyncio.AbstractEventLoop):
 class Model:
     """The state of one version of a program after it has received the outcomes in one journal (``segment``).
 
-    ``ending`` is None while the run is open, and then a pair of "returns", "raises" or "restarts" and a value.
-    ``bug_at`` is the position of the last outcome before ``run()`` raised a bug. ``mismatch`` says why the journal does
+    ``ending`` is None while the run is open. Afterward it is ``("returns", result)``, ``("raises", error kind)`` or
+    ``("restarts", round)``. A *bug* is an unexpected exception, which makes a real run stuck. If ``run()`` has raised
+    one, ``bug_at`` is the journal position of the latest outcome at that moment. ``mismatch`` says why the journal does
     not match the program, or is None.
     """
 
@@ -197,23 +200,23 @@ class Model:
         self.position, self.ending, self.bug_at, self.mismatch = 0, None, None, None
         self.is_canceled = self.is_ending = False
         self.bugs = []
-        """The positions at which the program has raised a bug, even if the exception never propagated out of ``run()``.
+        """The journal positions at which the program has raised ``Bug``, even if it never propagated out of ``run()``.
         """
         self._compensations, self._starts, self._restart = [], {}, None
         self._ending_after_late_cancel = None
-        self._is_task = segment.history.workflow == program.task
+        self._is_app_task = segment.history.workflow == program.task
         self._tasks_with_delayed_cancel = set()
         """The asyncio tasks that were canceled while they awaited a transactional step that then committed.
 
-        Each has received the step's result, and gets the run's cancel at its next await.
+        Each of these tasks has received the step's result, and gets the run's cancel at its next await.
         """
         self._numbers = collections.defaultdict(lambda: itertools.count(1))
         self._loop = Loop(self)
-        begin = segment.entries["input"]
-        self.now = max(begin.resumed or begin.started, segment.record.admitted)
+        input_entry = segment.entries["input"]
+        self.now = max(input_entry.resumed or input_entry.started, segment.record.admitted)
         names = program.execute(version, library.NAMES | _FakeQuorate(self).names())
         run = names[segment.history.workflow](segment.history.id)
-        order = names["Order"](token=begin.value["token"], round=begin.value.get("round", 0))
+        order = names["Order"](token=input_entry.value["token"], round=input_entry.value.get("round", 0))
         asyncio._set_running_loop(self._loop)
         try:
             self._main = self._loop.create_task(self._run(run, order))
@@ -232,6 +235,7 @@ class Model:
         if entry.kind == "cancel":
             self._deliver_cancel(entry)
         elif (operation := self._find_operation(entry)) is not None:
+            # A "follow" entry only subscribes the run to a child's outcome, so the operation keeps waiting.
             if entry.name.endswith(".follow") and entry.error is None:
                 operation.position, operation.since = self.position, self.now
                 return
@@ -266,8 +270,9 @@ class Model:
         raise Mismatch(f"outcome {entry.position} is {description}, but the model awaits {awaited}")
 
     def _deliver_cancel(self, entry):
-        # A cancel's entry has a value if run() could not receive the cancel. Either run() was stuck at a bug, or it
-        # returned before its next await. In the second case, discard the result and proceed as for a bug.
+        # The engine stores a value in a cancel's entry if it could not raise the cancel inside run(). Either run() was
+        # stuck at a bug, or run() returned with no await left at which to raise the cancel. In the second case, discard
+        # the result of run() and proceed as for a bug.
         if entry.value and self.ending is not None and self.ending[0] == "returns":
             self.ending, self.is_ending, self.bug_at = None, False, self.position
         if self.is_ending:  # the cancel was pending when run() returned, and other asyncio tasks are still cleaning up
@@ -300,8 +305,8 @@ class Model:
     def _needs_final_cancel(self, task):
         """Return whether an asyncio task has to be canceled now that ``run()`` has ended.
 
-        A task that is cleaning up is canceled only if it waits without a timeout. Any other task is canceled if it has
-        not been canceled since ``run()`` ended, or if it has begun a new wait since then.
+        A task that is cleaning up after an earlier cancel is canceled only if it waits without a timeout. Any other
+        task is canceled once after ``run()`` has ended, and again whenever it begins a new wait after that.
         """
         waits = [operation for operation in self.waiting if operation.task is task and operation.kind in WAITS]
         if task.is_cleaning_up:
@@ -313,21 +318,21 @@ class Model:
     def _cancel_exactly_once(self, tasks):
         """Cancel each of ``tasks`` exactly once.
 
-        asyncio passes a task's cancel on to the task that it awaits. To stop that, all other tasks ignore cancels
-        meanwhile.
+        Canceling an asyncio task also cancels the task that it awaits. So this method skips a task that has just been
+        canceled that way, and makes the tasks outside ``tasks`` ignore cancels until it returns.
         """
-        others, cancels = self._open_tasks_except(self._main), {task: task.cancels for task in tasks}
-        for task in others:
-            task.ignores_cancels = task not in cancels
+        open_tasks, cancel_counts_before = self._open_tasks_except(self._main), {task: task.cancels for task in tasks}
+        for task in open_tasks:
+            task.ignores_cancels = task not in cancel_counts_before
         for task in tasks:
             task.was_canceled_by_run = task.has_had_final_cancel = True
-            if task.cancels == cancels[task]:
+            if task.cancels == cancel_counts_before[task]:
                 task.cancel()
-        for task in others:
+        for task in open_tasks:
             task.ignores_cancels = False
 
-    def _open_tasks_except(self, main):
-        return [task for task in self._loop.tasks if task is not main and not task.done()]
+    def _open_tasks_except(self, excluded_task):
+        return [task for task in self._loop.tasks if task is not excluded_task and not task.done()]
 
     # The run
 
@@ -374,12 +379,14 @@ class Model:
 
     def handled_failures(self):
         """Return the failed steps whose error was caught and handled in an asyncio task that then ended normally."""
-        ended = {task for task in self._loop.tasks if task.done() and not task.cancelled() and not task.exception()}
+        succeeded_tasks = {
+            task for task in self._loop.tasks if task.done() and not task.cancelled() and not task.exception()
+        }
         return [
             operation
             for operation in self.operations
             if operation.kind == "step" and operation.error and not operation.handled_error
-            and operation.task in ended - {self._main}
+            and operation.task in succeeded_tasks - {self._main}
             and any(other.handled_error is operation.error and other.entry for other in self.operations)
         ]  # fmt: skip
 
@@ -439,13 +446,13 @@ class Model:
         """Wait for the outcome of a canceled transactional step.
 
         If the step has committed, return its result, and deliver the cancel at the next await. An ``@app.task`` has no
-        await after its only step, so its run completes instead.
+        await after its only step, so its run completes and never receives the cancel.
         """
         future, task = self._loop.create_future(), asyncio.current_task()
         operation.delays_cancel, operation.resolve = True, lambda entry: future.done() or future.set_result(entry)
         if (entry := await future).error is not None:
             raise cancel
-        if not self._is_task:
+        if not self._is_app_task:
             self._tasks_with_delayed_cancel.add(task)
             task.has_pending_run_cancel = True
             if hasattr(asyncio.Task, "uncancel"):
@@ -454,6 +461,7 @@ class Model:
         return entry.value
 
     def _is_cancel_due(self):
+        """Return whether the current asyncio task has yet to receive a cancel that ``_delay_cancel`` postponed."""
         task = asyncio.current_task()
         return task in self._tasks_with_delayed_cancel and task._must_cancel
 
@@ -469,8 +477,8 @@ class Model:
         return token
 
     async def map(self, function, items, *, window, return_exceptions=False):
-        """The model of ``q.map``. However the map ends, it cancels each open item once, and waits for all of them."""
-        tasks, pending = [], collections.deque(items)
+        """The model of ``q.map``. If the map ends early, it cancels each unfinished item once and waits for it."""
+        tasks, unstarted_items = [], collections.deque(items)
 
         async def begin(item):
             """Call ``function``, unless another item has failed: the manual says that no item begins after an error."""
@@ -479,9 +487,9 @@ class Model:
             return await _call(function, item)
 
         try:
-            while pending or not all(task.done() for task in tasks):
-                while pending and sum(not task.done() for task in tasks) < window:
-                    tasks.append(self._loop.create_task(begin(pending.popleft())))
+            while unstarted_items or not all(task.done() for task in tasks):
+                while unstarted_items and sum(not task.done() for task in tasks) < window:
+                    tasks.append(self._loop.create_task(begin(unstarted_items.popleft())))
                 open_tasks = [task for task in tasks if not task.done()]
                 await asyncio.wait(open_tasks, return_when=asyncio.FIRST_COMPLETED)
                 for task in open_tasks:
@@ -494,9 +502,9 @@ class Model:
 
     async def _cancel_items(self, tasks, error, return_exceptions):
         """Cancel the asyncio tasks of a map's items, wait for them, and return the error that the map has to raise."""
-        ended = []
+        ended_tasks = []
         for task in tasks:
-            task.add_done_callback(ended.append)
+            task.add_done_callback(ended_tasks.append)
             if not task.was_canceled_by_run:
                 task.cancel()
         while open_tasks := [task for task in tasks if not task.done()]:
@@ -504,11 +512,11 @@ class Model:
                 await asyncio.wait(open_tasks)
             except asyncio.CancelledError as cancel:  # noqa: PERF203
                 error = error if isinstance(error, Canceled) else cancel
-                ended.clear()
+                ended_tasks.clear()
         if return_exceptions or not isinstance(error, asyncio.CancelledError):
             return error
         # If an item's clean-up has raised, its error replaces the cancel, as in any finally block.
-        errors = (task.exception() for task in ended if not task.cancelled())
+        errors = (task.exception() for task in ended_tasks if not task.cancelled())
         return next((exception for exception in errors if exception and not isinstance(exception, q.Canceled)), error)
 
     def on_failure(self, method, *arguments, **named):
@@ -519,7 +527,7 @@ class Model:
         return name in self.segment.record.patches
 
     async def leave_limit(self):
-        """Do nothing, because ``leave_limit()`` has no position in the journal, and does not wait."""
+        """Do nothing. The real ``leave_limit()`` adds no outcome to the journal and does not wait."""
 
     def restart(self, order):
         if not self._is_cancel_due():
@@ -564,14 +572,14 @@ class _FakeQuorate:
 
     def names(self):
         model, ignore = self._model, lambda *_, **__: None
-        interface = types.SimpleNamespace(
+        fake_q = types.SimpleNamespace(
             Canceled=q.Canceled, StepFailed=q.StepFailed, WaitTimeout=q.WaitTimeout, Rate=ignore, Retry=ignore,
             Workflow=self._workflow_class(), Signal=self._signal_class(), step=self._step_decorator, map=model.map,
             Output=lambda _: types.SimpleNamespace(emit=self._emit),
             now=lambda: datetime.datetime.fromtimestamp(model.now, datetime.timezone.utc),
         )  # fmt: skip
         return {
-            "q": interface,
+            "q": fake_q,
             "asyncio": types.SimpleNamespace(**vars(asyncio) | {"TaskGroup": TaskGroup}),
             "app": types.SimpleNamespace(limit=ignore, workflow=lambda **_: lambda cls: cls, task=self._task_decorator),
             "shop": True,
@@ -596,12 +604,12 @@ class _FakeQuorate:
         name, step = function.__name__, self._step_decorator(function, transaction)
 
         def at(id=None, **options):
-            def find(order):
+            def handle_for(order):
                 return self._run_handle(f"{name}/{id or self._model.id_of_child(name, order.token)}")
 
             handle = self._run_handle(f"{name}/{id}")
-            handle.start = lambda order: find(order).start(order, **options)
-            handle.execute = lambda order: find(order).execute(order, **options)
+            handle.start = lambda order: handle_for(order).start(order, **options)
+            handle.execute = lambda order: handle_for(order).execute(order, **options)
             return handle
 
         def task(id):
@@ -659,7 +667,7 @@ class _FakeQuorate:
         )
 
     def _workflow_class(self):
-        interface, model = self, self._model
+        fake_quorate, model = self, self._model
 
         class Workflow:
             on_failure, patched, restart = model.on_failure, model.patched, model.restart
@@ -673,9 +681,9 @@ class _FakeQuorate:
 
             @classmethod
             def at(cls, id):
-                return interface._run_handle(f"{cls.__name__}/{id}")
+                return fake_quorate._run_handle(f"{cls.__name__}/{id}")
 
             def sleep(self, seconds):
-                return interface._perform("sleep", "", seconds=seconds)
+                return fake_quorate._perform("sleep", "", seconds=seconds)
 
         return Workflow

@@ -2,9 +2,9 @@
 
 A mutation edits the source of a module in memory, and replaces the code objects of the edited functions. Every
 reference to such a function sees the change, even one that a decorator or the compiled core holds. A call in progress
-keeps its old code, and so does a nested function that already exists. Declaring an app creates such functions, so apply
-a mutation before that. While a mutation is applied, the compiled modules of ``workflows/`` run from their Python
-source.
+keeps its old code, and so does a nested function that already exists. Declaring an app creates nested functions, so
+apply a mutation before you declare the app. While a mutation is applied, the compiled modules of ``workflows/`` run
+from their Python source.
 """
 
 import ast
@@ -41,16 +41,16 @@ class Mutation(NamedTuple):
     test: str = ""
     """The pytest node id of an ordinary test that fails with the bug."""
     needs: str = ""
-    """What is needed to observe the bug, if the simulator cannot show it."""
+    """Empty if the simulator can detect the bug. Otherwise, the setup or observation that the simulator lacks."""
 
 
 class MutationError(Exception):
-    """A mutation does not fit today's source."""
+    """A mutation's edits cannot be applied to the current source."""
 
 
 @contextlib.contextmanager
 def applied(mutation):
-    """Apply a mutation during a ``with`` block. If its edits do not fit, raise MutationError and change nothing."""
+    """Apply a mutation during a ``with`` block. If an edit fails, raise MutationError and change nothing."""
     if not mutation.edits:
         raise MutationError(f"{mutation.name} has no edits: {mutation.needs}")
     with interpreted(), contextlib.ExitStack() as stack:
@@ -64,29 +64,31 @@ def applied(mutation):
 
 
 @functools.cache
-def _compile_edits(name, edits):
-    """Return the functions of a module that its edits change, each with its new code."""
-    module, where = importlib.import_module(name), f"cannot edit {name}"
-    source = edited = Path(module.__file__).read_text(encoding="utf-8")
+def _compile_edits(module_name, edits):
+    """Return a pair of the function and its new code object for each function that ``edits`` change in the module."""
+    module, error_prefix = importlib.import_module(module_name), f"cannot edit {module_name}"
+    source = edited_source = Path(module.__file__).read_text(encoding="utf-8")
     for edit in edits:
-        if (count := edited.count(edit.old)) != 1:
-            raise MutationError(f"{where}: {edit.old!r} occurs {count} times: choose a text that occurs once")
-        edited = edited.replace(edit.old, edit.new)
-    old_tree, new_tree = ast.parse(source), ast.parse(edited)
-    codes = dict(_walk_code_objects(compile(new_tree, module.__file__, "exec", dont_inherit=True)))
-    changed = []
+        if (count := edited_source.count(edit.old)) != 1:
+            raise MutationError(f"{error_prefix}: {edit.old!r} occurs {count} times: choose a text that occurs once")
+        edited_source = edited_source.replace(edit.old, edit.new)
+    old_tree, new_tree = ast.parse(source), ast.parse(edited_source)
+    new_codes = dict(_walk_code_objects(compile(new_tree, module.__file__, "exec", dont_inherit=True)))
+    changed_functions = []
     for (path, old), (_, new) in zip(_walk_functions(old_tree), _walk_functions(new_tree), strict=False):
         if ast.dump(old) != ast.dump(new):
-            changed.append((path, _first_line(old), _first_line(new)))
+            changed_functions.append((path, _first_line(old), _first_line(new)))
             old.body, old.args.vararg = new.body, new.args.vararg
     # Only code objects are swapped, so a constant, a default or a decorator would keep its old value.
     if ast.dump(old_tree) != ast.dump(new_tree):
-        raise MutationError(f"{where}: an edit is outside of the body of a function: edit the code that uses it")
+        raise MutationError(f"{error_prefix}: an edit is outside of the body of a function: edit the code that uses it")
     swaps = []
-    for path, old_line, new_line in changed:
+    for path, old_line, new_line in changed_functions:
         if (function := _find_function(module, path, old_line)) is None:
-            raise MutationError(f"{where}: {'.'.join(path)} is not the function in the file: start a new process")
-        swaps.append((function, codes[path[-1], new_line]))
+            raise MutationError(
+                f"{error_prefix}: {'.'.join(path)} is not the function in the file: start a new process"
+            )
+        swaps.append((function, new_codes[path[-1], new_line]))
     return swaps
 
 

@@ -5,11 +5,11 @@ import collections
 import functools
 
 RETRANSMIT_SECONDS = 0.2
-"""How often data that a network partition holds up is tried again."""
+"""The interval between attempts to deliver data across a network partition."""
 
 
 class Network:
-    """The listening ports and the open connections of a world."""
+    """The listening ports and the open connections of all simulated processes."""
 
     def __init__(self, world, latency):
         self.world = world
@@ -18,7 +18,7 @@ class Network:
         self.sockets = {}
 
     def attach(self, process):
-        """Add the methods that open connections to a process's event loop."""
+        """Give a process's event loop the methods for opening and accepting simulated connections."""
         process.loop.network = self
         process.loop.create_connection = functools.partial(self._connect, process)
         process.loop.connect_accepted_socket = _accept
@@ -31,10 +31,10 @@ class Network:
             await asyncio.sleep(1.0)
         if listener is None or not listener.is_open or listener.process.is_dead:
             raise ConnectionRefusedError(f"nothing listens at {host}:{port}")
-        near, far = Socket(self, process), Socket(self, listener.process)
-        near.other, far.other = far, near
-        near.start(new_protocol())
-        listener.process.loop.call_soon(listener.accept, far)
+        client_end, server_end = Socket(self, process), Socket(self, listener.process)
+        client_end.other, server_end.other = server_end, client_end
+        client_end.start(new_protocol())
+        listener.process.loop.call_soon(listener.accept, server_end)
 
     def is_linked(self, first, second):
         return self.world.now >= max(first.isolated_until, second.isolated_until)
@@ -50,7 +50,7 @@ async def _accept(new_protocol, socket, ssl=None):
 
 
 class Socket(asyncio.Transport):
-    """One end of a connection. It also serves as the ``Visitor`` that Quorate's listener passes to the server."""
+    """One end of a connection. It also stands in for ``Visitor``, Quorate's wrapper of a newly accepted socket."""
 
     is_stranger = True
     """Part of ``Visitor``: whether the listener still awaits this connection's greeting. Always true here."""
@@ -63,7 +63,7 @@ class Socket(asyncio.Transport):
         self._network = network
         self._protocol = None
         self._incoming = collections.deque()
-        """The chunks in transit to this end, each with its time of arrival. None means that the peer has closed."""
+        """The chunks in transit to this end, each with its arrival time. A chunk of None means the peer has closed."""
         self._is_open = self._is_reading = True
         network.sockets[self] = None
 

@@ -1,7 +1,7 @@
 """Old bugs in runs, messages and limits, as edits that put them back. They were fixed in commits 735118fa..825cc110.
 
 Each mutation reproduces exactly the original misbehavior. If a later fix would hide the bug, the mutation undoes
-that fix too. A fix that lives in the compiled core is undone in the Python code around it.
+that fix too. Edits cannot change the compiled core, so a fix there is undone in the Python code around the core.
 """
 
 from simulator.mutations import Edit, Mutation
@@ -30,12 +30,12 @@ WAITS = "quorate.app.workflows.machine.waits"
 WORKFLOW_TESTS = "tests/app/workflows/"
 LIMIT_TESTS = "tests/app/limits/"
 
-_MAP_TAKES_NEXT_ITEM = Edit(
+_MAP_SKIPS_STOP_CHECK_BEFORE_ITEM = Edit(
     MAPPING, "in self._pending:\n            if self._must_stop(task):", "in self._pending:\n            if False:"
 )
 _MAP_STOP_CHECK = "if self._must_stop(task):\n                    raise asyncio.CancelledError from error"
-_SETTLING_SHARES_NO_COMMIT = Edit(ADVANCING, "run.replay is None or run.steps_done != run.position", "False")
-_IS_REFUSAL = "if not is_transient(error):"
+_ASSUME_RUN_SAW_ALL_OUTCOMES = Edit(ADVANCING, "run.replay is None or run.steps_done != run.position", "False")
+_PERMANENT_ERROR_CHECK = "if not is_transient(error):"
 
 CANCEL_BUGS = (
     Mutation(
@@ -62,7 +62,7 @@ CANCEL_BUGS = (
                 'entry.position > acted_on and (entry.kind != "cancel" or entry.cancels_tasks)',
                 'entry.shares_commit or (entry.kind == "cancel" and entry.cancels_tasks)',
             ),
-            _SETTLING_SHARES_NO_COMMIT,
+            _ASSUME_RUN_SAW_ALL_OUTCOMES,
         ),
         WORKFLOW_TESTS + "test_cancel.py::test_bug_can_be_canceled_if_only_outcomes_of_open_steps_are_left",
     ),
@@ -105,7 +105,7 @@ CANCEL_BUGS = (
         "q.map(return_exceptions=True) starts further items after the run's cancel if the clean-up of an item fails.",
         "6a0a05cf",
         (
-            _MAP_TAKES_NEXT_ITEM,
+            _MAP_SKIPS_STOP_CHECK_BEFORE_ITEM,
             Edit(
                 MAPPING,
                 _MAP_STOP_CHECK,
@@ -119,7 +119,7 @@ CANCEL_BUGS = (
         "q.map(return_exceptions=True) starts further items after a timeout or the run's end if a clean-up fails.",
         "32b1ec30",
         (
-            _MAP_TAKES_NEXT_ITEM,
+            _MAP_SKIPS_STOP_CHECK_BEFORE_ITEM,
             Edit(MAPPING, _MAP_STOP_CHECK, _MAP_STOP_CHECK.replace(":", " and _is_run_canceled():")),
         ),
         WORKFLOW_TESTS + "test_interruptions.py::test_interrupted_map_starts_no_item_after_a_clean_up_that_fails",
@@ -230,7 +230,7 @@ DEPLOYMENT_BUGS = (
         "settled-outcome-hides-unseen-one",
         "If a run moves with several outcomes that its code has not seen, q.logger drops lines and patched() is false.",
         "83f9c3f3",
-        (_SETTLING_SHARES_NO_COMMIT,),
+        (_ASSUME_RUN_SAW_ALL_OUTCOMES,),
     ),
     Mutation(
         "changed-type-makes-run-stuck",
@@ -494,21 +494,21 @@ RUN_REQUEST_BUGS = (
         "result-fails-when-worker-dies",
         "result() raises ConnectionLost for a healthy run after its worker has died.",
         "6a0a05cf",
-        (Edit(HANDLE, _IS_REFUSAL, "if not is_transient(error) or isinstance(error, ConnectionLost):"),),
+        (Edit(HANDLE, _PERMANENT_ERROR_CHECK, "if not is_transient(error) or isinstance(error, ConnectionLost):"),),
         WORKFLOW_TESTS + "test_interruptions.py::test_result_keeps_waiting_after_the_worker_is_killed",
     ),
     Mutation(
         "result-fails-while-store-is-away",
         "result() raises CallFailed if the store cannot read a large outcome for a moment.",
         "32b1ec30",
-        (Edit(COMPONENT, _IS_REFUSAL, "if True:"),),
+        (Edit(COMPONENT, _PERMANENT_ERROR_CHECK, "if True:"),),
         WORKFLOW_TESTS + "test_interruptions.py::test_result_waits_while_the_store_cannot_read_a_large_outcome",
     ),
     Mutation(
         "result-waits-for-denied-read",
         "result() waits forever if the store denies the read of a large outcome.",
         "8c856c08",
-        (Edit(COMPONENT, _IS_REFUSAL, "if False:"),),
+        (Edit(COMPONENT, _PERMANENT_ERROR_CHECK, "if False:"),),
         WORKFLOW_TESTS + "test_interruptions.py::test_result_does_not_wait_for_a_store_that_denies_access",
     ),
     Mutation(

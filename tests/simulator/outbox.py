@@ -13,7 +13,7 @@ from simulator.library import with_options
 from simulator.story import Event, Story
 
 SEEDS = range(401, 481, 4)
-"""The seeds of the outbox stories in the default tests. Every fourth seed from 401 on generates an outbox."""
+"""The seeds with an outbox that the default tests run. Every fourth seed from 401 on has an outbox."""
 NAME = "shop"
 RELAY = f"outbox:{NAME}"
 """The name of Quorate's component that reads the outbox table and delivers its rows."""
@@ -44,14 +44,15 @@ class SentRow:
 
 
 def declare(app):
-    """Return the globals that a program with an outbox gets."""
+    """Declare the app's own database, and return the globals to add to the generated program."""
     return {NAME: app.database(NAME)}
 
 
 async def transact(stage, names, request, accounts, plan, starts, signals, after, deadline, pause, commits):
     """Send rows in one transaction, wait for ``pause`` seconds, and commit if ``commits`` is true.
 
-    Each letter of ``accounts`` names an account that gets a row. ``starts`` names a run that a further row starts.
+    Each letter of ``accounts`` is the key of an ``Account``, and adds a row that calls it. ``starts`` names a run, such
+    as ``A/r1``, and adds a row that starts it. With ``signals``, one more row sends that run a signal.
     """
     transaction, world = Transaction(stage.app_database, request.process), stage.world
 
@@ -75,18 +76,18 @@ async def transact(stage, names, request, accounts, plan, starts, signals, after
         if commits:
             await transaction.commit()
             if starts is not None and request.process is stage.caller:
-                with contextlib.suppress(Exception):  # the laws check results through other requests
+                with contextlib.suppress(Exception):  # the checks in laws/ get the result from other requests
                     await run.result(timeout=1.0, missing="wait")
 
 
 def add_to(story):
-    """Return the story with an outbox, transactions and their faults added."""
+    """Return the test case ``story`` extended with an outbox, transactions that write to it, and faults."""
     rng = random.Random(f"{story.seed}/outbox")
 
     def maybe(chance, **choices):
         return {name: rng.choice(values) for name, values in choices.items() if rng.random() < chance}
 
-    def time():
+    def random_time():
         return round(story.seconds * 0.8 * rng.random() ** 1.5, 2)
 
     events, runs = [], [event.options["run"] for event in story.events if event.action in ("start", "execute")]
@@ -96,7 +97,7 @@ def add_to(story):
         if rng.random() < 0.4:
             options["starts"] = rng.choice(runs) if runs and rng.random() < 0.2 else f"{rng.choice('ABC')}/o{number}"
             options |= maybe(0.25, signals=[True], after=[0.3, 2], deadline=[0.3, 4])
-        events.append(Event(time(), "transact", **options))
+        events.append(Event(random_time(), "transact", **options))
     for _ in range(rng.choice([0, 1, 2, 4])):
         seconds, action = rng.choice([0.3, 2.0, 7.0]), rng.choice(["kill", "pause", "stop", "spoil", "spoil_sql"])
         cue = {"cue": "commit" if action == "spoil" else rng.choice(["commit", "landed"]), "of": f"{RELAY}/"}
@@ -105,14 +106,14 @@ def add_to(story):
             "spoil": {"seconds": seconds, "fate": rng.choice(["refused", "lost", "unanswered", "overtaken"])},
             "spoil_sql": {"seconds": seconds, **maybe(0.4, is_down=[True])},
         }.get(action, {})
-        events.append(Event(time() * rng.choice([0, 1]), action, **options, **cue, **maybe(0.5, skip=[1, 2, 4])))
+        events.append(Event(random_time() * rng.choice([0, 1]), action, **options, **cue, **maybe(0.5, skip=[1, 2, 4])))
     if rng.random() < 0.4:
-        events.append(Event(time(), "spoil_sql", seconds=rng.choice([2.0, 5.0])))
-    for node in story.nodes():  # a story may use is_behind_flag only if it has no faults like those added above
+        events.append(Event(random_time(), "spoil_sql", seconds=rng.choice([2.0, 5.0])))
+    for node in story.nodes():  # is_behind_flag is not allowed with the faults above; see generator._make_consistent
         node.options.pop("is_behind_flag", None)
     knobs = story.knobs | {"database.relay.IDLE_SECONDS": 0.5} | maybe(0.35, **{k: [v] for k, v in KNOBS.items()})
     settings = {"outbox": maybe(0.5, reuses_numbers=[True]), "accounts": story.accounts or {}, "knobs": knobs}
     events = sorted(story.events + events, key=lambda event: event.at)
-    # Drop the setting value_max: the state that the accounts store would exceed it.
+    # Drop the setting value_max, a small limit on stored values, because the state of an Account would exceed it.
     old_settings = {name: value for name, value in story.settings.items() if name != "value_max"}
     return Story(story.workflows, events, **old_settings | settings)
