@@ -28,7 +28,7 @@ from quorate.limits import SLOTS_MAX
 __all__ = ["define_workflow"]
 
 IDLE_SECONDS: Final = 10.0
-"""How long an idle run's record stays in the worker's memory once its ``run()`` is no longer in memory."""
+"""How long a worker keeps an idle run's key active, after it has removed the run's ``run()`` coroutine from memory."""
 _INTERNAL_METHODS: Final = (
     "on_reminder", "child_ended", "entries", "resume", "repair", "terminate", "add_items", "last_items", "admit",
     "record", "has_token", "resume_with", "preview", "rejoin", "check_child", "begins_again", "has_input",
@@ -38,7 +38,7 @@ _INTERNAL_METHODS: Final = (
 _UNRESERVED_NAMES: Final = {"leave_limit", "resume", "events", "execute", "_execute", "__getattr__"}
 """Names that users may give to steps, signals and outputs, although ``Workflow`` or ``WorkflowHandle`` has them too.
 
-These methods were added after Quorate 0.3, so existing workflows may already use the names.
+Those two classes gained these methods after Quorate 0.3, so older workflows may already use the names.
 """
 
 
@@ -51,16 +51,16 @@ def define_workflow(
     if not isinstance(slots, int) or not 1 <= slots <= SLOTS_MAX:
         raise ConfigError(f"invalid slots={slots!r}: expected an integer from 1 to {SLOTS_MAX}")
     signals = {member.name: member.type for _, member in inspect.getmembers(cls) if isinstance(member, Signal)}
-    seconds = to_seconds(retention, "retention", may_be_infinite=True)
+    retention_seconds = to_seconds(retention, "retention", may_be_infinite=True)
     outputs = {member.name: member.type for _, member in inspect.getmembers(cls) if isinstance(member, Output)}
     # Convert an instance of a str subclass to a plain str, as Definition does. A name of any other type is left for
     # Definition to reject.
     name = str.__str__(name) if isinstance(name, str) else name
-    program = Program(name or cls.__name__, cls, app.extensions, types, signals, seconds, outputs, limit)
+    program = Program(name or cls.__name__, cls, app.extensions, types, signals, retention_seconds, outputs, limit)
     _check_limits(program)
-    for shown, transaction in program.transactions:
+    for step_label, transaction in program.transactions:
         if transaction.database.definition.app.extensions is not app.extensions:
-            raise ConfigError(f"{shown} uses a database of another app: declare it with database() of its own app")
+            raise ConfigError(f"{step_label} uses a database of another app: declare it with database() of its own app")
 
     async def start(self: Runs, input: Any) -> None:
         await self._start(input)
@@ -94,8 +94,8 @@ def define_workflow(
         app, component, Declaration("sharded", slots), name=name, passivate=IDLE_SECONDS, where=where
     )
     definition.key_scopes["signal"] = lambda head, signal, value: scope_of_signal(head, signal.name)
-    pairs = {name: GenericAlias(tuple, (Any, type)) for name, type in signals.items()}
-    definition.methods["signal"].mark_arguments(lambda signal, value: pairs.get(getattr(signal, "name", ""), Any))
+    tuple_types = {name: GenericAlias(tuple, (Any, type)) for name, type in signals.items()}
+    definition.methods["signal"].mark_arguments(lambda signal, value: tuple_types.get(getattr(signal, "name", ""), Any))
     app.extensions.hidden.update((definition.name, method) for method in _INTERNAL_METHODS)
     cls.__quorate__ = definition
     return definition

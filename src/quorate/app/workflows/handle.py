@@ -57,7 +57,8 @@ REPLY_MARGIN_SECONDS: Final = 1.0
 PAUSE_SECONDS: Final = 0.05
 """The pause before a failed request for a run's result is repeated.
 
-It also replaces ``POLL_SECONDS`` in the first request after a ``start()``, which must quickly learn the run's identity.
+The first request after a ``start()`` also waits only this long, instead of ``POLL_SECONDS``. Its answer identifies the
+run, and must arrive before the run is erased and a new run reuses the id.
 """
 MISSING_RUN_PAUSE_SECONDS: Final = (0.005, 0.5)
 """The first and the longest pause between requests for a run that has not been started yet."""
@@ -66,7 +67,7 @@ MISSING_RUN_PAUSE_SECONDS: Final = (0.005, 0.5)
 def current_replay(action: str) -> Replay:
     """Return the replay whose ``run()`` is executing. ``action`` names the calling function in error messages.
 
-    Outside of ``run()``, raise ConfigError. Inside a step, also make the run stuck.
+    Outside of ``run()``, raise ConfigError. If the caller is a step, also record the mistake, so the run becomes stuck.
     """
     context = current.get()
     if isinstance(context, RunContext):
@@ -145,7 +146,7 @@ def start_options(
 
 
 def start_message(run: Any, sender: StateView, /, *arguments: Any, **named: Any) -> StoredMessage:
-    """Return the message for ``self.send(run.start, input, group=...)``."""
+    """Build the message that a component stores when it calls ``self.send(run.start, input, group=...)``."""
     if not named:
         return new_message(sender, run.start, arguments, named)
     return _message_with_options(run, sender, *arguments, **named)
@@ -163,7 +164,8 @@ async def _await_in_order(first: Coroutine[Any, Any, None], second: Coroutine[An
         return await second
 
 
-# Type checkers see a stand-in for Reference. The real class allows any attribute, even `handle.some_step()`.
+# Type checkers see a stand-in for Reference. With the real class they would accept any attribute of a handle, even
+# `handle.some_step()`.
 if TYPE_CHECKING:
 
     class _Reference:
@@ -180,7 +182,7 @@ else:
 
 
 class WorkflowHandle(_Reference, Generic[In, Out]):
-    """One run of a workflow, which need not exist yet. Inside another run, each method call is a step."""
+    """A handle to one run of a workflow. The run need not exist yet. Inside another run, each method call is a step."""
 
     __slots__ = ()
 
@@ -207,6 +209,7 @@ class WorkflowHandle(_Reference, Generic[In, Out]):
             )
 
     def _with(self, timeout: float, idempotency_key: str | None) -> object:
+        """Return a copy of this handle with another timeout and idempotency key."""
         return WorkflowHandle(self.definition, self.caller, self.key, self.slot, timeout, idempotency_key)
 
     def start(
@@ -216,12 +219,13 @@ class WorkflowHandle(_Reference, Generic[In, Out]):
         """Start the run, and return once it is stored. Starting it again does nothing, even with other options.
 
         :param input: The input of ``run()``.
-        :param group: A name such as a tenant's. Groups take turns in a limit's queue. Defaults to the parent's group.
+        :param group: The run's group, such as a tenant. A limit's queue serves its groups in turn. A child run
+            defaults to its parent's group.
         :param priority: Higher priorities go first in a limit's queue. Defaults to the parent's priority, or else 0.
-        :param after: A delay before the run begins. If the workflow has a limit, the run joins its queue after this.
+        :param after: A delay before the run begins. The run joins the queue of its limit, if any, after the delay.
         :param deadline: The run is canceled this long after its start.
         :raises InvalidArgument: For an invalid option, or if the run was started with another input.
-        :raises Unsupported: If ``quorate app finalize`` has yet to enable an option or the workflow's limit.
+        :raises Unsupported: If an option or the workflow's limit needs ``quorate app finalize``, which has not run.
         """
         if group is None and priority is None and after is None and deadline is None:
             return self._call("start", input)  # type: ignore[no-any-return]
@@ -241,7 +245,7 @@ class WorkflowHandle(_Reference, Generic[In, Out]):
         This is :meth:`start` followed by :meth:`result`. Like them, it is safe to repeat.
 
         :param input: The input of ``run()``.
-        :param timeout: How long to wait for the end. The run goes on after that. None waits without a limit.
+        :param timeout: How long to wait for the result. A timeout does not stop the run. None waits without a limit.
         :param group: See :meth:`start`, also for ``priority``, ``after`` and ``deadline``.
         :raises InvalidArgument: If the run was started with another input.
         :raises NoSuchRun: If the run was erased before its outcome was read, even if a new run now has its id.
@@ -286,9 +290,9 @@ class WorkflowHandle(_Reference, Generic[In, Out]):
         """
         program = self._program
         if not isinstance(signal, Signal) or signal.name not in program.signals:
-            known = ", ".join(f"{program.cls.__name__}.{name}" for name in program.signals) or "none"
+            signal_names = ", ".join(f"{program.cls.__name__}.{name}" for name in program.signals) or "none"
             raise InvalidArgument(
-                f"invalid signal {signal!r} for {self!r}: expected one of its class, which has {known}"
+                f"invalid signal {signal!r} for {self!r}: expected one of its class, which has {signal_names}"
             )
         if idempotency_key is not None and not (isinstance(idempotency_key, str) and idempotency_key):
             raise InvalidArgument(f"invalid idempotency_key={idempotency_key!r}: expected text that is not empty")
@@ -296,23 +300,23 @@ class WorkflowHandle(_Reference, Generic[In, Out]):
         return self._call("signal", signal, value, idempotency_key=idempotency_key)  # type: ignore[no-any-return]
 
     def cancel(self) -> Coroutine[Any, Any, None]:
-        """Raise Canceled inside the run, once. Does nothing if it has ended. Raises NoSuchRun for an unknown id."""
+        """Raise Canceled inside the run, once. Does nothing for an ended run. Raises NoSuchRun for an unknown id."""
         return self._call("cancel")  # type: ignore[no-any-return]
 
     def resume(self, *, from_step: int | None = None, deadline: Duration | None = None) -> Coroutine[Any, Any, None]:
-        """Continue a stuck run, or a failed one that has run no compensation. Its failed steps get fresh attempts.
+        """Continue a stuck run, or a failed run whose compensations have not run. Failed steps get fresh attempts.
 
-        Steps that ran in an ``except`` or ``finally`` block for the failure run again if the code reaches them again.
+        Steps that an ``except`` or ``finally`` block ran because of the failure are repeated if the code reaches them.
         If the run has failed because of a child, the child is resumed too. A failed run whose deadline has passed needs
         a new ``deadline``, which counts from now.
 
-        With ``from_step``, the run forgets its outcomes from that position on, as ``quorate app runs show`` numbers
-        them. Those steps and calls **take effect again**, under new ids. After a compensation has run, only
-        ``from_step=1`` is allowed. ``from_step`` also works for a run that is still waiting, but that would get stuck
-        when it wakes.
+        ``from_step`` is a position in the list that ``quorate app runs show`` prints. The run discards the outcomes at
+        that position and later. Those steps and calls **take effect again**, under new ids. After a compensation has
+        run, only ``from_step=1`` is allowed. ``from_step`` also works for a waiting run whose journal no longer matches
+        the code, and which would therefore get stuck when it wakes.
 
         Raises NoSuchRun, RunEnded if the run has completed or was canceled, InvalidArgument if it cannot continue in
-        this way, and Unsupported if ``quorate app finalize`` has yet to enable this kind of resume.
+        this way, and Unsupported if this kind of resume needs ``quorate app finalize``, which has not run.
         """
         if from_step is not None and (type(from_step) is not int or from_step < 1):
             raise InvalidArgument(f"invalid from_step={from_step!r}: expected the position of a step, from 1")
@@ -326,7 +330,7 @@ class WorkflowHandle(_Reference, Generic[In, Out]):
         return self._call("status")  # type: ignore[no-any-return]
 
     def events(self, output: Output[T], *, after: int | None = None) -> Listing[tuple[int, T | Retried]]:
-        """Yield the items of an ``output`` with their numbers, from 1, until the run has ended.
+        """Yield (number, item) for each item of an ``output``, until the run has ended. The numbers start at 1.
 
         ``after`` is the number of the last item already read. By default, reading begins with the oldest stored item.
 
@@ -336,9 +340,9 @@ class WorkflowHandle(_Reference, Generic[In, Out]):
         """
         program, method = self._program, page_method(self.definition.name)
         if not isinstance(output, Output) or output.name not in program.outputs:
-            known = ", ".join(f"{program.cls.__name__}.{name}" for name in program.outputs) or "none"
+            output_names = ", ".join(f"{program.cls.__name__}.{name}" for name in program.outputs) or "none"
             raise InvalidArgument(
-                f"invalid output {output!r} for {self!r}: expected one of its class, which has {known}"
+                f"invalid output {output!r} for {self!r}: expected one of its class, which has {output_names}"
             )
         if after is not None and (type(after) is not int or not 0 <= after < 1 << 63):
             raise InvalidArgument(f"invalid after={after!r}: expected the number of an item, or 0")
@@ -363,8 +367,8 @@ class WorkflowHandle(_Reference, Generic[In, Out]):
         it raises RequestTimeout. If no worker serves the run at that time, it raises a subclass of NotHappened instead.
         Raises NoSuchRun for an unknown id.
 
-        If ``missing`` is "wait", it waits for an unknown run to be started instead. That is the default for a handle
-        that :meth:`Database.send` has returned. Inside another run, "wait" raises InvalidArgument.
+        With ``missing="wait"``, an unknown id is not an error: the call waits for the run to be started. That is the
+        default for a handle from :meth:`Database.send`. Inside another run, "wait" raises InvalidArgument.
         """
         if missing not in (None, "raise", "wait"):
             raise InvalidArgument(f"invalid missing={missing!r}: expected 'raise' or 'wait'")
@@ -386,8 +390,8 @@ class WorkflowHandle(_Reference, Generic[In, Out]):
     async def _check_same_run(self, answer: JournalEntry, identity: str | None, input: Any) -> None:
         """Raise NoSuchRun if ``answer`` comes from a newer run that has reused the id.
 
-        ``identity`` identifies the run that sent the previous answer. For the first answer, compare the run's input
-        with ``input`` instead.
+        ``identity`` is a token that tells the run that sent the previous answer from other runs with the same id. It is
+        None for the first answer, and then the run's input is compared with ``input`` instead.
         """
         # The worker sends the run's identity in the field `line`, but only after `quorate app finalize`. If `line` is
         # empty, there is nothing to check.
@@ -411,10 +415,10 @@ class WorkflowHandle(_Reference, Generic[In, Out]):
         if context is not None and context.deadline is not None:
             deadline = min(deadline, context.deadline)
         identity: str | None = None
-        misses = 0
+        miss_count = 0
         while True:
-            # The first answer says which run has this id. Ask for it without a long wait, so that it arrives before the
-            # run can be erased and another run can take the id.
+            # The first answer tells this run from later runs with the same id. Keep the first wait short, so that the
+            # answer arrives before the run can be erased and its id reused.
             needs_identity = started_with is not None and identity is None
             wait = min(max(deadline - time.monotonic(), 0.0), PAUSE_SECONDS if needs_identity else POLL_SECONDS)
             middleware_seconds = float(min(self.timeout, deadline - time.monotonic()))
@@ -427,10 +431,12 @@ class WorkflowHandle(_Reference, Generic[In, Out]):
                     identity = entry.line
             except QuorateError as error:
                 if may_be_missing and isinstance(error, NoSuchRun):
-                    if (left := deadline - time.monotonic()) <= 0:
+                    if (seconds_left := deadline - time.monotonic()) <= 0:
                         text = "has not been started within the timeout: its row may wait, or have been rolled back"
                         raise RequestTimeout(f"{self!r} {text}") from None
-                    await asyncio.sleep(min(backoff(misses := misses + 1, *MISSING_RUN_PAUSE_SECONDS), left))
+                    await asyncio.sleep(
+                        min(backoff(miss_count := miss_count + 1, *MISSING_RUN_PAUSE_SECONDS), seconds_left)
+                    )
                     continue
                 if not is_transient(error):
                     raise

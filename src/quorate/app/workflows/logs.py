@@ -19,8 +19,8 @@ __all__ = ["is_replaying", "logger"]
 def is_replaying() -> bool:
     """Return whether ``run()`` is repeating code that it has run before. Outside of ``run()``, return False.
 
-    It is also True while the worker cancels ``run()`` only to remove a waiting run from memory. Use it to count a
-    metric once. Never let a step depend on it.
+    The result is also True while the worker cancels ``run()`` only to remove a waiting run from memory. Use this
+    function to avoid counting a metric twice. Never use it to decide whether or how to call a step.
     """
     context = current.get()
     if not isinstance(context, RunContext):
@@ -30,10 +30,10 @@ def is_replaying() -> bool:
 
 
 def logger(name: str | None = None) -> logging.Logger:
-    """Return the logger called ``name``, which from now on drops what ``run()`` logs during a replay.
+    """Return the logger called ``name``, with a filter added that drops what ``run()`` logs during a replay.
 
-    In ``run()`` and in steps, a message begins with the workflow and the run's id. Each record also has them as the
-    attributes ``workflow`` and ``run_id``, which are empty outside of runs.
+    In ``run()`` and in steps, a message begins with the workflow's name and the run's id. Each record also has them as
+    the attributes ``workflow`` and ``run_id``, which are empty outside of runs.
     """
     log = logging.getLogger(name)
     log.addFilter(_filter_record)
@@ -51,7 +51,7 @@ def _postpone(record: logging.LogRecord) -> Callable[[], object]:
 def _filter_record(record: logging.LogRecord) -> bool:
     """Drop a log record during a replay. Otherwise add the workflow's name and the run's id to it.
 
-    If ``run()`` is acting on an outcome that is not committed yet, postpone the record until that commit.
+    If ``run()`` has continued with a step's outcome that is not committed yet, postpone the record until the commit.
     """
     if is_replaying():
         return False

@@ -36,11 +36,11 @@ async def map(
     * ``function``: a step, an idempotent call, or an ``async`` function that awaits steps.
     * ``window``: how many items are in progress at a time.
     * ``return_exceptions``: whether an error takes the place of its item's result. Otherwise the first error cancels
-      the other items, and is raised when they have ended. A cancel of the run is always raised, never returned.
+      the other items, and is raised when they have ended. Cancellation of the run is always raised, never returned.
 
     If ``map`` fails or is canceled, it cancels each unfinished item once, and waits for all of them, as a ``TaskGroup``
-    does. An item may raise an error while it cleans up after a cancel of ``map``. Without ``return_exceptions``, that
-    error is raised instead of the cancel, as from any ``finally`` block.
+    does. If ``map`` is canceled and an item's clean-up raises an error, ``map`` raises that error instead of the
+    cancellation, as a ``finally`` block would. With ``return_exceptions``, it raises the cancellation.
 
     Raises InvalidArgument for a ``window`` that is not a whole number of at least 1. If ``items`` is empty, ``window``
     may be 0.
@@ -101,8 +101,8 @@ class _Map:
                 if not self._return_exceptions:
                     self._is_ending = True
                     raise
-                # The error's class does not show whether this task was canceled: a canceled child run raises Canceled
-                # too, and a clean-up may raise any error.
+                # Check for cancellation directly, because the error's class proves nothing: awaiting a canceled child
+                # run also raises Canceled, and the clean-up of a canceled item may raise any error.
                 if self._must_stop(task):
                     raise asyncio.CancelledError from error
                 self._items_then_results[index] = error
@@ -120,7 +120,10 @@ class _Map:
             self._failed_or_finished.set_result(None)
 
     async def _cancel_items(self, cause: BaseException) -> BaseException:
-        """Cancel the unfinished items, wait for them, and return the error to raise. ``cause`` has ended the map."""
+        """Cancel the unfinished items, wait for them, and return the error to raise.
+
+        ``cause`` is the exception that stopped the map: an item's error, or a cancellation of the map itself.
+        """
         self._is_ending, is_canceled = True, not self._errors or cause is not self._errors[0]
         self._errors.clear()
         for task in self._tasks:
@@ -132,8 +135,8 @@ class _Map:
                 try:
                     await self._failed_or_finished
                 except asyncio.CancelledError as cancel:
-                    # The map was canceled while it waited. Raise the cancel instead of any earlier error, or the cancel
-                    # would be lost.
+                    # The map was canceled while it waited. Raise the cancellation instead of any earlier error, so that
+                    # the cancellation is not lost.
                     cause = cause if is_canceled and isinstance(cause, Canceled) else cancel
                     is_canceled = True
                     self._errors.clear()
@@ -160,26 +163,26 @@ async def _map_with_gather(
 ) -> None:
     """The ``map`` of Quorate 0.4, which is needed to replay the journals of that release.
 
-    When it is canceled, it ends as soon as the first item has ended, without waiting for the clean-up of the others.
+    When canceled, this version ends as soon as any one item has ended, without waiting for the others to clean up.
     """
     pending = enumerate(results)
     gathering: Any = None  # with eager tasks, work() runs before this is assigned
 
-    def is_interrupted() -> bool:
+    def is_gather_canceled() -> bool:
         return gathering is not None and bool(gathering._cancel_requested)  # Python 3.10 lacks Task.cancelling()
 
     async def work() -> None:
         for index, item in pending:
-            was_canceled, was_interrupted = _is_run_canceled(), is_interrupted()
+            was_run_canceled, was_gather_canceled = _is_run_canceled(), is_gather_canceled()
             try:
                 results[index] = await function(item)
             except Exception as error:
-                if return_exceptions and is_interrupted() and not was_interrupted:
-                    raise asyncio.CancelledError from error  # the error of a clean-up must not replace the cancel
-                # The error's class does not show whether this run was canceled: a canceled child run raises Canceled
-                # too, and a clean-up may raise any error.
-                is_cancel = _is_run_canceled() and not was_canceled
-                if is_cancel or not return_exceptions:
+                if return_exceptions and is_gather_canceled() and not was_gather_canceled:
+                    raise asyncio.CancelledError from error  # a clean-up error must not hide the cancellation
+                # Check for cancellation directly, because the error's class proves nothing: awaiting a canceled child
+                # run also raises Canceled, and the clean-up of a canceled item may raise any error.
+                is_newly_canceled = _is_run_canceled() and not was_run_canceled
+                if is_newly_canceled or not return_exceptions:
                     raise
                 results[index] = error
 

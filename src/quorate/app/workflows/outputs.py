@@ -36,7 +36,7 @@ POLL_SECONDS: Final = 30.0
 PAUSE_SECONDS: Final = 0.05
 """The pause before a failed request for items is repeated."""
 OUTAGE_SECONDS_MAX: Final = 60.0
-"""How long a reader waits for a run that no worker serves."""
+"""How long ``events()`` keeps retrying while its requests fail, for example because no worker serves the run."""
 
 
 @final
@@ -73,8 +73,8 @@ class Output(Generic[T]):
     def emit(self, item: T) -> Coroutine[Any, Any, None]:
         """Add an ``item`` to the output, from ``run()`` or from a step.
 
-        The item is stored in the background, before the run's next outcome is stored. An item of the wrong type or of
-        more than 64 KiB makes the run stuck. Raises ConfigError outside of a run.
+        The item is stored in the background, before the run stores its next outcome, such as a step's result. An item
+        of the wrong type or of more than 64 KiB makes the run stuck. Raises ConfigError outside of a run.
         """
         context = current.get()
         if isinstance(context, RunContext):
@@ -98,8 +98,8 @@ class Output(Generic[T]):
         if replay.fault is not None:
             await replay.loop.create_future()
         if not replay.is_unloaded:
-            position, number = replay.last_emit
-            replay.last_emit = replay.position, number + 1 if position == replay.position else 1
+            last_position, count_at_position = replay.last_emit
+            replay.last_emit = replay.position, count_at_position + 1 if last_position == replay.position else 1
             replay.emitted.append((replay.last_emit, self.name, data, line))
 
     def _encode(self, program: Program, item: T) -> bytes:
@@ -136,7 +136,7 @@ async def read_events(
     ``fetch_page(after, seconds)`` returns the next page of items, and may wait that many seconds for one. ``run_name``
     names the run in error messages.
     """
-    started, failing_since = None, None
+    run_started_at, failing_since = None, None
     while True:
         context = current.get()
         deadline = None if context is None else context.deadline
@@ -151,7 +151,7 @@ async def read_events(
                 raise
             await asyncio.sleep(PAUSE_SECONDS)
             continue
-        if started not in (None, page.started):
+        if run_started_at not in (None, page.started):
             raise NoSuchRun(f"{run_name} was erased, and a new run has its id: read the new run from its beginning")
         if after is not None and after < page.after:
             raise Compacted(
@@ -159,7 +159,7 @@ async def read_events(
                 f"after={page.after}",
                 first_available=page.after + 1,
             )
-        started, failing_since, after = page.started, None, page.after
+        run_started_at, failing_since, after = page.started, None, page.after
         for data in page.items:
             after += 1
             yield after, Retried(data) if isinstance(data, tuple) else decode(data)

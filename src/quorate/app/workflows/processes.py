@@ -1,8 +1,8 @@
 """``@app.task(process=True)``: runs attempts in child processes, from a pool that the library Pebble manages.
 
 A child imports the module of the task. Only plain values and bytes that the app's codec has encoded pass between the
-worker and the child, so none of the user's objects has to be picklable. Log records are sent over a separate socket, so
-that they survive a crash of the child.
+worker and the child, so none of the user's objects has to be picklable. The child sends each log record at once, over
+a separate socket, so a later crash of the child does not lose it.
 """
 
 from __future__ import annotations
@@ -137,8 +137,8 @@ class Processes:
         await self._free_children.acquire()
         _acquired_pool.set(self)
         try:
-            # A trivial call returns once a child is ready. Retry it once, because a broken pool is replaced by the next
-            # call. If both calls fail, the attempt's own call will report the failure.
+            # Wait for a child to be ready by making a trivial call. If the pool is broken, that call fails and a second
+            # call gets a new pool. If both calls fail, the call that runs the task will report the failure.
             for _ in range(2):
                 with contextlib.suppress(ProcessDied, OSError):
                     await self.call(os.getpid)
@@ -152,16 +152,16 @@ class Processes:
         self._free_children.release()
 
     async def call(self, function: Callable[..., Any], *arguments: Any) -> Any:
-        """Call a function in a child. A cancellation kills the child. Raises ProcessDied."""
+        """Call a function in a child. Canceling the call kills the child. Raises ProcessDied if the child dies."""
         if self._pool is None:
             levels = {logger.name: logger.level for logger in _loggers()}
-            setup = (os.getpid(), self._modules, self._log_sender, levels, _capture_django_state())
+            initializer_arguments = (os.getpid(), self._modules, self._log_sender, levels, _capture_django_state())
             # multiprocessing forbids a daemon process to have children, because they would outlive it. These children
-            # exit with their parent, so it is safe to lift that check.
+            # exit with their parent, so it is safe to clear the daemon flag.
             multiprocessing.current_process().daemon = False
-            context = multiprocessing.get_context("spawn")  # a fork would inherit the locks of the native threads
+            context = multiprocessing.get_context("spawn")  # a fork would copy locks held by native threads
             self._pool = self._pebble.ProcessPool(
-                self._count, initializer=_prepare_child, initargs=setup, context=context
+                self._count, initializer=_prepare_child, initargs=initializer_arguments, context=context
             )
         pool = self._pool
         try:
@@ -169,7 +169,7 @@ class Processes:
         except self._pebble.ProcessExpired as error:
             raise ProcessDied(_describe_exit(error.exitcode)) from None
         except (BrokenExecutor, RuntimeError) as error:
-            # Pebble marks a pool as broken if a child dies while all are idle.
+            # Pebble marks a pool as broken if a child dies while no child has work.
             if self._pool is pool:
                 self._pool = None
                 await asyncio.to_thread(_stop_pool, pool)
@@ -229,13 +229,13 @@ def _capture_django_state() -> _DjangoState | None:
     if not (_has_django() and "DJANGO_SETTINGS_MODULE" in os.environ):
         return None
     databases = importlib.import_module("django.db").connections.settings
-    test_state = getattr(sys.modules.get("django.test.utils"), "_TestState", None)  # there is no public name for this
+    test_state = getattr(sys.modules.get("django.test.utils"), "_TestState", None)  # Django has no public API for this
     return _DjangoState({alias: entry["NAME"] for alias, entry in databases.items()}, hasattr(test_state, "saved_data"))
 
 
 def _loggers() -> list[logging.Logger]:
-    named = list(logging.root.manager.loggerDict.values())
-    return [logging.root, *(logger for logger in named if isinstance(logger, logging.Logger))]
+    named_loggers = list(logging.root.manager.loggerDict.values())
+    return [logging.root, *(logger for logger in named_loggers if isinstance(logger, logging.Logger))]
 
 
 # The child's side
@@ -260,9 +260,9 @@ class _LogRecordSender(logging.handlers.QueueHandler):
 
 
 def _prepare_child(
-    worker: int, modules: list[str], records: Any, levels: dict[str, int], django: _DjangoState | None
+    worker_pid: int, modules: list[str], log_socket: Any, log_levels: dict[str, int], django: _DjangoState | None
 ) -> None:
-    die_with_parent(worker)
+    die_with_parent(worker_pid)
     threading.Thread(target=_exit_with_worker, daemon=True).start()  # die_with_parent() works only on Linux
     if django is not None:  # set up Django first, because the modules may import its models
         _set_up_django(django)
@@ -272,11 +272,11 @@ def _prepare_child(
     # Let SIGTERM kill the child at once. Pebble's handler is written in Python, so it would not run until a long call
     # into compiled code had returned.
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
-    for name, level in levels.items():
+    for name, level in log_levels.items():
         logging.getLogger(name).setLevel(level)
-    for logger in _loggers():  # remove the handlers, because the worker has the same ones and logs each record
+    for logger in _loggers():  # the worker has the same handlers, so keeping them here would log each record twice
         logger.handlers, logger.propagate = [], True
-    logging.root.addHandler(_LogRecordSender(records))
+    logging.root.addHandler(_LogRecordSender(log_socket))
 
 
 def _set_up_django(django: _DjangoState) -> None:
@@ -305,8 +305,8 @@ def _run_attempt(request: _AttemptRequest) -> _AttemptOutcome:
         return _AttemptOutcome("error", b"", type(error).__name__, str(error), traceback.format_exc())
     program, name = task.workflow.__quorate__.cls.__quorate_program__, task.method.component
     extensions, context = program.extensions, StepContext(name)
-    absent: Any = None
-    context.runtime = Runtime(extensions, absent, absent, Clock(), _refuse_call, _refuse_call)
+    unused: Any = None
+    context.runtime = Runtime(extensions, unused, unused, Clock(), _refuse_call, _refuse_call)
     context.program, context.run_id, context.step, context.attempt = (
         program,
         request.run_id,
@@ -326,15 +326,15 @@ def _run_attempt(request: _AttemptRequest) -> _AttemptOutcome:
         return _AttemptOutcome("give_up", str(error))
     except BaseException as error:
         exceptions, error_name = extensions.exceptions, type(error).__name__
-        if not (declared := exceptions.encode(error)) and exceptions.is_declared(error):
+        if not (encoded_error := exceptions.encode(error)) and exceptions.is_declared(error):
             return _AttemptOutcome(
                 "mistake", f"{name} raised {error_name}, which cannot be stored: correct its attributes"
             )
-        return _AttemptOutcome("error", declared, error_name, exceptions.text_of(error), traceback.format_exc())
+        return _AttemptOutcome("error", encoded_error, error_name, exceptions.text_of(error), traceback.format_exc())
     finally:
         sys.stdout.flush()  # a child never exits normally: it is killed, and would lose buffered output
-        # Close old connections as Quorate's Django middleware does. Only a worker adds that middleware to the app, so
-        # it does not run in a child.
+        # Close stale Django connections here. In a worker, Quorate's Django middleware does this, but a child process
+        # does not have that middleware.
         if _has_django():
             importlib.import_module("django.db").close_old_connections()
     try:

@@ -59,7 +59,7 @@ _NO_WORKER_ADVICE: Final = "To store a task while no worker runs, send it throug
 
 
 class Task(Generic[P, R]):
-    """A function that workers run later. :meth:`App.task` creates it. Calling it calls the function here and now.
+    """A function that workers run later. :meth:`App.task` creates it. A direct call runs the function locally.
 
     >>> import asyncio
     >>> import quorate.app as q
@@ -80,8 +80,8 @@ class Task(Generic[P, R]):
         self, function: Callable[..., Any], name: str | None, codec: Codec, step: Callable[[Any], Any],
         has_connection: bool, in_process: bool = False,
     ) -> None:  # fmt: skip
-        code = inspect.unwrap(function)
-        if not inspect.isfunction(code) or inspect.isasyncgenfunction(code) or inspect.isgeneratorfunction(code):
+        inner = inspect.unwrap(function)
+        if not inspect.isfunction(inner) or inspect.isasyncgenfunction(inner) or inspect.isgeneratorfunction(inner):
             raise ConfigError(f"@app.task decorates a function that returns, not {function!r}: write it above `def`")
         functools.update_wrapper(self, function, updated=())
         name = function.__name__ if name is None else str(name)
@@ -113,15 +113,15 @@ class Task(Generic[P, R]):
         """The one-step workflow that implements this task."""
 
     def _create_workflow(
-        self, name: str, codec: Codec, step: Callable[[Any], Any], has_connection: bool
+        self, name: str, codec: Codec, step_decorator: Callable[[Any], Any], has_connection: bool
     ) -> type[Workflow[Any, R]]:
         task, function, input_type = self, self.function, self._input_type
 
-        # The step reads the input from `self` instead of taking arguments, so a replay has no arguments to compare. An
-        # old journal therefore still matches after the function's signature has changed, as long as the stored input
-        # can be decoded.
+        # A replay compares each step's arguments with the journal. This step takes none, and reads the input from
+        # `self`. So an old journal still matches after the function's signature has changed, as long as the stored
+        # input can be decoded.
         async def run(self: Any, input: Any) -> Any:
-            self.input = codec.encode(input)  # each attempt gets a copy of its own
+            self.input = codec.encode(input)  # kept encoded, so that each attempt decodes a fresh copy
             return await self.perform()
 
         def perform(self: Any, *connection: Any) -> Any:
@@ -135,10 +135,10 @@ class Task(Generic[P, R]):
 
         is_async = inspect.iscoroutinefunction(inspect.unwrap(function, stop=inspect.iscoroutinefunction))
         member: Any = perform_in_process if self._in_process else perform_async if is_async else perform
-        example = (lambda self, connection: None) if has_connection else (lambda self: None)
-        member.__signature__ = inspect.signature(example)
+        signature_template = (lambda self, connection: None) if has_connection else (lambda self: None)
+        member.__signature__ = inspect.signature(signature_template)
         member.__name__, member.__annotations__ = name, {"return": self.method.result_type}
-        members = {"run": run, "perform": step(member), "__quorate_task__": self, "__doc__": function.__doc__}
+        members = {"run": run, "perform": step_decorator(member), "__quorate_task__": self, "__doc__": function.__doc__}
         base = Workflow[input_type, self.method.result_type]  # type: ignore[name-defined, valid-type]
         return types.new_class(name, (base,), exec_body=lambda body: body.update(members, __module__=__name__))
 
@@ -152,7 +152,7 @@ class Task(Generic[P, R]):
         return self.function(*arguments, **named)
 
     def input(self, /, *arguments: P.args, **named: P.kwargs) -> Any:
-        """Return the input of :attr:`workflow` for ``arguments`` and ``named``. Raises as :meth:`start` does."""
+        """Pack ``arguments`` and ``named`` into the input of :attr:`workflow`. For errors, see :meth:`start`."""
         for name in named.keys() & self._resource_names:
             raise InvalidArgument(
                 f"{self.method.shown}: {name!r} is a resource, which the worker provides: leave it out"
@@ -175,8 +175,8 @@ class Task(Generic[P, R]):
 
         Raises InvalidArgument for an invalid id or option.
         """
-        passed: dict[str, Any] = {"group": group, "priority": priority, "after": after, "deadline": deadline}
-        if options := {name: value for name, value in passed.items() if value is not None}:
+        all_options: dict[str, Any] = {"group": group, "priority": priority, "after": after, "deadline": deadline}
+        if options := {name: value for name, value in all_options.items() if value is not None}:
             start_options(**options)
         return TaskHandle(self, id, timeout, options)
 
@@ -191,7 +191,8 @@ class Task(Generic[P, R]):
     def execute(self, /, *arguments: P.args, **named: P.kwargs) -> Coroutine[Any, Any, R]:
         """Start a run with ``arguments`` and ``named`` as :meth:`start` does, and return its result.
 
-        Raises the errors of :meth:`start`, a declared error of the function, or StepFailed after its last attempt.
+        Raises the errors of :meth:`start`, and any ``@app.error`` exception that the function raises. Raises StepFailed
+        if the last attempt fails with another error.
         """
         return self.at().execute(*arguments, **named)
 
@@ -223,7 +224,7 @@ def _input_field(parameter: Field, codec: Codec) -> tuple[Any, ...]:
 def _forward_to_workflow_handle(method: T) -> T:
     """Let ``send()`` and ``on_failure()`` accept the decorated method of TaskHandle.
 
-    They then use the method of the same name on the run's WorkflowHandle.
+    ``send()`` and ``on_failure()`` then call the method of the same name on the run's WorkflowHandle.
     """
     name = method.__name__  # type: ignore[attr-defined]
 
@@ -239,7 +240,7 @@ def _forward_to_workflow_handle(method: T) -> T:
 
 @final
 class TaskHandle(Generic[P, R]):
-    """One run of a task, which need not exist yet, and the options for its start. :meth:`Task.at` returns it."""
+    """A handle to one run of a task, with its start options. The run need not exist yet. See :meth:`Task.at`."""
 
     def __init__(self, task: Task[P, R], id: str | None, timeout: Duration, options: dict[str, Any]) -> None:
         self._task = task
@@ -249,7 +250,8 @@ class TaskHandle(Generic[P, R]):
         self._run: WorkflowHandle[Any, R] | None = None
         if id is not None:
             self._run = task.workflow.at(id, timeout=timeout)
-        # Generate an id now, except inside a step. There the id is derived from the arguments, which come later.
+        # Generate an id now, except inside a step. There the id depends on the task's arguments, which are not known
+        # until start() or execute() is called.
         elif type(self._context) is not StepContext:
             self._get_or_create_run()
 
@@ -308,7 +310,7 @@ class TaskHandle(Generic[P, R]):
     def _workflow_start_call(
         self, arguments: tuple[Any, ...], named: dict[str, Any]
     ) -> tuple[Any, tuple[Any], dict[str, Any]]:
-        """Return the equivalent call on the WorkflowHandle: its ``start`` method, and the arguments for that."""
+        """Return the equivalent call on the WorkflowHandle: its ``start`` method, arguments and keyword arguments."""
         run = self._get_or_create_run(input := self._task.input(*arguments, **named))
         return run.start, (input,), self._options
 
@@ -337,8 +339,8 @@ def _new_id(context: Context | None, task: Task[Any, Any], input: Any) -> str:
         number = next(context.starts.setdefault((name, digest), itertools.count()))
         return fingerprint(compute_step_id(*context.step), name, digest, number)
     if context is not None and context.call_id is not None:
-        nested = context.call_id.nested(f"{name}.at")
-        return fingerprint(nested.caller, nested.number)
+        nested_call_id = context.call_id.nested(f"{name}.at")
+        return fingerprint(nested_call_id.caller, nested_call_id.number)
     return new_message_id()
 
 

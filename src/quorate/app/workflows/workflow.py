@@ -51,7 +51,8 @@ Out = TypeVar("Out")
 STEP_SECONDS: Final = 600.0
 """The default timeout of one attempt at a step."""
 ID_BYTES_MAX: Final = 256
-"""The maximum length of a run's id. Components that the run calls store their results under keys that contain it."""
+"""The maximum length of a run's id. A component that the run calls stores the call's result under a key that contains
+this id, and keys are limited in length."""
 
 
 class Workflow(Generic[In, Out]):
@@ -89,7 +90,7 @@ class Workflow(Generic[In, Out]):
         raise NotImplementedError
 
     def sleep(self, duration: Duration) -> Coroutine[Any, Any, None]:
-        """Sleep for ``duration``, in seconds or as a timedelta. The time counts from ``q.now()``.
+        """Sleep for ``duration``, in seconds or as a timedelta. The sleep ends at ``q.now()`` plus ``duration``.
 
         A run that only waits is removed from its worker's memory. Its journal stays in the store.
 
@@ -109,12 +110,12 @@ class Workflow(Generic[In, Out]):
         Raises ConfigError outside of :meth:`run`.
         """
         replay, call = current_replay("self.on_failure()"), (method, arguments, named)
-        if convert := getattr(method, "__quorate_call__", None):  # a method of an @app.task, such as start
-            call = convert(method.__self__, *arguments, **named)  # type: ignore[attr-defined]
+        if to_workflow_call := getattr(method, "__quorate_call__", None):  # a method of an @app.task, such as start
+            call = to_workflow_call(method.__self__, *arguments, **named)  # type: ignore[attr-defined]
         replay.on_failure(*call)
 
     def patched(self, name: str) -> bool:
-        """Return False for runs that passed this point before the patch existed, and True for all others.
+        """Return False for runs that passed this point before the code had this call, and True for all others.
 
         ``name`` identifies the change, as in ``if self.patched("send-receipt"):``. Raises ConfigError outside of
         :meth:`run`.
@@ -122,11 +123,11 @@ class Workflow(Generic[In, Out]):
         return current_replay("self.patched()").patched(name)
 
     async def leave_limit(self) -> None:
-        """Release the run's permit of the workflow's ``limit=`` early, for example while it only waits for a person.
+        """Release the run's permit from the workflow's ``limit=`` early, for example before a long wait for approval.
 
         The release is durable before the next step starts. It does not count as a step, and does nothing if the run has
-        no permit. The run queues again only after :meth:`restart`, or after a ``resume()`` that takes the run back to a
-        point before this call. Raises ConfigError outside of :meth:`run`.
+        no permit. The run queues for a new permit only after :meth:`restart`, or after a ``resume()`` that takes the
+        run back to a point before this call. Raises ConfigError outside of :meth:`run`.
         """
         replay = current_replay("self.leave_limit()")
         if replay.left_limit_at is None and replay.fault is None and not replay.is_unloaded:
@@ -144,7 +145,7 @@ class Workflow(Generic[In, Out]):
 
         @property
         def state(self) -> NoReturn:
-            """Refuse ``self.state``.
+            """Raise ConfigError, because a workflow has no ``self.state``.
 
             :meta private:
             """
@@ -225,14 +226,15 @@ def step(
     """Make a method a step, whose outcome is stored. It runs at least once. A plain ``def`` runs in a thread.
 
     * ``function``: the method.
-    * ``retry``: what happens if it raises an error that is not declared; see :class:`Retry`.
+    * ``retry``: how to retry after an error that is not declared with ``@app.error``; see :class:`Retry`.
     * ``timeout``: the time limit of one attempt.
     * ``concurrency``: how many attempts at this step one worker runs at a time.
     * ``limit``: a limit from ``app.limit()``. Each attempt holds one of its permits. The wait for the permit does not
       count toward ``timeout``.
     * ``on_exhausted``: after the last attempt, "fail" raises StepFailed in ``run()``. "stuck" lets the run wait for a
       fix, and gives the step fresh attempts when the run is resumed.
-    * ``transaction``: a :class:`Database`. The first parameter gets a connection in a transaction, which commits once.
+    * ``transaction``: a :class:`Database`. The parameter after ``self`` receives a connection with an open transaction.
+      Even if the step is retried, the transaction of at most one attempt commits.
     * ``isolation``: "read committed", "repeatable read" or "serializable". Defaults to the connection pool's level.
 
     Raises InvalidArgument for an invalid timeout, and ConfigError for another invalid option or a method that yields.
@@ -257,9 +259,9 @@ def step(
         if not inspect.isfunction(function) or inspect.isasyncgenfunction(function):
             raise ConfigError(f"@step decorates a method that returns, not {function!r}: write it directly above `def`")
         is_async = inspect.iscoroutinefunction(inspect.unwrap(function, stop=inspect.iscoroutinefunction))
-        options = None if transaction is None else TransactionPolicy(transaction, level, is_async)
-        method = call(function) if options is None else in_transaction(function)
-        policy = StepPolicy(method, retry, seconds, concurrency, on_exhausted, limit, options)
+        transaction_policy = None if transaction is None else TransactionPolicy(transaction, level, is_async)
+        method = call(function) if transaction_policy is None else in_transaction(function)
+        policy = StepPolicy(method, retry, seconds, concurrency, on_exhausted, limit, transaction_policy)
         action = f"the step {function.__name__}()"
 
         @functools.wraps(function, updated=())
@@ -282,7 +284,7 @@ def step_id() -> str:
 
 
 def attempt() -> int:
-    """Return the number of the running attempt at a step, from 1.
+    """Return the number of the running attempt at a step. The first attempt is number 1.
 
     Some attempts do not count, such as one that raises RetryAfter. The next attempt then has the same number. Raises
     ConfigError outside of a step.

@@ -1,10 +1,10 @@
-"""Ties answers to one particular run, so that they stay right even if a later run reuses its id.
+"""Answers the callers that wait for a run's outcome, and tells the run from later runs that reuse its id.
 
-This concerns the answers to ``execute()``, to ``result()``, and to a signal that is sent twice.
+Reuse of an id matters for the answers to ``execute()`` and ``result()``, and for the idempotency keys of signals.
 
-The remote method ``execute()`` only starts the run. The worker then holds back the answer until the run has an outcome,
-which needs no asyncio task. If the run waits, moves or takes long, the worker answers without an outcome. The caller
-then asks for the result in a second request, as it does after ``start()``.
+The remote method ``execute()`` only starts the run. The worker then holds back the answer until the run has an outcome.
+A held answer needs no asyncio task. If the run begins to wait, moves to another worker or takes long, the worker
+answers without an outcome. The caller then asks for the result in a second request, as it does after ``start()``.
 """
 
 from __future__ import annotations
@@ -32,9 +32,9 @@ from quorate.errors import CallFailed, QuorateError, RequestTimeout
 __all__ = ["HOLD_SECONDS", "HeldAnswer", "Waiters", "add_run_identity", "deactivate_ended", "scope_of_signal"]
 
 HOLD_SECONDS: Final = 1.0
-"""The longest time that an answer is held. It is also never held beyond half of the call's timeout."""
+"""The longest time that the answer to ``execute()`` is held back. Half of the call's timeout applies if it is less."""
 DEACTIVATION_DELAY_SECONDS: Final = 0.1
-"""How long an ended run with unsent messages stays in memory, so that its outbox need not load it again."""
+"""How long an ended run with unsent messages stays in memory, so that sending them need not load the run again."""
 
 
 class _RecordFields(msgspec.Struct, gc=False):
@@ -51,9 +51,11 @@ _decode_record_fields: Final = msgspec.msgpack.Decoder(_RecordFields).decode
 def add_run_identity(answer: JournalEntry, stored: StoredRun) -> JournalEntry:
     """Add to an answer of ``result()`` the facts that tell this run from other runs with the same id.
 
-    Two fields of the entry are reused for this: ``line`` gets the run's identity, and ``digest`` its input's digest.
+    Two fields of the entry are reused for this: ``digest`` gets the digest of the run's input, and ``line`` gets the
+    run's identity, a token that differs between runs with the same id.
     """
-    # A worker older than Quorate 0.5 changes a run's identity at ``restart()``, so add none while such workers may run.
+    # A worker older than Quorate 0.5 changes the identity at restart(), which would make the same run look like a new
+    # run. So add nothing while the app may have such workers.
     if not stored.state.key.slot.storage.formats.may_write_newest_format:
         return answer
     return msgspec.structs.replace(answer, line=identity_of(stored.record.incarnation), digest=stored.record.digest)
@@ -71,7 +73,7 @@ def scope_of_signal(head: Head, name: str) -> str:
 def deactivate_ended(activation: Activation) -> None:
     """Deactivate a run whose outcome has reached its caller, because such a run is rarely read again.
 
-    If the run has unsent messages, wait a moment first. Otherwise its outbox would have to load the run again.
+    If the run has unsent messages, wait a moment first. Otherwise the run would be loaded again to send them.
     """
     if activation.state.key.latest.unsent:
         activation.environment.deadlines.add(
@@ -84,8 +86,8 @@ def deactivate_ended(activation: Activation) -> None:
 class HeldAnswer:
     """Intercepts the answer to the running ``execute()`` call, and holds it until :meth:`send`.
 
-    An error is never held. If the run has already ended, pass its ``outcome``. It is sent at once, because the run
-    could be erased before the caller asks again. Middleware, if there is any, still sees the outcome first.
+    An error is never held. If the run has already ended, pass its ``outcome``. The outcome is then sent at once,
+    because the run could be erased before a second request. Middleware, if there is any, still sees the outcome first.
     """
 
     __slots__ = (
@@ -126,7 +128,7 @@ class HeldAnswer:
     def send(self, outcome: JournalEntry | None) -> None:
         """Answer with a durable outcome, after passing it through any middleware. None answers without an outcome.
 
-        If the ``execute()`` method has not returned yet, nothing is sent now, and its answer will have no outcome.
+        If ``execute()`` has not returned yet, there is no answer to send. It then answers later, without an outcome.
         """
         self.is_sent = True
         if outcome is None or not self._has_middleware:
@@ -157,10 +159,10 @@ class HeldAnswer:
 
 @final
 class _ResultInvocation(Invocation):
-    """Presents the outcome of an ``execute()`` to the middleware as a call of ``result``.
+    """A synthetic call of ``result``, so that middleware can refuse to hand out the outcome of an ``execute()``.
 
     The outcome is sent when the middleware lets that call proceed. If the middleware refuses the call, the caller gets
-    the error. If it does neither, the answer has no outcome, and the caller asks for the result.
+    the error. If the middleware does neither, the answer has no outcome, and the caller sends a real ``result`` call.
     """
 
     __slots__ = ("_activation", "_held", "_outcome")
@@ -224,7 +226,7 @@ class Waiters:
         self.answers = [*(held for held in self.answers if not held.is_sent), answer] if self.answers else [answer]
 
     def answer(self, outcome: JournalEntry | None) -> bool:
-        """Send the held answers with ``outcome``, or without one if it is None. Return whether any caller got one."""
+        """Send the held answers with ``outcome``, which may be None. Return whether any caller was sent an outcome."""
         answers, self.answers = self.answers, []
         for answer in answers:
             answer.send(outcome)

@@ -32,7 +32,7 @@ __all__ = ["BATCH_RUNS", "Checker", "RunReader", "Verdict", "offline_runtime", "
 BATCH_RUNS: Final = 32
 """How many journals a check holds in memory at a time."""
 CONFIRMATION_READS_MAX: Final = 3
-"""The most times that a check reads one run, including the first read, to confirm that a fault is real."""
+"""The maximum number of times that a check reads one run. It rereads a run to confirm a mismatch with the code."""
 
 _decode_record: Final = msgspec.msgpack.Decoder(RunRecord).decode
 
@@ -45,7 +45,7 @@ class RunReader(Protocol):
 
 
 class Verdict(NamedTuple):
-    """The result of checking a run that has not ended. ``fault`` is None if the code matches the journal."""
+    """The result of checking a run that has not ended. ``fault`` says why the run would be stuck, or is None."""
 
     address: Address
     record: RunRecord
@@ -88,7 +88,7 @@ class Checker:
     def __init__(self, program: Program, runtime: Runtime, resources: Mapping[str, object]) -> None:
         self.program: Final = program
         self.replaying: str | None = None
-        """The id of the run that is being replayed. Another thread may read it, to report a run whose code blocks."""
+        """The id of the run being replayed. Another thread may read this, to report which run blocks the event loop."""
         self._runtime = runtime
         self._resources = resources
 
@@ -97,39 +97,39 @@ class Checker:
         if journal.record.version > VERSION or INPUT not in journal.entries:
             reason = "the journal is incomplete, or a later version of Quorate has written it"
             return Fault(reason, self.program.first_line)
-        run = Replay(self.program, journal.id, journal.record, self._runtime, self._resources)
+        replay = Replay(self.program, journal.id, journal.record, self._runtime, self._resources)
         self.replaying = journal.id
         try:
             # q.logger is muted up to the journal position `seen`, so sys.maxsize mutes the whole replay.
-            for number, _ in enumerate(run.replay(journal.entries[INPUT], journal.entries, seen=sys.maxsize)):
-                if number:
+            for pause_index, _ in enumerate(replay.replay(journal.entries[INPUT], journal.entries, seen=sys.maxsize)):
+                if pause_index:
                     await asyncio.sleep(0)
-            is_canceled = journal.record.cancel == "requested" and run.can_cancel_bug()
+            ends_by_pending_cancel = journal.record.cancel == "requested" and replay.can_cancel_bug()
         finally:
-            unload_fault = run.unload()
+            unload_fault = replay.unload()
             self.replaying = None
-        return None if is_canceled else run.fault or unload_fault
+        return None if ends_by_pending_cancel else replay.fault or unload_fault
 
     async def check(self, reader: RunReader, addresses: Sequence[Address]) -> list[Verdict]:
-        """Return a verdict for each of these keys that holds a run that has not ended.
+        """Return a verdict for each unfinished run at these addresses. Other addresses are skipped.
 
-        Reading a run takes several requests, and the run may change between them, which can look like a fault. So a run
-        with a fault is read again. The fault counts if that read returns the same journal. It also counts if the
-        journal keeps changing, but shows a fault in all ``CONFIRMATION_READS_MAX`` reads.
+        Reading a run takes several requests. If the run changes between them, the journal that was read is
+        inconsistent, and its replay may show a false fault. So a run with a fault is read again. The fault is reported
+        if the journal is unchanged, or if each of ``CONFIRMATION_READS_MAX`` different journals shows a fault.
         """
         verdicts: dict[bytes, Verdict] = {}
-        suspects: dict[bytes, Journal] = {}
+        journals_with_fault: dict[bytes, Journal] = {}
         for _ in range(CONFIRMATION_READS_MAX):
             journals = await asyncio.gather(*(_read_open_run(reader, address) for address in addresses))
             unconfirmed = []
             for address, journal in zip(addresses, journals, strict=True):
                 if journal is None:
                     verdicts.pop(address.key, None)
-                elif journal != suspects.get(address.key):
+                elif journal != journals_with_fault.get(address.key):
                     fault = None if journal.record.is_repairing else await self.find_fault(journal)
                     verdicts[address.key] = Verdict(address, journal.record, fault, journal)
                     if fault is not None:
-                        suspects[address.key] = journal
+                        journals_with_fault[address.key] = journal
                         unconfirmed.append(address)
                     await asyncio.sleep(0)
             addresses = unconfirmed

@@ -58,9 +58,9 @@ from quorate.errors import (
 __all__ = ["JournalPage", "Runs"]
 
 PAGE_BYTES: Final = 1 << 20
-"""The size at which a :class:`JournalPage` ends."""
+"""The size limit of a :class:`JournalPage`. A page with a single entry may exceed it."""
 _START_OPTIONS_FEATURE: Final = "a start with group=, priority=, after= or deadline="
-"""The feature's name in the Unsupported error, which is raised until the app's upgrade from Quorate 0.3 is final."""
+"""Names the start options in the Unsupported error that they raise until ``quorate app finalize`` has run."""
 
 
 class _SignalName(msgspec.Struct):
@@ -78,8 +78,8 @@ class JournalPage(msgspec.Struct):
     has_more: bool
 
 
-class _forward_refusals:  # a class, because contextmanager() would add several calls to each run
-    """Within this block, an error that refuses the request reaches the caller as it is, and not as CallFailed."""
+class _forward_refusals:  # a class, because @contextmanager would add overhead to every run
+    """Context manager that passes errors such as InvalidArgument to the caller unchanged, not wrapped in CallFailed."""
 
     def __enter__(self) -> None:
         pass
@@ -90,7 +90,7 @@ class _forward_refusals:  # a class, because contextmanager() would add several 
 
 
 class Runs(Component[str]):
-    """The remote interface of one run. Each workflow has a subclass with a ``start`` for its input."""
+    """The remote interface of one run. Each workflow gets a subclass that adds ``start`` for its input type."""
 
     schema = SCHEMA
     by_status = Index(RunRecord, lambda record: ("queued" if record.is_queued else record.status, record.started))
@@ -127,7 +127,7 @@ class Runs(Component[str]):
         return driver.stored.record
 
     async def _request(self, event: events.Request) -> None:
-        """Pass a request to the run's state machine. If it refuses, the caller gets its error unchanged."""
+        """Pass a request to the run's state machine. If the machine refuses, the caller gets the error unchanged."""
         driver = self._driver or await self._load()
         with _forward_refusals():
             await driver.request(event)
@@ -164,9 +164,9 @@ class Runs(Component[str]):
         with _forward_refusals():
             if stored.record is not None and not would_replace_run(stored.record, parent):
                 if (difference := await self._input_difference(input)) is not None:
-                    where = f" ({difference})" if difference else ""
+                    detail = f" ({difference})" if difference else ""
                     raise InvalidArgument(
-                        f"{self._activation} was started with another input{where}: use a new id for a new run"
+                        f"{self._activation} was started with another input{detail}: use a new id for a new run"
                     )
                 return False
             data = program.encode(input, program.input_type, "the input")
@@ -186,14 +186,15 @@ class Runs(Component[str]):
 
     async def _input_difference(self, input: Any) -> str | None:
         """Return how ``input`` differs from the input with which the run was first started, or None if they match."""
-        record, first = await self._require_record(), await self._driver.stored.entry(INPUT)
-        is_first = first is not None and first.started == record.started  # a restart replaces the input entry
-        return self.__quorate_program__.input_difference(input, record, first.value if first and is_first else None)
+        record, entry = await self._require_record(), await self._driver.stored.entry(INPUT)
+        is_original = entry is not None and entry.started == record.started  # a restart replaces the input entry
+        return self.__quorate_program__.input_difference(input, record, entry.value if entry and is_original else None)
 
     async def _answer_at_end(self) -> None:
         """Make the running ``execute`` call answer with the run's outcome, if that outcome is likely to come soon.
 
-        The answer is delayed while the run has work in memory or is queued. An ended run answers at once.
+        The answer is held back, for at most ``HOLD_SECONDS``, while the run is queued or has work in memory. An ended
+        run answers at once.
         """
         invocation, driver = current.get(), self._driver
         if type(invocation) is not Incoming:
@@ -238,7 +239,7 @@ class Runs(Component[str]):
     async def result(self, seconds: float) -> AsyncIterator[JournalEntry]:
         """Wait for the run to end, and yield the journal entry with its outcome.
 
-        If ``seconds`` pass first, yield an entry without an outcome. Its ``name`` says what the run is doing.
+        If ``seconds`` pass first, yield an entry without an outcome. That entry's ``name`` says what the run is doing.
         """
         record, driver = await self._require_record(), self._driver
         waiters = driver.waiters = driver.waiters or Waiters()
@@ -254,8 +255,8 @@ class Runs(Component[str]):
                 raise Refused(Unreachable(str(error))) from None
             yield add_run_identity(outcome, driver.stored)
             if has_waited and not waiters.results and self._activation.streams == 1:
-                # Deactivate the key now. An ended run is rarely read again, and Python's garbage collector frees young
-                # objects more cheaply than old ones.
+                # Deactivate the key now. An ended run is rarely read again, and freeing its objects while they are
+                # young spares Python's garbage collector the costlier scans of old objects.
                 self._activation.fail()
         else:
             description = "it is stuck" if record.status == "stuck" else "it is still running"
@@ -269,8 +270,8 @@ class Runs(Component[str]):
         program, record, log = self.__quorate_program__, await self._require_record(), self._driver.stored.outputs
         with _forward_refusals():
             if log is None or output not in program.outputs:
-                known = ", ".join(program.outputs) or "none"
-                raise InvalidArgument(f"unknown output {output!r}: {program.name} has {known}")
+                output_names = ", ".join(program.outputs) or "none"
+                raise InvalidArgument(f"unknown output {output!r}: {program.name} has {output_names}")
             after = log.start_number(output, after)
         if record.ended is None and seconds:
             await log.wait(output, after, seconds, self.engine.environment.deadlines)
@@ -286,9 +287,9 @@ class Runs(Component[str]):
     async def add_items(
         self, incarnation: str, step: str, attempt: str, index: int, items: list[tuple[str, bytes]]
     ) -> bool:
-        """Store the output items of a step whose attempt is still running in the worker that owned the run before.
+        """Store output items for a step's attempt that is still running in the run's previous worker.
 
-        Returns False if the run would then have more items than it may emit.
+        Returns False if these items would exceed the maximum number of items per run.
         """
         record, log = await self._require_record(), self._driver.stored.outputs
         if record.ended is not None:
@@ -298,12 +299,12 @@ class Runs(Component[str]):
 
     @call(idempotent=True)
     async def follow(self, parent: Parent, arguments: bytes) -> bool | None:
-        """Subscribe a parent to the run's outcome. With ``arguments``, start the run first.
+        """Subscribe a parent to the run's outcome. If ``arguments`` holds an encoded input, start the run first.
 
         Returns one of three values:
 
         * True: this call created the run, or had no ``arguments``.
-        * None: the run to start already existed.
+        * None: the run already existed, so it was not started. The parent is subscribed.
         * False: the run existed, and has too many parents. The parent is not subscribed, and must ask again later.
         """
         stored, is_new = (await self._load()).stored, True
@@ -325,10 +326,11 @@ class Runs(Component[str]):
 
     @call(idempotent=True, retry=Retry(attempts=None))
     async def rejoin(self, parent: Parent, outcome: JournalEntry, resumes: bool) -> None:
-        """Subscribe a parent again after the parent's ``resume()``. ``outcome`` is the failure that it received before.
+        """Subscribe a parent again after the parent's ``resume()``.
 
-        If ``resumes`` is true and this run has failed, resume it first. If the run that sent ``outcome`` is gone, or
-        can no longer be resumed, the parent receives the same failure again.
+        ``outcome`` is the failure that the parent received before. If ``resumes`` is true and this run has failed,
+        resume this run first. If the run that sent ``outcome`` is gone, or can no longer be resumed, the parent
+        receives the same failure again.
         """
         driver = await self._load()
         if not family.is_same_run(driver.stored, outcome):
@@ -344,8 +346,8 @@ class Runs(Component[str]):
     async def check_child(self, parent: Parent, outcome: JournalEntry, was_new: bool) -> str:
         """Return why this child keeps its parent from being resumed, or an empty string.
 
-        ``outcome`` is this child's failure, which made the parent fail. ``was_new`` says whether the parent created
-        this child.
+        ``outcome`` is this child's failure, which made the parent fail. ``was_new`` says whether, according to the
+        parent's journal, the parent's ``start()`` created this child.
         """
         driver = await self._load()
         with _forward_refusals():
@@ -362,14 +364,14 @@ class Runs(Component[str]):
 
     @call(idempotent=True, retry=Retry(attempts=None))
     async def child_ended(self, incarnation: str, step: str, outcome: JournalEntry) -> None:
-        """Store the outcome of a child, unless this run no longer has any use for it."""
+        """Store the outcome of a child. An outcome is dropped if it is stale, as after a ``restart()``."""
         await self._join_run_trace()
         stored, (key, renewals) = self._driver.stored, split_subscription(step)
-        may_be_forgotten = stored.record is not None and renewals < stored.record.renewals
-        # resume() may have removed the child's start from the journal, and left a KEPT entry in its place. That entry's
-        # generation lets the state machine drop an outcome that was meant for the removed start.
-        start = await stored.entry(KEPT + key) if may_be_forgotten else None
-        await self._request(events.ChildEnded(incarnation, step, outcome, 0 if start is None else start.generation))
+        may_be_stale = stored.record is not None and renewals < stored.record.renewals
+        # resume() may have replaced the call that started the child with a placeholder entry, prefixed with KEPT. The
+        # placeholder's generation is the lowest valid `renewals`. The state machine drops outcomes with a lower one.
+        kept = await stored.entry(KEPT + key) if may_be_stale else None
+        await self._request(events.ChildEnded(incarnation, step, outcome, 0 if kept is None else kept.generation))
 
     # Requests from limits, and from the search for deadlocks
 
@@ -382,10 +384,12 @@ class Runs(Component[str]):
         """
         await self._join_run_trace()
         stored, context = self._driver.stored, current.get()
-        is_new = self._driver.run.phase == "queued" and not (stored.record.admitted or stored.record.repairs)
+        never_began = self._driver.run.phase == "queued" and not (stored.record.admitted or stored.record.repairs)
         sender = context.extra.sender if isinstance(context, Invocation) else None
         limit = "" if sender is None else sender[0].removeprefix(PREFIX)
-        await self._request(events.Admit(token, must_confirm, limit, await stored.entry(INPUT) if is_new else None))
+        await self._request(
+            events.Admit(token, must_confirm, limit, await stored.entry(INPUT) if never_began else None)
+        )
 
     @read
     async def has_token(self, token: str) -> bool:
@@ -403,11 +407,11 @@ class Runs(Component[str]):
         """Yield the run's record. The search for deadlocks calls this."""
         yield await self._require_record()
 
-    # Requests from the code that deletes old rows of quorate_marks
+    # Requests from the code that deletes old rows of the table quorate_marks in the user's database
 
     @read
     async def needs_mark(self, key: str, step_id: str) -> bool:
-        """Return whether a transactional step still needs its row in ``quorate_marks``, which proves that it committed.
+        """Return whether a transactional step still needs its row in ``quorate_marks``, the proof of its commit.
 
         The row is needed as long as the step may be attempted again. Once the answer is False, it stays False.
         """
@@ -431,8 +435,8 @@ class Runs(Component[str]):
             entries.update(rows)
             size += sum(entry.size for entry in rows.values())
             if rows and size > PAGE_BYTES:
-                last, page.has_more = max(rows), True
-                entries = {name: entry for name, entry in entries.items() if name <= last}
+                last_name, page.has_more = max(rows), True
+                entries = {name: entry for name, entry in entries.items() if name <= last_name}
                 break
         size = 0
         for name, entry in sorted(entries.items()):
@@ -480,13 +484,13 @@ class Runs(Component[str]):
     async def _resume(self, from_step: int | None, deadline: float | None = None) -> None:
         """Resume the run.
 
-        Resuming may remove outcomes from the journal. If so, first check that this is allowed, and find the position of
-        the first outcome to remove.
+        If resuming would remove outcomes from the journal, first check that the removal is allowed, and find the
+        position of the first outcome to remove.
         """
         driver, position = await self._load(), 0
         phase = driver.run.phase
-        may_forget = from_step is not None and (phase in STUCK or (phase == "asleep" and await self._is_mismatched()))
-        if phase == "failed" or may_forget:
+        may_remove = from_step is not None and (phase in STUCK or (phase == "asleep" and await self._is_mismatched()))
+        if phase == "failed" or may_remove:
             with _forward_refusals():
                 position = await family.check_repair(driver, self.engine, from_step, has_deadline=deadline is not None)
         await self._request(events.Resume(from_step, position, deadline))
@@ -495,9 +499,9 @@ class Runs(Component[str]):
         """Return whether the run waits, and this worker's code does not match its journal."""
         if not self._driver.stored.record.is_waiting:
             return False
-        code, _ = await self._driver.replay()
-        is_mismatched = code.fault is not None
-        code.unload()
+        replay, _ = await self._driver.replay()
+        is_mismatched = replay.fault is not None
+        replay.unload()
         return is_mismatched
 
     @call(idempotent=True)
@@ -507,18 +511,21 @@ class Runs(Component[str]):
 
 
 def _copy_secret_flags(input: bytes) -> bytes:
-    """Return the encoded ``input`` with the secret flags that it had when the caller sent it.
+    """Return the encoded ``input``, with its parts flagged as secret as they were in the caller's request.
 
-    The input was decoded and encoded again. That loses the flag of any secret inside a value of type ``Any``.
+    This worker has decoded the input and encoded it again, which loses the flag of a secret in a value of type ``Any``.
     """
     context = current.get()
     if not isinstance(context, Invocation):
         return input
-    sent = bytes((context.call_id and context.call_id.arguments) or context.call.arguments)
-    return marks.copy_marks(input, sent if marks.is_secret(sent) else marks.items_of(sent)[0])
+    original = bytes((context.call_id and context.call_id.arguments) or context.call.arguments)
+    return marks.copy_marks(input, original if marks.is_secret(original) else marks.items_of(original)[0])
 
 
 def _is_message() -> bool:
-    """Return whether the running call is a message from an outbox. A direct call, even from another run, is not."""
+    """Return whether the running call delivers a stored message, such as one from ``self.send()``.
+
+    A direct call is not a stored message, even if another run makes it.
+    """
     context = current.get()
     return isinstance(context, Invocation) and context.kind == "message" and context.extra.message != STEP

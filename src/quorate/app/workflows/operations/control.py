@@ -42,10 +42,9 @@ class AttemptReport(msgspec.Struct, frozen=True):
 
 
 class StepReport(msgspec.Struct, frozen=True):
-    """One step or wait of a run. ``position`` is its place in the order of outcomes, counted from 1.
+    """One step or wait of a run. ``position`` numbers the steps and waits in the order in which they ended, from 1.
 
-    While the step has no outcome, ``position`` is 0, and ``until`` is the end of the wait or of the pause before a
-    retry.
+    Until the step or wait ends, ``position`` is 0, and ``until`` is when the wait expires or the next retry is due.
     """
 
     position: int
@@ -68,7 +67,7 @@ class StepReport(msgspec.Struct, frozen=True):
 
 
 class RepairReport(msgspec.Struct, frozen=True):
-    """One ``resume()`` of a run. ``status`` is the status that the run had before.
+    """One ``resume()`` of a run. ``status`` is the run's status just before that call.
 
     In the run's timeline, the ``resume()`` comes before the step at ``position``.
     """
@@ -80,7 +79,10 @@ class RepairReport(msgspec.Struct, frozen=True):
 
 
 class RunReport(msgspec.Struct, frozen=True):
-    """A run with its steps: first the finished steps, in order, and then the unfinished ones. Values are plain data."""
+    """A run with its steps: first the finished steps, in order, and then the unfinished ones.
+
+    Inputs, arguments and results are decoded to types that JSON can encode.
+    """
 
     status: WorkflowStatus
     input: Any
@@ -104,11 +106,11 @@ async def read_journal(reference: Any) -> tuple[Journal, dict[str, JournalEntry]
     def read(after: str | None) -> Any:
         return reference.caller.call(reference, reference.definition.methods["entries"], (after,), {})
 
-    first: JournalPage = await read(None)
-    entries, page = dict(first.entries), first
+    first_page: JournalPage = await read(None)
+    entries, page = dict(first_page.entries), first_page
     while page.has_more:
         page = await read(next(reversed(page.entries)))
-        if page.record.incarnation != first.record.incarnation:
+        if page.record.incarnation != first_page.record.incarnation:
             return await read_journal(reference)
         entries.update(page.entries)
     return Journal(reference.definition.name, reference.key.decode(), page.record, entries), page.open
@@ -153,14 +155,14 @@ class RunControl:
     async def report(self, workflow: str, id: str) -> RunReport:
         """Return a run with its steps."""
         journal, under_way = await read_journal(self._reference(workflow, id))
-        record, end = journal.record, journal.entries.get(END)
+        record, end_entry = journal.record, journal.entries.get(END)
         steps = list(_steps_of(journal, under_way))
         status = WorkflowStatus.of(workflow, id, record)
         return RunReport(
             msgspec.structs.replace(status, steps=sum(step.position > 0 for step in steps)),
             _to_plain_data(journal.entries[INPUT].value),
-            None if end is None else _to_plain_data(end.value),
-            "" if end is None or end.error is None else end.error.message,
+            None if end_entry is None else _to_plain_data(end_entry.value),
+            "" if end_entry is None or end_entry.error is None else end_entry.error.message,
             {name: stop - first for name, (first, stop) in record.signals.items()},
             steps,
             [RepairReport(to_datetime(one.at), one.status, one.from_step, one.position) for one in record.repairs],
@@ -170,7 +172,7 @@ class RunControl:
     async def outputs(self, workflow: str, id: str, count: int) -> dict[str, list[tuple[int, Any]]]:
         """Return the last ``count`` items of each output of a run, as (number, item).
 
-        An item is plain data, or a ``Retried`` that tells readers to discard earlier items.
+        An item is data that JSON can encode, or a ``Retried`` that tells readers to discard earlier items.
         """
         try:
             pages: dict[str, OutputPage] = await self._reference(workflow, id).last_items(count)
@@ -187,7 +189,7 @@ class RunControl:
     async def signal(
         self, workflow: str, id: str, name: str, value: Any, *, idempotency_key: str | None = None
     ) -> None:
-        """Send a signal. ``value`` is plain data, which the worker checks against the type of the signal."""
+        """Send a signal. ``value`` is made of built-in types. The worker checks it against the signal's type."""
         await self._reference(workflow, id, idempotency_key).signal({"name": name}, value)
 
     async def cancel(self, workflow: str, id: str) -> None:
@@ -219,13 +221,13 @@ class RunControl:
 
 
 def _steps_of(journal: Journal, under_way: dict[str, JournalEntry]) -> Iterator[StepReport]:
-    done = {key: entry for key, entry in journal.entries.items() if entry.position}
-    for entry in sorted(done.values(), key=lambda entry: entry.position):
+    finished_entries = {key: entry for key, entry in journal.entries.items() if entry.position}
+    for entry in sorted(finished_entries.values(), key=lambda entry: entry.position):
         error = entry.error
         yield _report_of(entry, "completed" if error is None else "canceled" if error.kind == "Canceled" else "failed")
-    attempted = {key: entry for key, entry in journal.entries.items() if entry.kind in ("step", "call", "read")}
-    for key, entry in (attempted | under_way).items():
-        if key not in done:
+    attempted_entries = {key: entry for key, entry in journal.entries.items() if entry.kind in ("step", "call", "read")}
+    for key, entry in (attempted_entries | under_way).items():
+        if key not in finished_entries:
             is_running = key in under_way and entry.kind in ("step", "call", "read")
             yield _report_of(
                 entry, "running" if is_running else "waiting" if journal.record.ended is None else "canceled"

@@ -1,4 +1,4 @@
-"""Finds queued runs that can never be admitted, because the holders of their permits wait for queued runs.
+"""Finds deadlocks of a limit: queued runs wait for permits, and every run that holds one waits for a queued run.
 
 The search runs only when someone reads a run's status or the app's health, so it adds no cost to a run that just waits.
 It asks limits and runs one after another, so their answers are not a consistent snapshot. It still finds a real
@@ -28,6 +28,7 @@ __all__ = ["find_deadlock", "find_deadlocks", "record_method"]
 SEARCH_SECONDS: Final = 2.0
 """A search that takes longer than this stops, and reports no deadlock."""
 REQUEST_SECONDS: Final = 2.0
+"""The timeout of each request that a search sends to a limit or a run."""
 REQUESTS_MAX: Final = 1000
 """A search that needs more requests than this stops, and reports no deadlock."""
 
@@ -36,8 +37,9 @@ REQUESTS_MAX: Final = 1000
 def record_method(workflow: str) -> Method:
     """Return a ``Method`` with which a caller gets a run's record as a single value.
 
-    The run serves ``Runs.record`` as a stream, and only the caller declares it as ``@read``. A stream does not wait for
-    other calls. A real read could queue behind a ``status`` call that is itself waiting for this search for deadlocks.
+    The caller treats ``Runs.record`` as a ``@read``, but the run serves it as a stream, because a stream does not wait
+    for other calls. A real read could queue behind the ``status`` call that started the search for deadlocks, and each
+    would then wait for the other.
     """
 
     async def record() -> RunRecord:
@@ -76,8 +78,8 @@ class DeadlockFinder:
             raise LookupError("the search is too long")
         definition = self._definitions[component]
         reference = self._caller.reference(definition, key, definition.slot_of(key), REQUEST_SECONDS)
-        chosen = record_method(component) if method == "record" else definition.methods[method]
-        return await self._caller.call(reference, chosen, arguments, {})
+        method_definition = record_method(component) if method == "record" else definition.methods[method]
+        return await self._caller.call(reference, method_definition, arguments, {})
 
     async def _are_blocked(self, holders: list[str]) -> bool:
         for workflow, _, id in map(split_run_name, holders):
@@ -90,8 +92,8 @@ class DeadlockFinder:
             return True
         record: RunRecord = await self._call_method(workflow, id.encode(), "record")
         if record.is_queued:
-            # Two kinds of queued run are not blocked. One that already holds a permit is about to begin. One without a
-            # limit only waits for the start time that was given with ``after=``.
+            # A queued run is not blocked if it already holds a permit, because it is about to begin. Nor is it blocked
+            # if its record names no limit: it then only waits for the start time that was given with ``after=``.
             if is_holder or not record.limit:
                 return False
             if (queue := (PREFIX + record.limit, record.group)) in self._seen:
@@ -121,7 +123,8 @@ async def find_deadlocks(engine: Engine) -> dict[str, str]:
 async def find_deadlock(engine: Engine, limit: str, group: str | None = None) -> str:
     """Describe a deadlock of a limit, or return an empty string.
 
-    The search runs in a separate asyncio task with a new context, because it may call the run that started it.
+    The search may call the run whose ``status`` call started it. So it runs in a separate asyncio task with a new
+    context, in which its requests do not count as nested calls of that run.
     """
     search = DeadlockFinder(engine.caller, engine.definitions).find(limit, group)
     task = engine.environment.tasks.new_context().run(asyncio.ensure_future, search)

@@ -1,8 +1,8 @@
-"""A worker's check of its own code against the runs that other versions have left waiting in its slots.
+"""Checks that a worker's code can replay the waiting runs in its slots that another version of the app last ran.
 
-Such a run is not loaded until it wakes up, which may take months. This check replays it earlier, so that the health
-report shows a bad deployment while it can still be rolled back. Runs that do not wait need no check: a new owner loads
-them at once.
+A waiting run is not loaded until it wakes up, which may take months. This check replays the run earlier, so that the
+health report shows a bad deployment while there is time to roll back. Runs that are not waiting need no check, because
+the worker that takes over their slot loads them at once.
 
 The workflow's code may kill or block the worker during such a replay. To detect that, the worker stores a *replay
 marker* in the cluster before the replay, and deletes it afterward::
@@ -10,8 +10,8 @@ marker* in the cluster before the replay, and deletes it afterward::
     checks/<workflow>/<session>
 
 A marker whose session has ended shows that a worker died during a replay. From then on, the workers of that version
-replay one run at a time, and put the run's id into the marker. Once ``DEATHS_MAX`` markers of dead workers contain the
-id of a run that still needs a check, the workers stop checking that workflow, and the health report says so.
+replay one run at a time, and put the run's id into the marker. The workers stop checking a workflow once ``DEATHS_MAX``
+such leftover markers name runs that still need a check. The health report then says so.
 """
 
 from __future__ import annotations
@@ -54,9 +54,9 @@ between two rounds of checks."""
 PAGE_KEYS: Final = 64
 """How many runs are listed or read in one go."""
 REST_FACTOR: Final = 9.0
-"""To limit its load on the worker, the check pauses this many times as long as it has worked."""
+"""The ratio of the check's pauses to its working time, which limits its load on the worker."""
 FINDINGS_MAX: Final = 1000
-"""How many mismatched runs of one workflow a worker remembers. If there are more, it reports a lower bound."""
+"""How many runs that would become stuck a worker remembers per workflow. Beyond that, it reports a lower bound."""
 
 _log = logging.getLogger("quorate.app")
 
@@ -72,7 +72,7 @@ class _ReplayMarker(msgspec.Struct, frozen=True):
 class DeploymentCheck:
     """Replays a worker's waiting runs in the background, to predict which of them this version would leave stuck.
 
-    It exists only if the app has workflows and an ``App(version=)``.
+    A worker has this check only if the app has workflows and an ``App(version=)``.
     """
 
     def __init__(self, host: Host, engine: Engine, client: Client, table: Table, version: str) -> None:
@@ -91,7 +91,7 @@ class DeploymentCheck:
         return not any(check.pending for check in self._checks.values())
 
     def forecasts(self) -> dict[str, Forecast]:
-        """Return the findings so far, for each workflow that has something to report."""
+        """Return, by workflow, the runs found so far that would become stuck. Omits workflows with no report."""
         return {name: forecast for name, check in self._checks.items() if (forecast := check.forecast()) is not None}
 
     def start(self, worker: str) -> None:
@@ -99,7 +99,8 @@ class DeploymentCheck:
         repeat = self._host.environment.tasks.repeat
         self._tasks = [repeat(lambda: self._check_all_pending(worker), after=math.inf, wake=self._wake)]
         self._tasks += [
-            repeat(one.drop_stale_findings, after=math.inf, wake=one.has_new_findings) for one in self._checks.values()
+            repeat(check.drop_stale_findings, after=math.inf, wake=check.has_new_findings)
+            for check in self._checks.values()
         ]
 
     async def stop(self) -> None:
@@ -125,7 +126,7 @@ class DeploymentCheck:
 
 @final
 class _WorkflowCheck:
-    """The check of one workflow. ``pending`` has the slots whose runs have not all been checked."""
+    """The check of one workflow. A *finding* is a waiting run that this version would leave stuck."""
 
     def __init__(self, host: Host, checker: Checker, client: Client, table: Table, version: str) -> None:
         self.pending: Final[dict[SlotId, OwnedSlot]] = {}
@@ -144,8 +145,8 @@ class _WorkflowCheck:
         """Why the pending slots are being skipped, or an empty string."""
 
     def on_slot_change(self, slot_id: SlotId) -> None:
-        """Forget the findings for a slot that the worker has taken or given up. A taken slot must be checked anew."""
-        self._findings = {address: found for address, found in self._findings.items() if address.slot != slot_id[1]}
+        """Forget the findings for a slot that the worker has gained or lost. Queue a gained slot for a new check."""
+        self._findings = {address: finding for address, finding in self._findings.items() if address.slot != slot_id[1]}
         self.pending.pop(slot_id, None)
         if (owned := self._host.owned.get(slot_id)) is not None and not owned.closing:
             self.pending[slot_id] = owned
@@ -162,8 +163,8 @@ class _WorkflowCheck:
         if not self.pending or len(self._findings) > FINDINGS_MAX // 2:
             return
         markers = await self._find_markers_of_dead_workers()
-        named = [marker.run for marker in markers if marker.run is not None]
-        suspects = await self._filter_needing_check([self._address(id.encode()) for id in named])
+        run_ids = [marker.run for marker in markers if marker.run is not None]
+        suspects = await self._filter_needing_check([self._address(id.encode()) for id in run_ids])
         if len(suspects) < DEATHS_MAX:
             self._skip_reason = ""
             await self._check_slots(worker, dict(self.pending), is_one_at_a_time=bool(markers))
@@ -207,14 +208,17 @@ class _WorkflowCheck:
             return owned is not None and not owned.closing and self.pending.get(owned.slot_id) is owned
 
         for owned in slots.values():
-            # Fence off the former owner. Otherwise it could store a run as waiting after the scan has passed that run.
+            # Fence off the slot's former owner, so that its writes fail. Otherwise it could store a run as waiting
+            # after the scan has passed that run.
             await owned.state.take()
         scan = scan_keys(lambda start, limit: self._store.keys(self._name, start, limit), b"", PAGE_KEYS)
-        size = 1 if is_one_at_a_time else BATCH_RUNS
+        batch_size = 1 if is_one_at_a_time else BATCH_RUNS
         async for keys in scan:
             addresses = filter(is_ours, map(self._address, keys))
-            due = await self._filter_needing_check([address for address in addresses if address not in self._findings])
-            for batch in (due[start : start + size] for start in range(0, len(due), size)):
+            unchecked = await self._filter_needing_check(
+                [address for address in addresses if address not in self._findings]
+            )
+            for batch in (unchecked[start : start + batch_size] for start in range(0, len(unchecked), batch_size)):
                 async with self._with_replay_marker(worker, batch[0].key.decode() if is_one_at_a_time else None):
                     verdicts = await self._checker.check(self._store, batch)
                 for address, record, fault, _ in verdicts:
@@ -228,7 +232,7 @@ class _WorkflowCheck:
                 del self.pending[slot_id]
 
     def _add_finding(self, address: Address, line: str, reason: str) -> None:
-        if all(line != known for known, _ in self._findings.values()):
+        if all(line != known_line for known_line, _ in self._findings.values()):
             _log.warning("%s %r would be stuck at %s: %s", self._name, address.key.decode(), line, reason)
         self._findings[address] = line, first_line(reason, 400)
         if len(self._findings) == 1:
@@ -239,15 +243,15 @@ class _WorkflowCheck:
     @contextlib.asynccontextmanager
     async def _with_replay_marker(self, worker: str, run: str | None) -> AsyncIterator[None]:
         """Store a :class:`_ReplayMarker` while the block runs. It remains if the worker dies or loses its session."""
-        if (own := self._table.workers.get(worker)) is None or not self._host.is_alive():
+        if (worker_entry := self._table.workers.get(worker)) is None or not self._host.is_alive():
             raise SessionLost("the worker has lost its session and is rejoining")
-        row = f"{MARKER_PREFIX}{self._name}/{own.session}"
+        marker_key = f"{MARKER_PREFIX}{self._name}/{worker_entry.session}"
         try:
-            await self._client.put(row, msgspec.json.encode(_ReplayMarker(self._version, run)))
+            await self._client.put(marker_key, msgspec.json.encode(_ReplayMarker(self._version, run)))
             yield
         finally:
-            if self._host.is_alive() and self._table.workers.get(worker, own).session == own.session:
-                await self._client.delete(row)
+            if self._host.is_alive() and self._table.workers.get(worker, worker_entry).session == worker_entry.session:
+                await self._client.delete(marker_key)
 
     async def _find_markers_of_dead_workers(self) -> list[_ReplayMarker]:
         """Return the replay markers that dead workers of this version left behind.

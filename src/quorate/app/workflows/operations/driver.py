@@ -1,11 +1,11 @@
 """Feeds events to a run's state machine, and performs the I/O that the machine decides on.
 
-The driver has no asyncio task of its own. The machine handles a request inside the call that delivers it. It handles
-all other events in :meth:`Driver.advance`, outside of any asyncio task, so that a step's attempt can start eagerly,
-without a task. The driver starts a task only to read, to wait for a busy key, or to prepare a write.
+The driver has no asyncio task of its own. A request, such as a signal, is handled inside the call that delivers it.
+All other events are handled in :meth:`Driver.advance`, which runs outside of any asyncio task, so that a step's attempt
+can start eagerly, without a task. The driver starts a task only to read, to wait for a busy key, or to prepare a write.
 
-To *decide* an event is to pass it to the machine. A *turn* is a period in which the run has its key to itself, so that
-no call to the key runs.
+To *decide* an event is to pass it to the machine. A *turn* is a period in which the driver has exclusive access to
+the run's key, so that no call to the key runs.
 """
 
 from __future__ import annotations
@@ -46,10 +46,10 @@ from quorate.errors import Indeterminate, Moved, QuorateError
 __all__ = ["Driver", "Probe"]
 
 TRANSACTION_SECONDS: Final = 120.0
-"""How long the driver may have the run's key to itself. In that time it may have to read a whole journal."""
+"""The time limit on the driver's exclusive access to the run's key. It allows for reading a whole journal."""
 FINISH_SECONDS: Final = 2.0
-"""How long a deactivation waits for the attempts whose results it cannot pass on to the run's next owner. The next
-owner repeats the attempts that have not finished by then."""
+"""How long a deactivation waits for running attempts, if the run's next worker cannot collect their results later. The
+next worker repeats the attempts that have not finished by then."""
 ALARM_SECONDS_MAX: Final = 86_400.0
 """The longest delay of an in-memory timer. For a later time, the timer fires early and is set again."""
 
@@ -109,9 +109,9 @@ class Driver:
         self._events: list[RunEvent] = []
         self._is_scheduled = self._is_closing = self._has_turn = self._wants_turn = False
         self._request_commit: RunCommit | None = None
-        """The commit that a request has made, if the machine is waiting for it to become durable.
+        """The commit that :meth:`request` has written, if the machine is waiting for that commit to become durable.
 
-        :meth:`advance` takes it from here, and arranges for the ``Committed`` event.
+        :meth:`advance` clears this attribute, and has ``Committed`` sent to the machine once the commit is durable.
         """
         self._became_inactive: asyncio.Future[None] | None = None
         """Created by :meth:`finish`, and resolved when the run has no more work in memory."""
@@ -146,7 +146,7 @@ class Driver:
                     raise
 
     async def read_rows(self) -> ReadRows:
-        """Read the rows that the state machine needs for its next decision. The caller must have the key to itself."""
+        """Read the rows that the state machine needs for its next decision. Requires exclusive access to the key."""
         return NO_ROWS if (wanted := wanted_rows(self.run)) is None else await self.stored.read(wanted)
 
     # Events
@@ -167,7 +167,7 @@ class Driver:
         if self._request_commit is not None:
             self._watch_request_commit()
         while (event := self._next_event()) is not None:
-            # Give up exclusive access to the key only now, so that no request reaches the machine before `Committed`.
+            # Exclusive access to the key lasts until `Committed` is handled, so that no request overtakes that event.
             if self._has_turn and type(event) is Committed:
                 self._engine.failing_since = None
                 self._end_turn()
@@ -205,8 +205,8 @@ class Driver:
     def _closing_event(self, attempts: RunningAttempts) -> RunEvent | None:
         """Return the event that tells the state machine that the key is being deactivated.
 
-        If the key refuses writes and a commit is still unanswered, that commit may have caused the deactivation. Return
-        None in that case, until the commit's error has arrived.
+        A failed write makes the key refuse further writes, and the event is then an ``Abort``. If the machine still
+        awaits a commit, that commit may be the failed write. Return None in that case, until its result has arrived.
         """
         if self.stored.state.refusal is None:
             self._is_closing = True
@@ -325,7 +325,7 @@ class Driver:
     def _after_write(self, commit: RunCommit) -> None:
         """If the commit ends the run, wake the callers that wait for its result or read its outputs.
 
-        The commit need not be durable yet, because each caller is answered only once it is.
+        The commit need not be durable yet: the replies to those callers are held back until the commit is durable.
         """
         if commit.record is not None and commit.record.ended is not None:
             if self.waiters is not None:
@@ -369,19 +369,19 @@ class Driver:
     def _take_turn(self) -> RunEvent | None:
         """Get exclusive access to the key, and tell the state machine with a ``Turn`` event.
 
-        If the key is idle and no rows have to be read, return that event at once. Otherwise queue behind the key's
-        calls, and return None.
+        If the key is idle and no rows have to be read, return that event at once. Otherwise return None, and get the
+        access after the calls that are already queued for the key.
         """
         activation, self._wants_turn = self._activation, False
-        is_first = not (activation.waiting or activation.messages) or activation.ending is not None
-        if is_first and wanted_rows(self.run) is None and activation.begin_own_turn():
+        may_go_first = not (activation.waiting or activation.messages) or activation.ending is not None
+        if may_go_first and wanted_rows(self.run) is None and activation.begin_own_turn():
             self._has_turn = True
             return self._turn_event(NO_ROWS)
         if activation.ending is None:
             self._start_task(self._queue_for_turn())
         else:
-            # The key is being deactivated, but one of its calls may still be running. Try again with each later event,
-            # until the activation calls finish(). It does so after the key's last call has ended.
+            # The key is being deactivated, but one of its calls may still be running. Ask for the turn again with
+            # each later event. Stop once finish() has been called, which happens after the key's last call has ended.
             self._wants_turn = self._became_inactive is None
         return None
 
@@ -398,7 +398,7 @@ class Driver:
         return events.Turn(rows, [entry for _, entry in queued])
 
     async def _queue_for_turn(self) -> None:
-        """Wait behind the key's calls for exclusive access, then let the state machine decide and store its commit."""
+        """Wait until the key's earlier calls have ended, send ``Turn`` to the state machine, and store its commit."""
         commits: list[RunCommit] = []
 
         async def use_turn() -> None:
@@ -429,25 +429,25 @@ class Driver:
     # The journal
 
     async def replay(self, seen: int = -1) -> tuple[Replay, dict[str, JournalEntry]]:
-        """Replay the journal, and return the live ``Replay`` and the entries. The caller must have the key to itself.
+        """Replay the journal, and return the ``Replay`` and the entries. Requires exclusive access to the key.
 
-        ``q.logger`` is muted up to the journal position ``seen``, so that the replay does not repeat its lines.
+        ``q.logger`` is muted up to the journal position ``seen``, so that earlier log lines are not repeated.
         """
         async with self._engine.loading:
             with contextlib.closing(await self.stored.reader(self._engine.reading_budget)) as reader:
                 entries = await reader.read()
-                replay, fetched = self.run.new_replay(), None
+                replay, fetched_entry = self.run.new_replay(), None
                 try:
                     self.run.now = self._engine.now()
-                    for number, key in enumerate(replay.replay(entries[INPUT], entries, seen=seen)):
+                    for pause_index, key in enumerate(replay.replay(entries[INPUT], entries, seen=seen)):
                         if key in reader.left_out:
-                            if fetched is not None:
-                                fetched.value = b""
-                            fetched = entries[key]
-                            fetched.value = await reader.value(key)
-                        elif number:
+                            if fetched_entry is not None:
+                                fetched_entry.value = b""
+                            fetched_entry = entries[key]
+                            fetched_entry.value = await reader.value(key)
+                        elif pause_index:
                             await asyncio.sleep(0)
-                        # A long replay takes time. Update the clock, so that run() cannot complete after its deadline.
+                        # Refresh the time. With a stale time, run() could complete although its deadline has passed.
                         self.run.now = self._engine.now()
                 except BaseException:
                     replay.unload()
@@ -488,7 +488,7 @@ class Driver:
             self._attempts.call_when_unused(replay.instance, unload)
 
     def _deliver_reminder(self, action: actions.DeliverReminder) -> None:
-        """Have the run's reminder load the run again: at once, or after a delay if an error may persist."""
+        """Deliver the run's reminder, which loads the run again. Delay the delivery after an error that may persist."""
         engine, owned = self._engine, self._activation.owned
         for name in () if owned.closing else (RUNNING, TIMER):
             item = engine.dispatcher.scheduler.find(owned, self._activation.key, "reminder", name)
@@ -520,7 +520,7 @@ class Driver:
         forget_attempt(self._engine, action.runner)
 
     def _may_hand_over(self) -> bool:
-        """Return whether the slot is moving, and its next owner can collect the results of attempts that run here."""
+        """Return whether the run's slot is moving to a worker that can collect the results of the attempts here."""
         return self._activation.owned.is_moving and self._engine.can_hand_over
 
     def _detach_attempts(self, action: actions.Detach) -> None:
@@ -542,8 +542,9 @@ class Driver:
         _log.warning("%s is stuck at %s: %s", self.run.shown, line, reason, exc_info=error)
 
     def _release_logs(self, action: actions.ReleaseLogs) -> None:
-        for release in action.lines:
-            release()
+        """Write the log records of ``run()`` that were held back until a commit was durable."""
+        for write_record in action.lines:
+            write_record()
 
     def _count_end(self, action: actions.CountEnd) -> None:
         failures = self._engine.run_failures[self.run.program]
@@ -564,8 +565,8 @@ class Driver:
     async def finish(self, deadline: float) -> None:
         """Give running attempts a moment to finish, unless the run's next owner will collect their results.
 
-        Then interrupt them, and wait briefly once more. This second wait is for an attempt that is suspected of
-        crashing workers: it has to store that it was interrupted by a deactivation, and not by a crash.
+        Then interrupt them, and wait briefly once more. The second wait lets an attempt that is suspected of crashing
+        workers record that a deactivation ended it. Otherwise the interruption would count as another crash.
         """
         became_inactive = self._became_inactive = asyncio.Future()
         seconds = min(FINISH_SECONDS, max(deadline - time.monotonic() - 0.5, 0.0))
@@ -579,12 +580,12 @@ class Driver:
     # Called by the component, the engine and tests
 
     async def inject(self, event: events.Request) -> None:
-        """Like :meth:`request`, for a request that did not arrive in a call. Waits until it has the key to itself."""
+        """Like :meth:`request`, for a request that did not arrive in a call. First gets exclusive access to the key."""
         await self._with_exclusive_access(partial(self.request, event))
 
     @property
     def is_active(self) -> bool:
-        """Whether the run has work in memory."""
+        """Whether the run's key must stay in memory, for example because a step is running."""
         return self._holdings.is_active
 
     def open_entries(self) -> Iterator[tuple[str, JournalEntry]]:

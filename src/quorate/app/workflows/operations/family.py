@@ -1,12 +1,12 @@
 """Checks and previews a ``resume()`` of a run and its children. Nothing here writes to the store.
 
-This happens before the run's state machine gets the request. A *repair* is a ``resume()`` of a stuck or failed run.
+The checks run before the state machine gets the request. A *repair* is a ``resume()`` of a stuck or failed run.
 
 A parent *subscribes* to a child's outcome with a ``start`` call. If it calls ``result()`` without starting the child,
-it subscribes with a ``follow`` call. The child sends its outcome under the name of that call.
+it subscribes with a ``follow`` call. The child sends its outcome with the journal key of the subscribing call.
 
-A resumed parent either makes that call again, or *rejoins* the child: it asks for the child's current outcome. The
-request includes the outcome that the parent received before, which is sent back if the child is gone.
+A resumed parent either repeats the subscribing call, or *rejoins* the child: it asks for the child's current outcome.
+That request includes the outcome that the parent received before, which is sent back if the child has been erased.
 """
 
 from __future__ import annotations
@@ -42,17 +42,18 @@ T = TypeVar("T")
 CONCURRENT_REQUESTS_MAX: Final = 16
 """How many children a run queries at a time."""
 REQUEST_SECONDS: Final = 5.0
+"""The timeout of each request to a child."""
 
 
 class RepairPreview(msgspec.Struct, frozen=True):
     """What ``resume()`` would do if it were called now."""
 
     repeated: list[int] = msgspec.field(default_factory=list)
-    """The positions of the steps and calls whose outcomes would be forgotten, so that they would take effect again."""
+    """The positions of the steps and calls that would lose their stored outcomes, and so would take effect again."""
     resumed: list[str] = msgspec.field(default_factory=list)
-    """The children whose failure the parent would forget. Each would be resumed too if its status is still "failed"."""
+    """The children whose failure would be removed from the journal. Those that are still "failed" would be resumed."""
     begun_again: list[str] = msgspec.field(default_factory=list)
-    """The children that would begin again as new runs."""
+    """The children that the parent would start again as new runs, under the same ids."""
 
 
 # Checks that run in the child
@@ -92,7 +93,7 @@ async def check_child(driver: Driver, engine: Engine, parent: Parent, outcome: J
 
 
 async def check_repair(driver: Driver, engine: Engine, from_step: int | None, *, has_deadline: bool) -> int:
-    """Check that the run can be resumed, and return the position from which ``resume()`` would forget outcomes.
+    """Check that the run can be resumed, and return the position of the first outcome to remove from its journal.
 
     If the run failed because of children, they are checked too. Changes nothing. Raises InvalidArgument, Unsupported,
     Overloaded, or the error of a failed request to a child.
@@ -106,7 +107,7 @@ async def check_repair(driver: Driver, engine: Engine, from_step: int | None, *,
     check_parents_notified(run)
     if from_step is not None or not any(name.startswith(CHILD) and entry.error for name, entry in entries.items()):
         return position
-    children = _find_forgotten(driver, engine, entries, None, position).children
+    children = _plan_journal_changes(driver, engine, entries, None, position).children
     if not children and any(entry.position == position and entry.kind == "child" for entry in entries.values()):
         raise InvalidArgument(
             f"{shown} has failed because of a child, and the code does not match its journal: deploy code that does, "
@@ -131,7 +132,7 @@ async def check_repair(driver: Driver, engine: Engine, from_step: int | None, *,
 
 
 async def preview_repair(driver: Driver, engine: Engine, from_step: int | None) -> RepairPreview:
-    """Return what ``resume()`` would do. The preview is empty if it would forget nothing, or would be refused."""
+    """Return what ``resume()`` would do. The preview is empty if ``resume()`` would remove nothing or be refused."""
     stored, run = driver.stored, driver.run
     if from_step is None and stored.record.status != "failed":
         return RepairPreview()
@@ -140,39 +141,39 @@ async def preview_repair(driver: Driver, engine: Engine, from_step: int | None) 
         position = find_repair_position("", entries, from_step, may_write_newest_format=may_write_newest_format)
     except InvalidArgument:
         return RepairPreview()
-    retries = _find_forgotten(driver, engine, entries, from_step, position)
-    starts = [
+    changes = _plan_journal_changes(driver, engine, entries, from_step, position)
+    start_keys = [
         key
-        for key in find_repeated_starts(entries, retries.forgotten, from_step)
+        for key in find_repeated_starts(entries, changes.forgotten, from_step)
         if may_write_newest_format and key in entries
     ]
-    renewed = msgspec.structs.replace(stored.record, renewals=stored.record.renewals + 1)
+    record_after_resume = msgspec.structs.replace(stored.record, renewals=stored.record.renewals + 1)
 
     async def begins_again(key: str) -> bool:
         definition = engine.definitions.get(key.rpartition(".start@")[0])
         if definition is None or not definition.is_workflow:  # the call went to a component's method named start
             return False
-        parent = Parent.of(run.program.name, run.id, renewed, key)
+        parent = Parent.of(run.program.name, run.id, record_after_resume, key)
         return bool(entries[key].value) and await _call_child(engine, entries[key], "begins_again", parent)
 
     def child_name(key: str) -> str:
         return entries[key].name.rpartition(".")[0]
 
-    forgotten = (entries[key] for key in retries.forgotten)
+    removed_entries = (entries[key] for key in changes.forgotten)
     return RepairPreview(
-        sorted(entry.position for entry in forgotten if entry.position and entry.kind in ("step", "call")),
-        sorted({child_name(key) for key in retries.children}),
+        sorted(entry.position for entry in removed_entries if entry.position and entry.kind in ("step", "call")),
+        sorted({child_name(key) for key in changes.children}),
         sorted(
             {
                 child_name(key)
-                for key, is_new in zip(starts, await _gather_in_batches(begins_again, starts), strict=True)
+                for key, is_new in zip(start_keys, await _gather_in_batches(begins_again, start_keys), strict=True)
                 if is_new
             }
         ),
     )
 
 
-def _find_forgotten(
+def _plan_journal_changes(
     driver: Driver, engine: Engine, entries: Mapping[str, JournalEntry], from_step: int | None,
     position: int,
 ) -> Retries:  # fmt: skip
@@ -184,7 +185,7 @@ def _find_forgotten(
 
 
 async def _call_child(engine: Engine, call: JournalEntry, method: str, *arguments: Any) -> Any:
-    """Call ``method`` of a child run. ``call`` is the parent's journal entry that started or subscribed to it."""
+    """Call ``method`` of a child run. ``call`` is the entry of the parent's ``start`` or ``follow`` call."""
     workflow, key = find_child(call)
     if (definition := engine.definitions.get(workflow)) is None:
         raise InvalidArgument(

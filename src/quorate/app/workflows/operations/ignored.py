@@ -1,4 +1,4 @@
-"""Finds stored values of a run that the current code would ignore, for ``quorate app runs check``. Only reads.
+"""Finds stored values of a run that the current code would ignore, for ``quorate app runs check``. Changes nothing.
 
 A replay does not notice a renamed signal, or a renamed field that has a default. The run would silently continue
 without that value.
@@ -27,6 +27,7 @@ __all__ = ["find_ignored"]
 SIGNALS: Final = "signals"
 """The name of the map that holds a run's unread signals."""
 PAGE_ROWS: Final = 16
+"""How many unread signals are fetched from the store per request."""
 
 Decode: TypeAlias = Callable[[bytes], Any]
 
@@ -36,9 +37,9 @@ async def find_ignored(
 ) -> list[str]:
     """Return a warning for each stored signal or field of a run that the current code would ignore."""
     findings: dict[str, None] = {}
-    for role, decode, data in _stored_values(journal, program, definitions):
+    for description, decode, data in _stored_values(journal, program, definitions):
         with contextlib.suppress(QuorateError):  # a value that does not fit its type is reported by the replay
-            findings |= dict.fromkeys(_describe_ignored_fields(role, decode, data))
+            findings |= dict.fromkeys(_describe_ignored_fields(description, decode, data))
     for name in journal.record.signals:
         if name not in program.signals:
             findings[f"the signal {name} is unread, and the code does not declare it: keep it until it is read"] = None
@@ -79,20 +80,20 @@ def _stored_values(
             yield f"the result of {component}.{name}()", definition.methods[name].decode_result, entry.value
 
 
-def _describe_ignored_fields(role: str, decode: Decode, data: bytes) -> list[str]:
+def _describe_ignored_fields(description: str, decode: Decode, data: bytes) -> list[str]:
     """Return a sentence about each stored field that the value's type lacks. Raises if the value cannot be decoded."""
     paths = dropped_arguments([""], [decode(data)], msgspec.msgpack.encode([msgspec.Raw(data)]))
     advice = "if it was renamed, keep the old field until these runs have ended"
-    return [f"{role} has the field {path.removeprefix('.')}, which its type lacks: {advice}" for path in paths]
+    return [f"{description} has the field {path.removeprefix('.')}, which its type lacks: {advice}" for path in paths]
 
 
 def _check_unread_signal(program: Program, signal: JournalEntry) -> list[str]:
     """Return warnings if an unread signal does not fit its declared type, or has fields that the type lacks."""
-    role = f"the signal {signal.name}"
+    description = f"the signal {signal.name}"
     try:
-        return _describe_ignored_fields(role, _decoder(program, program.signals[signal.name]), signal.value)
+        return _describe_ignored_fields(description, _decoder(program, program.signals[signal.name]), signal.value)
     except QuorateError:
-        return [f"{role} is unread, and does not fit its type: a wait for it would make the run stuck"]
+        return [f"{description} is unread, and does not fit its type: a wait for it would make the run stuck"]
 
 
 async def _unread_signals(reader: RunReader, address: Address) -> AsyncIterator[JournalEntry]:

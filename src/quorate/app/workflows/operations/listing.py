@@ -59,10 +59,12 @@ def find_runs(
         raise InvalidArgument(f"invalid status={status!r}: expected one of {', '.join(get_args(Status))}")
     check_limit(limit)
 
-    name = check_group(group)
-    has_index = name and "by_group" in definition.indexes
-    index, parts = (definition.cls.by_group, [name, status]) if has_index else (definition.cls.by_status, [status])
+    group_name = check_group(group)
+    has_index = group_name and "by_group" in definition.indexes
+    index, prefix = (
+        (definition.cls.by_group, [group_name, status]) if has_index else (definition.cls.by_status, [status])
+    )
     # Without an index by group, the search also returns runs of other groups, which must not count toward ``limit``.
-    rows_max = None if name and not has_index else limit
-    matches = index.find(*filter(None, parts), reverse=reverse, limit=rows_max, cursor=cursor)
-    return RunListing(definition.name, matches, name, limit)
+    rows_max = None if group_name and not has_index else limit
+    matches = index.find(*filter(None, prefix), reverse=reverse, limit=rows_max, cursor=cursor)
+    return RunListing(definition.name, matches, group_name, limit)
