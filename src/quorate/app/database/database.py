@@ -36,12 +36,12 @@ H = TypeVar("H", bound=WorkflowHandle[Any, Any])
 ARGUMENTS_BYTES_MAX: Final = 1_000_000
 """The size limit of a message's arguments.
 
-The relay later stores the message as one value in the app's store. The sender does not know that store's limit, so it
-applies this fixed one.
+The relay later stores the message as one value in the app's store. The sending process does not know how large a value
+that store accepts, so it applies this fixed limit.
 """
 _START_METHODS: Final = ("start", "start_with", "execute")
 _CALLER_OF_SENT_RUNS: Final = DetachedCaller(missing="wait")
-"""The handles that ``send`` returns make their calls through this. Their ``result()`` waits for the run to exist."""
+"""The caller used by the run handles that ``send`` returns. It makes their ``result()`` wait until the run exists."""
 
 
 @final
@@ -57,7 +57,7 @@ class Database:
         self.own_pool: Callable[[], object] | None = None
         """A function that returns the pool, or None if workers provide the pool as a resource. Only Django sets it."""
         self._app = app
-        self._owner = rows.app_column_value(app.name, name)
+        self._owner = rows.app_column_value(app.name, name)  # the value of the column `app` in the inserted rows
         self._definitions = definitions
         # The code that checks and encodes a message expects the state of a sending component. There is no such
         # component here, so build an empty state for the relay, with no store behind it.
@@ -81,10 +81,10 @@ class Database:
         * ``arguments``, ``named``: the arguments of that method. ``after=`` and ``deadline=`` count from now.
 
         This inserts one row, and needs neither a worker nor a running app. If the message starts a run, returns the
-        run's handle, whose ``result()`` also waits for the delivery. Otherwise returns None.
+        run's handle, whose ``result()`` also waits for the message to be delivered. Otherwise returns None.
 
-        Raises InvalidArgument if the connection, the method or its arguments do not fit, LimitExceeded if they are too
-        large, ConfigError if the table is missing, and the other errors of the driver.
+        Raises InvalidArgument if the connection, the method or its arguments are invalid, LimitExceeded if the
+        arguments are too large, ConfigError if the table is missing, and the other errors of the driver.
         """
         sql, message = self._prepare(connection, True, method, arguments, named)
         with tables.explaining_missing_tables(self.name):
@@ -112,11 +112,11 @@ class Database:
     def _prepare(
         self, connection: Any, is_async: bool, method: Any, arguments: tuple[Any, ...], named: dict[str, Any]
     ) -> tuple[SqlConnection, StoredMessage]:
-        sql = connection_of(connection)
-        if sql.is_async is not is_async:
-            kind, call = ("async", "await {}.send") if sql.is_async else ("sync", "{}.send_sync")
+        sql_connection = connection_of(connection)
+        if sql_connection.is_async is not is_async:
+            kind, call = ("async", "await {}.send") if sql_connection.is_async else ("sync", "{}.send_sync")
             raise InvalidArgument(f"the connection is {kind}: write `{call.format(self.name)}(connection, ...)`")
-        check_dialect(sql.dialect)
+        check_dialect(sql_connection.dialect)
         if isinstance(method, (Task, TaskHandle, WorkflowHandle)):
             raise InvalidArgument(f"cannot send to {method!r}: pass its .start, and then the arguments")
         if (create := getattr(method, "__quorate_message__", None)) and hasattr(method, "__self__"):
@@ -136,7 +136,7 @@ class Database:
         sent_at, headers = now().timestamp(), self._app.extensions.outgoing_headers()
         if definition.is_workflow and message.method == "start_with":
             data = _with_send_time(sent_at, data)
-        return sql, msgspec.structs.replace(message, arguments=data, sent_at=sent_at, headers=headers)
+        return sql_connection, msgspec.structs.replace(message, arguments=data, sent_at=sent_at, headers=headers)
 
     def _handle_if_start(self, message: StoredMessage, method: Any) -> WorkflowHandle[Any, Any] | None:
         definition = self._definitions[message.component]
@@ -189,8 +189,8 @@ class Database:
 
 def _with_send_time(moment: float, data: bytes) -> bytes:
     """Return the arguments of ``start_with``, changed so that ``after`` and ``deadline`` count from ``moment``."""
-    input, encoded, *notes = msgspec.msgpack.decode(data, type=list[msgspec.Raw])
-    options = msgspec.msgpack.decode(encoded, type=StartOptions)
+    input, encoded_options, *other_arguments = msgspec.msgpack.decode(data, type=list[msgspec.Raw])
+    options = msgspec.msgpack.decode(encoded_options, type=StartOptions)
     if not options.after and options.deadline is None:
         return data
-    return msgspec.msgpack.encode([input, msgspec.structs.replace(options, since=moment), *notes])
+    return msgspec.msgpack.encode([input, msgspec.structs.replace(options, since=moment), *other_arguments])

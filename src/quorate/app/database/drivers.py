@@ -4,8 +4,8 @@ A driver is recognized by the names of its classes, so Quorate never imports a d
 Statements have ``?`` as their placeholder. No statement depends on session state, so all of them work through PgBouncer
 in transaction mode.
 
-A sequence of statements is written once, as a *script*: a generator that yields each statement with its parameters, and
-receives its rows. Sync and async connections both run scripts.
+A sequence of statements is written as a *script*: a generator that yields each statement with its parameters, and
+receives the resulting rows. Sync and async connections can both run a script, so no SQL logic is written twice.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ T = TypeVar("T")
 Dialect: TypeAlias = Literal["postgresql", "sqlite"]
 Rows: TypeAlias = Sequence[Sequence[Any]]
 Script: TypeAlias = Generator[tuple[Any, ...], Rows, T]
-"""A generator that yields SQL statements as ``(text, *parameters)``, and is sent the rows of each.
+"""A generator that yields SQL statements as ``(text, *parameters)``, and receives the result rows of each.
 
 If a statement fails, the error is raised to the code that runs the generator, not inside the generator.
 """
@@ -231,7 +231,7 @@ class SqlPool(abc.ABC):
         """
 
     def reading(self) -> Any:
-        """Like :meth:`transaction`, but for a single read. It opens no transaction if the driver allows that."""
+        """Like :meth:`transaction`, but for a single read. If possible, the read runs outside a transaction."""
         return self.transaction(writes=False)
 
     async def run(self, script: Script[T], context: Any, thread: Executor | None = None) -> T:
@@ -267,7 +267,7 @@ class SqlPool(abc.ABC):
 
         SQLite is always serializable, so it ignores ``isolation``. To take SQLite's write lock now, the transaction is
         restarted with ``BEGIN IMMEDIATE``. ``is_open()`` returns whether the driver has already sent its own ``BEGIN``,
-        which must be rolled back first.
+        which must be rolled back first. The default, ``bool``, returns False.
         """
         if self.dialect == "sqlite":
             if writes and is_open():
@@ -464,13 +464,13 @@ def _library_of(value: object) -> str:
 
 @functools.lru_cache(maxsize=64)  # called for every Database.send()
 def _driver_class_name(cls: type) -> str:
-    """Return the name of the first supported class among a class and its bases, or else its own name."""
+    """Return ``library.Class`` for the first supported driver class in the MRO of ``cls``, or else for ``cls``."""
     names = [f"{base.__module__.partition('.')[0]}.{base.__name__}" for base in cls.__mro__]
     return next((name for name in names if name in CONNECTION_WRAPPERS or name in POOL_WRAPPERS), names[0])
 
 
 def connection_of(raw: Any) -> SqlConnection:
-    """Wrap an open connection or session of the caller. Raises InvalidArgument for anything else."""
+    """Wrap a driver's open connection or session. Raises InvalidArgument for anything else."""
     if isinstance(raw, SqlConnection):
         return raw
     name = _driver_class_name(type(raw))  # type: ignore[arg-type]

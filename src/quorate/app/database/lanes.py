@@ -1,9 +1,9 @@
 """Chooses the rows to relay next, so that an absent, slow or outdated receiver delays only its own rows.
 
-The outbox rows for one component are a *lane*, and a *receiver* is one key or daemon of that component. Lanes take
-turns, and a lane whose component has no worker is not read at all. Within a lane the oldest rows go first. If some of
-those rows have to wait, the lane is also *searched*: it is read sorted by receiver, so that the next query can skip all
-remaining rows of a blocked receiver.
+Each row of the outbox table is addressed to a *receiver*: one key or daemon of a component. The components are read
+round-robin, and a component that has no worker is not read at all. A component's rows (its *lane*) are read oldest
+first. If some of them have to wait, they are also read sorted by receiver, so that the next query can skip all
+remaining rows of a blocked receiver. This second read is called the *search*.
 
 In both orders, a receiver's oldest row comes first. If a row has to wait, so do the later rows for its receiver.
 """
@@ -22,13 +22,13 @@ __all__ = ["InFlight", "RowSelection"]
 PAGE_ROWS: Final = 256
 """How many rows of the outbox table one query reads."""
 SEARCH_PAGES: Final = 4
-"""How many extra pages the relay reads for one component in one poll, to find rows behind blocked receivers."""
+"""How many extra pages the relay reads for one component in one poll, to get past the rows of blocked receivers."""
 RECEIVERS_MAX: Final = 2000
 """How many receivers of one component may have messages that are relayed and not yet delivered."""
 RECEIVER_MESSAGES_MAX: Final = 128
 """How many relayed and undelivered messages one receiver may have."""
 COMPONENT_MESSAGES_MAX: Final = 4000
-"""With this many undelivered messages in a component, only receivers that have none get a new message."""
+"""Once a component has this many undelivered messages, a row is relayed only if its receiver has no such message."""
 OVERHEAD_BYTES: Final = 128
 """The bytes that a stored message is assumed to need in addition to its row's ``receiver`` and ``message``."""
 
@@ -78,7 +78,7 @@ class RowSelection:
     With a sync driver, the selection runs in a thread.
 
     ``find_obstacle(component, row)`` returns why the row cannot be delivered, or an empty string if it can. With
-    ``row=None`` it answers for the whole component. As ``positions``, pass the previous ``RowSelection.positions``.
+    ``row=None`` it answers for the whole component. ``positions`` is that attribute of the previous selection.
     """
 
     def __init__(
@@ -107,15 +107,17 @@ class RowSelection:
     def select(self) -> Script[None]:
         """Fill ``rows`` from one component after another, until the commit is full."""
         components = dict.fromkeys((yield from self._table.components()), b"")
-        previous = {component: position for component, position in self.positions.items() if component in components}
-        self.positions = {component: b"" for component in components if component not in previous} | previous
+        old_positions = {
+            component: position for component, position in self.positions.items() if component in components
+        }
+        self.positions = {component: b"" for component in components if component not in old_positions} | old_positions
         for component in list(self.positions):
             if obstacle := self._find_obstacle(component, None):
                 self.obstacles[component] = obstacle
             elif not (self.is_commit_full or self._in_flight.is_full(component)):
-                count = len(self.rows)
+                rows_before = len(self.rows)
                 position = yield from self._read_component(component, self.positions[component])
-                if len(self.rows) > count:  # this component has had its turn, so the next poll reads it last
+                if len(self.rows) > rows_before:  # this component has had its turn, so the next poll reads it last
                     del self.positions[component]
                 self.positions[component] = position
 
@@ -130,8 +132,8 @@ class RowSelection:
             return position
         for _ in range(SEARCH_PAGES if len(page) == PAGE_ROWS else 0):
             page = yield from self._table.by_receiver(component, position, PAGE_ROWS)
-            if (unread := self._select_rows(page, blocked_receivers)) is not None:
-                return unread.receiver
+            if (first_left_out := self._select_rows(page, blocked_receivers)) is not None:
+                return first_left_out.receiver
             if len(page) < PAGE_ROWS:
                 return b""
             position = page[-1].receiver + b"\0"
@@ -139,7 +141,7 @@ class RowSelection:
         return position if len(page) == PAGE_ROWS else b""
 
     def _select_rows(self, page: list[OutboxRow], blocked_receivers: set[bytes]) -> OutboxRow | None:
-        """Choose the rows of a page that can be relayed now. Returns the first row that no longer fits, if any."""
+        """Choose the rows of a page that can be relayed now. If the commit fills up, return the first row left out."""
         for row in page:
             if row.receiver in blocked_receivers or row.number in self.rows:
                 continue

@@ -1,8 +1,9 @@
-"""Makes the SQL of a step commit once, with a row in ``quorate_marks``: the step's *mark*.
+"""Keeps the SQL of a step from committing twice, with a row in ``quorate_marks``: the step's *mark*.
 
-The step's transaction inserts the mark before the step's code runs, and stores the result in it afterward. The worker
-deletes the mark when the outcome is in the journal. :meth:`DatabaseMarks.sweep` deletes the marks that are left over
-after a crash, a ``resume()`` or the erasure of a run. ``workflows/attempts/transaction.py`` explains why this works.
+The step's transaction inserts the mark before the step's code runs, and stores the step's result in the mark
+afterward. The worker deletes the mark once the step's outcome is in the run's journal.
+:meth:`DatabaseMarks.sweep` deletes the marks that are left over after a crash, a ``resume()`` or the erasure of a run.
+``workflows/attempts/transaction.py`` explains why this works.
 """
 
 from __future__ import annotations
@@ -94,11 +95,11 @@ class DatabaseMarks:
         self._run_script = run_script
         self._start_task = start
         self._write_lock: Any = asyncio.Lock() if pool.dialect == "sqlite" else contextlib.nullcontext()
-        """SQLite allows one writer and makes the others poll, so this worker's writers wait here instead."""
+        """Queues this worker's writes to SQLite, which allows one writer at a time and would make the others poll."""
         self._pool_limit: Any = self._write_lock
         """Limits the steps' transactions, so that one connection of the pool stays free for the outbox relay.
 
-        Steps wait here, because in the pool's own queue they would delay the relay.
+        If steps waited in the pool's own queue instead, the relay would have to wait behind them for a connection.
         """
         if pool.dialect == "postgresql" and pool.size is not None:
             self._pool_limit = asyncio.Semaphore(max(pool.size - 1, 1))
@@ -106,7 +107,7 @@ class DatabaseMarks:
         self._removal_task: asyncio.Task[None] | None = None
 
     def check_step(self, shown: str, is_async: bool) -> None:
-        """Raise ConfigError if the step is async and the database's driver is not, or the reverse."""
+        """Raise ConfigError if the step named ``shown`` is async and the database's driver is not, or the reverse."""
         if is_async != self._pool.is_async:
             kind, other = ("sync", "a plain `def`") if is_async else ("async", "`async def`")
             raise ConfigError(
@@ -114,7 +115,7 @@ class DatabaseMarks:
                 "a pool of the other kind"
             )
 
-    # An attempt
+    # Running an attempt of a step
 
     async def run(self, transaction: StepTransaction, code: Callable[[Any], Any]) -> bytes:
         """Run a step's code in a transaction, and return its encoded result; see :class:`Marks`.
@@ -150,15 +151,15 @@ class DatabaseMarks:
     async def _hold_pool_limit_for_thread(self) -> AsyncIterator[None]:
         """Hold ``_pool_limit`` for a step that runs in a thread.
 
-        The step already counts against the worker's limit on threads. While it waits here, it lets another function use
-        its share of that limit, because the steps that it waits for may need a thread to finish.
+        The step already counts against the worker's limit on threads. While the step waits for ``_pool_limit``, it
+        lends its thread slot to another function, because the steps holding ``_pool_limit`` may need a slot to finish.
         """
         context: Any = current.get()
-        threads, place = context.runtime.threads, current_place.get()
-        lending = asyncio.get_running_loop().call_soon(threads.lend, place)
+        threads, thread_slot = context.runtime.threads, current_place.get()
+        scheduled_loan = asyncio.get_running_loop().call_soon(threads.lend, thread_slot)
         async with self._pool_limit:
-            lending.cancel()
-            threads.take_back(place)
+            scheduled_loan.cancel()
+            threads.take_back(thread_slot)
             yield
 
     async def _run_async(self, transaction: StepTransaction, code: Callable[[Any], Any]) -> bytes:
@@ -211,10 +212,10 @@ class DatabaseMarks:
             raise self._transaction_ended_error()
         if rows:
             return _Claim(result=bytes(rows[0][0]))
-        if self._pool.dialect == "postgresql":
+        if self._pool.dialect == "postgresql":  # the insert met a row, which has been deleted since
             raise Obstacle("another attempt has given the step its outcome")
         yield _INSERT, self._app, *mark
-        yield ("SAVEPOINT quorate_step",)
+        yield ("SAVEPOINT quorate_step",)  # releasing it fails if the step's code has ended the transaction
         return _Claim()
 
     def _store_result(self, mark: StepMark, claim: _Claim, result: bytes) -> Script[None]:
@@ -270,7 +271,7 @@ class DatabaseMarks:
             result: T = await self._run_script(script, self._pool.transaction("read committed"))
             return result
 
-    # Removing
+    # Deleting rows of quorate_marks
 
     def _delete(self, step_ids: Sequence[str]) -> Script[None]:
         text = f"DELETE FROM quorate_marks WHERE app = ? AND {_IS_STEP_IN_LIST[self._pool.dialect]}"
@@ -301,8 +302,8 @@ class DatabaseMarks:
     async def sweep(self, is_needed: Callable[[StepMark], Awaitable[bool]], previous_step_ids: set[str]) -> set[str]:
         """Delete the rows of ``quorate_marks`` that their runs no longer need, and return the step ids of the rest.
 
-        ``previous_step_ids`` is the result of the previous sweep. ``is_needed`` is called only for the rows in it.
-        Most newer rows are about to be deleted by their own workers.
+        ``previous_step_ids`` is the result of the previous sweep. ``is_needed`` is called only for those rows, because
+        most newer rows are about to be deleted by the workers that inserted them.
         """
 
         def read(after: str) -> Script[list[StepMark]]:

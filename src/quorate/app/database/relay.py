@@ -1,12 +1,12 @@
 """The singleton that turns the rows of the outbox into ordinary messages, exactly once.
 
 The relay polls the table ``quorate_outbox`` in *rounds*. Each round deletes the rows of the previous round, and reads
-the next rows. It then stores their messages and the rows' ids in one commit of the singleton. Those ids are the
+the next rows. It then stores their messages and the rows' ids in the app's store, in one commit. Those ids are the
 singleton's whole state, and the next commit replaces them. So after any crash, each row in the table either has no
 message yet, or is listed in that state and is deleted before anything is read.
 
-A former owner of the singleton may still read and delete rows. That is safe: the store refuses its commit, and it
-deletes only rows whose messages are already stored.
+A worker that has lost the singleton may still read and delete rows. That is safe: the app's store refuses that worker's
+commit, and the worker deletes only rows whose messages are already stored.
 """
 
 from __future__ import annotations
@@ -61,7 +61,7 @@ It is at least ``BUSY_SECONDS`` and at most ``IDLE_SECONDS``.
 RETRY_SECONDS: Final = 0.1
 RETRY_SECONDS_MAX: Final = 5.0
 TIMEOUT_SECONDS: Final = 30.0
-"""The time limit for one script of SQL statements."""
+"""The time limit for the SQL statements of one call of :meth:`Databases.run`."""
 SWEEP_SECONDS = 30.0
 """The interval between two searches for rows of ``quorate_marks`` that are no longer needed."""
 NEEDS_MARK_TIMEOUT_SECONDS: Final = 5.0
@@ -83,20 +83,20 @@ _log = logging.getLogger("quorate.app")
 def is_callable_from_outbox(definition: Definition, name: str) -> bool:
     """Return whether a row of the outbox may call this method.
 
-    The method must be idempotent. It must not be one of Quorate's internal methods, which middleware does not see. The
-    one exception is ``resume``.
+    The method must be idempotent. Quorate's internal methods (those that bypass middleware) are not allowed, except for
+    a workflow's ``resume``.
     """
     extensions, method = definition.app.extensions, definition.methods.get(name)
-    is_hidden = definition.extensions is not extensions or (definition.name, name) in extensions.hidden
-    return method is not None and method.is_exactly_once and (not is_hidden or name == "resume")
+    is_internal = definition.extensions is not extensions or (definition.name, name) in extensions.hidden
+    return method is not None and method.is_exactly_once and (not is_internal or name == "resume")
 
 
 @final
 class Databases:
     """The databases of one worker. ``pools`` has their pools by name, and ``relays`` the relays that run here.
 
-    For each sync pool, all queries of the outbox run in one thread. So they need only one connection, even if the
-    database driver keeps a connection for each thread.
+    Each sync pool gets one thread for all queries of the outbox. So the queries need only one connection, even if
+    the database driver keeps a connection for each thread.
     """
 
     def __init__(
@@ -216,7 +216,7 @@ class Relay(Component[None]):
         self._deleted_row_ids: list[RowId] | None = None
         """The relayed rows that are known to be deleted from the table. None before the first round."""
         self._search_positions: dict[str, bytes] = {}
-        """For each component with rows in the table, the receiver at which the next round continues to search."""
+        """The last :attr:`RowSelection.positions`: for each component, the receiver where the next poll reads on."""
         self._obstacles: dict[str, str] = {}
         """For each component whose rows cannot be delivered, the reason."""
         self._error, self._failures = "", 0
@@ -265,8 +265,8 @@ class Relay(Component[None]):
     async def first_message(self, component: str, key: bytes) -> bytes | None:
         """Return the arguments of the first message for a key that has been relayed but not yet delivered."""
         await self._key.load()
-        pair = pair_name(self._key.address, component, key, "", self._key.committed.series or 0)
-        entries = await self._key.messages_of(pair, 1)
+        name_prefix = pair_name(self._key.address, component, key, "", self._key.committed.series or 0)
+        entries = await self._key.messages_of(name_prefix, 1)
         return msgspec.msgpack.decode(entries[0].value or b"", type=StoredMessage).arguments if entries else None
 
     async def catch_up(self) -> None:
@@ -283,13 +283,13 @@ class Relay(Component[None]):
         del self._waiters[:count]
 
     def _note_delivery(self, receiver: Address, count: int) -> None:
-        place = receiver.slot.encode() if isinstance(receiver.slot, str) else b""
-        self._in_flight.add(receiver.component, place or receiver.key, -count)
+        daemon_host = receiver.slot.encode() if isinstance(receiver.slot, str) else b""
+        self._in_flight.add(receiver.component, daemon_host or receiver.key, -count)
         self._last_activity_at = time.monotonic()
 
     async def _poll(self) -> float:
         """Relay one batch of rows, and return the pause before the next poll, in seconds."""
-        began, waiters = time.monotonic(), len(self._waiters)
+        started_at, waiter_count = time.monotonic(), len(self._waiters)
         if self._activation.ending is not None:
             self._stop()
             return math.inf
@@ -300,32 +300,32 @@ class Relay(Component[None]):
             if text != self._error and not isinstance(error, Moved):
                 _log.warning("cannot relay the rows of the database %s: %s", self._name, text)
             self._error, self._failures = text, self._failures + 1
-            self._deleted_row_ids = self._deleted_row_ids and []
-            self._release_waiters(waiters)
+            self._deleted_row_ids = self._deleted_row_ids and []  # repeat the deletion, to be safe; None stays None
+            self._release_waiters(waiter_count)
             return backoff(self._failures, RETRY_SECONDS, RETRY_SECONDS_MAX)
         self._error, self._failures, now = "", 0, time.monotonic()
         if selection is not None and selection.rows:
             self._last_activity_at = now
-            # Pause unless more rows are waiting. The next poll deletes the relayed rows, and doing that at once would
-            # slow down the delivery of their messages.
+            # Poll again at once only if more rows are waiting. Otherwise pause: the next poll deletes the relayed rows,
+            # and that work would compete with the delivery of their messages.
             return 0.0 if selection.is_commit_full else BUSY_SECONDS
-        # The poll found only blocked rows, and has more to search. Pause three times as long as the poll
-        # took, so that this search uses at most a quarter of the time.
+        # The poll found only blocked rows, but has not read all rows yet. Pause three times as long as the poll took,
+        # so that the search for deliverable rows uses at most a quarter of the time.
         if selection is not None and selection.has_unfinished_search:
-            return 3 * (now - began)
-        self._release_waiters(waiters)
+            return 3 * (now - started_at)
+        self._release_waiters(waiter_count)
         return min(max((now - self._last_activity_at) / 10, BUSY_SECONDS), IDLE_SECONDS)
 
     async def _relay_one_round(self) -> RowSelection | None:
         key, databases, store = self._key, self.databases, self._key.slot.storage.store
         await key.load()
         state = key.committed.value
-        relayed = msgspec.msgpack.decode(state[0], type=list[RowId]) if state else []
+        relayed_ids = msgspec.msgpack.decode(state[0], type=list[RowId]) if state else []
         if self._deleted_row_ids is None:
             await databases.run(self._name, tables.warn_of_public_rights(self._pool.dialect, self._name))
             self._deleted_row_ids = []
-        undeleted = [] if relayed == self._deleted_row_ids else relayed
-        if not (undeleted or self._search_positions):  # the table was empty at the last poll
+        to_delete = [] if relayed_ids == self._deleted_row_ids else relayed_ids
+        if not (to_delete or self._search_positions):  # the table was empty at the last poll
             has_rows = await databases.run(self._name, self._table.has_rows(), self._pool.reading())
             if not has_rows:
                 return None
@@ -334,29 +334,29 @@ class Relay(Component[None]):
             self._table, self._in_flight.copy(), databases.find_obstacle, self._search_positions,
             int(min(store.entries_max, PAGE_ROWS)), min(store.value_max / 4, COMMIT_BYTES),
         )  # fmt: skip
-        transaction = self._pool.transaction("read committed", writes=bool(undeleted))
-        stored = await databases.run(self._name, self._delete_and_select_rows(undeleted, selection), transaction)
-        self._deleted_row_ids, self._search_positions = relayed, selection.positions
+        transaction = self._pool.transaction("read committed", writes=bool(to_delete))
+        messages = await databases.run(self._name, self._delete_and_select_rows(to_delete, selection), transaction)
+        self._deleted_row_ids, self._search_positions = relayed_ids, selection.positions
         self._report_obstacles(selection.obstacles)
-        if not stored.keys().isdisjoint(relayed):
+        if not messages.keys().isdisjoint(relayed_ids):
             raise ConfigError(
                 "a deleted row of quorate_outbox is still there: remove the table's policies and triggers"
             )
-        if rows := [row for row in selection.rows.values() if row[:2] in stored]:
-            await self._commit(state, rows, stored)
+        if rows := [row for row in selection.rows.values() if row[:2] in messages]:
+            await self._commit(state, rows, messages)
         return selection
 
-    def _delete_and_select_rows(self, undeleted: list[RowId], selection: RowSelection) -> Script[dict[RowId, bytes]]:
+    def _delete_and_select_rows(self, to_delete: list[RowId], selection: RowSelection) -> Script[dict[RowId, bytes]]:
         yield from self._table.set_transaction_options()
-        if undeleted:
-            yield from self._table.delete(undeleted)
+        if to_delete:
+            yield from self._table.delete(to_delete)
         yield from selection.select()
-        # Read the deleted rows too, to check that they are gone. A policy or a trigger can prevent a deletion without
-        # an error.
-        rows = [*undeleted, *selection.rows.values()]
+        # Read the deleted rows too, to check that they are gone. A row-level security policy or a trigger can prevent a
+        # deletion without an error.
+        rows = [*to_delete, *selection.rows.values()]
         return (yield from self._table.messages(rows)) if rows else {}
 
-    async def _commit(self, state: object, rows: list[OutboxRow], stored: Mapping[RowId, bytes]) -> None:
+    async def _commit(self, state: object, rows: list[OutboxRow], encoded_messages: Mapping[RowId, bytes]) -> None:
         """Commit the messages of ``rows``, and the rows' ids as the relay's new state.
 
         ``state`` is the relay's state from before the rows were read. Raises Moved if it has changed since.
@@ -365,17 +365,17 @@ class Relay(Component[None]):
         if not storage.formats.is_ready_for_messages:
             await storage.formats.prepare_message()
             await storage.formats.require("the outbox of a database")
-        while key.latest.is_erasing:  # an erase in progress would also delete the "failed" entries added below
+        while key.latest.is_erasing:  # finish erasing old state, or that would delete the new "failed" entries too
             await key.unbundle()
         if self._activation.ending is not None or not key.is_loaded or key.latest.value != state:
             raise Moved("another instance of the relay may have taken these rows")
         changes = Changes(schema=1, value=(msgspec.Raw(msgspec.msgpack.encode([row[:2] for row in rows])),))
         undecodable = []
         for row in rows:
-            message = self._message_of(row, stored[row[:2]], storage.clock.now())
+            message = self._message_of(row, encoded_messages[row[:2]], storage.clock.now())
             if message.error:
-                pair = pair_name(key.address, message.component, message.key, message.place, row.id)
-                changes.add(Entry("failed", b"%b%016x" % (pair, 1), message.encode()))
+                name_prefix = pair_name(key.address, message.component, message.key, message.place, row.id)
+                changes.add(Entry("failed", b"%b%016x" % (name_prefix, 1), message.encode()))
                 undecodable.append(message)
             else:
                 changes.messages.append(message)
@@ -388,12 +388,12 @@ class Relay(Component[None]):
     def _message_of(self, row: OutboxRow, data: bytes, now: float) -> StoredMessage:
         """Convert a row to a message. If the row cannot be decoded, the message's ``error`` says why.
 
-        The message's send time is ``now``, not the row's ``sent_at``. With an old send time, the receiver could suspect
-        that the message has crashed an earlier worker; see ``delivery/poison.py``.
+        The message's send time is ``now``, not the row's ``sent_at``. A message that was sent before its worker took
+        over is suspected of having crashed the previous worker; see ``delivery/poison.py``.
         """
         receiver = self.databases.address_of(row)
-        place = receiver.slot if isinstance(receiver.slot, str) else ""
-        fields = new_message_id(), row.component, receiver.key, place, row.method
+        daemon_host = receiver.slot if isinstance(receiver.slot, str) else ""
+        fields = new_message_id(), row.component, receiver.key, daemon_host, row.method
         try:
             self.databases.check_key(row)
             arguments, headers, signature = decode_message(data)
@@ -402,9 +402,9 @@ class Relay(Component[None]):
         return StoredMessage(*fields, arguments, now, headers, signature=signature)
 
     async def _recount_in_flight(self) -> None:
-        """Rebuild ``_in_flight`` from the stored messages if its total differs from the stored count.
+        """Rebuild ``_in_flight`` by reading the relay's undelivered messages, if its total differs from their number.
 
-        That happens after the relay has moved, a commit has failed, or an operator has changed the messages.
+        They differ after the relay has moved, a commit has failed, or an operator has changed the messages.
         """
         unsent = self._key.latest.unsent
         if unsent == self._in_flight.totals.total() or (

@@ -1,8 +1,8 @@
 """A row of the outbox, and the statements that write and read it. docs/internals/formats.md describes the columns.
 
-A row gets its number at the insert and not at the commit, so a row with a lower number may appear at any time. Each
-read therefore begins with the oldest row of a receiver, and keeps no cursor. Numbers also repeat after a restore, so
-only the number and the random id together identify a row.
+A row gets its number at the insert and not at the commit, so a row with a lower number may appear at any time. The
+relay therefore cannot continue after the last number that it saw, and always reads from a receiver's oldest row.
+Numbers also repeat after a backup is restored, so only the number and the random id together identify a row.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ RowId: TypeAlias = tuple[int, int]
 """The columns ``number`` and ``id``, which together identify a row."""
 
 decode_message: Final = msgspec.msgpack.Decoder(tuple[bytes, dict[str, str] | None, bytes]).decode
-"""Decodes the column ``message`` into the arguments (still encoded), the headers and the signature."""
+"""Decodes the column ``message`` into the arguments (still encoded), the headers and the method's signature."""
 
 _INSERT: Final = """INSERT INTO quorate_outbox (id, app, component, receiver, method, sent_at, format, message)
     VALUES (?, ?, ?, ?, ?, ?, ?, ?)"""
@@ -61,8 +61,8 @@ _SELECT_COMPONENTS: Final = f"""WITH RECURSIVE names (name) AS (
     WHERE name IS NOT NULL
 ) SELECT name FROM names WHERE name IS NOT NULL"""
 
-# Both parameters are the same component. With "=" instead of BETWEEN, PostgreSQL might scan the primary key, and so
-# pass over the rows of all other components. The SQLite query repeats its condition, so that it too takes both.
+# Both parameters are the same component. With "=" instead of BETWEEN, PostgreSQL might scan the primary key, which
+# reads the rows of all other components too. The SQLite query repeats its condition only to take the same parameters.
 _BY_AGE: Final[dict[Dialect, str]] = {
     "postgresql": f"{_FROM_APP_ROWS} AND component BETWEEN ? AND ? ORDER BY component, number",
     "sqlite": f"{_FROM_APP_ROWS} AND component = ? AND component = ? ORDER BY number",
@@ -95,8 +95,8 @@ class OutboxRow(NamedTuple):
 def app_column_value(app: str, database: str) -> str:
     """Return the value of the column ``app``.
 
-    It includes the database's name, because two declared databases may share a table, and each row must have only one
-    relay.
+    It includes the name given to ``app.database()``. Two such names may refer to the same SQL database, and each has a
+    relay of its own, which must read only its own rows.
     """
     return f"{app}/{database}"
 
@@ -135,7 +135,7 @@ class OutboxTable(NamedTuple):
     def set_transaction_options(self) -> Script[None]:
         """On PostgreSQL, make the current transaction use indexes, time out if it stalls, and commit synchronously.
 
-        Call this before the methods below.
+        Call this at the start of a transaction that selects or deletes rows to relay.
         """
         if self.dialect == "postgresql":
             yield (_SET_OPTIONS,)
@@ -155,7 +155,7 @@ class OutboxTable(NamedTuple):
         return list(map(_row_of, rows))
 
     def messages(self, rows: Sequence[Sequence[object]]) -> Script[dict[RowId, bytes]]:
-        """Return the column ``message`` of ``rows``, by number and id. The query matches only the numbers."""
+        """Return the column ``message`` of ``rows``, by number and id. Rows are looked up by number alone."""
         numbers = ",".join([str(row[0]) for row in rows])
         stored = yield f"SELECT number, id, message FROM quorate_outbox WHERE number {_IN_LIST[self.dialect]}", numbers
         return {(number, id): _as_bytes(message) for number, id, message in stored}
@@ -171,8 +171,13 @@ class OutboxTable(NamedTuple):
         waiting = WorkCount()
         yield from self.set_transaction_options()
         for component in (yield from self.components()):
-            first = f"SELECT sent_at {_BY_AGE[self.dialect]} LIMIT {COUNTED_MAX}"
-            [(count, sent_at)] = yield f"SELECT count(*), min(sent_at) FROM ({first}) t", self.app, component, component
+            query = f"SELECT sent_at {_BY_AGE[self.dialect]} LIMIT {COUNTED_MAX}"
+            [(count, sent_at)] = yield (
+                f"SELECT count(*), min(sent_at) FROM ({query}) t",
+                self.app,
+                component,
+                component,
+            )
             waiting.count, waiting.age = waiting.count + count, max(waiting.age, now - sent_at if count else 0.0)
             waiting.is_partial |= count == COUNTED_MAX
         return waiting

@@ -1,6 +1,6 @@
 """Quorate's tables in the user's database. They are created only when the user asks for it.
 
-Their names have no schema, so the connection's ``search_path`` finds them, like the user's own tables.
+Their names are not qualified with a schema, so the connection's ``search_path`` finds them, like the user's own tables.
 """
 
 from __future__ import annotations
@@ -34,8 +34,8 @@ INDEXES: Final = {
 INDEX_CONDITION: Final = "format > 0"
 """The condition of the partial indexes, which is true for all rows.
 
-A query can use those indexes only if it repeats this condition. A lookup by ``number`` omits it, which forces the use
-of the primary key. Otherwise a query plan that was made for an empty table might scan a whole index for the number.
+A query can use those indexes only if it repeats this condition. A lookup by ``number`` omits the condition, so that it
+has to use the primary key. Otherwise a plan that was cached while the table was empty might scan a whole other index.
 """
 
 # With an identity column, inserting needs no privilege on the sequence. The sequence has no cache, so a later row gets
@@ -51,7 +51,7 @@ _PUBLIC_ROLES: Final = (
 _REVOKE: Final = f"""DO $$ BEGIN
     EXECUTE 'REVOKE ALL ON %(fullname)s FROM ' || (SELECT string_agg(role, ', ') FROM {_PUBLIC_ROLES});
 END $$"""
-# Lists the public roles that have rights on the tables. That matters because a role that may insert rows can send
+# Lists which of PUBLIC, anon and authenticated have privileges on the tables. Any role that may insert rows can send
 # messages to the app.
 _PUBLIC_ROLES_WITH_RIGHTS: Final = f"""SELECT DISTINCT role FROM {_PUBLIC_ROLES}, unnest(ARRAY{[*COLUMNS]}) name
     WHERE has_any_column_privilege(role, to_regclass(name), 'SELECT, INSERT, UPDATE')
@@ -105,9 +105,12 @@ def declare(metadata: Any) -> list[Any]:
         "serial": sa.BigInteger().with_variant(sa.Integer(), "sqlite"), "bigint": sa.BigInteger(),
         "integer": sa.Integer(), "text": sa.Text(), "bytea": sa.LargeBinary(), "double precision": sa.Double(),
     }  # fmt: skip
-    partial: dict[str, Any] = {"postgresql_where": sa.text(INDEX_CONDITION), "sqlite_where": sa.text(INDEX_CONDITION)}
-    known = {table.name: table for table in metadata.tables.values()}
-    for name in [name for name in COLUMNS if name not in known]:
+    where: dict[str, Any] = {
+        "postgresql_where": sa.text(INDEX_CONDITION),
+        "sqlite_where": sa.text(INDEX_CONDITION),
+    }
+    tables_by_name = {table.name: table for table in metadata.tables.values()}
+    for name in [name for name in COLUMNS if name not in tables_by_name]:
         columns = [
             sa.Column(
                 column, types[type], *[sa.Identity()] * (type == "serial"), nullable=column in NULLABLE,
@@ -115,11 +118,11 @@ def declare(metadata: Any) -> list[Any]:
             )
             for column, type in COLUMNS[name].items()
         ]  # fmt: skip
-        indexes = [sa.Index(index, *names, **partial) for index, (table, names) in INDEXES.items() if table == name]
-        known[name] = sa.Table(name, metadata, *columns, *indexes)
+        indexes = [sa.Index(index, *names, **where) for index, (table, names) in INDEXES.items() if table == name]
+        tables_by_name[name] = sa.Table(name, metadata, *columns, *indexes)
         revoke = sa.DDL(_REVOKE)  # type: ignore[no-untyped-call]
-        sa.event.listen(known[name], "after_create", revoke.execute_if(dialect="postgresql"))
-    return [known[name] for name in COLUMNS]
+        sa.event.listen(tables_by_name[name], "after_create", revoke.execute_if(dialect="postgresql"))
+    return [tables_by_name[name] for name in COLUMNS]
 
 
 @contextlib.contextmanager

@@ -45,9 +45,9 @@ _ID_PATTERN: Final = re.compile(rf"({_QUEUE_PATTERN})-[0-9a-f]{{30}}")
 """A task's id begins with the name of its queue, and has fewer than 64 characters."""
 
 _apps: Final[dict[str, TaskApp]] = {}
-"""The apps by their backend's settings.
+"""The ``TaskApp`` for each combination of backend settings.
 
-Django creates a backend for each thread. Backends with equal settings share one app and one connection.
+Django creates a backend for each thread. Backends with equal settings share one Quorate app and one connection to it.
 """
 
 
@@ -76,8 +76,8 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]
         JSON, and LimitExceeded if they are too large.
         """
         self.validate_task(task)
-        tasks, now = self._task_app, q.now().timestamp()
-        if getattr(tasks.find_task(task.module_path), "func", None) is not task.func:
+        task_app, now = self._task_app, q.now().timestamp()
+        if getattr(task_app.find_task(task.module_path), "func", None) is not task.func:
             raise InvalidTask(
                 f"workers do not import the task {task.module_path}: declare it in the module `tasks` of an installed "
                 f'app, or add "{task.func.__module__}" to OPTIONS["modules"] of the backend {self.alias}'
@@ -85,7 +85,7 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]
         arguments = json.dumps(normalize_json([args, kwargs]))
         run_after = None if task.run_after is None else task.run_after.timestamp()
         enqueued = Enqueued(VERSION, task.module_path, arguments, task.queue_name, int(task.priority), now, run_after)
-        result = TaskState(tasks.send(enqueued), enqueued).to_result(task, self.alias)
+        result = TaskState(task_app.send(enqueued), enqueued).to_result(task, self.alias)
         signals.task_enqueued.send(type(self), task_result=result)
         return result
 
@@ -170,8 +170,8 @@ class TaskApp:
         """
         queue = enqueued.queue if enqueued.queue in self.queues else "default"
         definition, key = self.queues[queue].__quorate__, f"{queue}-{random_id(15)}".encode()
-        # Do not call at(). In a forked process it would reconnect to the app, and that fails if no worker is running.
-        # Inserting the row needs no such connection.
+        # Build the run's handle directly. In a forked process, Workflow.at() would reconnect to the app, which fails if
+        # no worker is running. Inserting the row needs no connection to the app.
         run: Any = q.WorkflowHandle(
             definition, self.app._detached_caller, key, definition.slot_of(key), CALL_TIMEOUT, None
         )
@@ -197,14 +197,14 @@ class TaskApp:
         if arguments is not None:
             return _undelivered_state(workflow, id, arguments)
         try:
-            return self._run_blocking(self._find_past_outbox(workflow, id))
-        except (NoQuorum, Unreachable) as error:  # on SQLite, the node runs in a worker and stops with it
+            return self._run_blocking(self._find_in_relay_or_run(workflow, id))
+        except (NoQuorum, Unreachable) as error:  # with SQLite, the Quorate node runs inside a worker and stops with it
             raise Unreachable(
                 f"cannot read the result {id}: no worker of the queue {match[1]!r} answers; start one with "
                 "`python manage.py quorate_worker`, and check that this process can reach it and the cluster"
             ) from error
 
-    async def _find_past_outbox(self, workflow: type[q.Workflow[Enqueued, str]], id: str) -> TaskState | None:
+    async def _find_in_relay_or_run(self, workflow: type[q.Workflow[Enqueued, str]], id: str) -> TaskState | None:
         with contextlib.suppress(q.NoSuchRun):  # most tasks already have a run, so try that before asking the relay
             return await _read_run(workflow.at(id))
         relay: Any = self.database.definition.cls
@@ -215,7 +215,7 @@ class TaskApp:
         return None
 
     def _run_blocking(self, call: Coroutine[Any, Any, T]) -> T:
-        """Run a call on this process's worker, or else on a client connection.
+        """Run the coroutine ``call`` and wait for it: in this process's worker, or else through a client connection.
 
         The call gets empty context variables. Otherwise, if a step is running in this thread, Quorate would treat the
         call as made by that step.
@@ -236,10 +236,11 @@ def _undelivered_state(workflow: Any, id: str, arguments: bytes) -> TaskState:
 async def _read_run(run: q.WorkflowHandle[Enqueued, str]) -> TaskState:
     journal, running_steps = await read_journal(run)
     record, program = journal.record, run._program
-    attempts = await read_attempts(run)  # read second, so it includes the attempt behind any outcome in the journal
+    attempts = await read_attempts(run)  # read after the journal, so that an outcome never lacks its attempt
     state = TaskState(run.id, program.decode(journal.entries[INPUT].value, Enqueued, "the input"), attempts=attempts)
     if record.ended is None:
         entries = [*(journal.entries | running_steps).values(), *(() if running_steps else record.waits)]
+        # An entry without a position has no outcome yet. With ``until``, it waits, for example for its next attempt.
         is_waiting = any(not entry.position and (entry.until is not None or entry.kind == "sleep") for entry in entries)
         return state._replace(
             status="RUNNING" if attempts and record.status == "running" and not is_waiting else "READY"
@@ -247,6 +248,6 @@ async def _read_run(run: q.WorkflowHandle[Enqueued, str]) -> TaskState:
     state, end = state._replace(finished_at=record.ended), journal.entries[END]
     if end.error is None:
         return state._replace(status="SUCCESSFUL", value=program.decode(end.value, str, "the result"))
-    is_recorded = end.error.kind == "StepFailed" and attempts and attempts[-1].error_class
-    errors = [] if is_recorded else [(f"quorate.errors.{end.error.kind}", end.error.message)]
+    is_error_in_attempts = end.error.kind == "StepFailed" and attempts and attempts[-1].error_class
+    errors = [] if is_error_in_attempts else [(f"quorate.errors.{end.error.kind}", end.error.message)]
     return state._replace(status="FAILED", errors=errors)

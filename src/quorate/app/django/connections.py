@@ -1,4 +1,4 @@
-"""Uses a database from Django's settings for an app's transactions, and to store the state of its workers."""
+"""Lets a Quorate app use a database in Django's settings, both for transactions and to store the app's state."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ def dialect_of(alias: str) -> Dialect:
 def _usable_alias(alias: str) -> str:
     """Return the alias, or raise ConfigError if it names an in-memory SQLite database.
 
-    In such a database, a write fails at once if a worker's thread is reading at that moment.
+    A worker cannot use such a database, because a write fails at once if another thread is reading.
     """
     if dialect_of(alias) == "sqlite" and connections[alias].is_in_memory_db():
         raise ConfigError(
@@ -87,7 +87,7 @@ def _configured_url() -> str | None:
 def node_directory(alias: str) -> str | None:
     """Return the data directory of the Quorate node that runs inside a worker, or None if no such node is needed.
 
-    It is needed only with SQLite and without QUORATE_URL. Raises ConfigError for an unknown or unsupported database.
+    Only SQLite without QUORATE_URL needs the node. Raises ConfigError for an unknown or unsupported database.
     """
     if _configured_url() or dialect_of(alias) != "sqlite":
         return None
@@ -103,7 +103,7 @@ def url(alias: str = "default") -> str:
     ``alias``. For PostgreSQL it is the database's own URL, including the password. For SQLite it is the socket of the
     Quorate node whose data directory is next to the database file.
 
-    Raises ConfigError for an unknown alias, another kind of database, or a path that does not suit a socket.
+    Raises ConfigError for an unknown alias, another kind of database, or a path unsuitable for a Unix socket.
     """
     if configured := _configured_url():
         return configured

@@ -1,4 +1,4 @@
-"""Finds and checks the apps that the settings name. Django's task API is imported only if ``TASKS`` is set."""
+"""Finds and checks the Quorate apps in Django's settings. Django's task API is imported only if ``TASKS`` is set."""
 
 from __future__ import annotations
 
@@ -44,13 +44,13 @@ def find_configured_app() -> App | None:
 
 
 def check_project(**kwargs: Any) -> list[Any]:
-    """Report settings that would keep a worker from starting, or let its writes make other transactions fail."""
+    """Report settings with which a worker cannot start, or with which its writes make SQLite transactions fail."""
     try:
-        own_app = find_configured_app()
+        project_app = find_configured_app()
         # Skip the backends that have errors, because Django's own check reports those.
         backends = [backend for backend in find_backends() if not backend.check()]
         app_aliases = [(backend.app, backend._task_app.database.name) for backend in backends]
-        app_aliases += [] if own_app is None else [(own_app, "default")]
+        app_aliases += [] if project_app is None else [(project_app, "default")]
         names = [app.name for app, _ in app_aliases]
         for app, alias in app_aliases:
             if names.count(app.name) > 1:
@@ -58,7 +58,7 @@ def check_project(**kwargs: Any) -> list[Any]:
             if is_postgres(url(alias)) and importlib.util.find_spec("asyncpg") is None:
                 raise ConfigError("workers that keep their state in PostgreSQL need asyncpg: pip install asyncpg")
         aliases = {name for app, _ in app_aliases for name, database in app.databases.items() if database.own_pool}
-        on_sqlite = [alias for alias in sorted(aliases) if dialect_of(alias) == "sqlite"]
+        sqlite_aliases = [alias for alias in sorted(aliases) if dialect_of(alias) == "sqlite"]
     except (ConfigError, ImportError) as error:
         return [checks.Error(str(error), id="quorate.E003")]
     return [
@@ -66,7 +66,7 @@ def check_project(**kwargs: Any) -> list[Any]:
             'a transaction that reads and then writes fails with "database is locked" while a worker writes',
             hint='Set "OPTIONS": {"transaction_mode": "IMMEDIATE"}.', obj=f'DATABASES["{alias}"]', id="quorate.W001",
         )
-        for alias in on_sqlite
+        for alias in sqlite_aliases
         if str(connections[alias].settings_dict["OPTIONS"].get("transaction_mode")).upper()
         not in ("IMMEDIATE", "EXCLUSIVE")
     ]  # fmt: skip

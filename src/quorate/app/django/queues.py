@@ -1,7 +1,8 @@
 """Each queue of Django's tasks is a workflow of one step, and each enqueued task is one of its runs.
 
-The journal has the input and the outcome. Django also asks for the worker and the traceback of each attempt, so the
-step emits those to the output ``attempts``. docs/internals/formats.md describes both records.
+The run's journal has the task's input and outcome. Django's ``TaskResult`` also needs the worker and the traceback of
+each attempt, so the step emits those to the workflow's output ``attempts``. docs/internals/formats.md describes
+:class:`Enqueued` and :class:`AttemptRecord`.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ __all__ = ["VERSION", "AttemptRecord", "AttemptRunner", "Enqueued", "TaskState",
 VERSION: Final = 1
 """The version of the layout of :class:`Enqueued`."""
 TRACEBACK_BYTES_MAX: Final = 32_000
-"""A longer traceback is cut to its last bytes."""
+"""Only this many bytes at the end of a traceback are kept."""
 
 
 class Enqueued(msgspec.Struct, frozen=True):
@@ -102,13 +103,13 @@ def _to_datetime(seconds: float | None) -> datetime | None:
 
 
 async def read_attempts(run: q.WorkflowHandle[Enqueued, str]) -> list[AttemptRecord]:
-    """Return the attempts of a run so far. Unlike ``events()``, this does not wait for later ones."""
+    """Return the attempts of a run so far. Unlike ``run.events()``, this does not wait for future attempts."""
     attempts: dict[int, AttemptRecord] = {}
     after = 0
     while True:
         page = await run.caller.call(run, page_method(run.definition.name), ("attempts", after, 0.0), {})
         for item in page.items:
-            if not isinstance(item, tuple):  # a tuple only says that a retry began; earlier records remain valid
+            if not isinstance(item, tuple):  # a tuple is not a record, but a marker that the step was retried
                 attempt = run._program.decode(item, AttemptRecord, "an attempt")
                 attempts[attempt.number] = attempt
         if page.is_last or not page.items:
@@ -146,11 +147,11 @@ class AttemptRunner(NamedTuple):
         except (q.RetryAfter, concurrent.futures.CancelledError):  # CancelledError means that the worker is exiting
             raise
         except BaseException as error:
-            failed = _with_error(state.attempts[-1], error)
-            q.wait(workflow.attempts.emit(failed))
-            is_last = self.retry.attempts is not None and q.attempt() >= self.retry.attempts
-            if isinstance(error, q.GiveUp) or (is_last and not is_outage_or_refusal(error)):
-                self._send_task_finished(task, state._replace(status="FAILED", attempts=[*state.attempts[:-1], failed]))
+            record = _with_error(state.attempts[-1], error)
+            q.wait(workflow.attempts.emit(record))
+            is_last_attempt = self.retry.attempts is not None and q.attempt() >= self.retry.attempts
+            if isinstance(error, q.GiveUp) or (is_last_attempt and not is_outage_or_refusal(error)):
+                self._send_task_finished(task, state._replace(status="FAILED", attempts=[*state.attempts[:-1], record]))
             raise
         self._send_task_finished(task, state._replace(status="SUCCESSFUL", value=encoded))
         return encoded
@@ -164,7 +165,7 @@ async def _record_attempt_start(workflow: Any, worker: str) -> list[AttemptRecor
     """Record the start of an attempt, and return all attempts."""
     try:
         earlier_attempts = await read_attempts(workflow.at(workflow.id))
-    except QuorateError:  # the task has not run, so this must not use up an attempt
+    except QuorateError:  # the task's code has not run yet, so retry without counting a failed attempt
         raise q.RetryAfter(1.0) from None
     attempt = AttemptRecord(len(earlier_attempts) + 1, worker, q.now().timestamp())
     await workflow.attempts.emit(attempt)
@@ -172,7 +173,7 @@ async def _record_attempt_start(workflow: Any, worker: str) -> list[AttemptRecor
 
 
 async def _run_async_task(code: Coroutine[Any, Any, Any], seconds: float) -> Any:
-    """Run the code of an async task. As under ASGI, its queries get a thread and a connection of their own."""
+    """Run the code of an async task. Its ORM queries get their own thread and connection, as an ASGI request's do."""
 
     async def run() -> Any:
         try:

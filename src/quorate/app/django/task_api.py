@@ -1,4 +1,4 @@
-"""Django's task API: ``django.tasks`` since Django 6.0, and before that the backport, whose names differ in places."""
+"""Django's task API: ``django.tasks`` since Django 6.0, and otherwise ``django_tasks``, where some names differ."""
 
 from __future__ import annotations
 

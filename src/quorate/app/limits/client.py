@@ -1,10 +1,9 @@
 """The tickets of one worker. A ticket is a request for a permit. It lives in memory only, so its permit ends with the
 worker's session.
 
-A :class:`RemoteClient` keeps a stream open on which the limit's server sends grants. Such a stream is called a *link*.
-The client opens it with all its tickets, and then sends their changes in numbered updates. If the link breaks, the
-client opens a new one in the same way. So the server always learns all tickets, and the client never accepts a grant
-from an earlier link.
+A :class:`RemoteClient` keeps a stream open on which the limit's server sends grants. The client sends all its tickets
+when it opens the stream, and then sends their changes in numbered updates. If the stream breaks, the client opens a new
+one in the same way, so the server always learns all tickets. The client never accepts a grant from an earlier stream.
 """
 
 from __future__ import annotations
@@ -127,16 +126,16 @@ class LocalClient(PermitClient):
 
     def note_ask(self, waiter: Waiter) -> None:
         """Queue a new ticket, and grant it at once if a permit is free."""
-        has_others = bool(self._queue.lanes)
+        has_other_waiters = bool(self._queue.lanes)
         self._queue.add(waiter)
-        if not has_others:  # if others wait, either no permit is free, or a grant is already scheduled
+        if not has_other_waiters:  # if others wait, either no permit is free, or a grant is already scheduled
             self._grant()
 
     def note_release(self, waiter: Waiter) -> None:
         """Free the permit, but grant it to another ticket only in the next pass of the event loop.
 
-        A run may release many tickets in a row. A permit that one of them frees must not go to another that is about to
-        be released too.
+        A workflow run may release many tickets in a row. A freed permit must not go to a waiting ticket that the run is
+        about to release too.
         """
         self._queue.remove(waiter)
         if self._queue.lanes:
@@ -166,18 +165,18 @@ class RemoteClient(PermitClient):
         self._unsent_releases: list[int] = []
         self._must_send_update = asyncio.Event()
         self._must_reopen = asyncio.Event()
-        self._link_session_and_claim: object = None
-        """What :meth:`_find_session_and_claim` returned when the current stream was opened."""
-        self._link_numbers = itertools.count(1)
-        self._received_notice_count = 0
-        self._is_link_open = self._is_sending = self._has_rate = False
-        clients.watcher.listen(self._check_link)
+        self._stream_session_and_owner: object = None
+        """What :meth:`_find_session_and_owner` returned when the current stream was opened."""
+        self._stream_numbers = itertools.count(1)
+        self._received_message_count = 0
+        self._is_stream_open = self._is_sending = self._has_rate = False
+        clients.watcher.listen(self._reopen_if_outdated)
 
     @property
     def is_busy(self) -> bool:
         """Whether the stream is not open yet, or there are changes that the server has not received."""
         has_pending_update = self._is_sending or self._must_send_update.is_set()
-        return not self._is_link_open or has_pending_update or any(user.is_busy for user in self.joint_clients)
+        return not self._is_stream_open or has_pending_update or any(client.is_busy for client in self.joint_clients)
 
     def note_ask(self, waiter: Waiter) -> None:
         """Send a new ticket to the server with the next update."""
@@ -197,15 +196,15 @@ class RemoteClient(PermitClient):
             self._unsent_releases.append(waiter.number)
             self._must_send_update.set()
 
-    def _find_session_and_claim(self) -> tuple[int, object]:
+    def _find_session_and_owner(self) -> tuple[int, object]:
         """Return this worker's session (0 if it has none), and the record of which worker owns the limit's server."""
         table = self._clients.watcher.table
         worker = table.workers.get(self._clients.worker_name())
         return 0 if worker is None else worker.session, table.claim(self._definition.name, 0)
 
-    def _check_link(self) -> None:
+    def _reopen_if_outdated(self) -> None:
         """Reopen the stream if this worker has a new session, or the server has moved."""
-        if self._link_session_and_claim != self._find_session_and_claim():
+        if self._stream_session_and_owner != self._find_session_and_owner():
             self._must_reopen.set()
 
     async def run(self) -> None:
@@ -213,30 +212,30 @@ class RemoteClient(PermitClient):
         tasks, pause = self._clients.host.environment.tasks, RETRY_SECONDS
         while True:
             self._must_reopen.clear()
-            session, _ = self._link_session_and_claim = self._find_session_and_claim()
-            link = tasks.start(self._listen(session, next(self._link_numbers), pause))
-            link.add_done_callback(lambda _: self._must_reopen.set())
+            session, _ = self._stream_session_and_owner = self._find_session_and_owner()
+            listener = tasks.start(self._listen(session, next(self._stream_numbers), pause))
+            listener.add_done_callback(lambda _: self._must_reopen.set())
             try:
                 await self._must_reopen.wait()
             finally:
-                link.cancel()
-            await asyncio.wait([link])
-            pause = RETRY_SECONDS if self._is_link_open else min(2 * pause, RETRY_SECONDS_MAX)
-            self._is_link_open = False
+                listener.cancel()
+            await asyncio.wait([listener])
+            pause = RETRY_SECONDS if self._is_stream_open else min(2 * pause, RETRY_SECONDS_MAX)
+            self._is_stream_open = False
 
     def _build_call_arguments(self, method: str, seconds: float, *arguments: Any) -> Any:
         reference = self._clients.caller.reference(self._definition, b"", 0, seconds)
         return reference, self._definition.methods[method], arguments, {}
 
-    async def _listen(self, session: int, link: int, pause: float) -> None:
-        """Open stream number ``link``, and handle its grants until it ends. If it never opens, sleep for ``pause``."""
+    async def _listen(self, session: int, stream_id: int, pause: float) -> None:
+        """Open a stream, and handle its grants until it ends. If it fails to open, sleep for ``pause`` seconds."""
         host, waiters = self._clients.host, [ticket.waiter for ticket in self.tickets.values()]
         waiters.sort(key=lambda waiter: (waiter.state == WAITING, -waiter.priority, waiter.since))
-        first = sum(waiter.state != WAITING for waiter in waiters) + NEW_TICKETS_MAX
-        self._unsent_asks = {waiter.number: waiter for waiter in waiters[first:]}
-        self._unsent_starts, self._unsent_releases, self._received_notice_count = [], [], 0
+        initial_count = sum(waiter.state != WAITING for waiter in waiters) + NEW_TICKETS_MAX
+        self._unsent_asks = {waiter.number: waiter for waiter in waiters[initial_count:]}
+        self._unsent_starts, self._unsent_releases, self._received_message_count = [], [], 0
         arguments = self._build_call_arguments(
-            "attend", 3 * HEARTBEAT_SECONDS, session, link, self.bounds, waiters[:first]
+            "attend", 3 * HEARTBEAT_SECONDS, session, stream_id, self.bounds, waiters[:initial_count]
         )
         with contextlib.suppress(QuorateError), contextlib.ExitStack() as stack:
             async with contextlib.aclosing(self._clients.caller.stream(*arguments)) as stream:  # type: ignore[type-var]
@@ -244,16 +243,16 @@ class RemoteClient(PermitClient):
                     if not host.is_alive():
                         # This worker's session may have ended, and the server may have granted these permits to others.
                         break
-                    if not self._is_link_open:
-                        self._is_link_open = True
+                    if not self._is_stream_open:
+                        self._is_stream_open = True
                         self._must_send_update.set()
-                        stack.callback(host.environment.tasks.start(self._send_updates(session, link)).cancel)
+                        stack.callback(host.environment.tasks.start(self._send_updates(session, stream_id)).cancel)
                     self._handle_grants(turns)
-        if not self._is_link_open:
+        if not self._is_stream_open:
             await asyncio.sleep(pause)
 
     def _handle_grants(self, turns: Turns) -> None:
-        self._received_notice_count += 1
+        self._received_message_count += 1
         self._has_rate = turns.has_rate
         # A deployment may have just added a rate to the limit. The starts that are not reported yet count against that
         # rate, so report them now.
@@ -267,10 +266,10 @@ class RemoteClient(PermitClient):
             if (ticket := self.tickets.get(number)) is not None:
                 ticket.notify()
         if self._clients.host.environment.runtime.clock.is_manual:
-            # A test's clock waits until no message is in flight. The server knows that only if each is acknowledged.
+            # A test's clock advances only when no grant is in flight, so tell the server that this message has arrived.
             self._must_send_update.set()
 
-    async def _send_updates(self, session: int, link: int) -> None:
+    async def _send_updates(self, session: int, stream_id: int) -> None:
         for sequence in itertools.count(1):
             self._is_sending = False
             await self._must_send_update.wait()
@@ -278,20 +277,20 @@ class RemoteClient(PermitClient):
             asks = [
                 self._unsent_asks.pop(number) for number in list(itertools.islice(self._unsent_asks, NEW_TICKETS_MAX))
             ]
-            news = (asks, self._unsent_starts, self._unsent_releases, self._received_notice_count)
+            changes = (asks, self._unsent_starts, self._unsent_releases, self._received_message_count)
             self._unsent_starts, self._unsent_releases = [], []
             if not self._unsent_asks:
                 self._must_send_update.clear()
-            is_link_current = None
-            while is_link_current is None:
+            is_stream_current = None
+            while is_stream_current is None:
                 try:
                     arguments = self._build_call_arguments(
-                        "update", UPDATE_TIMEOUT_SECONDS, session, link, sequence, *news
+                        "update", UPDATE_TIMEOUT_SECONDS, session, stream_id, sequence, *changes
                     )
-                    is_link_current = await self._clients.caller.call(*arguments)
+                    is_stream_current = await self._clients.caller.call(*arguments)
                 except QuorateError:  # retry any error: a lost release would leak a permit  # noqa: PERF203
                     await asyncio.sleep(RETRY_SECONDS)
-            if not is_link_current:
+            if not is_stream_current:
                 self._must_reopen.set()
                 return
 
@@ -344,7 +343,7 @@ class LimitClients:
     def loads(self) -> dict[str, LimitLoad]:
         """Return the load figures of the limits whose servers run in this worker."""
         statuses = [server.summary() for server in self.servers]
-        return {one.name: msgspec.convert(one, LimitLoad, from_attributes=True) for one in statuses}
+        return {status.name: msgspec.convert(status, LimitLoad, from_attributes=True) for status in statuses}
 
     def _notify_servers(self) -> None:
         for server in list(self.servers):

@@ -1,6 +1,7 @@
 """The permits of a step that has both ``concurrency=`` and a limit.
 
-A *ticket* is one request for permits. It gets both permits at once, or holds neither.
+A *ticket* is one request for permits. It gets the permit of ``concurrency=`` and that of the limit at the same
+moment, and never holds only one. It first waits in the *backlog*, a queue inside the worker.
 
 ::
 
@@ -12,11 +13,11 @@ A worker is *full* if all permits of ``concurrency=`` are held. A full worker as
 passes one ticket on to the limit for each of its own free permits, in the order that ``queue.py`` defines. If the limit
 does not grant a ticket at once, perhaps because the ticket's group has reached ``per_group``, the ticket stays in the
 limit's queue, and the worker passes further tickets on. If a grant arrives while the worker is full, the worker returns
-it, and withdraws all its tickets that wait at the limit. So after a step has started and filled the worker, the worker
-returns only the grants that were already on their way.
+the permit, and withdraws all its tickets that wait at the limit. So a full worker wastes only that grant and any others
+that were already in flight.
 
-The server sees only ordinary requests and releases. It counts no start for a ticket that is released before its work
-has started. A ticket that is requested again keeps its original time, and so its position.
+The limit's server sees only ordinary requests and releases. A ticket that is released before its work has started does
+not count against a rate. A withdrawn ticket keeps its original time, and so regains its position in the limit's queue.
 """
 
 from __future__ import annotations
@@ -48,8 +49,8 @@ class JointClient(PermitClient):
         self._backlog = WaitQueue(Bounds(per_group=min(concurrency, remote.bounds.per_group or concurrency)))
         """The local queue that chooses the next ticket to pass on to the limit.
 
-        It counts each ticket that was passed on as a holder. Its ``per_group`` therefore bounds how many tickets of
-        one group and priority wait at the limit.
+        A "grant" of this queue means that the ticket is passed on. The queue's ``per_group`` therefore bounds how many
+        tickets of one group and priority wait at the limit.
         """
         self._backlog_entries: dict[int, Waiter] = {}
         """The backlog's entry for each waiting ticket. In this dict and the next three, the key is the ticket's number.
@@ -82,10 +83,10 @@ class JointClient(PermitClient):
 
     def note_ask(self, waiter: Waiter) -> None:
         """Add a new ticket to the backlog, from which it is later passed on to the limit."""
-        # In the backlog, treat each pair of a priority and a group as a separate group. Otherwise the tickets that a
-        # group has passed on to the limit would hold back that group's tickets of a higher priority.
-        lane = f"{waiter.priority} {waiter.group}"
-        entry = self._backlog_entries[waiter.number] = Waiter("", lane, waiter.priority, waiter.since, waiter.number)
+        # In the backlog, treat each pair of a priority and a group as a separate group. Otherwise a group's
+        # low-priority tickets that wait at the limit could use up per_group, and block its high-priority tickets.
+        pair = f"{waiter.priority} {waiter.group}"
+        entry = self._backlog_entries[waiter.number] = Waiter("", pair, waiter.priority, waiter.since, waiter.number)
         self._backlog.add(entry)
         self._ask_soon()
 
@@ -119,10 +120,11 @@ class JointClient(PermitClient):
         for number in [number for number, until in self._grant_expected_until.items() if until <= now]:
             del self._grant_expected_until[number]
             self._missed_grants += 1
-        # An unanswered request may be for a group that has reached per_group, so try further tickets. Send as many new
-        # requests as have gone unanswered. The total then doubles each time, and ten calls get past 1,000 such groups.
-        wanted = max(self._free_permits, self._missed_grants)
-        for entry in self._backlog.grant(wanted - len(self._grant_expected_until), now):
+        # A request may be unanswered because its group has reached per_group, so try the tickets of other groups. Send
+        # as many new requests as have gone unanswered. That doubles the total each time, so about ten calls of this
+        # method are enough to get past 1,000 full groups.
+        wanted_in_flight = max(self._free_permits, self._missed_grants)
+        for entry in self._backlog.grant(wanted_in_flight - len(self._grant_expected_until), now):
             waiter, notify = self.tickets[entry.number].waiter, functools.partial(self._on_limit_notice, entry.number)
             ticket = self._remote.ask(waiter.name, waiter.group, waiter.priority, waiter.since, notify)
             self._pending_requests[entry.number] = ticket
@@ -134,10 +136,8 @@ class JointClient(PermitClient):
     def _on_limit_notice(self, number: int) -> None:
         """Handle the limit's notice that the ticket ``number`` is granted, or soon will be."""
         ticket = self.tickets[number]
-        if (
-            number not in self._pending_requests
-        ):  # an advance notice that has arrived after the ticket was granted or withdrawn
-            return
+        if number not in self._pending_requests:
+            return  # a "granted soon" notice has arrived after the ticket was granted or withdrawn
         if not self._pending_requests[number].is_granted:
             if self._free_permits:
                 ticket.notify()
@@ -159,9 +159,8 @@ class JointClient(PermitClient):
         Otherwise the limit would keep granting permits that this worker cannot use.
         """
         while self._pending_requests:
-            number, ticket = (
-                self._pending_requests.popitem()
-            )  # in reverse order, so that the first ticket ends up in front
+            # Take the newest request first, so that the oldest ends up at the front of the backlog.
+            number, ticket = self._pending_requests.popitem()
             ticket.release()
             self._backlog_entries[number] = self._backlog.put_back(self._backlog_entries[number])
         self._grant_expected_until.clear()

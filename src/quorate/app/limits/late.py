@@ -1,8 +1,8 @@
 """Lets a worker host the limits that another version of the program adds after the worker has started.
 
 Every worker must be able to host every limit of the app. If the worker's code does not declare a limit, the worker
-hosts that limit without bounds. So the worker's runs can still release their permits of that limit, and queued runs
-continue when the deployment that added the limit is rolled back.
+hosts that limit without bounds. This lets the worker's runs release their permits of that limit. It also lets queued
+runs continue if the deployment that added the limit is rolled back.
 """
 
 from __future__ import annotations
@@ -60,8 +60,8 @@ class LateLimits:
         self._task.cancel()
 
     def _add_new_limits(self) -> None:
-        # Add each limit as soon as the placement table shows it. Otherwise a message to that limit would find it
-        # unknown here, and would not be retried until the limit's owner changes.
+        # Add each limit as soon as the placement table shows it. Otherwise a message to the limit would be refused
+        # here as having an unknown receiver, and would not be retried until the limit moves to another worker.
         table = self._clients.watcher.table
         if self._is_closed or self._seen_worker_changes == table.worker_changes:
             return
@@ -74,9 +74,9 @@ class LateLimits:
             self._has_new_limits.set()
 
     async def _update_offers(self) -> float:
-        """Announce the added limits that this worker does not offer yet. Return the seconds until the next try."""
+        """Announce that this worker can host the added limits, unless it has. Return the seconds until the next try."""
         worker = self._clients.watcher.table.workers.get(self._clients.worker_name())
-        if worker is not None and (missing := [one for one in self._added_limits if one.name not in worker.offers]):
+        if worker is not None and (missing := [new for new in self._added_limits if new.name not in worker.offers]):
             try:
                 await self._offer_limits(missing)
             except QuorateError as error:

@@ -25,7 +25,7 @@ __all__ = ["Limit", "LimitBlock", "Rate", "define_server", "open_clients", "reti
 BOUND_MAX: Final = 1_000_000_000
 """The largest value of ``concurrency=``, ``per_group=`` and the count of a rate."""
 TIMEOUT_SECONDS_MIN: Final = 0.25
-"""The shortest timeout of ``acquire()``. Even getting a free permit takes a request to the server."""
+"""``acquire()`` raises a shorter timeout to this, because even a free permit takes a request to the limit's server."""
 
 
 @final
@@ -126,8 +126,8 @@ class LimitBlock:
         limit, context = self._limit, current.get()
         runtime = limit.definition.runtime()
         if context is not None and context.barrier is not None:
-            # Wait until the changes that this code can see are durable. Inside a workflow's run(), barrier() makes the
-            # run stuck instead, because a workflow must use limit= rather than acquire().
+            # Wait until the changes that this code can see are durable. A workflow's run() must use limit= and not
+            # acquire(), so there barrier() rejects the call, which leaves the run stuck.
             await context.barrier()
         clients = limit.clients.get(runtime.threads)
         if clients is None or runtime.loop is not asyncio.get_running_loop():
@@ -185,17 +185,21 @@ def define_server(app: Declarer, name: str) -> Definition:
 def retired_limits(
     app: Declarer, definitions: Mapping[str, Definition], declarations: Mapping[str, Declaration]
 ) -> dict[str, Definition]:
-    """Return the limits that only other versions of the program declare.
+    """Return the component definitions of the limits that other versions of the program declare, but not this one.
 
     This worker has to host them too. Otherwise the runs in their queues might never be admitted.
     """
-    names = [name for name, one in declarations.items() if name.startswith(PREFIX) and one.kind == "singleton"]
+    names = [
+        name
+        for name, declaration in declarations.items()
+        if name.startswith(PREFIX) and declaration.kind == "singleton"
+    ]
     return {name: define_server(app, name.removeprefix(PREFIX)) for name in names if name not in definitions}
 
 
 @contextlib.contextmanager
 def open_clients(clients: LimitClients, limits: Mapping[str, Limit]) -> Iterator[None]:
-    """Add a client for each limit that a worker hosts. Until the ``with`` block ends, ``acquire()`` uses them."""
+    """Add a client for each limit that a worker hosts. ``acquire()`` uses these clients until the block ends."""
     threads = clients.host.environment.runtime.threads
     for name, definition in clients.host.definitions.items():
         if name.startswith(PREFIX):

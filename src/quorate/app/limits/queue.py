@@ -24,9 +24,9 @@ __all__ = ["WaitQueue"]
 GRANT_WINDOW_SECONDS: Final = 10.0
 """The window over which the grants per second are measured."""
 ADVANCE_NOTICE_SECONDS: Final = 0.25
-"""A waiter is notified this long before its expected turn, so that its run is loaded by then."""
+"""A waiter is notified this long before its expected grant, so that its worker has time to load the step's run."""
 ADVANCE_NOTICES_MAX: Final = 1000
-"""The maximum number of waiters that are notified at once that their permit will come soon."""
+"""At most this many waiters at a time are told that their permit will come soon."""
 
 _waiting_since: Final = operator.attrgetter("since")
 
@@ -35,8 +35,8 @@ _waiting_since: Final = operator.attrgetter("since")
 class _Lane:
     """The waiters of one group at one priority, oldest first.
 
-    Released waiters are removed lazily: when they reach the front, or make up most of the list. ``first`` is the index
-    of the front in ``waiters``, and ``size`` counts the waiters that still wait.
+    Granted and released entries stay in ``waiters`` until they make up most of the list. The entries before the index
+    ``first`` are known to wait no longer. ``size`` counts the entries that still wait.
     """
 
     __slots__ = ("first", "group", "priority", "size", "waiters")
@@ -68,14 +68,14 @@ class WaitQueue:
         """The waiters, by group and priority. The waiters of one group at one priority are called a *lane*."""
         self._holders_per_group: dict[str, int] = {}
         self._lanes_in_turn_order: dict[int, OrderedDict[str, _Lane]] = {}
-        """For each priority, the waiters of each group. The groups take turns, and the first one is served next."""
+        """For each priority, the waiters of each group. The groups are served round-robin, starting with the first."""
         self._priorities: list[int] = []
         """The keys of ``_lanes_in_turn_order``, in ascending order."""
         self._lanes_of_full_groups: dict[str, dict[int, _Lane]] = {}
         """The waiters that are passed over because their group has reached ``per_group``, by group and priority."""
         self._recent_grants = Starts()
         self._unused_grants = Starts()
-        self._given_advance_notice: set[Waiter] = set()
+        self._notified_waiters: set[Waiter] = set()
         self._last_advance_notice_at = -math.inf
 
     def set_bounds(self, bounds: Bounds) -> None:
@@ -86,7 +86,7 @@ class WaitQueue:
                 self._reopen_group(group)
 
     def add(self, waiter: Waiter, *, is_first: bool = False) -> None:
-        """Add a waiter, or a holder if it has a permit already.
+        """Queue a waiter. If the waiter already has its permit, record it as a holder instead.
 
         With ``is_first``, the waiter goes before other waiters with the same ``since``, instead of after them.
         """
@@ -96,7 +96,7 @@ class WaitQueue:
         lane = self.lanes.get((waiter.group, waiter.priority))
         if lane is None:
             lane = self.lanes[waiter.group, waiter.priority] = _Lane(waiter.group, waiter.priority)
-            self._join_turns(lane)
+            self._add_to_round_robin(lane)
         waiter.group = lane.group  # share one string among all waiters of the lane, to save memory
         insert = bisect.insort_left if is_first else bisect.insort_right
         insert(lane.waiters, waiter, lo=lane.first, key=_waiting_since)
@@ -109,12 +109,12 @@ class WaitQueue:
             self._shrink_lane(self.lanes[waiter.group, waiter.priority])
         elif state != RELEASED:
             del self.holders[waiter]
-            if held := self._holders_per_group.pop(waiter.group) - 1:
-                self._holders_per_group[waiter.group] = held
+            if permits_still_held := self._holders_per_group.pop(waiter.group) - 1:
+                self._holders_per_group[waiter.group] = permits_still_held
             self._reopen_group(waiter.group)
 
     def put_back(self, waiter: Waiter) -> Waiter:
-        """Undo a grant. Return a new waiter at the holder's old position, and give its group the next turn."""
+        """Undo a grant: queue a copy of the holder at its old position, and return the copy. Its group goes next."""
         self.remove(waiter)
         # A copy, because the lane's list may still contain the original.
         requeued = msgspec.structs.replace(waiter, state=WAITING)
@@ -128,16 +128,16 @@ class WaitQueue:
         if self.bounds.concurrency is not None:
             count_max = min(count_max, self.bounds.concurrency - len(self.holders))
         while len(granted) < count_max and self._priorities:
-            turns = self._lanes_in_turn_order[self._priorities[-1]]
-            lane = next(iter(turns.values()))
+            lanes_by_group = self._lanes_in_turn_order[self._priorities[-1]]
+            lane = next(iter(lanes_by_group.values()))
             if self.is_full(lane.group):
-                self._leave_turns(lane)
+                self._remove_from_round_robin(lane)
                 self._lanes_of_full_groups.setdefault(lane.group, {})[lane.priority] = lane
                 continue
             granted.append(waiter := lane.oldest)
             waiter.state = GRANTED
             self._add_holder(waiter)
-            turns.move_to_end(lane.group)
+            lanes_by_group.move_to_end(lane.group)
             self._shrink_lane(lane)
         if granted:
             self._recent_grants.add(now, len(granted), shortest=GRANT_WINDOW_SECONDS / 4, longest=GRANT_WINDOW_SECONDS)
@@ -163,8 +163,8 @@ class WaitQueue:
             return []
         count = min(self._recent_grants.count(now, ADVANCE_NOTICE_SECONDS), ADVANCE_NOTICES_MAX)
         upcoming_waiters = list(itertools.islice(self._waiters_in_grant_order(), count))
-        notified, self._given_advance_notice, self._last_advance_notice_at = (
-            self._given_advance_notice,
+        notified, self._notified_waiters, self._last_advance_notice_at = (
+            self._notified_waiters,
             set(upcoming_waiters),
             now,
         )
@@ -172,14 +172,15 @@ class WaitQueue:
 
     def _waiters_in_grant_order(self) -> Iterator[Waiter]:
         """Yield the waiters in about the order in which they will get permits."""
-        ready = (self._lanes_in_turn_order[priority].values() for priority in reversed(self._priorities))
+        eligible_lanes = (self._lanes_in_turn_order[priority].values() for priority in reversed(self._priorities))
         for lanes in itertools.chain(
-            ready, [(lane for full in self._lanes_of_full_groups.values() for lane in full.values())]
+            eligible_lanes,
+            [(lane for by_priority in self._lanes_of_full_groups.values() for lane in by_priority.values())],
         ):
-            turns = deque(map(iter, itertools.islice(lanes, ADVANCE_NOTICES_MAX)))
-            while turns:
-                if (waiter := next(lane := turns.popleft(), None)) is not None:
-                    turns.append(lane)
+            round_robin = deque(map(iter, itertools.islice(lanes, ADVANCE_NOTICES_MAX)))
+            while round_robin:
+                if (waiter := next(lane := round_robin.popleft(), None)) is not None:
+                    round_robin.append(lane)
                     yield waiter
 
     def _add_holder(self, waiter: Waiter) -> None:
@@ -192,7 +193,7 @@ class WaitQueue:
         if not lane.size:
             del self.lanes[lane.group, lane.priority]
             if self._lanes_of_full_groups.get(lane.group, {}).pop(lane.priority, None) is None:
-                self._leave_turns(lane)
+                self._remove_from_round_robin(lane)
             elif not self._lanes_of_full_groups[lane.group]:
                 del self._lanes_of_full_groups[lane.group]
         elif len(lane.waiters) > 2 * lane.size + 16:
@@ -201,17 +202,17 @@ class WaitQueue:
     def _reopen_group(self, group: str) -> None:
         """Let a group that had reached ``per_group`` take turns again."""
         for lane in self._lanes_of_full_groups.pop(group, {}).values():
-            self._join_turns(lane)
+            self._add_to_round_robin(lane)
 
-    def _join_turns(self, lane: _Lane) -> None:
+    def _add_to_round_robin(self, lane: _Lane) -> None:
         if lane.priority not in self._lanes_in_turn_order:
             self._lanes_in_turn_order[lane.priority] = OrderedDict()
             bisect.insort(self._priorities, lane.priority)
         self._lanes_in_turn_order[lane.priority][lane.group] = lane
 
-    def _leave_turns(self, lane: _Lane) -> None:
-        turns = self._lanes_in_turn_order[lane.priority]
-        del turns[lane.group]
-        if not turns:
+    def _remove_from_round_robin(self, lane: _Lane) -> None:
+        lanes_by_group = self._lanes_in_turn_order[lane.priority]
+        del lanes_by_group[lane.group]
+        if not lanes_by_group:
             del self._lanes_in_turn_order[lane.priority]
             del self._priorities[bisect.bisect_left(self._priorities, lane.priority)]

@@ -76,7 +76,7 @@ def limit_of_message(sender: str, receiver: str, components: Container[str]) -> 
 
 
 def join_run_name(workflow: str, token: str, id: str) -> str:
-    """Return the name of a run in a limit's queue. The run gets a new ``token`` each time it queues."""
+    """Return the name of a run in a limit's queue. ``token`` tells apart the times that the same run has queued."""
     return f"{workflow}/{token}/{id}"
 
 
@@ -86,7 +86,7 @@ def split_run_name(name: str) -> list[str]:
 
 
 class Bounds(msgspec.Struct, frozen=True, omit_defaults=True):
-    """What a limit allows. A limit that the code no longer declares has no bounds."""
+    """The concurrency and rates that a limit allows. All are unset if the code no longer declares the limit."""
 
     concurrency: int | None = None
     per_group: int | None = None
@@ -95,16 +95,16 @@ class Bounds(msgspec.Struct, frozen=True, omit_defaults=True):
 
     @classmethod
     def strictest(cls, versions: Iterable[Bounds]) -> Bounds:
-        """Return the bounds that satisfy all versions of a program.
+        """Combine the bounds that several versions of a program declare for one limit, so that none is exceeded.
 
         >>> Bounds.strictest([Bounds(5, None, ((9, 1.0),)), Bounds(3, 2), Bounds()])
         Bounds(concurrency=3, per_group=2, rates=((9, 1.0),))
         """
-        different = set(versions)
+        distinct_bounds = set(versions)
         return cls(
-            min(filter(None, (one.concurrency for one in different)), default=None),
-            min(filter(None, (one.per_group for one in different)), default=None),
-            tuple(sorted({rate for one in different for rate in one.rates})),
+            min(filter(None, (bounds.concurrency for bounds in distinct_bounds)), default=None),
+            min(filter(None, (bounds.per_group for bounds in distinct_bounds)), default=None),
+            tuple(sorted({rate for bounds in distinct_bounds for rate in bounds.rates})),
         )
 
     def __str__(self) -> str:
@@ -115,9 +115,10 @@ class Bounds(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Waiter(msgspec.Struct, array_like=True, gc=False, eq=False):
-    """A request for a permit. It is either a worker's *ticket*, for a step or an ``acquire()`` block, or a whole run.
+    """A request for a permit. The same object represents the holder once the permit is granted.
 
-    Tickets live only in memory. The request of a run is stored in this form, under its ``name``.
+    A worker's request for a step or an ``acquire()`` block is called a *ticket*, and lives only in memory. The request
+    of a whole workflow run is stored in this form, under its ``name``.
     """
 
     name: str
@@ -139,7 +140,7 @@ class Turns(msgspec.Struct, array_like=True):
     granted: list[int] = []
     """The numbers of the tickets that are granted now."""
     soon: list[int] = []
-    """The numbers of the tickets that will probably be granted soon, so that the worker can load their runs."""
+    """The numbers of the tickets that will probably be granted soon, so the worker can preload their steps' runs."""
     has_rate: bool = False
     """Whether the limit has a rate, so that the worker must report each start at once."""
 

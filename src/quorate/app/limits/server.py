@@ -1,21 +1,23 @@
 """The component of a limit. Its single instance, the *server*, decides who gets a permit.
 
-Workers request permits for steps and ``acquire()`` blocks with *tickets*, which are not stored. A new server grants
-nothing until every worker that hosts the limit has opened its stream and reported which permits it holds. Once a worker
-has reported, it ignores the former server. The permits of a worker end with its session.
+Workers request permits for steps and ``acquire()`` blocks with *tickets*, which are not stored. Each worker receives
+its grants on a stream. A new server grants nothing until every worker that can host the limit has opened its stream and
+reported which permits it holds. From then on, the worker ignores the former server. A worker's permits are freed when
+its session ends.
 
-The requests of whole runs are stored in the map ``runs``, and are made by messages. A run sends ``enqueue``, and the
-server answers with ``admit``. If the limit has a rate, the run then sends ``confirm``. The run's last commit sends
-``leave``.
+A permit for a whole workflow run is requested by messages, and the request is stored in the map ``runs``. The run sends
+``enqueue``, and the server grants the permit with ``admit``. If the limit has a rate, the run then reports its start
+with ``confirm``. The run's last commit sends ``leave``, which frees the permit.
 
-The server writes outside of its calls' transactions, so that a grant never waits for a transaction. The commit that
-acknowledges a message is queued after the handler's write, so no message is acknowledged before its effect is stored.
-Each handler may be repeated at any time: if a late duplicate of ``enqueue`` queues a run that has already left, the run
-answers ``admit`` with another ``leave``.
+The server writes outside of its calls' transactions, so that a grant never waits for a transaction. Still, no
+message is acknowledged before its effect is stored, because the acknowledging commit is queued after the handler's
+write. Each handler may be repeated at any time. For example, if a late duplicate of ``enqueue`` queues a run that has
+already left, the run answers ``admit`` with another ``leave``.
 
-A permit counts against a rate from the moment it is granted. It stops counting one full window after the server has
-learned that the work has started. So no network delay can bring two starts closer together than the rate allows. The
-record of the starts is durable before a grant is sent.
+A permit counts against a rate from the moment it is granted. Once the server learns that the work has started, the
+permit counts for one more window of the rate. The real start lies between the grant and that report, so no network
+delay can bring two starts closer together than the rate allows. The record of the starts is durable before a grant is
+sent.
 """
 
 from __future__ import annotations
@@ -70,7 +72,7 @@ GRANTS_PER_PASS_MAX: Final = 200
 LIST_LENGTH_MAX: Final = 100
 """The maximum length of each list that ``look()`` and ``rivals()`` return."""
 BLOCKING_RUNS_MAX: Final = 1000
-"""The search for deadlocks, ``rivals()``, skips a group that is blocked by more runs than this."""
+"""``rivals()``, which serves the search for deadlocks, omits a group that is blocked by more runs than this."""
 RUN_CHECK_SECONDS: Final = 2.0
 """The timeout of a request that checks whether a run exists, and the pause before a retry."""
 _RUNS_MAP: Final = "runs"
@@ -84,6 +86,7 @@ class _WorkerLink:
     """The server's view of one worker: its latest stream for grants, and its requests for permits (*tickets*)."""
 
     number: int
+    """The number of the stream. Each new stream of the worker has a higher one."""
     bounds: Bounds
     tickets: dict[int, Waiter] = field(default_factory=dict)
     sequence: int = 0
@@ -107,7 +110,7 @@ class LimitServer(Component[None]):
     _activation: Activation = None  # type: ignore[assignment]
 
     async def on_activate(self) -> None:
-        """Load the workflow runs that hold or wait for a permit, and the recent starts of work, which rates count."""
+        """Load the workflow runs that hold or wait for a permit, and the recent starts that count against a rate."""
         state, environment = self._activation.state, self._activation.environment
         self._name, self._table, self._clock = (
             state.definition.name,
@@ -116,7 +119,7 @@ class LimitServer(Component[None]):
         )
         self._queue = WaitQueue(Bounds())
         self._links: dict[int, _WorkerLink] = {}
-        """The stream of each worker, by the worker's session."""
+        """The stream and the tickets of each worker, by the worker's session."""
         self._runs: dict[str, Waiter] = {}
         self._runs_per_workflow = Counter[str]()
         self._unstarted_holders: set[Waiter] = set()
@@ -142,25 +145,26 @@ class LimitServer(Component[None]):
         self._last_queued_run = runs[-1] if runs else None
         self._removed_runs_check = environment.tasks.start(self._forget_removed_runs(runs))
         self.clients.servers[self] = None
-        self._hold = self._activation.hold(self)  # may call close() at once, so set all attributes before this
+        self._hold = self._activation.hold(self)  # keeps the server active; may call close() at once, so it comes last
         self.apply_placement_changes()
 
     async def _forget_removed_runs(self, runs: list[Waiter]) -> None:
         """Free the permits of runs that were removed with their workflow while no server ran.
 
         ``runs`` is sorted oldest first. A workflow of the same name may have been declared again since, but its runs
-        are all newer than the removed ones. So once a run of a workflow is found to exist, its later runs are skipped.
+        are all newer than the removed ones. So once a run is found to exist, later runs of its workflow are skipped.
         """
-        unchecked = self._runs_per_workflow.keys() & self.clients.host.definitions.keys()
+        unchecked_workflows = self._runs_per_workflow.keys() & self.clients.host.definitions.keys()
         for run in runs:
-            if not unchecked:
+            if not unchecked_workflows:
                 return
-            if (workflow := split_run_name(run.name)[0]) not in unchecked:
+            if (workflow := split_run_name(run.name)[0]) not in unchecked_workflows:
                 continue
             if await self._run_exists(run):
-                unchecked.remove(workflow)
+                unchecked_workflows.remove(workflow)
             elif run.name in self._runs and self._may_grant():
-                # Count a start to be safe: the run may have just ended normally, with its ``confirm`` still in flight.
+                # Count a start against the rate, to be safe. The run may instead have started and ended normally, while
+                # the ``confirm`` message that reports its start is still in flight.
                 self._count_start(run)
                 self._remove_run(run.name)
                 self._write(self._add_record_to(Changes()))
@@ -267,15 +271,16 @@ class LimitServer(Component[None]):
                 self._unstarted_holders.discard(ticket)
                 self._queue.remove(ticket)
             self._grant_permits()
-            # Store that no holder is still to start. Otherwise the next server would count those starts a second time.
+            # Once all holders have started, reset the stored ``unstarted``. Otherwise the next server would count their
+            # starts against the rate a second time.
             if self._record.unstarted and not self._unstarted_holders and self._may_grant():
                 self._write(self._add_record_to(Changes()))
         return True
 
     def _add_tickets(self, link: _WorkerLink, session: int, tickets: list[Waiter]) -> None:
         for ticket in tickets:
-            # Skip released tickets. They occur if the worker releases a ticket before it resends the request, because
-            # the resent request has each ticket's current state.
+            # Skip tickets in the state RELEASED. When a worker retries a call, it encodes each ticket's current state,
+            # and it may have released the ticket since the first try.
             if ticket.state <= STARTED:
                 ticket.session, link.tickets[ticket.number] = session, ticket
                 self._queue.add(ticket)
@@ -325,7 +330,7 @@ class LimitServer(Component[None]):
     @call(idempotent=True, retry=_RETRY_FOREVER)
     @tolerates_duplicates
     async def confirm(self, name: str) -> None:
-        """Count the start of a run that was admitted."""
+        """Handle a run's report that it has started with its permit: count the start against the limit's rates."""
         if (run := self._runs.get(name)) is not None and run.state == GRANTED:
             self._count_start(run)
             self._write(self._add_record_to(self._changes_for_run(run)))
@@ -351,7 +356,7 @@ class LimitServer(Component[None]):
         self._runs_per_workflow[workflow := split_run_name(name)[0]] -= 1
         if not self._runs_per_workflow[workflow]:
             del self._runs_per_workflow[workflow]
-        self._unstarted_holders.discard(run)  # if it had started, its ``confirm`` would have counted the start
+        self._unstarted_holders.discard(run)  # count no start: a run that has started reports that with ``confirm``
         self._queue.remove(run)
         self._write(self._changes_for_run(run))
 
@@ -384,19 +389,21 @@ class LimitServer(Component[None]):
     @read
     async def look(self) -> LimitStatus:
         """Return the limit's status, including its holders and the number of waiters in each group."""
-        workers, now = {worker.session: worker.name for worker in self._table.workers.values()}, self._clock.now()
+        worker_names, now = {worker.session: worker.name for worker in self._table.workers.values()}, self._clock.now()
         holders = (
-            LimitHolder(one.name if one.session else _describe_run(one.name), one.group, one.priority, worker)
-            for one in itertools.islice(self._queue.holders, LIST_LENGTH_MAX)
-            for worker in [workers.get(one.session, "")]
+            LimitHolder(
+                holder.name if holder.session else _describe_run(holder.name), holder.group, holder.priority, worker
+            )
+            for holder in itertools.islice(self._queue.holders, LIST_LENGTH_MAX)
+            for worker in [worker_names.get(holder.session, "")]
         )
-        first = heapq.nlargest(LIST_LENGTH_MAX, self._queue.lanes.values(), key=lambda lane: (lane.priority, lane.size))
-        lanes = (Lane(lane.group, lane.priority, lane.size, max(now - lane.oldest.since, 0.0)) for lane in first)
+        top = heapq.nlargest(LIST_LENGTH_MAX, self._queue.lanes.values(), key=lambda lane: (lane.priority, lane.size))
+        lanes = (Lane(lane.group, lane.priority, lane.size, max(now - lane.oldest.since, 0.0)) for lane in top)
         return msgspec.structs.replace(self.summary(), holders=tuple(holders), lanes=tuple(lanes))
 
     @read
     async def rivals(self, group: str | None) -> list[tuple[str, list[str]]]:
-        """Return the groups whose queued runs are blocked only by other runs, each with the names of those runs.
+        """Return the groups whose queued runs are blocked only by other runs, each with the blocking runs' names.
 
         The search for deadlocks calls this. With a ``group``, only that group is examined. With None, the result may
         list only some of the blocked groups.
@@ -405,7 +412,7 @@ class LimitServer(Component[None]):
         groups = (
             [group] if group is not None else (lane.group for lane in queue.lanes.values() if not lane.oldest.session)
         )
-        is_full, by_group = len(queue.holders) >= (queue.bounds.concurrency or math.inf), dict[str, list[Waiter]]()
+        is_full, by_group = (len(queue.holders) >= (queue.bounds.concurrency or math.inf), dict[str, list[Waiter]]())
         for holder in queue.holders if group is None else [one for one in queue.holders if one.group == group]:
             by_group.setdefault(holder.group, []).append(holder)
         blocked = (
@@ -423,11 +430,11 @@ class LimitServer(Component[None]):
         """Return the limit's status with only its totals, and no lists of holders or waiting groups."""
         queue, now = self._queue, self._clock.now()
         running = sum(holder.session != 0 for holder in queue.holders)
-        admitted, tickets = len(queue.holders) - running, sum(len(link.tickets) for link in self._links.values())
-        since = min((lane.oldest.since for lane in queue.lanes.values()), default=now)
+        admitted, tickets = (len(queue.holders) - running, sum(len(link.tickets) for link in self._links.values()))
+        oldest_since = min((lane.oldest.since for lane in queue.lanes.values()), default=now)
         return LimitStatus(
             self._name.removeprefix(PREFIX), queue.bounds, running, tickets - running, admitted,
-            len(self._runs) - admitted, max(now - since, 0.0), queue.grants_per_second(time.monotonic()),
+            len(self._runs) - admitted, max(now - oldest_since, 0.0), queue.grants_per_second(time.monotonic()),
             max(self._paused_until - now, 0.0), tuple(self._missing_workers),
         )  # fmt: skip
 
@@ -460,14 +467,14 @@ class LimitServer(Component[None]):
             for count, per in queue.bounds.rates
         ]
         granted = queue.grant(min([GRANTS_PER_PASS_MAX, *(left for left, _ in starts_left)]), time.monotonic())
-        if full := [per for left, per in starts_left if left <= len(granted)]:
-            self._set_alarm(min(self._starts.next_expiry(now, per) for per in full))
+        if exhausted_windows := [per for left, per in starts_left if left <= len(granted)]:
+            self._set_alarm(min(self._starts.next_expiry(now, per) for per in exhausted_windows))
         elif len(granted) == GRANTS_PER_PASS_MAX:
             self._grant_soon()
         self._unstarted_holders.update(granted)
         for run in [waiter for waiter in granted if not waiter.session]:
             self._admit(run)
-        if not (tickets := [(self._links[one.session], one.number) for one in granted if one.session]):
+        if not (tickets := [(self._links[ticket.session], ticket.number) for ticket in granted if ticket.session]):
             return
         send = functools.partial(self._send_grants, tickets)
         if not starts_left:
@@ -514,7 +521,8 @@ class LimitServer(Component[None]):
     def _may_grant(self) -> bool:
         """Return whether this instance may still grant permits: it is active, and its worker has a session."""
         # The placement table may show the end of this worker's session before the worker notices it. The server then
-        # drops that session's stream, and the bounds that came with it, so the limit could seem to have no bounds.
+        # forgets the bounds that this worker has declared. If no other worker has reported bounds, the server would
+        # grant without any, so it must stop.
         is_member = self.clients.worker_name() in self._table.workers
         return self._activation.ending is None and self.clients.host.is_alive() and is_member
 

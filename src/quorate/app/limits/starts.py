@@ -14,7 +14,9 @@ BUCKETS_PER_WINDOW: Final = 100
 
 @final
 class Starts:
-    """Counts recent starts in buckets of time. A bucket leaves the window only when its latest start does.
+    """Counts the starts in a sliding window. Starts that are close together share a bucket, a pair of time and count.
+
+    A bucket has the time of its latest start, so its earlier starts may be counted a little too long.
 
     >>> starts = Starts()
     >>> for now in (0.0, 0.001, 0.5):
@@ -43,7 +45,7 @@ class Starts:
             buckets.popleft()
 
     def count(self, now: float, seconds: float) -> int:
-        """Return the number of starts in the window that ends now."""
+        """Return the number of starts in the last ``seconds`` before ``now``."""
         total = 0
         for at, count in reversed(self.buckets):
             if at + seconds <= now:
@@ -52,5 +54,5 @@ class Starts:
         return total
 
     def next_expiry(self, now: float, seconds: float) -> float:
-        """Return when the oldest start leaves the window."""
+        """Return when the oldest start of the last ``seconds`` stops being counted, or infinity if there is none."""
         return next((at + seconds for at, _ in self.buckets if at + seconds > now), math.inf)

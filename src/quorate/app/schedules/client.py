@@ -23,14 +23,14 @@ In = TypeVar("In")
 NAME_BYTES_MAX: Final = 200
 """The longest name of a schedule. A run's id is the name plus the due time, so this leaves room for the time."""
 ARGUMENTS_BYTES_MAX: Final = 32 << 10
-"""Kept small, because every update of a schedule stores the arguments again, as does every run that it starts."""
+"""The size limit of a schedule's arguments. It is low, because each update and each started run stores them again."""
 
 
 @final
 class Schedules:
     """The schedules of an app, made by :meth:`App.schedules`.
 
-    Besides the errors that it lists, each method may raise the errors of a call to a component.
+    Besides the errors listed for it, each method may raise any error that a call to a component can raise.
     """
 
     def __init__(self, definition: Definition) -> None:
@@ -83,7 +83,7 @@ class Schedules:
         """Yield the schedules whose names start with ``prefix``, sorted by name. Raises InvalidArgument."""
         if not isinstance(prefix, str):
             raise InvalidArgument(f"invalid prefix={prefix!r}: expected the beginning of a name")
-        # The upper bound is safe: no name contains U+10FFFF, because that character is not printable.
+        # This upper bound excludes no match: no name contains U+10FFFF, because that character is not printable.
         matches = self._by_name.find(since=prefix, before=prefix + "\U0010ffff")
 
         async def statuses() -> AsyncIterator[ScheduleStatus]:
@@ -112,7 +112,7 @@ class Schedules:
     async def delete(self, name: str) -> bool:
         """Delete the schedule ``name``, and return whether it existed.
 
-        Runs that have started continue. Runs that were still waiting to start never do.
+        Runs that have started continue. Runs that were still waiting to start are dropped.
 
         Raises InvalidArgument for an invalid name.
         """

@@ -1,6 +1,6 @@
-"""The hidden component ``schedules``. Its keys are the names of the schedules.
+"""The internal component ``schedules``. Its keys are the names of the schedules.
 
-Each update stores the record, the messages that start the runs, and the next reminder in one commit, so a due time
+Each update stores the schedule, the messages that start its runs, and its next reminder in one commit, so a due time
 starts exactly one run. The schedule registers as the parent of each run, and so receives the run's outcome.
 """
 
@@ -49,7 +49,7 @@ ERROR_LENGTH_MAX: Final = 200
 RUNS_PER_UPDATE_MAX: Final = 8
 """How many runs one update of a schedule starts, and how many active runs it checks."""
 CHECK_TIMEOUT_SECONDS: Final = 0.5
-"""The timeout for reading a run's status. It is short, because the reminders of other schedules may be waiting."""
+"""The timeout for reading a run's status. It is short, because the read may delay other schedules' reminders."""
 RECHECK_SECONDS: Final = 600.0
 """While a schedule waits for a run to end, it checks this often that the run still exists."""
 REMINDER: Final = b"due"
@@ -127,7 +127,7 @@ class ScheduleKey(Component[str]):
     @call(idempotent=True, retry=Retry(attempts=None))
     @tolerates_duplicates
     async def child_ended(self, incarnation: str, step: str, outcome: JournalEntry) -> None:
-        """Note the end of a run, and start the next run if one was waiting for that."""
+        """Record the end of a run, and start the next waiting run. ``step`` is the run's id plus ``#0``."""
         schedule, id = await self.look(), step.removesuffix("#0")
         if schedule is not None and id in schedule.started:
             self._note_run_ended(
@@ -169,7 +169,7 @@ class ScheduleKey(Component[str]):
         )
 
     async def _check_active_runs(self, schedule: StoredSchedule) -> None:
-        """Check whether the runs that would block a new run are still active, and record the end of any that is not.
+        """Ask the runs that would block a new run for their status, and record those that are no longer active.
 
         A run may have ended while the message with its outcome is still on its way, or it may never have started.
         """
@@ -188,24 +188,26 @@ class ScheduleKey(Component[str]):
 
         if schedule.terms.policy.overlap == "allow" and len(schedule.record.active) < WAITING_MAX:
             return
-        runs = dict(itertools.islice(schedule.started.items(), RUNS_PER_UPDATE_MAX))
-        for id, name in runs.items():
+        workflow_by_run = dict(itertools.islice(schedule.started.items(), RUNS_PER_UPDATE_MAX))
+        for id, name in workflow_by_run.items():
             is_declared = name in self.definitions or name in workflows_of(self.table)
-            # If no worker declares a run's workflow, count the run as ended. The schedule then starts a new run, whose
-            # start message is stuck in the outbox, where the health check reports it. One such message is enough. So
-            # while the outbox is not empty, runs of the schedule's current workflow continue to count as active.
+            # If no worker declares a run's workflow, count the run as ended. If the schedule still targets that
+            # workflow, its next start message stays in the outbox, and the health check reports the problem. To keep
+            # more such messages from piling up, a run of that workflow counts as active while the outbox is not empty.
             if not is_declared and (is_outbox_empty or name != schedule.terms.workflow):
                 self._note_run_ended(schedule, id, f"no worker declares {name}")
         if is_outbox_empty:
-            known = [(id, self.definitions[name]) for id, name in runs.items() if name in self.definitions]
-            await asyncio.gather(*itertools.starmap(check_run, known))
+            to_check = [
+                (id, self.definitions[name]) for id, name in workflow_by_run.items() if name in self.definitions
+            ]
+            await asyncio.gather(*itertools.starmap(check_run, to_check))
 
     async def _start_due_runs(self, schedule: StoredSchedule) -> None:
         """Start the runs that are due, store the schedule, and set its next reminder. Must run in a transaction."""
         state, terms, record, now = self._activation.state, schedule.terms, schedule.record, self._now()
-        rule, since = rule_of(terms.timing), self._activation.owned.state.since
+        rule, owned_since = rule_of(terms.timing), self._activation.owned.state.since
         due_runs, wake_at = advance(
-            record, self.key, rule, _effective_policy(schedule), now, {}, schedule.started.keys(), since
+            record, self.key, rule, _effective_policy(schedule), now, {}, schedule.started.keys(), owned_since
         )
         for run in due_runs[RUNS_PER_UPDATE_MAX:]:
             run.begun, wake_at = False, now
@@ -213,8 +215,8 @@ class ScheduleKey(Component[str]):
             schedule.started[run.id] = terms.workflow
             parent = Parent(SCHEDULES, self.key.encode(), SCHEDULES, f"{run.id}#0", terms.options)
             arguments = msgspec.msgpack.encode((parent, terms.arguments))
-            # The message is addressed by the workflow's name, so it waits in the outbox if this version of the program
-            # lacks the workflow.
+            # follow() starts the run and subscribes the schedule to its outcome. The message is addressed by the
+            # workflow's name, so it waits in the outbox if this version of the program lacks the workflow.
             message = StoredMessage(new_message_id(), terms.workflow, run.id.encode(), "", "follow", arguments, now)
             await state.send(message)
         if schedule.started and not record.paused and (record.waiting or wake_at == math.inf):
@@ -239,6 +241,6 @@ def _effective_policy(schedule: StoredSchedule) -> JobPolicy:
 
 
 def define_schedules(app: Declarer, definitions: Mapping[str, Definition]) -> Definition:
-    """Return the hidden component. ``definitions`` has all of the app's components, and more may be added later."""
+    """Define the component ``schedules``. ``definitions`` has the app's components, and may gain more later."""
     cls = type(SCHEDULES, (ScheduleKey,), {"definitions": definitions})
     return Definition(app, cls, Declaration("sharded", SLOTS), passivate=IDLE_SECONDS, is_internal=True)

@@ -36,8 +36,8 @@ class StoredSchedule(msgspec.Struct, omit_defaults=True):
     terms: Terms
     record: Record
     started: dict[str, str] = {}
-    """The workflow of each active run, by the run's id. If ``set()`` has changed the target since the run started, this
-    differs from ``terms.workflow``."""
+    """The workflow of each active run, by the run's id. It differs from ``terms.workflow`` if ``set()`` has changed the
+    target since the run started."""
     triggered_us: int = 0
     """The timestamp in the id of the last run that ``trigger()`` added, in microseconds since 1970."""
 
@@ -50,7 +50,7 @@ class ScheduleStatus:
     * ``target``, ``input``: the name of the workflow or task, and its input as plain data. ``input`` contains the real
       values of secrets, so ``repr()`` leaves it out.
     * ``paused``, ``next_due``: whether the schedule is paused, and its next due time (None while it is paused).
-    * ``active``, ``waiting``: the ids of the runs that have started and not ended, and of those that will start.
+    * ``active``, ``waiting``: the ids of the runs in progress, and of the runs that are due but have not started.
     * ``history``: the last ten runs that have ended or were skipped, oldest first.
     """
 

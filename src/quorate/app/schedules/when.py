@@ -16,7 +16,7 @@ from quorate.errors import ConfigError, InvalidArgument
 __all__ = ["Cron", "Every", "rule_of"]
 
 rule_of: Final = functools.lru_cache(maxsize=1024)(schedule_of)
-"""Returns the rule that computes the due times of a stored timing. Cached, as many schedules share an expression."""
+"""Converts a stored ``Timing`` to the rule that computes its due times. Cached, as many schedules have the same one."""
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -1,4 +1,4 @@
-"""Creates version 1 of Quorate's tables. It imports nothing from Quorate, so that later releases cannot change it."""
+"""Creates version 1 of Quorate's tables. It imports nothing from Quorate, so later releases cannot alter its SQL."""
 
 from __future__ import annotations
 

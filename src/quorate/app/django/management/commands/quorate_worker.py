@@ -1,4 +1,4 @@
-"""``manage.py quorate_worker``: runs the app of each task backend, and the project's own app, in one process."""
+"""``manage.py quorate_worker``: runs the app of each task backend, and the app in ``QUORATE_APP``, in one process."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from quorate.errors import ConfigError, QuorateError
 __all__ = ["Command"]
 
 THREADS: Final = 16
-"""The default number of threads for the project's own app, and for a queue with unlimited concurrency."""
+"""The default number of threads for the app in ``QUORATE_APP``, and for a queue with unlimited concurrency."""
 EXIT_SECONDS: Final = 5.0
 """How long the process waits for its threads after the workers have stopped."""
 
@@ -69,20 +69,20 @@ def _create_workers(options: dict[str, Any]) -> list[tuple[Running, str]]:
     """Return each worker, with the alias of the database from which its URL is derived."""
     shared_options = {name: options[name] for name in ("name", "advertise", "listen", "stop_seconds")}
     shared_options |= {} if options["threads"] is None else {"threads": options["threads"]}
-    task_apps, own_app, workers = [backend._task_app for backend in find_backends()], find_configured_app(), []
-    queues = {queue for tasks in task_apps for queue in tasks.queues}
+    task_apps, project_app, workers = [backend._task_app for backend in find_backends()], find_configured_app(), []
+    queues = {queue for task_app in task_apps for queue in task_app.queues}
     if unknown := set(options["queue"]) - queues:
         raise ConfigError(f"unknown queue {min(unknown)!r}: TASKS has {', '.join(sorted(queues)) or 'none'}")
-    for tasks in task_apps:
-        tasks.import_tasks()
-        alias, chosen_queues = tasks.database.name, tasks.queues.keys() & (options["queue"] or queues)
-        labels = [tasks.queues[queue].__quorate__.name for queue in sorted(chosen_queues)]
+    for task_app in task_apps:
+        task_app.import_tasks()
+        alias, chosen_queues = task_app.database.name, task_app.queues.keys() & (options["queue"] or queues)
+        labels = [task_app.queues[queue].__quorate__.name for queue in sorted(chosen_queues)]
         if labels:  # one thread for each concurrent task, so that no queue delays another
-            defaults: dict[str, Any] = {"threads": (tasks.concurrency or THREADS) * len(labels)}
-            workers.append((tasks.app.run(url(alias), labels=labels, **(defaults | shared_options)), alias))
-    if own_app is not None:
+            defaults: dict[str, Any] = {"threads": (task_app.concurrency or THREADS) * len(labels)}
+            workers.append((task_app.app.run(url(alias), labels=labels, **(defaults | shared_options)), alias))
+    if project_app is not None:
         defaults = {"threads": THREADS, "processes": options["processes"]}
-        workers.append((own_app.run(url(), labels=options["label"], **(defaults | shared_options)), "default"))
+        workers.append((project_app.run(url(), labels=options["label"], **(defaults | shared_options)), "default"))
     if not workers:
         raise ConfigError('there is nothing to run: name "quorate.app.django.Backend" in TASKS, or set QUORATE_APP')
     return workers
@@ -115,4 +115,4 @@ async def _serve(workers: list[Running], exit_timer: threading.Timer) -> None:
     for outcome in await asyncio.gather(*map(serve, workers), return_exceptions=True):
         if outcome is not None:
             raise outcome
-    exit_timer.start()  # force the exit later, because asyncio.run() waits for tasks that still run in threads
+    exit_timer.start()  # forces the exit if asyncio.run() keeps waiting for Django tasks that still run in threads
