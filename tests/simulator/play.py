@@ -1,11 +1,12 @@
-"""Plays a story (a test scenario) until all its data is erased, and checks its history against the laws.
+"""Plays a story (a test scenario) until all its data is erased, and checks the invariants in ``laws/``.
 
 ::
 
     events ──▶ calm ──▶ an hour passes ──▶ calm ──▶ every run is canceled or ended ──▶ days pass
                  └ progress, audit           └ progress                                   └ nothing stays, all others
 
-The second line of the diagram names the laws that are checked at each point. *Calm* is a phase after the faults have
+The second line names the checks at each point. *Progress* finds overdue work, *audit* compares reported status with the
+stored rows, and *nothing stays* finds data that is left after the last erasure. *Calm* is a phase after the faults have
 ended. No request is sent during it, so stored work has to make progress by itself.
 """
 
@@ -24,7 +25,7 @@ from simulator.stage import Stage
 from simulator.world import BOOT_TIME
 
 PROGRESS_SECONDS = 90.0
-"""How long due work may stand still before that counts as a violation. The longest pause before a retry is a minute."""
+"""How long work may be overdue before that is a violation. This exceeds the longest pause before a retry, a minute."""
 AUDIT_SECONDS = 45.0
 """How long status and health may lag behind the stored rows. Workers count their backlog only every 15 seconds."""
 CLOCK_JUMP_SECONDS = (60, 600, 3600, 3600, 6 * 3600, 18 * 3600, *[86_400] * 10)
@@ -38,11 +39,11 @@ class Verdict:
     violations: list
     transcript: list
     missed: list
-    """The events that never happened, because their time was after the story's end or their cue never occurred."""
+    """The events that never happened: they were due after ``story.seconds``, or the moment they awaited never came."""
     counts: dict
     """The numbers of runs in each status, and of attempts, writes to accounts, faults and so on.
 
-    Tests use these numbers to confirm that the stories exercise something.
+    Tests use these numbers to confirm that the generated stories really produce runs, attempts and faults.
     """
 
     @property
@@ -60,7 +61,7 @@ def judge(story):
 def play(story):
     """Play a story in this process, and return its verdict.
 
-    This function patches the clocks for good, so tests call ``judge``, which runs it in a child process.
+    This function never undoes its patches of the clocks, so tests call ``judge``, which runs it in a child process.
     """
     warnings.simplefilter("ignore")  # killed workers leave coroutines that were never awaited
     sys.unraisablehook = lambda _: None
@@ -85,11 +86,10 @@ class Director:
     def __init__(self, story):
         self.story, self.stage = story, Stage(story)
         self.world, self.faults, self.judge = self.stage.world, Faults(self.stage), Judge(self.stage)
-        self.began = self._last_event_at = BOOT_TIME
+        self.began = self._last_delayed_event_at = BOOT_TIME
         self.missed = []
         self._waiting_events = []
-        """The events that wait for a cue such as a commit, as lists ``[event, number of cues still to skip]``.
-        """
+        """The events that wait for a moment such as a commit, as ``[event, number of such moments still to skip]``."""
         self.world.on_cue = self._on_cue
 
     def play(self):
@@ -143,19 +143,19 @@ class Director:
             self._perform(event, None)
 
     def _on_cue(self, cue, subject, process):
-        for waiting in [waiting for waiting in self._waiting_events if waiting[0].options["cue"] == cue]:
-            options = waiting[0].options
-            wanted = options.get("of") or options.get("run", "")
-            if (f"/state/{wanted}".encode() in subject) if cue == "commit" else subject.startswith(wanted):
-                waiting[1] -= 1
-                if waiting[1] < 0 and waiting in self._waiting_events:
-                    self._waiting_events.remove(waiting)
+        for entry in [entry for entry in self._waiting_events if entry[0].options["cue"] == cue]:
+            options = entry[0].options
+            prefix = options.get("of") or options.get("run", "")
+            if (f"/state/{prefix}".encode() in subject) if cue == "commit" else subject.startswith(prefix):
+                entry[1] -= 1
+                if entry[1] < 0 and entry in self._waiting_events:
+                    self._waiting_events.remove(entry)
                     if options.get("delay") or cue not in ("commit", "attempt", "call"):
                         when = self.world.now + options.get("delay", 0.0)
-                        self._last_event_at = max(self._last_event_at, when)
-                        self.world.at(when, self._perform, waiting[0], process)
+                        self._last_delayed_event_at = max(self._last_delayed_event_at, when)
+                        self.world.at(when, self._perform, entry[0], process)
                     else:
-                        self._perform(waiting[0], process)
+                        self._perform(entry[0], process)
 
     def _perform(self, event, cued_process):
         options = {name: value for name, value in event.options.items() if name not in spelling.TIMING_OPTIONS}
@@ -169,8 +169,8 @@ class Director:
 
     def _wait_until_calm(self):
         stage, world = self.stage, self.world
-        # An event with the option `delay` may still be pending, although its cue has occurred.
-        world.run(max(self._last_event_at - world.now, 0.0) + 1.0)
+        # Let pending events happen first. The option `delay` can postpone an event beyond `story.seconds`.
+        world.run(max(self._last_delayed_event_at - world.now, 0.0) + 1.0)
         world.run(max(self.faults.all_ended_at - world.now, 0.0))
         stage.start_missing_worker()
         self.faults.finish_deployment()
@@ -187,22 +187,24 @@ class Director:
         """Wait until the schedules have started all runs due so far. Then delete them, so that the app can be idle."""
         if self.story.schedules is None:
             return []
-        rows, requests = self.stage.store_history.schedules, self.stage.requests
-        rows.faults_ended_at = self.world.now
+        history, requests = self.stage.store_history.schedules, self.stage.requests
+        history.faults_ended_at = self.world.now
         violations = self._wait_until_resolved(lambda: due_times.find_missing_runs(self.judge), 4 * PROGRESS_SECONDS)
 
         def delete_all():
-            for name in sorted(rows.names):
+            for name in sorted(history.names):
                 callers.submit(self.stage, "schedule", how="delete", name=name)
-            submitted = (
+            schedule_requests = (
                 request for request in requests if request.action == "schedule" and not request.process.is_dead
             )
-            is_open = any(request.ended == math.inf for request in submitted)
-            return [Violation("progress", "a schedule can be deleted", "one is left")] * is_open
+            has_open_request = any(request.ended == math.inf for request in schedule_requests)
+            return [Violation("progress", "a schedule can be deleted", "one is left")] * has_open_request
 
-        # Scheduled tasks must end now. Later the clock jumps, which would make each of their attempts time out.
+        # Wait for the tasks that schedules have started. The later jumps of the clock would time out their attempts.
         def find_open_tasks():
-            runs = [run for run in rows.runs.values() if run.until == math.inf and self.story.schedules.get("is_task")]
+            runs = [
+                run for run in history.runs.values() if run.until == math.inf and self.story.schedules.get("is_task")
+            ]
             return [Violation("progress", "a scheduled task ends", f"{run.id} is open") for run in runs]
 
         violations = violations or self._wait_until_resolved(delete_all, PROGRESS_SECONDS)
@@ -213,24 +215,24 @@ class Director:
         self.judge.first_idle_at = self.judge.first_idle_at or self.world.now
         return violations
 
-    def _wait_until_resolved(self, find, seconds):
-        """Advance time until ``find()`` returns no violation, and then return an empty list.
+    def _wait_until_resolved(self, find_violations, seconds):
+        """Advance time until ``find_violations()`` returns nothing, and then return an empty list.
 
         If violations persist for longer than ``seconds``, return them instead.
         """
-        since, began = {}, self.world.now
-        while violations := find():
+        seen_at, began = {}, self.world.now
+        while violations := find_violations():
             now = self.world.now
-            since = {violation: since.get(violation, now) for violation in violations}
+            seen_at = {violation: seen_at.get(violation, now) for violation in violations}
             if overdue := [
-                violation for violation, time in since.items() if now - time > seconds or now - began > 10 * seconds
+                violation for violation, time in seen_at.items() if now - time > seconds or now - began > 10 * seconds
             ]:
                 return overdue
             self.world.run(min(0.25 + (now - began) / 4, 5.0))
         return []
 
     def _run_in_caller(self, coroutine):
-        """Run a coroutine to its end in the caller's process, and return its result."""
+        """Run a coroutine to its end in the simulated process that makes requests, and return its result."""
         task = self.stage.caller.spawn(coroutine)
         self.world.run_until(task.done, 600.0, 0.02)
         return task.result()
@@ -250,7 +252,7 @@ class Director:
         self.stage.jump_clock(seconds)
         self.world.run(0.3 + 30 * self.story.commit_latency)
 
-    # The end
+    # Ending all runs and erasing all data
 
     def _open_runs(self):
         return [history for history in self.stage.store_history.histories if history.last.record.ended is None]
@@ -262,8 +264,8 @@ class Director:
 
     def _end_runs(self):
         while self.stage.store_history.find_rows("message") and self.world.now < self.judge.first_idle_at + 10_000:
-            self._jump_clock(61)  # triggers the next retry of each message that a run refuses
-        for action in ("cancel", "end", "end", "end"):  # a clean-up may start further runs
+            self._jump_clock(61)  # more than the longest retry pause, so messages that runs refuse are resent
+        for action in ("cancel", "end", "end", "end"):  # repeated, because a run's clean-up may start new runs
             if violations := self._request_for_each_run(action, [history.name for history in self._open_runs()]):
                 return violations
         if self.stage.store_history.find_rows("failed") and (

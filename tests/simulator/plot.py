@@ -1,4 +1,4 @@
-"""Generates random requests and faults from a seed's features. ``callers.py`` and ``faults.py`` carry them out."""
+"""Generates random requests and faults for a test case. ``callers.py`` and ``faults.py`` carry them out."""
 
 from simulator.faults import FATES
 from simulator.features import LONG_SECONDS
@@ -9,7 +9,7 @@ REQUEST_CUES = ("commit", "landed", "read", "attempt", "attempt ends", "returns"
 
 
 class Plot:
-    """Generates the events of one story within its first ``seconds``. ``runs`` lists the runs that they may target."""
+    """Generates the requests and faults of a test case that lasts ``seconds``. ``runs`` lists the runs to target."""
 
     def __init__(self, features, seconds):
         self._features, self.seconds, self.runs = features, seconds, []
@@ -31,6 +31,7 @@ class Plot:
         return {"cue": cue} | skip | features.maybe(0.4, delay=[0.004, 0.1, 0.7])
 
     def deployments(self):
+        """Return random events that deploy newer versions of the program, and possibly a rollback to version 1."""
         features, events, at = self._features, [], 0.0
         for version in features.one_of([2], [2], [2, 3], [3]):
             at += round(features.rng.random() ** 2 * self.seconds / 3, 2)
@@ -42,6 +43,7 @@ class Plot:
     # Requests
 
     def start(self, at, run, **cue):
+        """Return an event that starts ``run``: by ``start()``, by ``execute()``, or by a message from a component."""
         features = self._features
         options = features.maybe(0.2, via=[0, 1]) | features.maybe(0.6, input=[1, 1, 1, 2])
         options |= features.start_options() | cue
@@ -53,7 +55,7 @@ class Plot:
         return Event(at, "start", run=run, **options)
 
     def resume_events(self, run, from_steps=(None, None, 1, 2, 3)):
-        """Return the events of an operator who resumes a run whenever it has failed or is stuck."""
+        """Return events that resume ``run`` the first one to three times that it fails, and likewise if it is stuck."""
         features, events = self._features, []
         for cue in ("failed", "stuck"):
             for skip in range(features.one_of(1, 2, 3)):
@@ -63,7 +65,7 @@ class Plot:
         return events
 
     def requests(self, kind, run):
-        """Return the events for one request. They sometimes include a fault for the commit that the request causes."""
+        """Return the events for one request, sometimes with a fault for the next commit of its run or key."""
         features = self._features
         if kind in ("resume", "repair") and features.happens(0.7):
             return self.resume_events(run) if kind == "repair" else self.resume_events(run, [None])
@@ -90,9 +92,9 @@ class Plot:
                 return Event(self.random_time(), "resume_limit", limit=limit)
             return Event(at, kind, limit=limit, seconds=one_of(2.0, 8.0, 8.0, LONG_SECONDS))
         if kind == "erase":
-            others = ["Account/a", "Account/b"] * features.has("accounts") + ["limit:gate/"] * features.has("gate")
-            return Event(self.random_time(), kind, run=one_of(run, *others))
-        events = {
+            other_keys = ["Account/a", "Account/b"] * features.has("accounts") + ["limit:gate/"] * features.has("gate")
+            return Event(self.random_time(), kind, run=one_of(run, *other_keys))
+        event_factories = {
             "signal": lambda: Event(at, kind, run=run, **maybe(0.35, key=[1], via=[0], name=["stop"]), **cue_options),
             "look_at_limit": lambda: Event(0.0, kind, limit="pool", cue="stuck", delay=one_of(2.0, 3.5)),
             "drop_for_limits": lambda: Event(at, kind, cue=one_of("queued", "completed")),
@@ -103,30 +105,31 @@ class Plot:
             "look": lambda: Event(at, one_of("look", "follow"), account=one_of("a", "b")),
             "settle": lambda: Event(self.random_time(), kind, how=one_of("retry", "retry", "drop")),
         }
-        return events.get(kind, lambda: Event(at, kind, run=run, **cue_options))()
+        return event_factories.get(kind, lambda: Event(at, kind, run=run, **cue_options))()
 
     def _account_call(self, at):
         features, one_of = self._features, self._features.one_of
         account = one_of("a", "a", "b", "b", "Bank", "Branch")
-        plan = one_of((), (), ("fail",), ("fail",) * 3, ("decline",), *[("crash",)] * features.has("crashes"))
-        # Calls of the daemon Branch never fail: only its own worker could drop a message that has failed too often.
-        plan *= account != "Branch"
-        methods = {
-            "add": (one_of(0.0, 0.3), plan),
+        behaviors = one_of((), (), ("fail",), ("fail",) * 3, ("decline",), *[("crash",)] * features.has("crashes"))
+        # Inject no failures into calls of the daemon Branch. If a message from Branch failed too often, only the worker
+        # that runs Branch could drop that message.
+        behaviors *= account != "Branch"
+        arguments_by_method = {
+            "add": (one_of(0.0, 0.3), behaviors),
             "add_plainly": (one_of(0.0, 1.0),),
             "add_later": (0.3,),
             "announce": (),
             "nest": ("c",),
-            "forward": (one_of("a", "b"), one_of(1, 3), plan),
+            "forward": (one_of("a", "b"), one_of(1, 3), behaviors),
             "hold": (0.5, one_of(None, "x"), one_of(None, 1.0)),
             "set_reminder": (float(features.duration()), features.happens(0.3)),
             "forget_reminders": (),
             "edit_map": (one_of("put", "put", "delete", "clear"), one_of("x", "y")),
             "close": (features.happens(0.7),),
         }
-        method = one_of(*methods, "add", "forward", "forward", "set_reminder")
+        method = one_of(*arguments_by_method, "add", "forward", "forward", "set_reminder")
         options = features.maybe(0.2, via=[0, 1]) | (features.maybe(0.4, key=[1, 2]) if method == "add" else {})
-        return Event(at, "call", account=account, method=method, arguments=methods[method], **options)
+        return Event(at, "call", account=account, method=method, arguments=arguments_by_method[method], **options)
 
     # Faults
 
@@ -137,6 +140,7 @@ class Plot:
         return Event(at, "spoil", cue="commit", of=subject, **options)
 
     def fault(self, kind):
+        """Return an event with random options for ``kind``, which names a method of ``Faults``."""
         features, maybe, at = self._features, self._features.maybe, self.random_time()
         subjects = [*features.rng.sample(self.runs, 3), *(run[:2] for run in features.rng.sample(self.runs, 3) * 2)]
         subjects += [f"limit:{name}/" for name in ("pool", "gate") if features.has(name)] * 2

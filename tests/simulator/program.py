@@ -1,8 +1,8 @@
-"""Turns the workflows of a story into the Python source that workers and the reference model execute.
+"""Turns a story's workflows into Python source, which workers and the reference model (``model.py``) execute.
 
-Every generated step gets two arguments. ``at`` names the round of a loop or the item of a map. Together with the step's
-name, it identifies one call. ``last`` is the latest value that the calling asyncio task has received, so a
-wrong outcome is visible in the arguments of all later steps. All versions of a program have the same line numbers.
+Every generated step gets two arguments. ``at`` labels the current loop iteration or ``q.map`` item, so the step's name
+and ``at`` together identify one call. ``last`` is the latest result that the calling asyncio task has received, so a
+wrong result is visible in the arguments of later steps. All versions of a program have the same line numbers.
 """
 
 import itertools
@@ -11,16 +11,18 @@ import linecache
 MODULE = "story"
 FILE = "story.py"
 SHARED_ID = "daily"
-"""The id of a child that all parents and the callers share. It always has the same input."""
+"""The id of a child run that several parents and outside callers may all start, always with ``SHARED_INPUT``."""
 SHARED_INPUT = "[daily.0]"
 _CAUGHT_ERRORS = {"failures": "(Declined, q.StepFailed, q.WaitTimeout)", "cancel": "q.Canceled", "all": "Exception"}
 _DECORATOR_OPTIONS = ("timeout", "concurrency", "on_exhausted")
 _BODY_OPTIONS = ("seconds", "plan", "emits", "acquires", "calls", "padding", "is_stubborn", "is_selective")
 _BOUNDS = {"concurrency", "per_group"}
+"""The options of a limit, besides ``rate``, that restrict its permits."""
 _START_OPTIONS = ("group", "priority", "after", "deadline")
 
 
 def _keywords(options, names):
+    """Return source text such as ``", seconds=1"`` for each of ``names`` that is in ``options``."""
     return "".join(f", {name}={options[name]!r}" for name in names if name in options)
 
 
@@ -31,18 +33,19 @@ def _order_argument(options):
 class Program:
     """The source code of a story.
 
-    ``steps`` maps each step to its options, and ``patches`` maps each patch to the version that adds it.
+    ``steps`` maps each step's name to its options. ``patches`` maps the name in each ``self.patched()`` call to the
+    program version that adds the call.
     """
 
     def __init__(self, story):
         self.story = story
         self.steps, self.patches = {}, {}
         self.task = next((name for name, node in story.workflows.items() if node.kind == "task"), None)
-        """The name of the story's ``@app.task``, or None. The task's only step has the same name in ``steps``."""
+        """The name of the story's ``@app.task``, or None. ``steps`` lists the task's body as a step of this name."""
         self.transactional = set()
         """The names of the steps that have ``transaction=``."""
         self.finally_steps_after_bugs = set()
-        """The steps in ``finally`` blocks that follow a ``raise Bug()`` which a later version removes."""
+        """The steps in each ``finally`` block whose ``try`` block raises ``Bug`` until a later version fixes that."""
         self._lines = []
         """For each line: its text, the versions that have it, its replacement in other versions, and a comment."""
         self._numbers = itertools.count(1)
@@ -50,7 +53,7 @@ class Program:
         self._write_module()
 
     def source(self, version=None):
-        """Return the source of one version, or by default all lines with comments that name their versions."""
+        """Return the source of one version. By default, merge all versions, with a comment on each line that varies."""
         if version is None:
             return "\n".join(f"{line}  # {note}" if note else line for line, _, _, note in self._lines) + "\n"
         return "\n".join(line if version in versions else other for line, versions, other, _ in self._lines) + "\n"
@@ -93,23 +96,23 @@ class Program:
             (self._write_task if name == self.task else self._write_workflow)(name, workflow)
 
     def _write_limit(self, name, bounds):
-        rate = ""
+        rate_argument = ""
         if "rate" in bounds:
-            rate = ", rate=rate"
+            rate_argument = ", rate=rate"
             line = "rate = q.Rate({}, per={})".format(*bounds["rate"])
             self._add(
                 0, line, since=bounds.get("rate_since", 1) if len(_BOUNDS & bounds.keys()) else 1, other="rate = None"
             )
-        line = f"{name} = app.limit({name!r}{_keywords(bounds, sorted(_BOUNDS))}{rate})"
+        line = f"{name} = app.limit({name!r}{_keywords(bounds, sorted(_BOUNDS))}{rate_argument})"
         self._add(0, line, since=bounds.get("since", 1), until=bounds.get("until", 99), other=f"{name} = None")
 
     def _write_workflow(self, name, workflow):
         options, kinds = workflow.options, {node.kind for node in workflow.walk()}
-        limit = ", limit=gate" if options.get("limit") and self.story.gate is not None else ""
-        limit += f", name=enum_member({name!r})" * bool(options.get("has_enum_name"))
+        keywords = ", limit=gate" if options.get("limit") and self.story.gate is not None else ""
+        keywords += f", name=enum_member({name!r})" * bool(options.get("has_enum_name"))
         self._workflow_name, self._step_names = name, []
         self._add(0, "")
-        self._add(0, f"@app.workflow(slots={options.get('slots', 1)}{_keywords(options, ['retention'])}{limit})")
+        self._add(0, f"@app.workflow(slots={options.get('slots', 1)}{_keywords(options, ['retention'])}{keywords})")
         self._add(0, f"class {name}(q.Workflow[Order, str]):")
         self._add(1, "go = q.Signal(str)")
         self._add(1, "stop = q.Signal(str)")
@@ -131,41 +134,43 @@ class Program:
 
     def _write_task(self, name, task):
         options = self.steps[name] = next((node.options for node in task.blocks[0]), {})
-        policy, connection, body_options = self._step_source_parts(name, options)
+        keywords, connection, body_options = self._step_source_parts(name, options)
         self._add(0, "")
-        self._add(0, f"@app.task(slots={task.options.get('slots', 1)}{_keywords(task.options, ['retention'])}{policy})")
+        self._add(
+            0, f"@app.task(slots={task.options.get('slots', 1)}{_keywords(task.options, ['retention'])}{keywords})"
+        )
         self._add(0, f"async def {name}({connection}order: Order) -> str:")
         self._add(1, f"return await work(None, {name!r}, '0', order.token{body_options})")
 
     def _write_method(self, name, options):
-        policy, connection, body_options = self._step_source_parts(name, options)
+        keywords, connection, body_options = self._step_source_parts(name, options)
         self._add(0, "")
-        self._add(1, f"@q.step({policy[2:]})" if policy else "@q.step")
+        self._add(1, f"@q.step({keywords[2:]})" if keywords else "@q.step")
         self._add(1, f"async def {name}(self, {connection}at: str, last: str = '', order: Order | None = None) -> str:")
         self._add(2, f"return await work(self, {name!r}, at, last{body_options})")
 
     def _step_source_parts(self, name, options):
         """Return three pieces of a step's source: decorator options, connection parameter, and options for ``work``."""
-        policy = _keywords(options, _DECORATOR_OPTIONS)
+        keywords = _keywords(options, _DECORATOR_OPTIONS)
         if "attempts" in options:
-            policy += f", retry=q.Retry(attempts={options['attempts']}, pause=0.3, pause_max=2)"
+            keywords += f", retry=q.Retry(attempts={options['attempts']}, pause=0.3, pause_max=2)"
         if options.get("limit") and self.story.pool is not None:
-            policy += ", limit=pool"
+            keywords += ", limit=pool"
         body_options = _keywords(options, _BODY_OPTIONS)
         if options.get("starts") and self.task:
             body_options += f", starts=[{self.task}] * {options['starts']}"
         if not options.get("transaction") or self.story.outbox is None:
-            return policy, "", body_options
+            return keywords, "", body_options
         self.transactional.add(name)
-        return f"{policy}, transaction=shop, isolation='read committed'", "sql, ", f"{body_options}, sql=sql"
+        return f"{keywords}, transaction=shop, isolation='read committed'", "sql, ", f"{body_options}, sql=sql"
 
     # Statements
 
     def _write_block(self, depth, block):
-        count = len(self._lines)
+        lines_before = len(self._lines)
         for node in block:
             getattr(self, f"_write_{node.kind}")(depth, f"{next(self._numbers)}", node.options, *node.blocks)
-        if len(self._lines) == count:
+        if len(self._lines) == lines_before:
             self._add(depth, "pass")
 
     def _define_step(self, number, options):
@@ -174,7 +179,7 @@ class Program:
         return f"self.s{number}"
 
     def _define_branches(self, depth, number, blocks):
-        """Define a function for each block, and return the expressions that call these functions."""
+        """Write a nested async function for each block, and return the source of a call of each function."""
         names = [f"branch{number}{letter}" for letter in "abcdef"[: len(blocks)]]
         for name, block in zip(names, blocks, strict=True):
             self._add(depth, f"async def {name}(at, last=last):")
@@ -183,12 +188,12 @@ class Program:
         return [f"{name}(at)" for name in names]
 
     def _account_call_source(self, number, options):
-        """Return two pieces of source for a call of an account: the method, and the arguments.
+        """Return two pieces of source for a call of the component ``Account``: the method, and the arguments.
 
         The first argument is a label that names the calling run and the statement.
         """
-        mark = f'f"{self._workflow_name}/{{self.id}} c{number} {{at}}"'
-        return f"Account.at({options.get('account', 'a')!r}).add", mark + _keywords(
+        label = f'f"{self._workflow_name}/{{self.id}} c{number} {{at}}"'
+        return f"Account.at({options.get('account', 'a')!r}).add", label + _keywords(
             options, ("seconds", "plan")
         ) + _order_argument(options)
 
@@ -227,7 +232,7 @@ class Program:
             return
         (name, handle, order), timeout = child, _keywords(options, ["timeout"])
         value = f'f"{{self.id}} g{number} {{at}} {{last}}"'
-        line = {
+        line_by_method = {
             "execute": f"last = await {handle}.execute({order}{timeout}{_keywords(options, _START_OPTIONS)})",
             "start": f"await {handle}.start({order}{_keywords(options, _START_OPTIONS)})",
             "result": f"last = await {handle}.result({timeout[2:]})",
@@ -236,18 +241,18 @@ class Program:
             "status": f"await {handle}.status()",
         }
         if name == self.task:
-            line |= self._lines_for_task_child(number, options, handle, order)
-        self._add(depth, line[options.get("how", "execute")])
+            line_by_method |= self._lines_for_task_child(number, options, handle, order)
+        self._add(depth, line_by_method[options.get("how", "execute")])
 
     def _lines_for_task_child(self, number, options, handle, order):
-        """Return the source line for each way to use a child that is an ``@app.task``, such as "start".
+        """Return the source lines for "execute", "start" and "signal" if the child is an ``@app.task``.
 
-        A task takes its start options in ``at()``, and has no signals.
+        A task takes its start options in ``at()``. It has no signals, so "signal" becomes a sleep of 0 seconds.
         """
-        start = _keywords(options, _START_OPTIONS)
-        handle = f"{handle[:-1]}{start})"
+        start_options = _keywords(options, _START_OPTIONS)
+        handle = f"{handle[:-1]}{start_options})"
         if options.get("is_unnamed"):
-            handle = f"{self.task}.at({start[2:]})" if start else self.task
+            handle = f"{self.task}.at({start_options[2:]})" if start_options else self.task
             order = f'Order(token=f"{self._workflow_name}/{{self.id}} starts t{number} {{at}};")'
         return {
             "execute": f"last = await {handle}.execute({order})",
@@ -287,27 +292,27 @@ class Program:
         self._add(depth, f"if order.round < {options.get('rounds', 1)}:")
         self._add(depth + 1, "self.restart(Order(token=order.token, round=order.round + 1))")
 
-    def _write_rounds(self, depth, number, options, first, later):
+    def _write_rounds(self, depth, number, options, first_round, later_rounds):
         self._add(depth, "if order.round == 0:")
-        self._write_block(depth + 1, first)
+        self._write_block(depth + 1, first_round)
         self._add(depth, "else:")
-        self._write_block(depth + 1, later)
+        self._write_block(depth + 1, later_rounds)
 
     def _write_repeat(self, depth, number, options, block):
         self._add(depth, f"for at in each(at, {options.get('count', 2)}):")
         self._write_block(depth + 1, block)
 
-    def _write_patch(self, depth, number, options, new, old):
+    def _write_patch(self, depth, number, options, new_block, old_block):
         since = self.patches[f"p{number}"] = options.get("since", 2)
         condition = f"self.patched('p{number}')"
         if options.get("is_behind_flag"):  # the older code contains the patched() call, but never executes it
             self._add(depth, f"if bool(1) and {condition}:", since=since, other=f"if bool(0) and {condition}:")
         else:
             self._add(depth, f"if {condition}:", since=since, other="if False:")
-        self._write_block(depth + 1, new)
-        if old:
+        self._write_block(depth + 1, new_block)
+        if old_block:
             self._add(depth, "else:")
-            self._write_block(depth + 1, old)
+            self._write_block(depth + 1, old_block)
 
     def _write_try(self, depth, number, options, block, handler):
         self._add(depth, "try:")
@@ -321,10 +326,10 @@ class Program:
         self._add(depth, "try:")
         self._write_block(depth + 1, block)
         self._add(depth, "finally:")
-        before = set(self.steps)
+        earlier_steps = set(self.steps)
         self._write_block(depth + 1, clean_up)
         if any(node.kind == "bug" and "until" in node.options for outer in block for node in outer.walk()):
-            self.finally_steps_after_bugs |= self.steps.keys() - before
+            self.finally_steps_after_bugs |= self.steps.keys() - earlier_steps
 
     def _write_locked(self, depth, number, options, block):
         self._add(depth, "async with lock:")

@@ -1,4 +1,4 @@
-"""Declares schedules in a story's program, makes requests for them, and generates those requests from a seed.
+"""Adds schedules to a test case: declares them, generates and makes requests for them, and records their runs.
 
 Every schedule starts the workflow or task ``Tick``, which sleeps and may then fail. ``laws/due_times.py`` checks the
 runs of ``Tick``.
@@ -33,8 +33,8 @@ class Work:
 def declare(app, retention=0.5, is_task=False):
     """Declare the schedules and ``Tick``, and return them as globals for the program.
 
-    The retention is short, so an ended run is soon erased. A duplicate start then creates a second run, which the
-    checks can detect.
+    The default retention is short, so an ended run is soon erased. If a schedule wrongly starts the same id again, that
+    start then creates a second run, which ``laws/due_times.py`` detects.
     """
 
     async def tick(work: Work) -> None:
@@ -60,7 +60,7 @@ async def request(
 ):
     """Call the method of ``app.schedules()`` that ``how`` names.
 
-    ``names`` holds the program's globals. Each run of the schedule takes ``seconds``.
+    ``names`` holds the program's globals. Each run of the schedule sleeps ``seconds``, and then fails if ``fails``.
     """
     schedules = names["schedules"]
     if how == "list":
@@ -75,7 +75,7 @@ async def request(
     return await schedules.set(name, when, names["Tick"], Work(seconds, fails))
 
 
-# The rows
+# What the store holds
 
 
 @dataclasses.dataclass
@@ -89,18 +89,19 @@ class ScheduledRun:
 
     @property
     def name(self):
+        """The name of the schedule that has started this run."""
         return self.id.rpartition("@")[0]
 
 
 class ScheduleHistory:
-    """Follows the stored schedules and their runs."""
+    """Records which schedules exist in the store, and when each of their runs starts and ends."""
 
     def __init__(self, world):
         self.runs = {}
         self.names = set()
         """The names of the schedules that exist."""
         self.faults_ended_at = math.inf
-        """The story waits until each due time before this one has started its run. Then it deletes the schedules."""
+        """When the faults ended. ``play.py`` waits for the runs that were due earlier, then deletes the schedules."""
         self._world = world
 
     def record_write(self, component, key, value, process):
@@ -116,7 +117,7 @@ class ScheduleHistory:
                 self._world.note(f"ends {key}", process)
 
 
-# The seeds
+# Random generation
 
 
 def add_to(story):
@@ -126,14 +127,14 @@ def add_to(story):
     """
     rng, events = random.Random(f"schedules {story.seed}"), list(story.events)
     # If the clock jumps by hours, a schedule with missed="all" would start too many runs.
-    skips_hours = any(event.action == "pass_hours" for event in events)
+    has_clock_jump = any(event.action == "pass_hours" for event in events)
 
     def draw(at, how, name):
         options = {"via": rng.randrange(3)} if rng.random() < 0.2 else {}
         if how == "set":
             options |= {
                 "every": rng.choice([1, 2, 3]), "is_cron": rng.random() < 0.3, "jitter": rng.choice([0, 0, 0.7]),
-                "missed": rng.choice(["once", "skip", *["all"] * 2 * (not skips_hours)]),
+                "missed": rng.choice(["once", "skip", *["all"] * 2 * (not has_clock_jump)]),
                 "overlap": rng.choice(["skip", "queue", "allow"]), "seconds": rng.choice([0, 0, 0.4, 2.5]),
                 "fails": rng.random() < 0.2,
             }  # fmt: skip

@@ -1,9 +1,9 @@
 """Replaces the clocks, randomness and sockets that Quorate uses with simulated ones, in a child process.
 
-The app layer takes all its times from ``time.monotonic``, ``time.time`` and ``time.perf_counter``, and all its random
-numbers and ids from ``os.urandom``. It looks these functions up at each use, so they can be patched at no cost in
-production. ``test_seam.py`` checks that the app layer has no other source of time or randomness. The listener and the
-watchdog's thread are replaced entirely.
+``quorate.app`` takes all its times from ``time.monotonic``, ``time.time`` and ``time.perf_counter``, and all its
+random numbers and ids from ``os.urandom``. It looks these functions up at each use, so they can be patched without any
+hook in production code. ``test_seam.py`` checks that ``quorate.app`` has no other source of time or randomness. A
+worker's listening socket is replaced by a simulated one, and its watchdog thread never starts.
 
 Each story runs in a child process of its own. So no patch has to be undone, no story sees the caches of another, and a
 killed worker never runs a ``finally`` block.
@@ -27,7 +27,7 @@ PROCESSOR_SECONDS_MAX = 120
 
 
 def install(world):
-    """Make the rest of this process use the world's clocks, random numbers and network."""
+    """Make this process use the simulated clocks, random numbers and network of ``world`` from now on."""
     default_entropy = world.rng("entropy")
     time.monotonic = time.perf_counter = lambda: world.now
     time.time = lambda: world.now + EPOCH if world.current is None else world.current.wall_time()
@@ -39,31 +39,31 @@ def install(world):
 
 
 def isolated(function, *arguments):
-    """Call a function in a child process, and return its result. Raises ChildProcessError if it raises or dies."""
-    reading, writing = os.pipe()
+    """Call a function in a child process, and return its result. Raise ChildProcessError if the child fails."""
+    read_fd, write_fd = os.pipe()
     if (pid := os.fork()) == 0:
         try:
-            os.close(reading)
+            os.close(read_fd)
             signal.signal(signal.SIGVTALRM, _raise_timeout)
             signal.setitimer(signal.ITIMER_VIRTUAL, PROCESSOR_SECONDS_MAX, 1.0)
             try:
-                answer = pickle.dumps((function(*arguments), None))
+                pickled = pickle.dumps((function(*arguments), None))
             except BaseException:
-                answer = pickle.dumps((None, traceback.format_exc()))
-            with open(writing, "wb") as pipe:
-                pipe.write(answer)
+                pickled = pickle.dumps((None, traceback.format_exc()))
+            with open(write_fd, "wb") as pipe:
+                pipe.write(pickled)
         finally:
             os._exit(0)
-    os.close(writing)
+    os.close(write_fd)
     try:
-        with open(reading, "rb") as pipe:
-            answer = pipe.read()
+        with open(read_fd, "rb") as pipe:
+            pickled = pipe.read()
     except BaseException:
         os.kill(pid, signal.SIGKILL)
         raise
     finally:
         _, status = os.waitpid(pid, 0)
-    result, failure = pickle.loads(answer) if answer else (None, f"the child process has ended with status {status}")
+    result, failure = pickle.loads(pickled) if pickled else (None, f"the child process has ended with status {status}")
     if failure is not None:
         raise ChildProcessError(failure)
     return result

@@ -1,4 +1,4 @@
-"""Plays seeds, and writes a readable report for a seed that breaks a law."""
+"""Runs the test case (story) of each seed, and writes a readable report if it violates an invariant (a law)."""
 
 import contextlib
 
@@ -11,7 +11,7 @@ from simulator.shrinking import shrink
 DEFAULT_SEEDS = range(400)
 """The seeds that the default test run plays."""
 COMMAND = "tests/nightly/app_stories"
-"""The script that a report names for playing a seed again."""
+"""The script that replays a seed. The report of a failing seed shows how to call it."""
 TRANSCRIPT_LINES_MAX = 80
 """The most lines of the transcript that a report shows."""
 
@@ -25,7 +25,7 @@ def violations_of(story):
 
 
 def first_failure(seeds):
-    """Return the first seed that breaks a law, with that violation, or None."""
+    """Return the first seed whose story has a violation, together with that violation. Return None if all pass."""
     for seed in seeds:
         if violations := violations_of(generate(seed)):
             return seed, violations[0]
@@ -33,32 +33,32 @@ def first_failure(seeds):
 
 
 def shorten(story, violation):
-    """Return a short story that breaks the same rule."""
+    """Return a shrunk copy of ``story`` that still breaks the rule that ``violation`` names."""
 
     def still_fails(candidate):
-        return any(broken.rule == violation.rule for broken in violations_of(candidate))
+        return any(other.rule == violation.rule for other in violations_of(candidate))
 
     return shrink(story, still_fails)
 
 
 def describe_story(story, command=""):
     """Return a readable report of a story: its program, its events, what happened, and the laws that it breaks."""
-    transcript, missed = [], []
+    transcript, missed_events = [], []
     with contextlib.suppress(ChildProcessError):
         verdict = judge(story)
         transcript = [line for line in verdict.transcript if line[0] >= 0 and not line[2].endswith(" s pass")]
-        missed = verdict.missed
+        missed_events = verdict.missed
     transcript_lines = [f"{time:10.3f} s  {name:<6} {text[:200]}" for time, name, text in transcript]
     if len(transcript_lines) > TRANSCRIPT_LINES_MAX:
         transcript_lines[TRANSCRIPT_LINES_MAX:] = [f"and {len(transcript_lines) - TRANSCRIPT_LINES_MAX} more lines"]
-    broken = list(map(str, violations_of(story)))
+    violation_texts = list(map(str, violations_of(story)))
     parts = {
         "The program": Program(story).source().strip("\n"),
         "The world": ", ".join(f"{name}={value!r}" for name, value in story.settings.items()) or "the default",
         "The events": "\n".join(map(str, story.events)) or "none",
-        "The events that are too late, or whose cue does not come": "\n".join(map(str, missed)),
+        "The events that are too late, or whose cue does not come": "\n".join(map(str, missed_events)),
         "What happens": "\n".join(transcript_lines),
-        "The broken laws": "\n".join(broken[:5]) or "none",
+        "The broken laws": "\n".join(violation_texts[:5]) or "none",
         "To repeat it": command,
         "To keep it in test_found_faults.py": repr(story),
     }

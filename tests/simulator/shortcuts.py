@@ -1,4 +1,4 @@
-"""Caches the analysis of types that a worker does at its start, which would take half of each simulation's time.
+"""Caches a starting worker's analysis of type annotations. Uncached, it would take half of each simulation's time.
 
 The caches do not change what a worker does. The parent process fills them, and its child processes inherit them.
 """
@@ -20,7 +20,7 @@ from simulator.accounts import declare_accounts
 
 
 def _memoize(function, key_of, convert=lambda result: result):
-    """Return ``function`` with a cache. ``key_of`` computes the cache key, and ``convert`` the value that is cached."""
+    """Return ``function`` with a cache. ``key_of(*arguments)`` is the key, and ``convert(result)`` the cached value."""
     results = {}
 
     def memoized(*arguments, **options):
@@ -83,6 +83,6 @@ def warm_up():
     with install_caches():
         for definition in app.definitions.values():
             definition.offer()
-            # Quorate's own components need resources that only a worker provides.
+            # ConfigError is expected for Quorate's own components, which need resources that only a worker provides.
             with contextlib.suppress(ConfigError):
                 Resources().for_component(definition.cls)

@@ -1,19 +1,19 @@
-"""Makes a failing story as short as it can be while it still breaks the same rule."""
+"""Shrinks a failing test case (a story) by removing parts of it for as long as it still fails in the same way."""
 
 from simulator.story import Event, Node, Story
 
 
 def shrink(story, still_fails):
     """Return a failing story from which nothing more can be removed. ``still_fails`` tests a candidate."""
-    is_smaller = True
-    while is_smaller:
-        is_smaller, tried = False, 0
-        while (candidate := _nth(_smaller_stories(story), tried)) is not None:
+    has_shrunk = True
+    while has_shrunk:
+        has_shrunk, candidate_index = False, 0
+        while (candidate := _nth(_smaller_stories(story), candidate_index)) is not None:
             if still_fails(candidate):
-                # Do not advance `tried`: the smaller story lacks this candidate, so the next one takes its index.
-                story, is_smaller = candidate, True
+                # Keep the index. The part just removed is no longer a candidate, so the next part has its index.
+                story, has_shrunk = candidate, True
             else:
-                tried += 1
+                candidate_index += 1
     return story
 
 
@@ -29,9 +29,9 @@ def _smaller_stories(story):
     workflows, events, settings = story.workflows, story.events, story.settings
     for name in [name for name, workflow in workflows.items() if workflow.blocks[0] and workflow.kind != "task"]:
         yield Story(workflows | {name: Node("workflow", [])}, events, **settings)
-    for size in (16, 4, 1):
-        for index in reversed(range(0, len(events), size)):
-            yield Story(workflows, events[:index] + events[index + size :], **settings)
+    for chunk_size in (16, 4, 1):
+        for index in reversed(range(0, len(events), chunk_size)):
+            yield Story(workflows, events[:index] + events[index + chunk_size :], **settings)
     for name, workflow in workflows.items():
         for smaller in _smaller_nodes(workflow):
             yield Story(workflows | {name: smaller}, events, **settings)
@@ -67,7 +67,7 @@ def _smaller_nodes(node):
         for smaller in _smaller_blocks(block):
             yield Node(node.kind, *node.blocks[:index], smaller, *node.blocks[index + 1 :], **node.options)
     for name in node.options:
-        if name not in ("raises", "name"):  # removing these could make the program itself incorrect
+        if name not in ("raises", "name"):  # without one of these, the generated program itself could be at fault
             yield Node(node.kind, *node.blocks, **_without(node.options, name))
 
 
@@ -76,8 +76,8 @@ def _smaller_blocks(block):
         before, after = block[:index], block[index + 1 :]
         if not (after and after[0].kind == "restart"):  # a run must await something before it restarts
             yield before + after
-        for inner in node.blocks:
-            if inner and not any(statement.options.get("name") == "extra" for statement in inner):
-                yield before + inner + after
+        for inner_block in node.blocks:
+            if inner_block and not any(statement.options.get("name") == "extra" for statement in inner_block):
+                yield before + inner_block + after
         for smaller in _smaller_nodes(node):
             yield [*before, smaller, *after]

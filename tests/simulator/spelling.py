@@ -1,4 +1,4 @@
-"""Rejects a story with a misspelled option, action or other name, which would pass without testing what was meant."""
+"""Rejects a test case with a misspelled option, action or other name. It could otherwise pass and test nothing."""
 
 import inspect
 
@@ -9,8 +9,8 @@ from simulator.callers import Caller
 from simulator.faults import FATES, Faults
 
 _STEP_OPTIONS = (
-    "attempts timeout concurrency on_exhausted limit transaction "  # of its decorator
-    "seconds plan is_selective is_stubborn emits acquires calls starts padding takes_order"  # of its body
+    "attempts timeout concurrency on_exhausted limit transaction "  # options of the step's decorator
+    "seconds plan is_selective is_stubborn emits acquires calls starts padding takes_order"  # of the step's body
 )
 OPTIONS = {
     "workflow": "slots retention limit is_decorated has_enum_name sets_tenant cancels_itself",
@@ -40,7 +40,7 @@ PLAN_WORDS = (
     "succeed", "fail", "decline", "give up", "retry later", "pause the pool", "linger", "crash",
     "return a huge result", "decline with a huge error", "decline with half an emoji",
 )  # fmt: skip
-"""The possible behaviors of an attempt. A step's ``plan`` lists one for each attempt; later attempts succeed."""
+"""What an attempt at a step can do. A step's ``plan`` has one word per attempt; attempts beyond its end succeed."""
 CUES = (
     "commit", "landed", "read", "attempt", "attempt ends", "call", "returns", "erased",
     "sql begin", "marked", "sql commit", "sql committed",
@@ -48,23 +48,23 @@ CUES = (
 )  # fmt: skip
 """The moments for which an event can wait with its option ``cue``.
 
-"commit": a worker sends a commit. "landed": the store has applied one. "read": a worker reads a key from the "database"
-store. "attempt" and "attempt ends": a step's code begins or ends. "call": a method of an account begins to write.
+"commit": a worker sends a commit. "landed": the store has applied a commit. "read": a worker reads a key from the
+"database" store. "attempt" and "attempt ends": a step's code begins or ends. "call": ``Account.store()`` begins.
 "returns": ``run()`` ends. "erased": a run is erased. "sql begin", "sql commit" and "sql committed": a step's
-transaction begins, sends its commit, or has committed. "marked": a row is inserted into quorate_marks. The remaining
-names are statuses, and mean that a run is stored with that status.
+transaction begins, sends its commit, or has committed. "marked": Quorate inserts a step's row into its table
+quorate_marks. The remaining names are statuses, and mean that a run is stored with that status.
 """
 LIMIT_OPTIONS = ("concurrency", "per_group", "rate", "since", "until", "rate_since")
 """The options of a limit in a story.
 
-``since`` is the program version that adds the limit, ``until`` removes it, and ``rate_since`` adds its rate.
+``since``, ``until`` and ``rate_since`` are the program versions that add the limit, remove it, and add its rate.
 """
 TIMING_OPTIONS = ("cue", "of", "skip", "delay")
 """The options that say when an ``Event`` happens. They are not passed to its action."""
 
 
 def check(story):
-    """Raise ValueError for the first name that is unknown."""
+    """Raise ValueError for the first unknown option, action or other name in ``story``."""
     _require_known("store", [story.store], ("cluster", "database"))
     _require_known("bound of a limit", [*(story.pool or ()), *(story.gate or ())], LIMIT_OPTIONS)
     _require_known("option of the accounts", story.accounts or (), inspect.getfullargspec(declare_accounts).kwonlyargs)
@@ -81,12 +81,12 @@ def _check_event(story, event):
         name: method for cls in (Caller, Faults) for name, method in vars(cls).items() if not name.startswith("_")
     }
     _require_known("action", [event.action], actions)
-    options, names = event.options, inspect.getfullargspec(actions[event.action]).args[1:]
+    options, keywords = event.options, inspect.getfullargspec(actions[event.action]).args[1:]
     if event.action == "schedule":
-        names = inspect.getfullargspec(schedules.request).args[1:]
+        keywords = inspect.getfullargspec(schedules.request).args[1:]
         _require_known("method of schedules", [options.get("how", "set")], schedules.ACTIONS)
     _require_known(
-        f"option of {event.action}", options, [*names, *TIMING_OPTIONS, *["via"] * hasattr(Caller, event.action)]
+        f"option of {event.action}", options, [*keywords, *TIMING_OPTIONS, *["via"] * hasattr(Caller, event.action)]
     )
     if "cue" in options:
         _require_known("cue", [options["cue"]], CUES)
@@ -103,7 +103,7 @@ def _check_event(story, event):
         )
 
 
-def _require_known(description, names, known):
+def _require_known(description, names, known_names):
     for name in names:
-        if name not in known:
-            raise ValueError(f"unknown {description}: {name!r}; use one of: {', '.join(known) or 'none'}")
+        if name not in known_names:
+            raise ValueError(f"unknown {description}: {name!r}; use one of: {', '.join(known_names) or 'none'}")

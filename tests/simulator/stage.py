@@ -1,4 +1,4 @@
-"""Sets up a story's world: the stores, workers that run the real ``app.run()``, and a process for callers."""
+"""Sets up one simulation: the stores, workers that run the real ``app.run()``, and a process that makes requests."""
 
 import asyncio
 import dataclasses
@@ -25,7 +25,7 @@ from simulator.world import Process, World
 
 APP = "story"
 RESTART_SECONDS = 1.0
-"""The delay before a dead worker is replaced, unless the story sets another."""
+"""The delay before a dead worker is replaced, unless the "kill" event sets another with its option ``down``."""
 MOVE_SECONDS = 8.0
 """The longest time that a planned move of slots takes, after a worker joins, stops or is drained."""
 
@@ -50,6 +50,7 @@ class Worker(Process):
         """The value of ``async with app.run()``, or None until the worker has started."""
         self.stopping = asyncio.Event()
         self.ready_at = self.stop_began = self.stop_noticed_at = math.inf
+        """When the worker finished starting, was told to stop, and could first notice that. Infinity means not yet."""
         self.has_left = False
         """Whether the worker has exited by itself after it was told to stop, instead of dying."""
         self.restart_seconds = RESTART_SECONDS
@@ -66,7 +67,7 @@ class Worker(Process):
 
 
 class Stage:
-    """The processes, stores and records of one running test case, or *story*.
+    """The simulated processes, the stores and the recorded history of one running test case, or *story*.
 
     A stage patches Python's clocks, so each one needs its own operating system process.
     """
@@ -86,9 +87,9 @@ class Stage:
         _capture_logs(self.witness)
         self.fate = None
         """The fault to inject into the commit that is being sent, or None. ``Faults.spoil`` sets it."""
-        timing = story.latency, story.commit_latency, self._note_rows, self._choose_commit_fault
-        self.network, self.cluster = Network(world, story.latency), Cluster(world, *timing)
-        self.store_database = Database(world, *timing, story.value_max) if story.store == "database" else None
+        store_arguments = story.latency, story.commit_latency, self._note_rows, self._choose_commit_fault
+        self.network, self.cluster = Network(world, story.latency), Cluster(world, *store_arguments)
+        self.store_database = Database(world, *store_arguments, story.value_max) if story.store == "database" else None
         """The simulated PostgreSQL that holds Quorate's state, or None if the cluster holds it."""
         self.app_database = None if story.outbox is None else AppDatabase(world, story.latency, **story.outbox)
         """The app's own SQL database, for the outbox and transactional steps, or None."""
@@ -98,6 +99,7 @@ class Stage:
         """The version of the program that workers run if they start from now on."""
         self.workers, self.fault_intervals, self.moves, self.requests = [], [], [], []
         self.clock_errors = [0.0]
+        """Each offset from the true time that a process's wall clock has had, in seconds."""
         self._globals_by_version = {}
         self._worker_numbers = itertools.count(1)
         self.caller = self.admin = None
@@ -107,12 +109,12 @@ class Stage:
     def _note_rows(self, rows, process, sent_at):
         """Record the rows of a commit in the store's history, and check that the process was allowed to write them."""
         for component, key, kind, _, _ in rows if self.store_database is None else ():
-            if kind == "head" and process is not self.caller:  # the caller writes only to remove a component
+            if kind == "head" and process is not self.caller:  # the caller owns no slot, but may remove components
                 self.placement.check_writer(component, key, process)
         self.store_history.record_commit(rows, process, sent_at)
 
     def _choose_commit_fault(self, command, process):
-        """Return the fault to inject into a commit, or None. Events that wait for a commit run here, and may set it."""
+        """Trigger the events that wait for a commit. Return the fault that they have chosen for it, or None."""
         self.fate = None
         self.world.on_cue("commit", command, process)
         return self.fate
@@ -125,17 +127,17 @@ class Stage:
             if self.story.is_observed:
                 app.middleware(lambda call, proceed: proceed())
                 app.statistics()
-            names = self._globals_by_version[version] = {}
+            program_globals = self._globals_by_version[version] = {}
             if self.app_database is not None:
-                names |= outbox.declare(app)
+                program_globals |= outbox.declare(app)
             helpers = {
                 "app": app, "log": q.logger("story"), "watch": witness.watch,
-                "work": functools.partial(witness.work, names),
-                "declare_accounts": functools.partial(declare_accounts, witness, names),
+                "work": functools.partial(witness.work, program_globals),
+                "declare_accounts": functools.partial(declare_accounts, witness, program_globals),
             }  # fmt: skip
-            names |= self.program.execute(version, library.NAMES | names | helpers)
+            program_globals |= self.program.execute(version, library.NAMES | program_globals | helpers)
             if self.story.schedules is not None:
-                names |= schedules.declare(app, **self.story.schedules)
+                program_globals |= schedules.declare(app, **self.story.schedules)
         return self._globals_by_version[version]
 
     # Processes
@@ -192,7 +194,7 @@ class Stage:
         return [worker for worker in self.workers if not worker.is_dead and worker.stop_began == math.inf]
 
     def start_caller(self):
-        """Start the process that makes requests. It runs version 1 of the program, and also connects as an operator."""
+        """Start the process that makes requests. It runs version 1 of the program, and has an admin connection too."""
 
         async def connect(client):
             async with self.globals_of(caller.version)["app"].connect(client), open_admin(client, APP) as self.admin:
@@ -202,7 +204,7 @@ class Stage:
         caller.version = 1
         caller.task = caller.spawn(connect(self._boot(caller)))
 
-    # Records of faults and moves, which the checks in laws/ read
+    # Records of faults and of slots that move between workers. The checks in laws/ read them.
 
     def note_fault(self, kind, process, seconds):
         self.fault_intervals.append(FaultInterval(kind, process, self.world.now, self.world.now + seconds))
@@ -220,7 +222,7 @@ class Stage:
         return any(since <= end and until >= begin for since, until in self.moves)
 
     def note_slot_move(self, seconds):
-        """Record that slots may move as planned for the next ``seconds`` plus ``MOVE_SECONDS``."""
+        """Record that workers may hand slots over, without any fault, for the next ``seconds + MOVE_SECONDS``."""
         self.moves.append((self.world.now, self.world.now + seconds + MOVE_SECONDS))
 
     def had_serving_worker(self, time):

@@ -1,4 +1,4 @@
-"""Generates random statements for a workflow from a seed's features. ``program.py`` turns them into Python."""
+"""Generates random statements for a workflow from the enabled ``Features``. ``program.py`` turns them into Python."""
 
 from simulator.features import COMPOUND_STATEMENTS
 from simulator.story import Node
@@ -12,11 +12,11 @@ BEHAVIORS_BY_OPTION = {
     "bad values": ["return a huge result", "decline with a huge error", "decline with half an emoji"],
     "lingering": ["linger"],
 }
-"""What a step's attempt may do if the seed has each of these features; see ``spelling.PLAN_WORDS``."""
+"""For each option of ``Features``, the behaviors that it allows in a step's attempts; see ``spelling.PLAN_WORDS``."""
 
 
 class Statements:
-    """Generates the statements of one workflow. The last workflow of a story starts no children."""
+    """Generates the statements of one workflow. The story's last workflow (``is_last``) starts no child runs."""
 
     def __init__(self, features, is_last):
         self._features, self.is_last, self._statements_left = features, is_last, 0
@@ -35,7 +35,7 @@ class Statements:
         """Return the nodes of one random statement.
 
         The set ``within`` describes the enclosing code. It contains "branch" if that code runs in an asyncio task other
-        than the main one of ``run()``, and "lock" if it holds the program's ``asyncio.Lock``.
+        than the main task of ``run()``, and "lock" if that code holds the workflow's ``asyncio.Lock``.
         """
         features = self._features
         self._statements_left -= 1
@@ -59,36 +59,38 @@ class Statements:
             ]
 
         features, maybe = self._features, self._features.maybe
-        errors = {"return_exceptions": True} | maybe(0.4, reraises=[True]) if features.happens(0.3) else {}
+        error_options = {"return_exceptions": True} | maybe(0.4, reraises=[True]) if features.happens(0.3) else {}
         if kind in ("gather", "group", "race"):
-            return Node(kind, *branches(features.one_of(2, 2, 3)), **errors if kind == "gather" else {})
+            return Node(kind, *branches(features.one_of(2, 2, 3)), **error_options if kind == "gather" else {})
         if kind == "map":
-            return Node(kind, *branches(1), **maybe(0.6, count=[0, 3, 4, 5], window=[1, 2, 2, 3]), **errors)
+            return Node(kind, *branches(1), **maybe(0.6, count=[0, 3, 4, 5], window=[1, 2, 2, 3]), **error_options)
         if kind in ("background", "wait_for"):
             return Node(kind, *branches(1), **{"seconds": features.duration()} if kind == "wait_for" else {})
         block = self._block(depth, within | {"lock"} if kind == "locked" else within)
         if kind == "patch":
-            if "signal" in features.statements and features.happens(0.4):  # a signal that older code does not have
+            if "signal" in features.statements and features.happens(0.4):  # version 1 lacks the signal "extra"
                 block.append(Node("signal", name="extra", timeout=2))
             if not self.is_last and features.happens(0.3):
                 block += [Node("child", how="start"), Node("child", how="signal", name="extra")]
-            old = self._block(depth, within) if features.happens(0.4) else []
-            return Node(kind, block, old, **maybe(0.2, since=[3]))
+            old_block = self._block(depth, within) if features.happens(0.4) else []
+            return Node(kind, block, old_block, **maybe(0.2, since=[3]))
         if kind == "finally":
             return Node(kind, block, self.clean_up())
         if kind == "try":
             catches = features.one_of("failures", "failures", "cancel", "all")
-            raises = features.happens(0.3) or ("branch" in within and catches != "failures")
-            return Node(kind, block, self.clean_up(), catches=catches, **{"raises": True} if raises else {})
+            reraises = features.happens(0.3) or ("branch" in within and catches != "failures")
+            return Node(kind, block, self.clean_up(), catches=catches, **{"raises": True} if reraises else {})
         options = {"timeout": {"seconds": features.duration()}, "repeat": maybe(0.3, count=[3])}
         return Node(kind, block, **options.get(kind, {}))
 
     def clean_up(self):
+        """Return one or two random statements for an ``except`` or ``finally`` block."""
         features = self._features
         kinds = {kind: weight for kind, weight in CLEAN_UP.items() if kind in features.statements}
         return [self.leaf(features.pick(kinds)) for _ in range(features.one_of(1, 1, 2))]
 
     def leaf(self, kind):
+        """Return a statement of a ``kind`` that has no nested blocks, with random options."""
         features, maybe = self._features, self._features.maybe
         if kind == "step":
             return self.step()
@@ -137,18 +139,18 @@ class Statements:
 
     def _child_statements(self, within):
         features, one_of = self._features, self._features.one_of
-        child = {"is_shared": True} if features.has("shared child", 0.7) else features.maybe(0.3, child=[2])
+        child_options = {"is_shared": True} if features.has("shared child", 0.7) else features.maybe(0.3, child=[2])
         timeout = features.maybe(0.2, timeout=[features.duration()])
         if (choice := features.rng.random()) < 0.45:
-            return [Node("child", **child, **timeout, **features.start_options())]
+            return [Node("child", **child_options, **timeout, **features.start_options())]
         if choice < 0.55 and "restart" in features.statements and "branch" not in within:
-            first = [Node("child", how="start", **child), Node("step"), Node("restart")]
-            return [Node("rounds", first, [Node("child", how="result", **child)])]
+            first_round = [Node("child", how="start", **child_options), Node("step"), Node("restart")]
+            return [Node("rounds", first_round, [Node("child", how="result", **child_options)])]
         if choice < 0.65:
-            return [Node("child", how=one_of("result", "result", "signal", "cancel", "status"), **child)]
-        between = [Node("child", how=one_of("signal", "cancel", "status"), **child), self.leaf("sleep")]
+            return [Node("child", how=one_of("result", "result", "signal", "cancel", "status"), **child_options)]
+        between = [Node("child", how=one_of("signal", "cancel", "status"), **child_options), self.leaf("sleep")]
         return [
-            Node("child", how="start", **child, **features.start_options()),
+            Node("child", how="start", **child_options, **features.start_options()),
             *features.rng.sample(between, one_of(0, 1, 1)),
-            *[Node("child", how="result", **child, **timeout)] * one_of(0, 1, 1),
+            *[Node("child", how="result", **child_options, **timeout)] * one_of(0, 1, 1),
         ]

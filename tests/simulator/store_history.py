@@ -5,9 +5,10 @@ This module decodes the rows as docs/internals/state.md says, without Quorate's 
 ::
 
     RunHistory        one run, from its start to its erasure
-    └ JournalSegment  its journal until the next restart, or the next resume() that rewrites the journal
+    └ JournalSegment  the run's journal until the next restart(), or the next resume() that rewrites the journal
 
-Each generated value contains a *token* such as ``[s3.17]``. A value is durable once its token has appeared in a row.
+Each generated value contains a *token*, a unique string such as ``[s3.17]``. The value counts as durable once its token
+has appeared in a row.
 """
 
 import collections
@@ -36,7 +37,7 @@ _ENTRY_DEFAULTS = {
 
 @dataclasses.dataclass
 class Write:
-    """The record of a run after one commit. ``sent_at`` is when the commit was sent, by the sender's wall clock."""
+    """One commit, with the run's resulting ``record``. ``sent_at`` is when it was sent, by the sender's wall clock."""
 
     at: float
     record: types.SimpleNamespace
@@ -52,7 +53,7 @@ class Write:
 
 @dataclasses.dataclass(eq=False)
 class JournalSegment:
-    """One stretch of a run's journal. It begins with the start, a restart, or a ``resume()`` that rewrites the journal.
+    """A run's journal from the run's start, a ``restart()`` or a rewrite by ``resume()``, until the next of these.
 
     Besides its stored fields, each of the ``entries`` has ``key``, ``stored_at``, and the ``write`` that stored it.
     """
@@ -60,15 +61,15 @@ class JournalSegment:
     history: "RunHistory"
     since: float
     repair: dict | None
-    """The entry of ``record.repairs`` for the ``resume()`` that began this segment, or None if none did."""
+    """The entry of ``record.repairs`` for the ``resume()`` that began this segment, or None if it began otherwise."""
     until: float = math.inf
     entries: dict = dataclasses.field(default_factory=dict)
     writes: list = dataclasses.field(default_factory=list)
     items: dict = dataclasses.field(default_factory=dict)
-    """The items of the run's output by number. A ``q.Retried`` is represented by the tuple of its numbers."""
+    """The items of the run's output by number. A ``q.Retried`` item appears as its tuple ``numbers``."""
     has_restarted: bool = False
     replaced_outcomes: list = dataclasses.field(default_factory=list)
-    """The outcomes that a commit has replaced although no ``resume()`` was rewriting the journal. Each one is a bug."""
+    """The stored outcomes that a later commit has overwritten. Each one is a bug: only ``resume()`` may do that."""
 
     @property
     def record(self):
@@ -117,7 +118,7 @@ class RunHistory:
 
 
 Effect = collections.namedtuple("Effect", "at key mark token")
-"""One write to an account. ``mark`` identifies the request, and ``token`` the execution of the method that wrote."""
+"""One write to a component of ``accounts.py``. ``mark`` labels the request, and ``token`` the method's execution."""
 
 
 class StoreHistory:
@@ -132,7 +133,7 @@ class StoreHistory:
         self.effects = []
         """An ``Effect`` for each write that a call or message has stored in an account, in order."""
         self.reminder_removed_at = {}
-        """When each reminder of a component was deleted."""
+        """For each reminder's name, the time at which its row was last deleted."""
         self.given_up_messages = []
         """The stored bytes of each message that Quorate stopped delivering because it failed too often."""
         self.failed_messages = []
@@ -153,7 +154,7 @@ class StoreHistory:
         return [(*address, name) for address, rows in self.rows.items() for kind, name in rows if kind == wanted_kind]
 
     def histories_of(self, name, begin=0.0, end=math.inf):
-        """Return the runs with a name such as ``A/r1`` that have existed within an interval."""
+        """Return the histories of the runs called ``name`` (``A/r1``) that existed between ``begin`` and ``end``."""
         return [
             history
             for history in self.histories
@@ -162,9 +163,9 @@ class StoreHistory:
 
     def record_commit(self, changes, process, sent_at):
         """Record the rows that one transaction has changed."""
-        world, keys = self._world, {}
+        world, rows_by_key = self._world, {}
         for component, key, kind, name, value in changes:
-            keys[component, key] = rows = self.rows[component, key]
+            rows_by_key[component, key] = rows = self.rows[component, key]
             if value is None:
                 if rows.pop((kind, name), None) is not None and kind == "reminder":
                     self.reminder_removed_at[name] = world.now
@@ -176,7 +177,7 @@ class StoreHistory:
                 self.given_up_messages.append(value)
             elif kind == "message" and (message := self.read_message(value))[2]:
                 self.failed_messages.append((world.now, *message[:2]))
-        for (component, key), rows in keys.items():
+        for (component, key), rows in rows_by_key.items():
             if component in self._workflows and key:
                 self._record_run(component, key.decode(), rows, process, sent_at)
             elif component in schedules.COMPONENTS:
@@ -238,13 +239,13 @@ class StoreHistory:
 
     def _record_journal(self, segment, entries, write):
         for key, entry in entries.items():
-            known = segment.entries.get(key)
-            if known is not None and (known.position, known.ended) == (entry.position, entry.ended):
-                entry.stored_at, entry.write = known.stored_at, known.write
+            previous = segment.entries.get(key)
+            if previous is not None and (previous.position, previous.ended) == (entry.position, entry.ended):
+                entry.stored_at, entry.write = previous.stored_at, previous.write
                 continue
             entry.stored_at, entry.write = write.at, write
-            if known is not None and known.position and not write.record.is_repairing:
-                segment.replaced_outcomes.append(known)
+            if previous is not None and previous.position and not write.record.is_repairing:
+                segment.replaced_outcomes.append(previous)
             if entry.position:
                 outcome = entry.error["message"] if entry.error else repr(entry.value)
                 text = f"stores outcome {entry.position} of {segment.history.name}, {entry.name}: {outcome[:120]}"
@@ -271,7 +272,7 @@ def _segment_for_write(history, write):
 
 
 def _convert_task_journal(task, entries):
-    """Convert a task's journal to that of a workflow with one step. A task stores its input as a list of arguments."""
+    """Make a task's journal look like a one-step workflow's, and unwrap its input, which is a list of arguments."""
     (order,) = entries["input"].value
     entries["input"].value = order
     for entry in entries.values():

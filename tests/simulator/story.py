@@ -11,19 +11,19 @@ SETTINGS = {
     "version": 1,  # the version of the program that the first workers run
     "latency": 0.001,  # the typical one-way delay of the network, in seconds
     "commit_latency": 0.002,
-    "pass_seconds": 20e-6,  # how long one pass of an event loop takes; a longer pass handles more events together
+    "pass_seconds": 20e-6,  # how long one event loop iteration takes; a longer one batches more callbacks
     "skew": 0.0,  # the largest error of a new process's wall clock, in seconds
     "stop_seconds": 30.0,
     "seconds": 10.0,  # no fault or request begins after this time
-    "pool": None,  # the bounds of the app's limit on steps, and which versions have it (spelling.LIMIT_OPTIONS)
-    "gate": None,  # the options of the app's limit on runs; the same as for "pool"
+    "pool": None,  # the options of the app.limit() that steps use (spelling.LIMIT_OPTIONS); None leaves it out
+    "gate": None,  # the options of the app.limit() that whole runs use, in the same form as "pool"
     "accounts": None,  # the options of accounts.declare_accounts(); None leaves its components out
     "schedules": None,  # the options of schedules.declare(); None leaves them out
-    "uses_pydantic": False,  # whether the input is a pydantic model with a generated field
+    "uses_pydantic": False,  # whether a run's input is a pydantic model, with a field whose default is random
     "value_max": 1 << 20,  # the largest value that the "database" store accepts, in bytes
     "outbox": None,  # the options of AppDatabase, the app's own SQL database; None leaves it out
-    "is_observed": False,  # whether the app has middleware and metrics
-    "knobs": {},  # overrides for constants of Quorate, so that a small story reaches rare paths
+    "is_observed": False,  # whether the app declares a middleware and app.statistics()
+    "knobs": {},  # overrides for constants of quorate.app, so that a small story reaches rare code paths
 }
 
 
@@ -53,7 +53,7 @@ class Event:
     These options postpone the event further, until a certain moment:
 
     * ``cue``: the kind of moment to wait for, such as a commit; see ``spelling.CUES``.
-    * ``of``: the run or key to which the moment must belong. It defaults to the option ``run``.
+    * ``of``: only moments of runs or keys whose name has this prefix count. It defaults to the option ``run``.
     * ``skip``: how many such moments to ignore first.
     * ``delay``: how many seconds after the moment the event happens.
 
@@ -77,8 +77,8 @@ class Event:
 class Story:
     """One test case. ``workflows`` maps each name to a ``Node`` of the kind "workflow".
 
-    Each workflow can start only the one that follows it in that dict. The last ``Node`` may instead be of the kind
-    "task", and its only statement is then a step.
+    A workflow's child runs always belong to the next workflow in ``workflows``. The last ``Node`` may instead be of the
+    kind "task", and its only statement is then a step.
     """
 
     def __init__(self, workflows, events, **settings):

@@ -1,7 +1,7 @@
 """Adds an ``@app.task`` and transactional steps to a story. ``laws/tasks.py`` and ``laws/transactions.py`` check them.
 
-The story's last workflow is turned into the task. So the requests, parents, messages and outbox rows that were
-generated for that workflow now exercise the task.
+The story's last workflow is turned into the task. So the requests, parent workflows, messages and outbox rows that were
+generated to use that workflow exercise the task instead.
 """
 
 import random
@@ -13,7 +13,7 @@ SEEDS = range(500, 560, 3)
 """The seeds with tasks that the default tests play. Every third seed from 500 on has a task."""
 _FAILURE_PLANS = [("fail",), ("fail",) * 2, ("decline",), ("retry later",), ("give up",), ("crash",)]
 _CUES = ["sql begin", "sql begin", "marked", "attempt", *["sql commit"] * 3, "sql committed"]
-"""The points of a transactional step at which a fault may strike. Repeated ones are drawn more often."""
+"""The points of a transactional step at which a fault may strike. An entry is repeated to be drawn more often."""
 _FAULT_WEIGHTS = {
     "spoil_commit": 6, "cancel": 6, "pause": 3, "cut_off": 3, "kill": 2, "stop": 2, "end_session": 1, "spoil_sql": 2,
     "end": 1, "resume": 1,
@@ -43,7 +43,8 @@ def add_to(story):
     steps = [node for name in parents for node in workflows[name].walk() if _is_step(node)]
     for node in steps:
         node.options |= rng.maybe(0.6, transaction=[True]) | rng.maybe(0.1, starts=[1, 2])
-    # A patch may have the option is_behind_flag only in a story without unplanned faults, and this function adds some.
+    # With is_behind_flag, only an orderly handover tells a run's next owner that old code has passed a patched() call.
+    # The faults that are added below, such as kills, move runs without a handover, so remove the option.
     for node in story.nodes():
         node.options.pop("is_behind_flag", None)
     events = [event for event in story.events if not _is_signal_for(event, task)]
@@ -64,10 +65,10 @@ def _is_step(node):
     return node.kind == "step" or (node.kind == "undo" and node.options.get("how", "step") == "step")
 
 
-def _is_signal_for(event, task):
+def _is_signal_for(event, task_name):
     is_signal = "signal" in (event.action, event.options.get("how"))
     if is_signal or event.options.get("signals"):
-        return event.options.get("run", event.options.get("starts")).startswith(f"{task}/")
+        return event.options.get("run", event.options.get("starts")).startswith(f"{task_name}/")
     return False
 
 
@@ -85,7 +86,7 @@ def _draw_faults_and_requests(rng, run):
     """Return a few random faults and requests, all triggered at the same point of a transactional step of ``run``."""
     cue = {"cue": rng.choice(_CUES)} | rng.maybe(0.3, skip=[1, 2])
     events = []
-    if rng.random() < 0.2:  # the worker wakes after another has taken over, and still believes it owns the run
+    if rng.random() < 0.2:  # pause a worker while another takes the run over; it wakes believing it is the owner
         seconds = rng.choice([1.0, 2.5])
         events += [Event(0.0, "end_session", of=run, **cue), Event(0.0, "pause", of=run, seconds=seconds, **cue)]
     for action in dict.fromkeys(

@@ -1,4 +1,4 @@
-"""The simulated database keeps the contract that the real stores are tested against."""
+"""The simulated database passes ``StateStoreSuite``, the tests that the real stores must pass."""
 
 import inspect
 
@@ -16,6 +16,7 @@ def run_check(name):
     process, suite = Process(world, "worker"), StateStoreSuite()
     suite.store = Store(Database(world, 0.001, 0.002, lambda *_: None, lambda *_: None), process)
     suite._epochs = {}
+    # Each test of the suite is a wrapper that starts its own event loop. Dig the coroutine function out of its closure.
     task = process.spawn(
         getattr(StateStoreSuite, name).__closure__[0].cell_contents.__closure__[0].cell_contents(suite)
     )

@@ -1,4 +1,4 @@
-"""Every public method and option of components, limits and workflows is generated, or is listed here with a reason."""
+"""Some generated test case uses each public method and option of ``quorate.app``, unless a reason is listed here."""
 
 import ast
 import inspect
@@ -12,7 +12,7 @@ from simulator.generator import generate
 from simulator.program import Program
 
 FIXED_PROGRAM_FILES = ("accounts.py", "callers.py", "library.py", "outbox.py", "schedules.py", "stage.py", "witness.py")
-"""The files with the fixed, not generated, parts of every program."""
+"""The files with handwritten code that uses the API in a simulation, in addition to the generated programs."""
 NOT_GENERATED = {
     "needs a thread": "wait App.connect_sync App.thread_middleware App.run(threads)",
     "needs a child process": "App.task(process) App.run(processes)",
@@ -38,6 +38,7 @@ NOT_GENERATED = {
     "stores nothing": "App.sharded(state) Running.health",
     "is fixed, because the laws' bounds follow from it": "App.run(ttl)",
 }
+"""For each reason, the methods and options that no generated test case uses, separated by spaces."""
 SAME_NAME_AS_ANOTHER = (
     "App.every",
     "App.pause",
@@ -48,13 +49,13 @@ SAME_NAME_AS_ANOTHER = (
     "Running.health",
     "wait",
 )
-"""Stories call a method with the same name on another class, so finding the name proves nothing."""
+"""Names that count as unused even if the source has them, because it calls a method of that name on another class."""
 INTERNAL = {"WorkflowStatus": ("of", "for_any_caller"), "Retry": ("pause_after",), "Running": ("provide",)}
 """Methods without an underscore that only Quorate itself calls."""
 
 
 def public_api():
-    """Yield the functions and methods with their qualified names, and the names by which they are called."""
+    """Yield ``(qualified name, short name, callable)`` for each public function, method and constructor."""
     classes = [State, StateMap, BoundIndex]
     for name in q.__all__:
         member = getattr(q, name)
@@ -78,33 +79,33 @@ def options_of(function):
 
 
 def used_features():
-    """Return the names that stories call or define, and each pair of such a name and a keyword."""
+    """Return the attributes and hooks that test cases use, and ``(function name, keyword)`` for each keyword passed."""
     sources = [(Path(__file__).parent / name).read_text(encoding="utf-8") for name in FIXED_PROGRAM_FILES]
     sources += [Program(generate(seed)).source() for seed in (*search.DEFAULT_SEEDS, *tasks.SEEDS)]
-    used = set()
+    used_names = set()
     for node in (node for source in sources for node in ast.walk(ast.parse(source))):
         if isinstance(node, ast.Call):
             name = ast.unparse(node.func).rpartition(".")[2]
-            used.update((name, keyword.arg) for keyword in node.keywords)
+            used_names.update((name, keyword.arg) for keyword in node.keywords)
         elif isinstance(node, ast.Attribute):
-            used.add(node.attr)
+            used_names.add(node.attr)
         elif isinstance(node, (ast.FunctionDef, ast.AsyncFunctionDef)) and node.name.startswith(
             ("on_", "run", "health")
         ):
-            used.add(node.name)
-    return used
+            used_names.add(node.name)
+    return used_names
 
 
 def test_each_feature_is_generated_or_has_a_reason():
-    used, listed = used_features(), {name for names in NOT_GENERATED.values() for name in names.split()}
-    missing = set()
-    for qualified, name, function in public_api():
-        options = [] if qualified in listed else options_of(function)
-        missing |= {f"{qualified}({option})" for option in options if (name, option) not in used}
-        if name not in used or qualified in SAME_NAME_AS_ANOTHER:
-            missing.add(qualified)
-    assert sorted(missing - listed) == [], "generate these, or list them in NOT_GENERATED"
-    assert sorted(listed - missing) == [], "remove these from NOT_GENERATED"
+    used_names, excused_names = used_features(), {name for names in NOT_GENERATED.values() for name in names.split()}
+    unused_names = set()
+    for qualified_name, name, function in public_api():
+        options = [] if qualified_name in excused_names else options_of(function)
+        unused_names |= {f"{qualified_name}({option})" for option in options if (name, option) not in used_names}
+        if name not in used_names or qualified_name in SAME_NAME_AS_ANOTHER:
+            unused_names.add(qualified_name)
+    assert sorted(unused_names - excused_names) == [], "generate these, or list them in NOT_GENERATED"
+    assert sorted(excused_names - unused_names) == [], "remove these from NOT_GENERATED"
 
 
 def test_each_request_and_each_fault_is_generated():
@@ -112,5 +113,6 @@ def test_each_request_and_each_fault_is_generated():
     stories = [generate(seed) for seed in (*search.DEFAULT_SEEDS, *schedules.SEEDS, *outbox.SEEDS, *tasks.SEEDS)]
     assert actions - {event.action for story in stories for event in story.events} == {"search", "finish_deployment"}
     kinds = {name.removeprefix("_write_") for name in vars(Program) if name.startswith("_write_")}
-    unused = kinds - {node.kind for story in stories for node in story.nodes()}
-    assert unused - {"timeout", "group"} == {"module", "limit", "method", "block"}  # Python 3.10 lacks those two
+    unused_kinds = kinds - {node.kind for story in stories for node in story.nodes()}
+    # Python 3.10 lacks asyncio.timeout and TaskGroup. The names on the right are helpers, not kinds of statement.
+    assert unused_kinds - {"timeout", "group"} == {"module", "limit", "method", "block"}

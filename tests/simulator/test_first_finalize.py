@@ -1,4 +1,4 @@
-"""A story can start with an app in format 4, which can still roll back to Quorate 0.4."""
+"""A simulated app can start in storage format 4, so that it can still be rolled back to Quorate 0.4."""
 
 import pytest
 

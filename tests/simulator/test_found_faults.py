@@ -1,4 +1,4 @@
-"""Regression tests: the shrunk story of each bug that the simulator has found. Each name describes the fixed bug."""
+"""Regression tests: a minimal test case for each bug that the simulator has found, named after the wrong behavior."""
 
 import shlex
 

@@ -1,4 +1,4 @@
-"""Each law detects a bug that is introduced on purpose, and a failure is reported as a short story."""
+"""Each invariant in ``laws/`` detects a bug that is introduced on purpose, and a failure is shrunk and reported."""
 
 import pytest
 
@@ -49,6 +49,7 @@ OLD_BUG_OF_EACH_LAW = {
     "truth": ("ended-run-stays-among-problems", story([FAILING], START, Event(1, "end", run="A/r1"))),
     "nothing stays": ("ended-run-stays-among-problems", story([FAILING], START)),
 }  # fmt: skip
+"""For each law: the name of a fixed bug in ``old_bugs.py``, and a story that breaks the law if the bug is put back."""
 
 
 def broken_laws(story):
@@ -64,16 +65,19 @@ def test_judge_sees_an_old_bug(law):
 
 
 def go_on_before_the_commit(driver, commit):
+    """A faulty ``Driver._submit``, which reports the commit as stored without waiting for the store."""
     driver.stored.submit(commit)
     driver._after_write(commit)
     driver._on_commit(commit, None)
 
 
 async def leave_call_open(attempt, error):
+    """A faulty ``Attempt._skip_call``, which lets a call that the run has given up still take effect."""
     attempt.entry.until = None
 
 
 async def hold_nothing(state, name):
+    # A faulty hold_result(), which lets a call's result expire although its run may still repeat the call.
     return None
 
 
@@ -125,6 +129,7 @@ NEW_BUGS = {
         ),
     ),
 }  # fmt: skip
+"""For each invented bug: the ``monkeypatch.setattr`` arguments that cause it, the law that it breaks, and a story."""
 
 
 @pytest.mark.parametrize("name", NEW_BUGS)
@@ -146,10 +151,10 @@ def test_old_bug_can_be_put_back(name):
 def test_failure_is_found_shrunk_and_reported():
     mutations = [MUTATIONS["map-fails-with-eager-tasks"], MUTATIONS["run-rounds-unlike-step"]]
     seeds = (seed for seed in search.DEFAULT_SEEDS if any(node.kind == "now" for node in generate(seed).nodes()))
-    seed, caught = next((seed, caught) for seed in seeds if (caught := hunt.caught_by(mutations, seed)))
-    assert list(caught) == ["run-rounds-unlike-step"]
+    seed, caught_bugs = next((seed, caught_bugs) for seed in seeds if (caught_bugs := hunt.caught_by(mutations, seed)))
+    assert list(caught_bugs) == ["run-rounds-unlike-step"]
     with applied(mutations[1]):
-        text = search.describe_failure(seed, caught[mutations[1].name], mutations[1].name)
+        text = search.describe_failure(seed, caught_bugs[mutations[1].name], mutations[1].name)
         parts = dict(part.split("\n\n", 1) for part in text.split("## ")[1:])
         short = eval(parts["To keep it in test_found_faults.py"])
         assert broken_laws(short) == {"same story"}

@@ -1,4 +1,4 @@
-"""Stories with an outbox keep all laws, and the laws detect bugs that are introduced into the relay."""
+"""Test cases with an outbox pass all checks in ``laws/``, and the checks detect bugs put into the outbox's relay."""
 
 import pytest
 
@@ -8,7 +8,7 @@ from simulator.play import judge
 from simulator.story import Event, Node, Story
 
 RELAY = f"{outbox.RELAY}/"
-_oldest, _round = rows.OutboxTable.oldest, relay.Relay._relay_one_round
+_oldest, _round = rows.OutboxTable.oldest, relay.Relay._relay_one_round  # the originals, before any patch
 
 
 @pytest.mark.timeout(1800)  # shrinking a failure plays hundreds of stories
@@ -26,6 +26,7 @@ def newest_first(table, component, limit):
 
 
 async def forget_the_last_batch(self):
+    """A faulty ``_relay_one_round``: a new relay discards the stored list of rows that were already relayed."""
     if self._deleted_row_ids is None:
         await self._key.commit(relay.Changes(value=()))
     return await _round(self)

@@ -51,11 +51,11 @@ def count_slots_in_memory():
 
 
 def count_slots_of_two_workers(slots):
-    before, stage = count_slots_in_memory(), Stage(Story({}, [], accounts={"slots": slots}))
+    count_before, stage = count_slots_in_memory(), Stage(Story({}, [], accounts={"slots": slots}))
     for _ in range(2):
         stage.start_worker()
         stage.world.run(30.0)
-    return count_slots_in_memory() - before
+    return count_slots_in_memory() - count_before
 
 
 def test_worker_frees_the_slots_that_it_has_released():
@@ -78,14 +78,14 @@ def replace_dead_workers(count, slots):
 
     for _ in range(count):
         stage.start_worker()
-    before = wait_until_balanced()
-    assert max(collections.Counter(before.values()).values()) <= -(-slots // count)
-    dead = stage.workers[7 : 8 + count // 50]
-    for worker in dead:
+    old_owners = wait_until_balanced()
+    assert max(collections.Counter(old_owners.values()).values()) <= -(-slots // count)
+    killed_workers = stage.workers[7 : 8 + count // 50]
+    for worker in killed_workers:
         worker.kill(is_noticed=True)
-    after, names = wait_until_balanced(), {worker.name for worker in dead}
-    assert {slot for slot in before if before[slot] != after[slot]} == {
-        slot for slot in before if before[slot] in names
+    new_owners, names = wait_until_balanced(), {worker.name for worker in killed_workers}
+    assert {slot for slot in old_owners if old_owners[slot] != new_owners[slot]} == {
+        slot for slot in old_owners if old_owners[slot] in names
     }
     assert not stage.placement.violations
 

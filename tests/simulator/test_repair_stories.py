@@ -1,4 +1,4 @@
-"""Repairs that seeds rarely generate: of parents with children, and of steps whose position a repair changes."""
+"""Cases of ``resume()`` that seeds rarely generate: a run has children, or its steps move within the journal."""
 
 import pytest
 

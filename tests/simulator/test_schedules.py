@@ -1,4 +1,4 @@
-"""Stories with schedules keep all laws, and the law *due times* detects bugs that are introduced on purpose."""
+"""Test cases with schedules pass all checks in ``laws/``, and ``laws/due_times.py`` detects deliberate bugs."""
 
 import pytest
 
@@ -30,6 +30,7 @@ BUGS = {
         Edit(COMPONENT, "if run.ended is not None:", "if True:"), [Event(0, "schedule", every=1, seconds=2.5)],
     ),
 }  # fmt: skip
+"""For each rule: an edit of Quorate's source that breaks the rule, and the events that expose the bug."""
 
 
 @pytest.mark.timeout(1800)  # shrinking a failure plays hundreds of stories

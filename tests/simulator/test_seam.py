@@ -1,4 +1,4 @@
-"""The app layer has no clock and no source of randomness that a simulated world does not replace."""
+"""``seam.install`` replaces every clock and every source of randomness that ``quorate.app`` uses."""
 
 import ast
 from pathlib import Path
@@ -10,7 +10,7 @@ REPLACED = {"time.monotonic", "time.perf_counter", "time.time", "os.urandom"}
 UNREPLACED_MODULES = ("random", "secrets")
 UNREPLACED_NAMES = ("uuid1", "uuid4", "utcnow", "today", "getrandom")
 HARMLESS = {
-    "stores/postgres/store.py: time.time_ns",  # database.py takes the place of this store
+    "stores/postgres/store.py: time.time_ns",  # never runs in a simulation: database.py replaces this store
 }
 
 
@@ -30,12 +30,12 @@ def find_sources(tree):
 
 
 def test_clocks_and_random_numbers_come_through_the_seam():
-    found = {
+    unreplaced_sources = {
         f"{path.relative_to(ROOT)}: {name}"
         for path in ROOT.rglob("*.py")
         for name in find_sources(ast.parse(path.read_text(encoding="utf-8")))
     }
-    assert found == HARMLESS
+    assert unreplaced_sources == HARMLESS
 
 
 def test_other_sources_are_recognized():

@@ -1,4 +1,4 @@
-"""The seeds of the default tests keep all laws. ``tests/nightly/app_stories`` plays many more."""
+"""The test cases of the default seeds pass all checks in ``laws/``. ``tests/nightly/app_stories`` runs more seeds."""
 
 import collections
 import os

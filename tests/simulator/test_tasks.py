@@ -1,4 +1,4 @@
-"""Stories with tasks and transactional steps keep all laws, and the laws detect bugs introduced on purpose."""
+"""Test cases with tasks and transactional steps pass all checks in ``laws/``, which also detect deliberate bugs."""
 
 import pytest
 
@@ -9,8 +9,8 @@ from simulator.story import Event, Node, Story
 
 MARKS = "quorate.app.database.marks"
 START = Event(0, "start", run="A/r1")
-BOOK = Node("step", transaction=True)
-LOST_ANSWER = Event(0, "spoil_commit", cue="sql commit")
+BOOK = Node("step", transaction=True)  # a step that inserts a row into the table "bookings"
+LOST_ANSWER = Event(0, "spoil_commit", cue="sql commit")  # the SQL commit succeeds, but its reply is lost
 CANCEL = Event(0, "cancel", run="A/r1", cue="sql commit")
 CUT_OFF = Event(0, "cut_off", cue="sql commit", seconds=7.0)
 OUTCOME = "an outcome says whether its SQL has happened"
@@ -71,6 +71,7 @@ BUGS = {
         story([BOOK, Node("undo", transaction=True)], LOST_ANSWER, CANCEL),
     ),
 }  # fmt: skip
+"""For each bug: the edit of Quorate's source that causes it, the rule that it breaks, and a story that exposes it."""
 FOUND_FAULTS = {
     "a restart loses the cancel that a committed step has held back": story(
         [BOOK, Node("restart")], LOST_ANSWER, CANCEL

@@ -19,7 +19,7 @@ from simulator.app_database import SqlError
 from simulator.library import Broken, Bug, Declined
 
 LONG_SECONDS = 400
-"""An attempt that takes this long is still running when the laws are checked."""
+"""How long an attempt with the behavior "linger" takes. It is still running when the checks in ``laws/`` begin."""
 HUGE_BYTES = 1_500_000
 RETRY_AFTER_SECONDS = 1.5
 _INJECTED_ERRORS = (Broken, Bug, Declined, q.GiveUp, SqlError, TimeoutError)
@@ -28,7 +28,7 @@ _INJECTED_ERRORS = (Broken, Bug, Declined, q.GiveUp, SqlError, TimeoutError)
 
 @dataclasses.dataclass(eq=False)
 class Work:
-    """An interval in which user code ran in a process. ``session`` is the worker's session when the code began."""
+    """An interval in which user code ran in a worker. ``session`` is the worker's cluster session at the start."""
 
     process: object
     session: object
@@ -47,11 +47,10 @@ class Work:
 class Attempt(Work):
     """One attempt at a step.
 
-    ``at`` and ``last`` are the step's arguments. ``at`` labels the loop round or map item, and ``last`` is the latest
-    value that the calling code has received.
+    ``at`` and ``last`` are the step's arguments. ``at`` labels the loop iteration or ``q.map`` item, and ``last`` is
+    the latest result that the calling code has received.
 
-    ``how_ended`` is one of ``spelling.PLAN_WORDS``, or "canceled", or "error" if Quorate or the database raised an
-    error.
+    ``how_ended`` is one of ``spelling.PLAN_WORDS``, "canceled", or "error" (Quorate or the database has raised).
     """
 
     history: object = None
@@ -66,8 +65,9 @@ class Attempt(Work):
     is_long: bool = False
     items: list = dataclasses.field(default_factory=list)
     has_acquired: bool = False
+    """Whether the attempt has entered its ``limit.acquire()`` block. A step without that block sets this too."""
     saw_tenant_reset: bool = False
-    """Whether the attempt found the workflow's attribute ``tenant`` cleared, which ``run()`` does only at its end."""
+    """Whether the attempt saw ``self.tenant`` of its workflow as None. ``run()`` clears it only when it ends."""
     transaction: object = None
     started_tasks: int = 0
 
@@ -82,7 +82,7 @@ class Attempt(Work):
 
 @dataclasses.dataclass(eq=False)
 class Execution(Work):
-    """One execution of ``run()``, live or replayed. ``how_ended`` is set only if it ended live, not in a replay."""
+    """One execution of ``run()``, possibly a replay. ``how_ended`` stays empty if it ends while still replaying."""
 
     history: object = None
     is_replay: bool = False
@@ -108,15 +108,14 @@ class Witness(logging.Handler):
         self.exposed_values = []
         """The time, description and text of each value that Quorate has shown to a caller, a step or the log.
 
-        Each value must be durable by that time.
+        Each value must already be stored when it is shown.
         """
         self.reminders, self.delivered_reminders = {}, []
         """``reminders`` maps names to due times. ``delivered_reminders`` lists (name, simulated time, wall time)."""
         self.log_lines = []
         """The time, the process, the run and the text of each line that ``run()`` has logged."""
         self.overlapping_marks = []
-        """The label (``mark``) of each call that began while another call of the same component instance was running.
-        """
+        """The unique label of each call that began while another call of the same component instance was running."""
         self._execution_counts = collections.Counter()
         self._tokens = itertools.count(1)
 
@@ -131,14 +130,14 @@ class Witness(logging.Handler):
         return kind(process, sessions[-1] if sessions else None, self.world.now, **fields)
 
     def record_exposed(self, description, text):
-        """Note that Quorate has shown ``text`` to a caller, a step or the log. It must be durable by now."""
+        """Record that Quorate has shown ``text`` to a caller, a step or the log, so ``text`` must be stored by now."""
         if not self.world.current.is_dead:
             self.exposed_values.append((self.world.now, description, text))
 
     def next_behavior(self, plan, *subject):
-        """Count an execution of ``subject``, a step or method, and return the behavior that ``plan`` lists for it.
+        """Count an execution of ``subject``, a step or method, and return how it should behave, such as "fail".
 
-        Return "succeed" if the list is used up.
+        ``plan`` has one behavior per execution. Return "succeed" for executions beyond its end.
         """
         self._execution_counts[subject] += 1
         return plan[self._execution_counts[subject] - 1] if self._execution_counts[subject] <= len(plan) else "succeed"
@@ -162,8 +161,8 @@ class Witness(logging.Handler):
     def watch(self, run, sets_tenant=False, cancels_itself=False):
         """Record one execution of the method ``run()`` of the workflow instance ``run``.
 
-        With ``sets_tenant``, clear the attribute ``run.tenant`` at the end, so that a step can notice if ``run()`` has
-        ended before it. With ``cancels_itself``, cancel the current asyncio task if ``run()`` raises.
+        With ``sets_tenant``, clear the attribute ``run.tenant`` at the end, so that a step that is still running can
+        notice that ``run()`` has ended. With ``cancels_itself``, cancel the current asyncio task if ``run()`` raises.
         """
         world, history = self.world, self.store_history.history(type(run).__name__, run.id)
         execution = self.begin(Execution, history=history, is_replay=q.is_replaying())
@@ -188,7 +187,7 @@ class Witness(logging.Handler):
 
     @contextlib.asynccontextmanager
     async def hold_permit(self, limit, group=None, priority=0, timeout=None):
-        """Hold a permit of ``limit`` during the block. ``limit`` is None if this version does not declare it."""
+        """Hold a permit of ``limit`` during the block. ``limit`` is None if the program's version lacks it."""
         async with (
             limit.acquire(group=group, priority=priority, timeout=timeout) if limit else contextlib.nullcontext()
         ):
@@ -203,32 +202,32 @@ class Witness(logging.Handler):
         """Run one attempt at a step. Every generated step has this method as its body.
 
         ``names`` holds the program's globals. ``run`` is the workflow instance, or None in an ``@app.task``. ``plan``
-        lists how each attempt behaves. With ``is_selective``, only about half of the runs and map items follow the
-        plan, and the others succeed.
+        lists how each attempt behaves, such as "fail". With ``is_selective``, only about half of the step's calls
+        follow ``plan``, chosen by a hash of the run, the step and ``at``. The other calls succeed.
         """
         world, process = self.world, self.world.current
-        name = f"{step}/{current.get().run_id}" if run is None else f"{type(run).__name__}/{run.id}"
-        histories = self.store_history.histories_of(name)
+        run_name = f"{step}/{current.get().run_id}" if run is None else f"{type(run).__name__}/{run.id}"
+        histories = self.store_history.histories_of(run_name)
         if process.is_dead or not histories:
-            self.record_exposed(f"the step {step} of {name}, whose start", "[unstored.0]")
+            self.record_exposed(f"the step {step} of {run_name}, whose start", "[unstored.0]")
             await asyncio.Future()
         attempt = self.begin(
             Attempt, history=histories[-1], step=step, at=at, last=last, step_id=q.step_id(), number=q.attempt(),
             token=self.token("task" if run is None else step), transaction=sql,
         )  # fmt: skip
-        if extras.pop("is_selective", False) and zlib.crc32(f"{name} {step} {at}".encode()) % 7 < 3:
+        if extras.pop("is_selective", False) and zlib.crc32(f"{run_name} {step} {at}".encode()) % 7 < 3:
             plan = ()
-        behavior, attempt.how_ended = self.next_behavior(plan, name, step, at), "canceled"
-        # The last digit of `at` numbers the items of a map. Use it to give them different durations.
+        behavior, attempt.how_ended = self.next_behavior(plan, run_name, step, at), "canceled"
+        # In a q.map, the last digit of `at` is the item's index. Use it to give the items different durations.
         seconds = LONG_SECONDS if behavior == "linger" else seconds * (1 + 0.3 * (int(at[-1]) % 3))
         attempt.is_long = seconds == LONG_SECONDS
         self.attempts.append(attempt)
         self.record_exposed(f"the {attempt}", last)
         world.note(f"begins the {attempt}")
-        world.on_cue("attempt", name, process)
+        world.on_cue("attempt", run_name, process)
         try:
             if sql is not None:
-                sql.run_name = name
+                sql.run_name = run_name
                 await sql.execute("INSERT INTO bookings VALUES (?)", attempt.token)
             for number in range(emits):
                 attempt.items.append(f"{attempt.token} {number}")
@@ -244,7 +243,7 @@ class Witness(logging.Handler):
             if not process.is_dead:
                 attempt.ended = world.now
                 world.note(f"ends the {attempt}: {attempt.how_ended}")
-                world.on_cue("attempt ends", name, process)
+                world.on_cue("attempt ends", run_name, process)
 
     async def _do_work(self, names, attempt, seconds, *, acquires=False, calls=False, starts=(), is_stubborn=False):
         for task in starts:

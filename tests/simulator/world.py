@@ -1,7 +1,7 @@
 """Simulated time, and processes that each run an asyncio event loop in it.
 
 Everything that happens is an entry in one queue that is ordered by time, so only the seed decides the order. This file
-knows nothing about Quorate: ``network.py``, ``cluster.py`` and ``database.py`` connect the processes.
+knows nothing about Quorate. The processes communicate through ``network.py``, ``cluster.py`` and ``database.py``.
 """
 
 import asyncio
@@ -18,7 +18,7 @@ BOOT_TIME = 1000.0
 EPOCH = 1_800_000_000.0
 """What a correct wall clock shows at the monotonic time 0."""
 PASSES_MAX = 300_000
-"""The number of event loop passes after which a story is aborted as never idle. Most need a few thousand."""
+"""The number of event loop iterations after which a simulation is aborted as a busy loop. Most need a few thousand."""
 
 
 class World:
@@ -46,7 +46,7 @@ class World:
     def rng(self, purpose):
         """Return a random number generator for one purpose.
 
-        Each purpose has its own, so removing an event from a story does not change the random numbers of other parts.
+        Each purpose has its own generator, so a removed event does not change the numbers drawn for other purposes.
         """
         return random.Random(f"{self.seed}/{purpose}")
 
@@ -63,7 +63,7 @@ class World:
         heapq.heappush(self._queue, (self.now + seconds, next(self._order), function, arguments))
 
     def run(self, seconds):
-        """Let time pass."""
+        """Advance the clock by ``seconds``, and call the queued functions as they become due."""
         end, queue = self.now + seconds, self._queue
         while queue and queue[0][0] <= end:
             when, _, function, arguments = heapq.heappop(queue)
@@ -73,7 +73,7 @@ class World:
         self.now = end
 
     def run_until(self, condition, seconds, step=0.1):
-        """Let time pass until a condition holds, and return whether it does."""
+        """Advance the clock until ``condition()`` is true, for at most ``seconds``. Return whether it became true."""
         end = self.now + seconds
         while not condition():
             if self.now >= end:
@@ -95,17 +95,17 @@ class Process:
         self.died_at = math.inf
         self.is_dead = False
         self.paused_until = 0.0
-        """Until then no thread runs, as after SIGSTOP."""
+        """Until this time, no thread of the process runs, as after SIGSTOP."""
         self.blocked_until = 0.0
-        """Until then the event loop does not run, but native threads do."""
+        """Until this time, the event loop does not run, but native threads do."""
         self.cut_off_until = 0.0
-        """Until then the process cannot reach the coordination service."""
+        """Until this time, the process cannot reach the cluster (``cluster.py``)."""
         self.isolated_until = 0.0
-        """Until then the process cannot reach other processes."""
+        """Until this time, the process cannot reach other processes."""
         self.slow_until = self.delay = 0.0
         """Until ``slow_until``, the process's network frames are late by up to ``delay`` seconds."""
         self.on_death = []
-        """Callbacks for the process's death. Their argument is True if its machine survives to close its sockets."""
+        """The functions to call when the process dies. Each receives the argument ``is_noticed`` of ``kill()``."""
         world.processes.append(self)
 
     def wall_time(self):
@@ -133,7 +133,7 @@ class Process:
 
 
 class Loop(asyncio.BaseEventLoop):
-    """An event loop without a selector. The world runs its passes and its timers."""
+    """An event loop without a selector. The queue of the ``World`` drives its iterations (passes) and its timers."""
 
     def __init__(self, process):
         super().__init__()
