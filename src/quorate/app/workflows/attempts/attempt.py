@@ -1,8 +1,8 @@
 """One attempt at a step of a run, or at a call or a read that the run makes to a component.
 
 An attempt runs in the background, so the run can serve other requests meanwhile. Its result is a journal entry. If the
-entry's ``ended`` is set, the entry is the step's outcome. Otherwise its ``until`` says when the next attempt is due,
-and the run's state machine sets the run's reminder to that time.
+entry's ``ended`` is set, the entry is the step's outcome. Otherwise the entry's ``until`` says when the next attempt is
+due, and the run's state machine sets the run's reminder (its durable timer) to that time.
 """
 
 from __future__ import annotations
@@ -50,17 +50,17 @@ FAILURES_KEPT_MAX: Final = 10
 PREVENTED_PAUSE_SECONDS_MAX: Final = 10.0
 """The longest pause before a retry, if something outside of the step's code has prevented the attempt."""
 BUSY_KEY_WAIT_SECONDS: Final = HOLD_SECONDS / 2
-"""How long a call may wait behind other calls to the same key.
+"""How long a call may wait in its receiver's queue while other calls to the same key run.
 
-It is shorter than ``HOLD_SECONDS``, the time for which the receiver keeps a result. So a duplicate that has waited this
-long still finds the result of the original call.
+This is shorter than ``HOLD_SECONDS``, the time for which the receiver keeps a call's result. So if a call is sent
+twice, the second copy still finds the result of the first, even after waiting this long.
 """
 _ENCODED_NONE: Final = msgspec.msgpack.encode(None)
 _UNSTORABLE_ERRORS: Final = (CallFailed, *ENCODING_ERRORS)
 
 
 class Site:
-    """Gives attempts access to their run, and is told when they end. Its subclass is in ``running.py``."""
+    """A run as its attempts see it: the objects that they use, and two callbacks. ``RunningAttempts`` implements it."""
 
     __slots__ = ("activation", "engine", "extensions", "program", "stored")
 
@@ -84,7 +84,8 @@ class Attempt(AttemptResult):
     """One attempt at a step. Once it has ended, the run's state machine reads its result.
 
     ``entry`` is the step's journal entry, or None if it has none yet. ``is_inherited`` says that the step may have been
-    running when a worker died. ``tickets`` hold the attempt's permits, and are released when it ends.
+    running when a worker died. ``tickets`` hold the permits that the step needs for its ``limit=`` or ``concurrency=``.
+    They are released when the attempt ends.
     """
 
     __slots__ = (
@@ -118,7 +119,8 @@ class Attempt(AttemptResult):
         self._site = site
         self._id = (record.incarnation, step.key, entry.generation)
         self._tickets = tickets
-        # Copy the flag. Unloading the run also sets ``step.is_abandoned``, and that must not abandon this attempt.
+        # Whether the run no longer awaits the step. This is a copy, because ``step.is_abandoned`` is also set when the
+        # run is removed from memory, which must not affect this attempt.
         self._is_abandoned = step.is_abandoned
         self._is_interruptible = False
         """Whether ``stop()`` and ``abandon()`` may cancel the asyncio task at this moment."""
@@ -126,11 +128,14 @@ class Attempt(AttemptResult):
         """The workflow's pool of threads or child processes, while the attempt holds a thread or a process from it."""
         self._observer_callbacks: Sequence[Finish] = ()
         self._trial: Trial | None = None
-        """While the step is checked for crashing its worker, the state of that check; see ``delivery/poison.py``."""
+        """Set while this attempt is watched to see whether it crashes the worker; see :meth:`_needs_crash_trial`."""
 
     @property
     def can_outlast_move(self) -> bool:
-        """Whether the attempt can continue here if its run moves: the step's code is running, and was not stopped."""
+        """Whether the attempt can continue here if its run moves to another worker.
+
+        That is so while the step's code is running, unless the attempt was stopped.
+        """
         return self.is_executing and not self.is_stopped
 
     @property
@@ -146,8 +151,8 @@ class Attempt(AttemptResult):
     def add_digest(self) -> None:
         """Add the digest of the step's arguments to the journal entry.
 
-        A step with scalar arguments needs no digest if its first attempt succeeds, so ``__init__`` leaves it out. Call
-        this method before the entry is stored for any other reason, such as a failure.
+        ``__init__`` leaves out the digest of short, scalar arguments, because it is not needed if the first attempt
+        succeeds. Call this method before the entry is stored in any other case, such as after a failure.
         """
         self.entry.digest = self.step.digest
 
@@ -174,7 +179,7 @@ class Attempt(AttemptResult):
         self._interrupt()
 
     async def run(self) -> None:
-        """Make the attempt, set ``has_result`` if it has left a result in ``entry``, and call the site's ``on_end``."""
+        """Make the attempt, set ``has_result`` if it has left a result in ``entry``, and call ``Site.on_end()``."""
         site, step, entry = self._site, self.step, self.entry
         try:
             if site.extensions.injectors:
@@ -207,7 +212,8 @@ class Attempt(AttemptResult):
                 entry.ended = site.engine.now()
             self.has_result = entry.ended is not None or entry.until is not None
             if self._trial is not None or (entry.level and entry.ended is not None):
-                # The attempt has not crashed the worker, so remove the crash mark from its journal entry.
+                # The attempt has not crashed the worker. Clear the journal entry's crash mark, which would make the
+                # next owner suspect this step; see _needs_crash_trial().
                 self.end_crash_trial()
                 if not self.has_result and site.stored.record.ended is None:
                     await self._store_crash_mark()
@@ -237,8 +243,9 @@ class Attempt(AttemptResult):
     async def _check_transaction_outcome(self) -> None:
         """Ask the database whether any attempt at the step has committed its transaction.
 
-        If one has, its result replaces the entry's error. If none has and none still can, the error becomes the step's
-        outcome. If the database cannot tell yet, the step pauses, and asks again later.
+        If an attempt has committed, its result replaces the entry's error. If no attempt has committed or can still
+        commit, the error becomes the step's outcome. If the database cannot tell yet, the step pauses, and asks again
+        later.
         """
         try:
             value = await StepTransaction(self._site, self, self.step_id).find_result()
@@ -279,11 +286,12 @@ class Attempt(AttemptResult):
         return now
 
     def _record_prevented_attempt(self, error: QuorateError | Obstacle) -> None:
-        """Schedule a retry after an error that is not the fault of the step's code. It uses up no attempt."""
+        """Schedule a retry after an error that the step's code did not cause. It does not count as a failed attempt."""
         self.entry.prevented += 1
         pause = backoff(self.entry.prevented, 1.0, PREVENTED_PAUSE_SECONDS_MAX)
         if self._site.engine.probe is not None and self.entry.prevented == 1:
-            # A test is injecting faults. It does not expect this pause, so it would never advance its clock past it.
+            # A test is injecting faults. Retry at once: the test does not know of the pause, so it would never advance
+            # its manual clock to the time of the retry.
             pause = 0.0
         text = f"{BLOCKED}{error}" if isinstance(error, Obstacle) else f"prevented: {error}"
         self.entry.until = self._record_failure(text) + pause
@@ -291,8 +299,8 @@ class Attempt(AttemptResult):
     def _fail(self, failure: CallFailed, policy: Retry, *, is_last: bool = False, is_declared: bool = False) -> None:
         """Count a failed attempt. Then schedule a retry, end the step with an error, or make the run stuck.
 
-        ``is_last`` forbids a retry. ``is_declared`` says that the app has declared the exception's class. Such an
-        exception is not retried, but stored as the step's outcome.
+        ``is_last`` forbids a retry. ``is_declared`` says that the app has declared the exception's class, as with
+        ``@app.error``. A declared exception is not retried, but stored as the step's outcome.
         """
         step, entry, clock = self.step, self.entry, self._site.engine.clock
         name, text = failure.original.type, shorten(failure.original.text)
@@ -306,7 +314,8 @@ class Attempt(AttemptResult):
             return
         entry.attempts += 1
         if (is_declared or is_last) and step.is_compensation:
-            # An entry with ``until`` is stored. That tells a later resume() that a compensation has run.
+            # Set ``until``, so that the entry is stored although the step has no outcome. The stored entry tells a
+            # later resume() that a compensation has run.
             entry.until = clock.now()
             self._make_stuck(
                 f"the compensation {step.name} raised {name}: {text}; remove the cause, and resume the run"
@@ -333,8 +342,9 @@ class Attempt(AttemptResult):
     def _needs_crash_trial(self) -> bool:
         """Return whether the step may have crashed a worker, so that this attempt has to be watched.
 
-        A watched attempt (a *trial*) stores a *crash mark* in its journal entry before its code runs. If the worker
-        dies, the run's next owner finds the mark, and suspects the step. See ``delivery/poison.py``.
+        Before its code runs, a watched attempt (a *crash trial*) stores a *crash mark* in its journal entry: the fields
+        of a ``TrialMark``, which say that the attempt has started. If the worker dies, the run's next owner finds the
+        mark, and suspects the step. See ``delivery/poison.py``.
         """
         entry = self.entry
         return bool(self.is_inherited or entry.epoch or entry.is_alone or entry.level or entry.rounds)
@@ -342,8 +352,8 @@ class Attempt(AttemptResult):
     async def _wait_for_start(self) -> bool:
         """Wait until the step's code may start. Return False if it must not run in this attempt.
 
-        The step may need a free thread. If it is suspected of crashing workers, it may also have to wait until other
-        suspected steps have run.
+        The step may need a free thread. If a worker died while the step was running, the step may also have to wait
+        until other steps that are suspected of that crash have run.
         """
         site = self._site
         if self.step.method.uses_thread:
@@ -359,7 +369,7 @@ class Attempt(AttemptResult):
         entry.epoch, entry.is_alone, entry.level, entry.rounds, entry.cause = mark
 
     async def _begin_crash_trial(self) -> bool:
-        """Store a crash mark, which identifies this attempt if it kills the worker. Return whether the code may run."""
+        """Record this attempt in the journal, as evidence in case it kills the worker. Return whether it may run."""
         site, entry = self._site, self.entry
         mark = TrialMark(entry.epoch, entry.is_alone, entry.level, entry.rounds, entry.cause)
         trial = site.engine.poison.prepare(site.stored.state.key.slot, self.step_id, mark)
@@ -367,13 +377,14 @@ class Attempt(AttemptResult):
             entry.until = trial.verdict_at
             return False
         if trial.verdict_at is not None:
-            # The last attempt is blamed for the crash. Count it as failed, and keep suspecting the step.
+            # The previous attempt is blamed for its worker's crash. Count it as failed, and keep suspecting the step.
             self._set_crash_mark(trial.mark._replace(epoch=0, cause=0))
             self._fail(worker_lost(self.step.name), self.step.policy.retry)
             return False
         if mark.is_alone:
-            # The last attempt ran as the only suspect, and did not crash its worker. Store that now: if another suspect
-            # crashed this worker first, the old mark would put the blame on this step.
+            # The stored mark says that the previous attempt was running, with no other suspected step beside it. That
+            # attempt did not crash its worker, so replace the mark now. Otherwise this step would be blamed if another
+            # step crashed this worker while this one waits in trial.begin().
             self._set_crash_mark(trial.mark._replace(epoch=0))
             await self._store_crash_mark_uninterrupted()
             if self.is_stopped or self._is_abandoned:
@@ -399,7 +410,7 @@ class Attempt(AttemptResult):
         await self._site.stored.write(RunCommit(entries=[(self.key, self.entry, False)]))
 
     async def _store_end_of_suspicion(self) -> None:
-        """Store that the step is no longer a suspect, because its code has run for a while without a crash."""
+        """Store that the step is no longer suspected of crashing workers, because it has run safely for a while."""
         try:
             if self._trial is not None:
                 await self._store_crash_mark()
@@ -407,7 +418,7 @@ class Attempt(AttemptResult):
             self._site.on_error(self, error)
 
     def end_crash_trial(self) -> None:
-        """Stop watching this attempt for a crash: clear the entry's crash mark, and let other suspected steps run."""
+        """Stop watching this attempt for a crash: clear the entry's ``TrialMark``, and let other suspect steps run."""
         if self._trial is not None:
             self._trial.end()
         self._trial = None
@@ -503,8 +514,8 @@ class Attempt(AttemptResult):
         if context.transaction is not None:
             context.transaction.tickets = self._tickets
         elif self._tickets:
-            # A rate limit counts a start from when it is reported. Middleware or the emitter may wait before they
-            # call the step's code, so report the start inside them, just before the code runs.
+            # A rate limit takes the time of ticket.start() as the time at which the step starts. Middleware or the
+            # emitter may delay the step's code, so call ticket.start() in the innermost wrapper.
             proceed = functools.partial(self._report_start_and_proceed, proceed)
         if program.outputs:
             emitter = Emitter(site.engine, site.stored, step, context, lambda: self.is_stopped)
@@ -561,7 +572,8 @@ class Attempt(AttemptResult):
             else:
                 self._record_prevented_attempt(failure)
         except InvalidArgument as error:
-            # A run refuses a request if it has another input, has ended, or does not exist. A retry would not help.
+            # If the receiver is another run, a retry would not help: that run was started with a different input, has
+            # ended, or does not exist.
             is_final = is_workflow(step.reference)
             refusal = CallFailed(str(error), type="InvalidArgument", text=str(error))
             if is_final and refused_signal(error) in step.reference.definition.cls.__quorate_program__.signals:
@@ -581,7 +593,7 @@ class Attempt(AttemptResult):
             self._record_answer(answer)
 
     async def _skip_call(self, error: Error) -> None:
-        """Make sure that a call that the run has given up cannot take effect later.
+        """Make sure that a call cannot take effect after the run has given up on it.
 
         The receiver stores ``error`` as the call's result, so a delayed copy of the call does not run. If the call has
         already taken effect, the receiver answers with the real result, and that becomes the step's outcome.

@@ -1,4 +1,7 @@
-"""The attempts that continue in this worker after their runs have moved. ``handover.py`` is the new owner's side."""
+"""The attempts that continue in this worker after their runs have moved to other workers.
+
+``handover.py`` has the code with which a run's new owner fetches the result of such an attempt.
+"""
 
 from __future__ import annotations
 
@@ -16,11 +19,11 @@ from quorate.app.workflows.replay.replay import Fault
 __all__ = ["Collect", "Collected", "DetachedAttempts", "Forget"]
 
 RESULT_RETENTION_SECONDS: Final = 3600.0
-"""How long the result of an attempt is kept for the run's new owner to collect. After that, the step is repeated."""
+"""How long an attempt's result is kept for the run's new owner. If it is not fetched in time, the step is repeated."""
 
 
 class Collect(msgspec.Struct, tag=True):
-    """Asks a worker to wait for an attempt, and to reply with :class:`Collected`.
+    """Asks a worker to wait for the end of its attempt with this ``token``, and to reply with :class:`Collected`.
 
     With ``cancel``, the worker first interrupts the attempt.
     """
@@ -58,7 +61,7 @@ class LocalAttempt(Protocol):
 
 @final
 class DetachedAttempts:
-    """The attempts that continue here after their runs have moved, by token.
+    """The attempts that continue in this worker after their runs have moved. Each is found by a random token.
 
     An attempt is kept until the new owner has stored its result, so the result is not lost if the run moves again.
     """
@@ -68,7 +71,7 @@ class DetachedAttempts:
         self._deadlines = deadlines
 
     def add(self, attempt: LocalAttempt) -> str:
-        """Keep an attempt, and return its token."""
+        """Keep an attempt, and return a new random token with which other workers can ask for its result."""
         token = random_id(12)
         self.attempts[token] = attempt
 

@@ -67,11 +67,12 @@ class Emitter:
                     del log.attempts[key]
 
     async def retract(self) -> None:
-        """Withdraw the output items that the step has emitted so far, because its code is about to run from the top."""
+        """Withdraw the output items that the step has emitted so far, because its code is about to start over."""
         await self.flush()
         if self._output_log.has_items_of(key := self._step.key):
             # Write in a separate asyncio task, because an interrupted write would force the worker to reload the run.
-            # If this attempt is interrupted, an error of the write concerns nobody. asyncio.shield() would log it.
+            # Do not use asyncio.shield(): if this attempt is interrupted and the write then fails, shield() would log
+            # that error, although it no longer matters.
             write = asyncio.ensure_future(self._output_log.retract_step(key))
             write.add_done_callback(lambda _: write.cancelled() or write.exception())
             await asyncio.wait([write])
@@ -85,7 +86,7 @@ class Emitter:
 
     @staticmethod
     async def _wait_for(sending: asyncio.Task[None]) -> None:
-        """Wait for the sending task. If it fails or is canceled, raise, so that a later attempt emits the items."""
+        """Wait for the sending task. If that task fails or is canceled, raise, so that a retry emits the items."""
         await asyncio.wait([sending])
         sending.result()
 

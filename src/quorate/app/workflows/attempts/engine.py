@@ -74,10 +74,10 @@ class Engine:
         self.tasks: Final = host.environment.tasks
         self._starter = self.tasks.starter
         self.busy: Final[dict[BusyRun, None]] = {}
-        """The runs that have work to do now. A test waits for them."""
+        """The runs that have work to do now. ``quorate.testing`` checks them to find out whether the app is idle."""
         self.is_stopping = False
         self.replays_always = False
-        """Whether a run is unloaded after each outcome of a step, which forces a replay. Only tests set this."""
+        """Whether a run is removed from memory after each outcome of a step, to force a replay. Only tests set this."""
         self.probe: Any = None
         """The :class:`Probe` with which a test injects faults into steps and calls. It is None in production."""
         self.failing_since: float | None = None
@@ -105,7 +105,7 @@ class Engine:
         self.waits_for_attempts = True
         """Whether a stopping worker waits for its attempts. A test may clear it."""
         self.parking: Final = Parking(host, dispatcher, limit_clients)
-        """The steps' permit clients, and the permit requests of runs that are unloaded while they wait for one."""
+        """Requests permits for steps, and keeps the requests of runs that are unloaded while their steps wait."""
         self.step_pools: Final[dict[Program, StepThreads | Processes]] = {
             program: StepThreads(self.runtime.threads, program.name) for program in programs
         }
@@ -138,7 +138,7 @@ class Engine:
         return time.time() if self._has_system_clock else self.clock.now()
 
     def new_id(self, size: int) -> str:
-        """Return ``size`` random bytes as text. They come from a message id, which is cheap to generate."""
+        """Return ``size`` random bytes in hex. They are cut from ``new_message_id()``, because that is fast."""
         assert size <= 12, "that is the size of those ids"
         return new_message_id()[: 2 * size]
 
@@ -147,14 +147,14 @@ class Engine:
         return Replay(program, id, record, self.runtime, self.resources[program])
 
     def new_trial_replay(self, program: Program, id: str, record: RunRecord) -> TrialReplay:
-        """Return an execution of ``run()`` without effects, which finds the outcomes that ``resume()`` must forget."""
+        """Return a dry run of ``run()``, used to find the outcomes that ``resume()`` must remove from the journal."""
         return TrialReplay(program, id, record, self.runtime, self.resources[program])
 
     def start_eagerly(self, coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None] | None:
         """Start an asyncio task, and run it now until it first waits. Return None if it has ended without waiting.
 
-        If the program has set a task factory on the event loop, that factory must create the task. The task then starts
-        only in the next pass of the event loop.
+        If the application has set a task factory on the event loop, that factory must create the task. The task then
+        starts only in the next pass of the event loop.
         """
         if self._starter.has_factory():
             return self.tasks.start(coroutine)
@@ -169,15 +169,15 @@ class Engine:
         self._runs_to_advance.append(run)
 
     def _advance_scheduled_runs(self) -> None:
-        ready, self._runs_to_advance = self._runs_to_advance[::-1], []
-        # pop() lets an ended run be freed before the next run allocates objects. The count of live objects then stays
-        # level, and does not trigger the garbage collector.
-        while ready:
-            ready.pop().advance()
+        runs, self._runs_to_advance = self._runs_to_advance[::-1], []
+        # pop() lets an ended run be freed before the next run allocates objects. The garbage collector starts when
+        # allocations exceed deallocations by a threshold, so this avoids triggering it.
+        while runs:
+            runs.pop().advance()
 
     @property
     def can_hand_over(self) -> bool:
-        """Whether an attempt may continue in this worker after its run moves. All workers must support that."""
+        """Whether an attempt may continue here after its run moves. Every worker must be able to fetch its result."""
         workers = self.table.workers
         return self._worker_name() in workers and all(worker.format >= RUNS_FORMAT for worker in workers.values())
 
@@ -193,14 +193,15 @@ class Engine:
     async def finish(self, deadline: float) -> None:
         """Wait until the running steps have ended and their results are stored, or until the deadline."""
         while self.waits_for_attempts and self._is_alive() and time.monotonic() < deadline:
-            detached, has_others = self.detached.attempts.values(), len(self.table.workers) > 1
-            # A detached attempt is one whose run has moved away. If there are other workers, wait until one has fetched
-            # its result. If there are none, wait while the attempt runs, because a worker may join meanwhile.
-            is_awaited = any(has_others or not attempt.task.done() for attempt in detached)
+            detached, has_peers = self.detached.attempts.values(), len(self.table.workers) > 1
+            # A detached attempt is one whose run has moved away. If there are other workers, wait until the run's new
+            # owner has fetched the result. If there are no other workers, wait only while the attempt runs, because a
+            # worker may join meanwhile and fetch the result.
+            must_wait = any(has_peers or not attempt.task.done() for attempt in detached)
             # A run that has just moved here may have an attempt in another worker that is stopping too. That worker
-            # waits until this one has loaded the run and asked for the result.
-            may_collect = has_others and self._is_loading_runs()
-            if not (is_awaited or may_collect or self.forget_requests or any(run.has_attempts for run in self.busy)):
+            # waits for its result to be fetched, so wait until the run is loaded here and has asked for it.
+            may_collect = has_peers and self._is_loading_runs()
+            if not (must_wait or may_collect or self.forget_requests or any(run.has_attempts for run in self.busy)):
                 return
             await asyncio.sleep(FINISH_POLL_SECONDS)
 
@@ -222,4 +223,4 @@ class Engine:
     def recent_failures(self) -> tuple[dict[str, RecentCalls], ...]:
         """Return two dicts of recent failures, by workflow name. The first counts step attempts, the second runs."""
         now, counters = self.clock.now(), (self.step_failures, self.run_failures)
-        return tuple({program.name: one.recent(now) for program, one in counts.items()} for counts in counters)
+        return tuple({program.name: tally.recent(now) for program, tally in group.items()} for group in counters)

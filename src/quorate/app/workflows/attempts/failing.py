@@ -31,7 +31,7 @@ class Failures:
         self._total_samples: deque[tuple[float, int]] = deque()
         """Samples of ``total`` from the last ``WINDOW_SECONDS``, as pairs of a time and a value."""
         self._total_before_window = 0
-        """The total at the beginning of the window."""
+        """The value that ``total`` had ``WINDOW_SECONDS`` ago, according to the samples."""
 
     def add(self, error: str, now: float) -> None:
         """Count a failure."""
@@ -41,7 +41,8 @@ class Failures:
     def recent(self, now: float) -> RecentCalls:
         """Return the counts of the last five minutes.
 
-        Call this every few seconds, because it also samples ``total``.
+        Call this every few seconds. Each call also records the current ``total``, and later calls use these samples to
+        tell how much of ``total`` falls into the five minutes.
         """
         totals = self._total_samples
         if not totals or totals[-1][1] != self.total:

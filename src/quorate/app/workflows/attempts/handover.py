@@ -1,9 +1,10 @@
 """Lets a run's new owner get the result of an attempt that still runs in the worker of a former owner.
 
-Before the run moved, the former owner stored its own name, its session and a token in the step's journal entry. Each
-later owner sends the token to that worker to ask for the result, replaces the journal entry with the result, and then
-tells that worker to forget the attempt. So only this attempt's result is accepted, and only once. If that worker's
-session has ended, the attempt counts as lost, and the step is repeated.
+Before the run moved, the former owner stored its own name, its session and a token in the step's journal entry. A later
+owner sends the token to the former owner to ask for the result, replaces the journal entry with the result, and then
+tells the former owner to forget the attempt. The token identifies one attempt, and is no longer in the journal
+afterward. So only that attempt's result is accepted, and only once. If the former owner's session has ended, the
+attempt counts as lost, and the step is repeated.
 """
 
 from __future__ import annotations
@@ -63,7 +64,7 @@ class RemoteAttempt(AttemptResult):
             self._cancel_request()
 
     def stop(self) -> None:
-        """Stop waiting. The attempt continues, and the run asks for its result again after it is next loaded."""
+        """Stop waiting. The attempt continues, and its result is requested again the next time the run is loaded."""
         self.is_stopped = True
         self._cancel_request()
 
@@ -114,10 +115,10 @@ async def _ask_worker(engine: Engine, runner: AttemptToken, request: Collect | F
 
 
 def forget_attempt(engine: Engine, runner: AttemptToken) -> None:
-    """In the background, tell the worker that ran an attempt that its result is stored, or is no longer needed."""
+    """In the background, tell the worker ``runner`` to drop its attempt, whose result is stored or no longer needed."""
 
     async def tell() -> None:
-        with contextlib.suppress(QuorateError):  # the worker then forgets the attempt when its retention expires
+        with contextlib.suppress(QuorateError):  # that worker then drops it after RESULT_RETENTION_SECONDS
             await _ask_worker(engine, runner, Forget(runner.token))
 
     if runner.token in engine.detached.attempts:

@@ -1,9 +1,10 @@
-"""The tickets (requests for permits) of the steps of one run that wait for a limit or for their ``concurrency=``.
+"""Queues the steps of a run that need a permit to start, because they have ``limit=`` or ``concurrency=``.
 
-A step starts no attempt until it has its permit. If all unfinished steps of a run wait for permits for a while, the run
-is *parked*: it is unloaded, and only the tickets stay in memory. The tickets are not stored. Instead, the run keeps a
-stored reminder, so that the next owner of its slot replays it. That owner requests the permits again with the original
-waiting times, and therefore gets the same positions in the queue.
+A step's request for a permit is a *ticket*. The step starts no attempt until the permit is granted. If all unfinished
+steps of a run wait for permits for a while, the run is *parked*: it is unloaded, and only the tickets stay in memory.
+The tickets are not stored. Instead, the run keeps a stored reminder, so that if the run's slot moves to another worker,
+that worker replays the run. It requests the permits again, each with the time at which the step first began to wait, so
+the steps get the same positions in the queue.
 """
 
 from __future__ import annotations
@@ -35,16 +36,16 @@ UNLOAD_SECONDS: Final = 1.0
 TEST_UNLOAD_SECONDS: Final = 0.005
 """Replaces ``UNLOAD_SECONDS`` under a test's manual clock."""
 PERMIT_HOLD_SECONDS: Final = 5.0
-"""How long a granted permit is held for a parked run. A run that takes longer to load must request it again."""
+"""How long a granted permit is held while its run is being loaded again. After that, the run must request a new one."""
 
 OnPermit: TypeAlias = Callable[[str], None]
 
 
 @final
 class Parking:
-    """Keeps this worker's *parked* runs in line: the runs that were unloaded while their steps wait for permits.
+    """Keeps the queue positions of *parked* runs: runs that were removed from memory while their steps await permits.
 
-    It holds their tickets, and for each step method the client that requests its permits.
+    It holds their tickets (requests for permits). For each step method, it also holds the client that requests permits.
     """
 
     def __init__(self, host: Host, dispatcher: Dispatcher, clients: LimitClients | None) -> None:
@@ -60,7 +61,7 @@ class Parking:
         host.listen(self._forget_slot)
 
     def client_of(self, policy: StepPolicy) -> PermitClient:
-        """Return the client that grants all permits of a step."""
+        """Return the client from which a step requests its permit. It covers both ``limit=`` and ``concurrency=``."""
         client = self._client_of_step.get(policy.function)
         if client is None:
             client = self._client_of_step[policy.function] = self._new_client(policy)
@@ -84,9 +85,9 @@ class Parking:
             permits.release_all(keys_to_keep)
 
     def wake(self, owned: OwnedSlot, key: bytes) -> None:
-        """Load a run. If that fails, make its reminder due now, because a reminder is retried until it succeeds."""
+        """Load a run. If that fails, fire the run's reminder now, which also loads it and is retried on failure."""
 
-        def check(outcome: asyncio.Future[QuorateError | None] | None) -> None:
+        def on_load_ended(outcome: asyncio.Future[QuorateError | None] | None) -> None:
             self._runs_being_loaded.discard((owned, key))
             if (outcome is None or outcome.result() is not None) and not owned.closing:
                 for name in (RUNNING, TIMER):
@@ -95,11 +96,11 @@ class Parking:
         if (owned, key) not in self._runs_being_loaded:
             self._runs_being_loaded.add((owned, key))
             call = InternalCall("reminder", "on_reminder", LIMIT_SECONDS, lambda _, run, state: run.on_reminder(""))
-            call.outcome.add_done_callback(check)
+            call.outcome.add_done_callback(on_load_ended)
             try:
                 self._host.invoke(owned, key, call)
             except QuorateError:
-                check(None)
+                on_load_ended(None)
 
     def _forget_slot(self, slot_id: SlotId) -> None:
         for permits in list(self.parked.get(slot_id, {}).values()):
@@ -111,7 +112,7 @@ class RunPermits:
     """The tickets (requests for permits) of one run's waiting steps.
 
     A loaded run passes a callback to :meth:`adopt`. When a step gets its permit, the callback receives the step's key.
-    When only ``expects_grant`` may have changed, it receives "".
+    The callback receives "" if no permit was granted, but ``expects_grant`` may have changed.
     """
 
     __slots__ = ("_alarm", "_key", "_on_permit", "_owned", "_parking", "_tickets", "expects_grant", "inherited")
@@ -132,7 +133,7 @@ class RunPermits:
         return bool(self._tickets)
 
     def adopt(self, on_permit: OnPermit) -> None:
-        """Note that the run is loaded, and report its grants to ``on_permit`` from now on."""
+        """Note that the run is loaded. From now on, call ``on_permit`` when one of its steps gets a permit."""
         self._unpark()
         self._on_permit = on_permit
 
@@ -143,8 +144,8 @@ class RunPermits:
         """
         self._parking.deadlines.remove(self)
         if timer is not None:
-            # Use an alarm in memory, not a stored reminder. A run has only one of those, and it is already set so that
-            # the next owner of the slot loads the run.
+            # Use an alarm in memory, not a stored reminder. A run has only one reminder, and that is already in use: it
+            # makes the next owner of the slot load the run.
             self._alarm = self._parking.clock.call_later(min(timer - self._parking.clock.now(), 86_400.0), self._wake)
         self._on_permit = None
         self._parking.parked.setdefault(self._owned.slot_id, {})[self._key] = self

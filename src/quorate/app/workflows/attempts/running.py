@@ -45,11 +45,11 @@ class RunningAttempts(Site):
         """Why an attempt could not write to the run's store."""
         self.permits: RunPermits | None = None
         self.have_permits_changed = False
-        """Whether ``queued``, ``granted`` or ``permits.expects_grant`` may have changed since the driver read them."""
+        """Whether ``queued``, ``granted`` or ``permits.expects_grant`` may have changed since ``Driver`` read them."""
         self.queued: list[str] = []
-        """The keys of the steps that have newly begun to wait for a permit."""
+        """The keys of the steps that have begun to wait for a permit since the state machine was last told."""
         self.granted: list[str] = []
-        """The keys of the waiting steps whose permits were newly granted."""
+        """The keys of the waiting steps that have received their permits since the state machine was last told."""
         self._dropped: list[AnyAttempt] = []
         """The attempts that are still executing, although the run no longer waits for them."""
 
@@ -102,7 +102,7 @@ class RunningAttempts(Site):
     # Stopping
 
     def drop(self) -> None:
-        """Stop all attempts, and discard the results, grants and errors that the state machine has not read yet."""
+        """Stop all attempts. Discard the results, errors and permit updates that the state machine has not read yet."""
         for attempt in self.by_key.values():
             attempt.stop()
         self._dropped = [attempt for attempt in (*self._dropped, *self.by_key.values()) if attempt.is_executing]
@@ -147,7 +147,7 @@ class RunningAttempts(Site):
         return self.permits
 
     def _on_permit(self, key: str) -> None:
-        """Tell the driver to look at the run's permits. ``key`` names the step that has got its permit, or is empty."""
+        """Report a change in the run's permits. ``key`` names the step that has received its permit, or is empty."""
         if key:
             self.granted.append(key)
         self.have_permits_changed = True
@@ -159,7 +159,7 @@ class RunningAttempts(Site):
             self.permits.release_all(keys)
 
     def park_permits(self, keys: Container[str]) -> None:
-        """Prepare to unload the run: the steps in ``keys`` keep waiting for their permits, and all others stop."""
+        """Prepare to unload the run: only the steps in ``keys`` keep their places in the queues for permits."""
         self.release_permits_except(keys)
         permits, self.permits = self.permits, None
         if permits:

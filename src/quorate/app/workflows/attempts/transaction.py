@@ -1,14 +1,14 @@
-"""The run's side of a step with ``transaction=``. ``database/marks.py`` is the side of the application's database.
+"""Ties the SQL transaction of a step with ``transaction=`` to the journal. ``database/marks.py`` executes the SQL.
 
 The transaction first inserts the step's *mark*, its row in the table ``quorate_marks``. That row locks out every other
-attempt until the transaction ends. The attempt then records the mark in the step's journal entry. Only the run's
-current owner can do that, and only for its current attempt. So either the journal refuses the attempt, or the attempt
-holds the mark of a step that had no outcome yet. Three things follow:
+attempt until the transaction ends. The attempt then records the mark in the step's journal entry. That write succeeds
+only in the worker that currently owns the run, and only for the step's current attempt. If the write fails, the step's
+code does not run. If it succeeds, the step had no outcome yet when the attempt locked the mark. Three things follow:
 
 * If the step's journal entry records no mark, no code of the step has run in a transaction.
 * An attempt that can insert the mark knows that no earlier attempt has committed, and that none ever will.
 * Once the outcome is durable, the mark can be removed, even if a paused worker wakes up later with an old attempt. That
-  attempt can insert the mark again, but the journal refuses it.
+  attempt can insert the mark again, but cannot record it in the journal, so its code does not run.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ __all__ = ["Marks", "Obstacle", "StepMark", "StepMistake", "StepTransaction", "i
 
 
 class Obstacle(RetryAfter):
-    """Raised if an attempt cannot use its transaction for now, for example because another attempt's is still open.
+    """Raised if an attempt cannot use its SQL transaction yet, as when an earlier attempt's transaction is still open.
 
     The step is retried, and this attempt does not count toward its maximum number of attempts.
     """
@@ -47,7 +47,7 @@ class StepMistake(GiveUp):
 
 
 class StepMark(NamedTuple):
-    """Identifies a step's row in ``quorate_marks``. Once committed, that row proves that the step has committed.
+    """Identifies a step's row in ``quorate_marks``. The row is committed together with the step's own SQL.
 
     ``step`` is the step's id. ``workflow``, ``run`` and ``key`` locate the step's entry in the journal.
     """
@@ -91,7 +91,7 @@ class TransactionalAttempt(Protocol):
 def in_transaction(function: Callable[..., Any]) -> Any:
     """Wrap a step's method so that it runs in the step's SQL transaction.
 
-    The wrapper supplies the connection, so its signature lacks that parameter. It is returned as a ``@call`` method.
+    The wrapper supplies the connection, so its signature lacks that parameter. The wrapper is decorated with ``@call``.
     """
     names = list(inspect.signature(function).parameters)
     if len(names) < 2:
@@ -102,8 +102,8 @@ def in_transaction(function: Callable[..., Any]) -> Any:
         context: Any = current.get()
 
         def code(connection: Any) -> Any:
-            # After a conflict in the database, this function is called again. Reset the count of the Quorate tasks that
-            # the step has started, so that they get the same ids as the first time.
+            # After a conflict in the database, this function is called again. Reset the count of the @app.task runs
+            # that the step has started. Their ids derive from that count, so they get the same ids as the first time.
             context.starts = None
             return function(self, connection, *arguments, **named)
 
@@ -132,13 +132,13 @@ class StepTransaction:
         """The :class:`Emitter` of the attempt, if its workflow has outputs. The emitted items are stored before the
         transaction commits."""
         self.tickets: Sequence[Ticket] = ()
-        """The attempt's permits from limits. A rate limit must count from the moment the step's code starts. So their
-        use is reported only after the insert into ``quorate_marks``, which may have to wait for a lock."""
+        """The attempt's permits. :meth:`confirm` tells their rate limits that the step starts. Doing so earlier would
+        report too early a time, because the insert into ``quorate_marks`` may have to wait for a lock."""
         self._site = site
         self._attempt = attempt
 
     async def run(self, code: Callable[[Any], Any]) -> Any:
-        """Return the result of the step's code, from this attempt or from the one that has committed."""
+        """Run ``code`` and return its result. If an earlier attempt has committed, return that result instead."""
         data = await self._marks.run(self, code)
         try:
             return self._attempt.step.method.decode_result(data)

@@ -1,4 +1,4 @@
-"""Describes the bugs in the code of a run: what was raised, and at which line."""
+"""Describes a *bug*, an unexpected exception in a workflow's code: what was raised, and at which line."""
 
 from __future__ import annotations
 
@@ -29,11 +29,13 @@ _log = logging.getLogger("quorate.app")
 
 
 class CanceledBug(msgspec.Struct, frozen=True):
-    """How far a run had come when it hit a bug: its number of compensations, and the keys of its open steps.
+    """How far a run had come when ``run()`` raised an unexpected exception (a bug) that made the run stuck.
 
-    If the run is then canceled, this is stored in the cancel's journal entry. A replay with the fixed code runs past
-    the bug before it sees the cancel. It uses these values to discard what it did past the bug, so that the run ends in
-    the same way as before the fix.
+    ``compensations`` counts the registered compensations, and ``steps`` has the keys of the steps without an outcome.
+
+    If the run is then canceled, these values are stored in the cancel's journal entry. A later replay with fixed code
+    runs past the bug before it reaches the cancel. The replay then discards the steps and compensations that it has
+    added after the bug, so that the run ends in the same way as before the fix.
     """
 
     compensations: int
@@ -76,10 +78,10 @@ def _is_from_asyncio(error: BaseException) -> bool:
 
 
 def report_unawaited(program: Program, id: str, loop: RunLoop, *, is_silent: bool) -> None:
-    """Log the bugs in failed asyncio tasks that nothing has awaited yet. Call this when all tasks wait.
+    """Log the unexpected exceptions of asyncio tasks that nothing has awaited yet. Call this when no task can run.
 
-    The run does not become stuck. It may await such a task later, and only then is the task's exception caught, or
-    raised from ``run()``. With ``is_silent``, nothing is logged.
+    The run does not become stuck, because its code may still await the failed task and catch the exception. With
+    ``is_silent``, nothing is logged.
     """
     failed = [task for task in loop.failed if task._log_traceback]
     loop.failed.clear()
@@ -98,7 +100,7 @@ def report_unawaited(program: Program, id: str, loop: RunLoop, *, is_silent: boo
 
 
 def find_waiting_line(program: Program, tasks: Iterable[asyncio.Task[Any]]) -> str:
-    """Return the line of user code at which an asyncio task waits, for the first of ``tasks`` that has such a line."""
+    """Return ``file:line`` of the await in user code at which one of ``tasks`` is suspended. The first match wins."""
     for task in tasks:
         frames, awaited = [], task.get_coro()
         while (frame := getattr(awaited, "cr_frame", None)) is not None:

@@ -1,7 +1,7 @@
-"""Raises the cancel of a run in ``run()`` and in its other asyncio tasks.
+"""When a run is canceled, raises ``q.Canceled`` in ``run()`` and in the run's other asyncio tasks.
 
 asyncio's locks, queues and task groups stay consistent only if an interrupted await raises ``CancelledError``. But
-programs catch ``q.Canceled``, which is an ``Exception``. So every asyncio task is canceled as usual, and then resumes
+workflows catch ``q.Canceled``, which is an ``Exception``. So every asyncio task is canceled as usual, and then resumes
 with an error that derives from both classes.
 """
 
@@ -25,7 +25,7 @@ _WAITING_MODULES: Final = ("asyncio.locks", "asyncio.queues", "asyncio.tasks")
 
 @final
 class Canceled(errors.Canceled, asyncio.CancelledError):
-    """``q.Canceled`` for the program, and ``CancelledError`` for asyncio."""
+    """An error that the workflow's code catches as ``q.Canceled``, and that asyncio treats as ``CancelledError``."""
 
 
 @final
@@ -57,7 +57,7 @@ class Cancellation:
     def _replace_cancel(self, task: asyncio.Task[Any], arguments: tuple[Any, ...]) -> tuple[Any, ...]:
         """Make a canceled task resume with :class:`Canceled` instead of a plain CancelledError.
 
-        The loop calls this ``Watcher`` whenever it schedules a task to resume.
+        This method is in ``RunLoop.watchers``, so the loop calls it whenever it schedules a task to resume.
         """
         if task not in self._tasks_not_resumed or not arguments or arguments[0] is not task._fut_waiter:  # type: ignore[attr-defined]
             return arguments
@@ -66,10 +66,10 @@ class Cancellation:
             self._loop.watchers.remove(self._replace_cancel)
         awaited = arguments[0]
         if not (task._must_cancel or awaited.cancelled() or is_cancellation(awaited.exception())):  # type: ignore[attr-defined]
-            return arguments  # the task was awaiting another task, and that one has caught the cancel
-        failed = self._loop.create_future()
-        failed.set_exception(Canceled(self._message))
-        return (failed,)
+            return arguments  # the task was awaiting another task, which has caught the cancel
+        failed_future = self._loop.create_future()
+        failed_future.set_exception(Canceled(self._message))
+        return (failed_future,)
 
     def convert(self, error: BaseException) -> BaseException:
         """Return the error with which a canceled run ends, given the ``error`` that ``run()`` has raised.
@@ -79,7 +79,7 @@ class Cancellation:
         return Canceled(self._message) if is_cancellation(error) else error
 
     def add_clean_up(self, future: asyncio.Future[Any]) -> None:
-        """Register the future of a clean-up step, which the end of the run must wait for instead of interrupting it."""
+        """Register the future of a step begun in an exception handler. The run waits for that step before it ends."""
         self._clean_up_steps.append(future)
 
     async def wait_for_clean_up(self) -> None:
@@ -91,7 +91,7 @@ class Cancellation:
         await self._clean_up_ended
 
     def advance(self) -> None:
-        """If all clean-up steps are done, let :meth:`wait_for_clean_up` return. Call this when all tasks wait."""
+        """If all clean-up steps are done, let :meth:`wait_for_clean_up` return. Call this when no task can run."""
         while self._clean_up_steps and self._clean_up_steps[-1].done():
             self._clean_up_steps.pop()
         if not (self._clean_up_ended is None or self._clean_up_ended.done() or self._clean_up_steps):
@@ -100,7 +100,7 @@ class Cancellation:
 
 
 def repeat_cancel(loop: RunLoop, cancel: Canceled) -> None:
-    """Make the running task's next await raise a cancel whose delivery was postponed."""
+    """Cancel the running task again, so that its next await raises the ``cancel`` that was caught and held back."""
     task = asyncio.current_task(loop)
     assert task is not None, "the code of a run calls this"
     if sys.version_info >= (3, 11):
@@ -109,7 +109,7 @@ def repeat_cancel(loop: RunLoop, cancel: Canceled) -> None:
 
 
 def is_cancel_pending(task: asyncio.Task[Any] | None) -> bool:
-    """Return whether the next await of a running task will raise a cancel."""
+    """Return whether a running task has been canceled, so that its next await will raise CancelledError."""
     return task is not None and bool(task._must_cancel)  # type: ignore[attr-defined]
 
 
@@ -125,8 +125,9 @@ class _GroupErrors(list[BaseException]):
 def _prepare_task_groups(loop: RunLoop) -> None:
     """Make each open ``TaskGroup`` raise :class:`Canceled` itself, and not an exception group that contains it.
 
-    Before Python 3.13, a group wraps a subclass of ``CancelledError`` in an exception group, which a plain ``except``
-    would not catch. A group is found by the callbacks of its tasks, or by its ``__aexit__`` on a coroutine's stack.
+    Before Python 3.13, a ``TaskGroup`` wraps a subclass of ``CancelledError`` in an exception group, which
+    ``except q.Canceled`` would not catch. asyncio has no list of open groups, so look for their bound methods: among
+    the done callbacks of each task, and on each coroutine's stack, where ``async with`` keeps ``__aexit__``.
     """
     for task in loop.tasks:
         methods = [callback for callback, _ in task._callbacks or ()]

@@ -43,7 +43,7 @@ class Children:
         """For each child, the key of the step that has subscribed to its outcome."""
 
     async def follow(self, step: Step, options: StartOptions | None = None) -> None:
-        """Subscribe to a child's outcome, and start the child if the step is a ``start``.
+        """Subscribe to a child run's outcome. If ``step`` is a call of ``start()``, also start the child.
 
         The child sends its outcome to each subscriber when it ends. So the parent can still read the outcome after the
         child's retention has expired and the child has been erased.
@@ -55,8 +55,8 @@ class Children:
         parent = Parent(self._workflow, self._id.encode(), self._record.incarnation, name, options)
         step.method = step.reference.definition.methods["follow"]
         step.arguments = msgspec.msgpack.encode((parent, step.arguments))
-        # False means that the child has too many parents, and has not subscribed this run. result() then tries again.
-        # None counts as a success. It means that the child already existed, or has been erased since.
+        # The child returns False if it has too many subscribers to accept this run. result() then subscribes again. The
+        # answer None counts as a success: it means that the child already existed, or has been erased since.
         if await self._steps.call(step) is not False:
             self._subscriptions[f"{step.method.component}@{address_of(step.reference)}"] = step.key
 

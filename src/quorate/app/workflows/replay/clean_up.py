@@ -3,12 +3,13 @@
 This applies to runs whose record has ``waits_for_clean_up``. Normally each task is canceled once, and the run then
 waits for it. The details depend on what the task is doing:
 
-* A task that is cleaning up after an earlier cancel is left alone, unless it waits for a signal or a child without a
-  timeout.
+* A task that is cleaning up after an earlier cancel is left alone, unless it waits without a timeout for a signal or a
+  child run.
 * Any other task is canceled. That includes a task that has caught an earlier cancel and continued.
-* A task that continues after this cancel too may await steps, but each of its waits is canceled.
+* A task that also catches this last cancel and continues may still await steps. But it is canceled again whenever it
+  sleeps, or waits for a signal or a child run.
 
-Do not change these rules or the order of the cancels: stored journals would no longer replay.
+Do not change these rules or the order in which tasks are canceled: stored journals would no longer replay.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ CANCEL_ROUNDS_MAX: Final = 100
 """How often one call of ``advance()`` may cancel tasks that refuse to end. After that, the run becomes stuck."""
 _AWAIT_ATTRIBUTES: Final = ("cr_await", "ag_await", "gi_yieldfrom")
 _HANDLED_ERROR_INDEX: Final = -1 if sys.version_info >= (3, 11) else -2
-"""The index of the exception being handled in ``gc.get_referents()`` of a suspended coroutine."""
+"""Where, in the list ``gc.get_referents(coroutine)``, a suspended coroutine has the exception that it is handling."""
 
 _NO_TIMEOUT_WARNING: Final = (
     "a clean-up waits without a timeout after run() has ended, so it is canceled again: add a timeout"
@@ -97,11 +98,11 @@ class CleanUp:
         return arguments
 
     def _take_tasks_to_check(self) -> list[RunTask]:
-        """Return the live tasks that have run since the last call, and the tasks that they created to clean up."""
-        changed, self._resumed_tasks = list(self._resumed_tasks), {}
-        for task in changed:  # the list grows meanwhile, so this also finds the tasks that those tasks created
-            changed += self._helper_tasks.pop(task, ())
-        tasks = self._other_live_tasks(dict.fromkeys(changed))
+        """Return the live tasks that have run since the last call, and those that they created while cleaning up."""
+        candidates, self._resumed_tasks = list(self._resumed_tasks), {}
+        for task in candidates:  # the loop extends this list, so it also visits the tasks that it adds
+            candidates += self._helper_tasks.pop(task, ())
+        tasks = self._other_live_tasks(dict.fromkeys(candidates))
         for task in tasks:
             if task.is_helper:
                 self._helper_tasks.setdefault(task.creator, {})[task] = None
@@ -135,24 +136,28 @@ def cancel_except(tasks: Iterable[asyncio.Task[Any]], spared: set[RunTask]) -> N
     asyncio normally passes a cancel on to the task that is being awaited. If that task is in ``spared``, it keeps
     running, and the awaiting task receives its cancel when the spared task ends.
     """
-    cancels = {task: getattr(task, "cancels", 0) for task in tasks}
-    for one in spared:
-        one.is_spared = True
-    for task, count in cancels.items():
+    cancel_counts = {task: getattr(task, "cancels", 0) for task in tasks}
+    for spared_task in spared:
+        spared_task.is_spared = True
+    for task, count in cancel_counts.items():
         if getattr(task, "cancels", 0) == count:  # otherwise it was just canceled through a task that awaits it
             task.cancel()
-    for one in spared:
-        one.is_spared = False
+    for spared_task in spared:
+        spared_task.is_spared = False
 
 
 def _is_cleaning_up(task: RunTask) -> bool:
-    """Return whether a task has a cancel pending, is still handling one, or was created by such a task to clean up."""
+    """Return whether a task is cleaning up after being canceled.
+
+    That is so if the task has yet to receive its CancelledError, is still in an exception handler, or was created as
+    part of another task's clean-up.
+    """
     if task.cancels:
         awaited = task.awaited
         if awaited is None or awaited.done() or awaited is task.awaited_at_cancel or _is_handling_exception(task):
             return True
-    # A clean-up task in a gather() may outlive its creator, because gather() raises the first error without waiting for
-    # its other tasks.
+    # If clean-up code has passed this task to gather(), the task is cleaning up even after its creator has ended. The
+    # creator can end first, because gather() raises the first error without waiting for its other tasks.
     if task.is_clean_up and _is_gathered(task):
         return True
     creator = task.creator
@@ -167,7 +172,7 @@ def _is_gathered(task: RunTask) -> bool:
 def _has_timeout(task: asyncio.Task[Any] | None) -> bool:
     """Return whether a task has a running timer, as from ``asyncio.timeout``.
 
-    A task that helps its creator to clean up is also covered by the creator's timers.
+    For a task with ``is_helper``, which is part of its creator's clean-up, the creator's timers count too.
     """
     if not isinstance(task, RunTask):
         return False
@@ -177,10 +182,11 @@ def _has_timeout(task: asyncio.Task[Any] | None) -> bool:
 def _is_handling_exception(task: RunTask) -> bool:
     """Return whether a suspended task is handling an exception in ``except``, ``finally`` or ``__aexit__``.
 
-    Checking ``sys.exc_info()`` at the start of a step would not work. Once an inner coroutine has been resumed with an
-    error, ``sys.exc_info()`` no longer shows the exceptions that the outer coroutines are handling.
+    This inspects the task's coroutines, because recording ``sys.exc_info()`` whenever the task begins a step would miss
+    cases. Once an inner coroutine has been resumed with an error, ``sys.exc_info()`` no longer shows the exceptions
+    that the outer coroutines are handling.
     """
-    return any(isinstance(gc.get_referents(one)[_HANDLED_ERROR_INDEX], BaseException) for one in _stack_of(task))
+    return any(isinstance(gc.get_referents(coro)[_HANDLED_ERROR_INDEX], BaseException) for coro in _stack_of(task))
 
 
 def _stack_of(task: RunTask) -> Iterator[object]:

@@ -1,4 +1,4 @@
-"""The event loop of one run. It has no I/O and no clock, so its asyncio tasks depend only on the outcomes of steps.
+"""The event loop of one run. It has no I/O and no real clock, so it behaves the same way in each replay.
 
 Tasks, futures, ``gather``, ``wait``, ``TaskGroup``, locks and queues of asyncio work in it as they do anywhere.
 ``core/runs/loop.pxi`` runs its callbacks.
@@ -50,15 +50,16 @@ def creator_of(task: asyncio.Task[Any]) -> asyncio.Task[Any] | None:
 class RunTask(asyncio.Task[Any]):
     """Any asyncio task of a run except the main task, which executes ``run()``.
 
-    Its hash is the same in each replay, because ``TaskGroup`` and ``wait`` iterate over sets of tasks. Its attributes
-    let ``clean_up.py`` decide whether to cancel the task or wait for it when the run ends.
+    Its hash is the same in each replay. ``TaskGroup`` and ``wait`` iterate over sets of tasks, so their order would
+    otherwise vary. Its attributes let ``clean_up.py`` decide whether to cancel the task or wait for it when the run
+    ends.
     """
 
     creator: asyncio.Task[Any] | None = None
     is_clean_up = False
     """Whether clean-up code, such as an ``except`` block, created this task after a cancel or the end of ``run()``."""
     is_helper = False
-    """Whether the task helps another with its clean-up: its creator had already been canceled, or is itself a helper.
+    """Whether the task is part of its creator's clean-up: the creator was already canceled, or has ``is_helper`` too.
     """
     is_ending = False
     """Whether the task has been canceled because the whole run is being canceled, is ending or is restarting."""
@@ -69,7 +70,7 @@ class RunTask(asyncio.Task[Any]):
     awaited_at_cancel: asyncio.Future[Any] | None = None
     """The future that the task was awaiting when it was last canceled."""
     wait: Step | None = None
-    """The task's latest sleep, or wait for a signal or a child run."""
+    """The last wait that the task has begun: a sleep, or a wait for a signal or a child run."""
     timers = 0
     """The number of running timers that the task has started."""
 
@@ -106,12 +107,13 @@ class RunLoop(BaseRunLoop, asyncio.AbstractEventLoop):  # type: ignore[misc]  # 
     """The event loop of one run. It runs callbacks only inside :meth:`drain`.
 
     The replay provides two functions: ``start_timer`` creates a durable timer, and ``refuse`` makes the run stuck if
-    its code cannot be replayed. After ``refuse``, the offending await never returns. If it raised an exception instead,
-    the code could catch the exception and retry in an endless loop, which would block the worker.
+    its code does something that cannot be replayed, such as I/O. The await that caused the ``refuse`` never returns. If
+    that await raised an exception instead, the code could catch the exception and retry in an endless loop, which would
+    block the worker.
     """
 
     def is_cleaning_up(self) -> bool:
-        """Return whether the running code is in an exception handler, or in a task with ``is_clean_up``."""
+        """Return whether the running code is in an exception handler, or in a task that clean-up code has created."""
         error, task = sys.exc_info()[1], asyncio.current_task(self)
         return (error is not None and error is not self._outer_error) or (
             isinstance(task, RunTask) and task.is_clean_up
@@ -125,12 +127,13 @@ class RunLoop(BaseRunLoop, asyncio.AbstractEventLoop):  # type: ignore[misc]  # 
         if self.is_draining and not self.is_quiet:
             task = self.create_task(generator.aclose())
             if isinstance(task, RunTask):
-                task.cancels = 1  # count GeneratorExit as a cancel, so that the end of the run waits for this task
+                task.cancels = 1  # treat the task as canceled and cleaning up, so that the run waits for it
 
     def _call_watched(self, callback: Any, arguments: tuple[Any, ...], context: Any) -> asyncio.Handle:
-        """Schedule a callback like ``call_soon()``, but first pass a task's wake-up through the ``watchers``.
+        """Schedule a callback like ``call_soon()``. If it resumes a task, the ``watchers`` may replace its arguments.
 
-        If the run uses AnyIO, collect the wake-ups of canceled tasks for :meth:`_resume_canceled_in_order`.
+        If the run uses AnyIO, set aside the callbacks that resume canceled tasks, for
+        :meth:`_resume_canceled_in_order`.
         """
         task = getattr(callback, "__self__", None)
         is_interrupted = len(arguments) == 1 and isinstance(arguments[0], asyncio.Future) and arguments[0].cancelled()
@@ -156,15 +159,15 @@ class RunLoop(BaseRunLoop, asyncio.AbstractEventLoop):  # type: ignore[misc]  # 
         """Return None, and note that the run uses AnyIO, which calls this method before it starts a task.
 
         From now on, tasks that are canceled together resume in the order of their creation. This is needed because
-        AnyIO cancels its scopes in the order of their memory addresses. Their clean-up steps would begin in another
-        order in each replay, and so get other journal keys. Runs without AnyIO keep the default order, on which
-        their journals depend.
+        AnyIO cancels its scopes in the order of their memory addresses. The steps that the canceled tasks run to clean
+        up would begin in a different order in each replay, and so get different journal keys. Runs without AnyIO keep
+        the default order, on which their journals depend.
         """
         if self._interrupted is None:
             self._interrupted = []
 
     def call_later(self, delay: float, callback: Any, *arguments: Any, context: Any = None) -> asyncio.TimerHandle:  # type: ignore[override]
-        """Start a durable timer. ``delay`` counts from the time of the last outcome."""
+        """Start a durable timer. ``delay`` counts from :meth:`time`, not from the real time."""
         return self.call_at(self.now + delay, callback, *arguments, context=context)
 
     def call_at(self, when: float, callback: Any, *arguments: Any, context: Any = None) -> asyncio.TimerHandle:  # type: ignore[override]
@@ -196,7 +199,7 @@ class RunLoop(BaseRunLoop, asyncio.AbstractEventLoop):  # type: ignore[misc]  # 
         return task
 
     def time(self) -> float:
-        """Return the time of the last outcome."""
+        """Return the time of the last outcome that the run's code has received. It is the same in each replay."""
         return self.now
 
     def is_running(self) -> bool:

@@ -1,9 +1,10 @@
 """Decides what ``patched()`` returns, and keeps old code from taking the old branch in a run that took the new one.
 
 For each patch, the run's record has a ``PatchMark`` with the key of the first step after the ``patched()`` call. Until
-that step's outcome is in the journal, only the ``PatchMark`` shows that the run has taken the new branch. So it must
-not name a step of an unrelated asyncio task, because old code would begin that step too. Only the steps of tasks that
-run *after* the patch count; ``Patches._is_after_patch()`` says which tasks those are.
+that step's outcome is in the journal, only the ``PatchMark`` shows that the run has taken the new branch. The
+``PatchMark`` must not name a step of an unrelated asyncio task: old code would begin that step too, so its outcome
+would prove nothing. A step counts only if its task made the ``patched()`` call or continues from that call; see
+``Patches._is_after_patch()``.
 """
 
 from __future__ import annotations
@@ -36,23 +37,23 @@ class Patches:
         """Whether :meth:`note_step_begun` must be called for each step."""
         self._loop: Final = loop
         self._marks: Final = dict(record.patch_marks)
-        """For each patch whose new branch the run took: the position of the call, and the first step after it."""
+        """For each patch whose new branch the run took: the journal position at ``patched()``, and the next step."""
         self._unconfirmed_marks: Final = dict(record.patch_marks)
-        """The stored patch marks that this replay has not confirmed yet.
+        """The stored marks of the patches whose new branch the code has not reached yet in this replay.
 
-        The code confirms a ``PatchMark`` by calling ``patched()`` for that patch, or by beginning the wait whose key is
-        in ``PatchMark.step``.
+        A mark is removed when the code calls ``patched()`` for that patch, or begins the sleep or other wait whose key
+        is ``PatchMark.step``.
         """
         self._tasks_after_patch: Final[dict[str, set[asyncio.Task[Any] | None]]] = {}
-        """For each patch whose first step has not begun, the asyncio tasks that run after its ``patched()`` call.
+        """For each patch whose first step has not begun: the asyncio tasks that continue from its ``patched()`` call.
 
-        None in a set stands for a callback that runs outside of any task.
+        See :meth:`_is_after_patch`. None in a set stands for a callback that runs outside of any task.
         """
         self._finished_patches: Final[set[str]] = set()
         """The patches whose ``PatchMark`` no longer changes, because the first step after them is known."""
 
     def decide(self, name: str, is_new: bool, position: int) -> None:
-        """Set the answer for a patch that the run meets for the first time."""
+        """Set what ``patched(name)`` returns, when the run first calls it. ``is_new`` selects the new branch."""
         self.answers[name] = is_new
         if is_new:
             self._set_mark(name, PatchMark(position))
@@ -87,7 +88,7 @@ class Patches:
         self._update_watching()
 
     def finish_marks_at(self, key: str) -> None:
-        """Settle on the step or timer ``key`` as the first one after each patch whose ``PatchMark`` names it."""
+        """Make each ``PatchMark`` that names the step or timer ``key`` final, so that no later step replaces it."""
         for name in [name for name in self._tasks_after_patch if self._marks[name].step == key]:
             del self._tasks_after_patch[name]
             self._finished_patches.add(name)
@@ -95,8 +96,8 @@ class Patches:
     def describe_missing_patch(self, entries: Mapping[str, JournalEntry]) -> str:
         """Return an error text if the run took the new branch of a patch that the code now lacks, or else "".
 
-        Call this after the whole journal has been replayed. A patch may be missing from the code once the first step
-        after it has an outcome.
+        Call this after the whole journal has been replayed. The code is allowed to drop a ``patched()`` call once the
+        first step after that call has an outcome.
         """
         for name, mark in self._unconfirmed_marks.items():
             if mark.step not in entries or not entries[mark.step].position:
@@ -108,7 +109,7 @@ class Patches:
         return ""
 
     def forget_marks(self) -> None:
-        """Stop checking and updating each ``PatchMark``. Call this when a cancel ends a run that has hit a bug."""
+        """Stop checking and updating each ``PatchMark``. Call this when canceling a run stuck at an exception."""
         self._unconfirmed_marks.clear()
         self._tasks_after_patch.clear()
         self._update_watching()
@@ -130,19 +131,19 @@ class Patches:
             watchers.remove(self._track_woken_task)
 
     def _track_woken_task(self, task: asyncio.Task[Any], arguments: tuple[Any, ...]) -> tuple[Any, ...]:
-        """Add ``task`` to ``_tasks_after_patch`` for each patch whose set includes the task that wakes it.
+        """If the running task continues from a ``patched()`` call, record that the ``task`` it wakes does so too.
 
         This is one of the event loop's ``watchers``.
         """
-        if (cause := asyncio.current_task(self._loop)) is not None:
+        if (waking_task := asyncio.current_task(self._loop)) is not None:
             for tasks in self._tasks_after_patch.values():
-                if self._is_after_patch(cause, tasks):
+                if self._is_after_patch(waking_task, tasks):
                     tasks.add(task)
         return arguments
 
     @staticmethod
     def _is_after_patch(task: asyncio.Task[Any] | None, tasks: set[asyncio.Task[Any] | None]) -> bool:
-        """Return whether an asyncio task runs after a ``patched()`` call.
+        """Return whether an asyncio task has made a ``patched()`` call, or continues from that call.
 
         ``tasks`` starts with the tasks that made the call. It grows by each task that one of them creates or wakes
         afterward. When a task in ``tasks`` has ended, its creator counts too.

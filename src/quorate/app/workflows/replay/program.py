@@ -40,8 +40,9 @@ POLICY: Final = "__quorate_step__"
 STORED_BYTES_MAX: Final = 2048
 """The journal stores a step's encoded arguments in full if they have at most this many bytes.
 
-A replay needs these bytes to compare the arguments after their types have changed. For larger arguments, the journal
-stores a summary instead, the ``shape``; see ``Program.describe()``.
+A replay compares a step's arguments with the stored ones. It needs these bytes if a deploy has changed the arguments'
+types. For larger arguments, the journal stores a digest of each field instead, the ``shape``; see
+``Program.describe()``.
 """
 _FRAMEWORK_MODULES: Final = ("quorate.app.", "asyncio.", "concurrent.", "contextlib")
 
@@ -111,7 +112,7 @@ class Program:
             for attribute, member in vars(base).items()
             if inspect.isfunction(member) and (policy := getattr(member, POLICY, None)) and policy.transaction
         ]
-        """For each step with ``transaction=``, its name for messages, and its options."""
+        """For each step with ``transaction=``: how error messages name the step, and the options of its transaction."""
         self.is_transaction: Final = bool(self.task and self.transactions)
         """Whether this workflow is an ``@app.task`` with ``transaction=``.
 
@@ -140,7 +141,7 @@ class Program:
             name = self.name if self.task else self._policies.get(policy, policy.function.__qualname__)
             method = self.methods[policy.function] = Method(self.name, name, policy.function, self.extensions.codec)
             method.uses_thread |= policy.transaction is not None and not policy.transaction.is_async
-            # With process=True, an attempt reserves a child process in the same way as others reserve a thread.
+            # uses_thread makes an attempt wait for the workflow's pool. With process=True, that pool holds processes.
             method.uses_thread |= bool(self.task and self.task._in_process)
         return method
 
@@ -160,7 +161,7 @@ class Program:
                 )
 
     def functions(self) -> Iterator[tuple[str, Callable[..., Any]]]:
-        """Yield the user's functions, with their names for the log."""
+        """Yield the workflow's functions that are not part of Quorate, each with the name to show in log messages."""
         if self.task:
             yield f"the task {self.name}()", self.task.function
         for name, member in self._members.items():
@@ -175,11 +176,11 @@ class Program:
         ``role`` names the value in the error message, as in "the input".
         """
         try:
-            data, misfit = self.extensions.checks.encode_state(value, type)
+            data, mismatch = self.extensions.checks.encode_state(value, type)
         except ENCODING_ERRORS as error:
             raise InvalidArgument(f"{role} of {self.name} cannot be encoded: {error}") from None
-        if misfit:
-            raise self._type_mismatch(type, role, misfit)
+        if mismatch:
+            raise self._type_mismatch(type, role, mismatch)
         return data
 
     def decode(self, data: bytes | msgspec.Raw, type: Any, role: str) -> Any:
@@ -201,7 +202,8 @@ class Program:
     def describe(self, method: Method, arguments: tuple[Any, ...], named: dict[str, Any]) -> tuple[bytes, bytes]:
         """Return the ``digest`` and the ``shape`` of a step's arguments, by which a replay recognizes them.
 
-        The digest is a hash of all arguments. The shape lets them be compared even after their types have changed.
+        The digest is one hash of all arguments. The shape has a hash of each field, so a replay can compare the
+        arguments even after a deploy has changed their types. The shape is empty if it is not needed.
         """
         if method.name == "start":
             self._start_methods[method.component] = method
@@ -209,10 +211,8 @@ class Program:
         # The journal stores short arguments in full, so a replay can usually compare them without a shape. An
         # idempotent call still needs a shape, because its receiver compares the arguments of a repeated call without
         # having stored them. Values that are encoded differently each time, such as encrypted ones, also need a shape.
-        is_only_in_journal = not (
-            method.needs_shape_if_stored or method.is_exactly_once or method.codec.unstable_classes
-        )
-        if is_only_in_journal and len(method.encode_arguments(arguments, named)) <= STORED_BYTES_MAX:
+        can_omit_shape = not (method.needs_shape_if_stored or method.is_exactly_once or method.codec.unstable_classes)
+        if can_omit_shape and len(method.encode_arguments(arguments, named)) <= STORED_BYTES_MAX:
             return digest, b""
         return digest, method.shape(arguments, named)
 
@@ -250,15 +250,16 @@ class Program:
                 first = (self.decode(stored, self.input_type, "the input"),)
 
         def has_old_digest(generated: models.Omit, lacks: models.Omit) -> bool:
-            # Compute the digest as the worker that stored it did, and so ignore the parameter `generated`. That worker
-            # hashed the decoded input, in which values from default factories look like explicit ones.
+            # `generated` says which fields a default factory has filled. Ignore it, to get the same digest as the
+            # worker that stored record.digest. That worker hashed the decoded input, in which such fields look like
+            # explicit ones. `lacks` says which fields the input's class did not have at that time.
             return self.extensions.codec.digest(input, models.is_generated, lacks) == record.digest
 
         return self._input_shapes.difference((input,), shape, first, record.shape, has_old_digest)
 
     @functools.cached_property
     def must_conceal_input(self) -> bool:
-        """Whether decoding the input may turn a secret into plain data, as in the extra fields of a model."""
+        """Whether the decoded input may hold a secret as a plain value, as in a pydantic model's extra fields."""
         return needs_concealing(self.input_type)
 
     @functools.cached_property
@@ -288,8 +289,8 @@ class Program:
     def line_in(self, stack: Iterable[tuple[FrameType, int]]) -> str:
         """Return ``file:line`` of the first frame in ``stack`` that belongs to the workflow's own modules.
 
-        ``stack`` has the innermost frame first. If it has no such frame, use the first one outside of Quorate and
-        asyncio.
+        ``stack`` has the innermost frame first. If no frame belongs to those modules, use the first frame outside of
+        Quorate and asyncio.
         """
         line = ""
         for frame, number in stack:

@@ -7,7 +7,7 @@ the same order lead to the same steps, whether they are new or come from the jou
 
     running ──▶ ending ──▶ ended     run() returns, restarts, or raises an error that fails or cancels the run
       │           ▲
-      ▼           │ a cancel, but only if a bug in run() raised an exception after the whole journal was replayed
+      ▼           │ a cancel, but only if run() raised an unexpected exception (a *bug*) after replaying the journal
      stuck ───────┘
 """
 
@@ -74,7 +74,7 @@ __all__ = [
 OUTCOMES_PER_PASS: Final = 200
 """How many outcomes are replayed in one pass of the worker's event loop."""
 UNLOAD_ROUNDS_MAX: Final = 100
-"""How many times at most a replay's asyncio tasks are canceled in order to unload it, that is, to free its memory.
+"""The maximum number of times that a replay's asyncio tasks are canceled to remove the replay from memory.
 
 A task that awaits a step in a ``finally`` block has to be canceled once more for that await.
 """
@@ -89,7 +89,8 @@ their code in the context of whichever call or step happens to be running.
 class _ResultTimeout(WaitTimeout, RequestTimeout):
     """Raised by ``result(timeout=)`` inside a run.
 
-    It is a RequestTimeout, as outside of runs. It is also a WaitTimeout, so that it fails the run if it is not caught.
+    It is a RequestTimeout, which is what ``result()`` raises outside of runs. It is also a WaitTimeout, because an
+    uncaught WaitTimeout fails the run, whereas an uncaught RequestTimeout would make the run stuck.
     """
 
 
@@ -104,7 +105,7 @@ class RunContext(Context):
 
 @final
 class _RunClock(Clock):
-    """A clock that, inside ``run()``, shows the time of the last outcome."""
+    """A clock that, inside ``run()``, returns the time of the last outcome that the code has received."""
 
     def now(self) -> float:
         context = current.get()
@@ -147,22 +148,22 @@ def _start_of_last_commit(outcomes: Sequence[JournalEntry]) -> int:
     """Return the position of the first outcome that the journal's last commit has stored.
 
     If ``resume()`` has deleted that outcome, return the position of the next outcome. Return 0 if there are no
-    outcomes, or if that commit has stored the input too.
+    outcomes, or if the last commit is also the first, which has stored the run's input.
     """
-    at = len(outcomes) - 1
-    while at > 0 and outcomes[at].shares_commit and outcomes[at - 1].position == outcomes[at].position - 1:
-        at -= 1
-    starts_with_input = at < 0 or (outcomes[at].shares_commit and outcomes[at].position == 1)
-    return 0 if starts_with_input else outcomes[at].position
+    index = len(outcomes) - 1
+    while index > 0 and outcomes[index].shares_commit and outcomes[index - 1].position == outcomes[index].position - 1:
+        index -= 1
+    starts_with_input = index < 0 or (outcomes[index].shares_commit and outcomes[index].position == 1)
+    return 0 if starts_with_input else outcomes[index].position
 
 
 @final
 class Replay(BaseReplay):
     """One execution of ``run()`` from the top. It is stuck (``fault`` is set), has ended (``ending`` is set), or waits.
 
-    ``steps`` and ``waits`` hold the steps and waits that are open, that is, have no outcome yet. ``changed`` has the
-    keys of new steps, and of abandoned steps, which the code has stopped awaiting. ``position`` is the number of
-    outcomes delivered so far.
+    ``steps`` holds the steps and calls that are *open*, that is, have no outcome yet. ``waits`` holds the open sleeps,
+    timers, and waits for signals and child runs. ``changed`` has the keys of new steps, and of abandoned steps, which
+    the code has stopped awaiting. ``position`` is the number of outcomes delivered so far.
 
     The base class, in ``core/runs/replay.pxi``, begins steps and delivers results in the common case. This class
     handles all other cases.
@@ -179,10 +180,10 @@ class Replay(BaseReplay):
     _cancellation: Cancellation | CleanUp | None
     """Ends the asyncio tasks after a cancel of the run (``Cancellation``), or after the end of ``run()`` (``CleanUp``).
 
-    Its ``advance()`` is called whenever all tasks wait.
+    Its ``advance()`` is called whenever no task can run.
     """
     _settled: asyncio.Future[None] | None
-    """The future that the end of the run awaits while steps are still open. The last step's outcome resolves it."""
+    """After ``run()`` has ended, the future that is resolved when the last unfinished step gets its outcome."""
 
     steps_max = STEPS_MAX
     _loop_class = RunLoop
@@ -190,30 +191,30 @@ class Replay(BaseReplay):
 
     # Defaults are on the class, because most runs never change these attributes.
     last_emit = 0, 0
-    """The position at which ``run()`` last emitted an output item, and the number of items emitted at that position."""
+    """The journal position at which ``run()`` last emitted an output item, and how many items it emitted there."""
     left_limit_at: int | None = None
-    """The position at which the code first called ``leave_limit()``."""
+    """The journal position at which the code first called ``leave_limit()``."""
     _last_stored_position = _last_commit_position = -1
-    """The positions of the last and the first outcome in the journal's last commit, respectively.
+    """The position of the journal's last outcome, and that of the first outcome that was stored in the same commit.
 
     Both are -1 if this replay did not start from a stored journal.
     """
     _open_steps: frozenset[str] = frozenset()
     """The keys of the steps and calls that have a stored entry, but no outcome."""
     _replayed_up_to = -1
-    """Up to this position, the code has certainly run before."""
+    """The journal position up to which an earlier execution of ``run()`` is known to have acted on the outcomes."""
     _bug: Fault | None = None
     """The same object as ``fault`` if the run is stuck because of an exception that ``run()`` has raised.
 
-    A cancel may end such a run. This is reset to None if the journal shows that an earlier version of the code got
-    further, because a cancel could then miss compensations.
+    While this is set, a cancel may end the stuck run. It is reset to None if the journal shows that an earlier version
+    of the code got past the exception. That version may have registered compensations that this replay would not run.
     """
     _unloaded_tasks: Sequence[asyncio.Task[Any]] = ()
-    """The asyncio tasks that existed when the unload began, as opposed to tasks that their clean-up has created."""
+    """The asyncio tasks that ``_end_tasks()`` found at its start, without those created later by their clean-up."""
     _late_cancel: Error | None = None
     """The error for a cancel of the run that arrived after ``run()`` had ended, while other tasks were cleaning up."""
     _postponed_cancel: Canceled | None = None
-    """A cancel of the run that was postponed, so that ``run()`` first gets the result of a committed transaction."""
+    """The run's ``Canceled`` error, held back so that ``run()`` first gets the result of a committed transaction."""
 
     @functools.cached_property
     def _subscriptions(self) -> dict[str, str]:
@@ -236,8 +237,8 @@ class Replay(BaseReplay):
     def can_cancel_bug(self) -> bool:
         """Return whether a cancel can end this stuck run, by running its compensations.
 
-        That is so if ``run()`` has raised an unexpected exception (a bug), and the run has not been canceled yet. The
-        cancel's journal entry must have ``cancels_tasks``.
+        That is so if ``run()`` has raised an unexpected exception (a bug), and the run has not been canceled yet. Only
+        a cancel whose journal entry has ``cancels_tasks`` set can end the run in this way.
         """
         return self.fault is not None and self.fault is self._bug and not self.is_canceled
 
@@ -248,9 +249,9 @@ class Replay(BaseReplay):
 
     @property
     def waits_for_clean_up(self) -> bool:
-        """Whether ``q.map`` and the end of the run wait until the asyncio tasks that they cancel have cleaned up.
+        """Whether asyncio tasks get time to clean up when ``q.map`` or the end of ``run()`` cancels them.
 
-        If not, both behave as in Quorate 0.4.
+        If not, ``q.map`` and the end of ``run()`` behave as in Quorate 0.4.
         """
         return bool(self._record.waits_for_clean_up)
 
@@ -264,7 +265,8 @@ class Replay(BaseReplay):
     def cancel_entry(self, now: float, *, cancels_tasks: bool) -> JournalEntry:
         """Return the journal entry to store for a pending cancel.
 
-        If the run is stuck at a bug, the entry's value records how far ``run()`` got; see :class:`CanceledBug`.
+        If the run is stuck because ``run()`` has raised, the entry's value records how far ``run()`` got; see
+        :class:`CanceledBug`.
         """
         entry = JournalEntry("cancel", "cancel", now, ended=now, cancels_tasks=cancels_tasks)
         if cancels_tasks and self.can_cancel_bug():
@@ -290,20 +292,20 @@ class Replay(BaseReplay):
         )
         self._open_steps = frozenset(key for key, entry in items[:open_count] if entry.kind in ("step", "call", "read"))
         self.begin(input)
-        # When run() hits a bug, more outcomes may follow in the journal: those of the steps that were open, and then a
-        # cancel. If no version of the code has acted on them, deliver them despite the bug. Otherwise stop the replay,
-        # and clear _bug so that a cancel cannot end the run. The version that acted on them may have added
-        # compensations, which the cancel would miss.
+        # If run() raises an unexpected exception (a bug), the journal may have more outcomes: those of the steps that
+        # were still running, and then a cancel. If no version of the code has acted on those outcomes, deliver them
+        # despite the bug. If an earlier version has, it may have registered compensations that this replay lacks. Then
+        # stop the replay, and clear _bug so that a cancel cannot end the run without those compensations.
         acted_on = -1 if "cancel" in entries and entries["cancel"].cancels_tasks else self._record.passed
-        done = 0
-        while done < len(outcomes):
-            key, entry = outcomes[done]
+        next_index = 0
+        while next_index < len(outcomes):
+            key, entry = outcomes[next_index]
             is_unseen = entry.position > acted_on and (entry.kind != "cancel" or entry.cancels_tasks)
             if self.fault is not None and not (self.can_cancel_bug() and is_unseen):
                 self._bug = None
                 return
             yield key
-            done = self._deliver_many(outcomes, done, OUTCOMES_PER_PASS)
+            next_index = self._deliver_many(outcomes, next_index, OUTCOMES_PER_PASS)
             if len(self.new_waits) > len(self.waits):
                 # Drop the waits that have ended. Otherwise the list would keep their results in memory.
                 self.new_waits = [step for step in self.new_waits if self.waits.get(step.key) is step]
@@ -319,9 +321,9 @@ class Replay(BaseReplay):
                 ):
                     self._bug, self.fault = None, Fault(reason, step.line)
             elif entry.kind == "step" and key not in self.steps:
-                # An earlier version of the code began this step, so that version got past the bug and may have
-                # added a compensation. A cancel would miss that compensation, so clear _bug: the run then stays stuck
-                # even if it is canceled.
+                # An earlier version of the code began this step, but this replay has not. If this replay is stuck at a
+                # bug, that version got further, and may have registered a compensation that a cancel would now skip. So
+                # clear _bug: the run then stays stuck even if it is canceled.
                 self._bug = None
         if self._record.ended is None and (reason := self._load_patches().describe_missing_patch(entries)):
             self._bug = None
@@ -330,7 +332,8 @@ class Replay(BaseReplay):
     def _deliver_any(self, key: str, entry: JournalEntry) -> bool:
         """Deliver an outcome of any kind, and return whether the code may continue.
 
-        If the run is stuck at a bug, only remove the step from the open ones, and do not wake the code.
+        If the run is stuck because ``run()`` has raised, only remove the step from ``steps`` or ``waits``, and do not
+        wake the code.
         """
         if entry.kind == "cancel":
             self._cancel(entry)
@@ -344,7 +347,8 @@ class Replay(BaseReplay):
                 self._begun += 1
                 self._check_step_count(step)
                 self._load_patches().finish_marks_at(key)
-            # An abandoned step is resolved only if _await_transaction() has given it a new future.
+            # If the code has stopped awaiting the step, its future is done, so skip it. The exception is a step to
+            # which _await_transaction() has given a new future.
             elif not (step.is_abandoned and step.future.done()):
                 self._resolve(step, entry)
             if self._settled is not None and not self.steps:
@@ -353,7 +357,7 @@ class Replay(BaseReplay):
         return True
 
     def _check_tasks(self) -> None:
-        """Advance a cancel or a clean-up, log failed tasks, and detect a deadlock. Called when all tasks wait."""
+        """Advance ``_cancellation``, log failed asyncio tasks, and detect a deadlock. Called when no task can run."""
         loop = self.loop
         if self._cancellation is not None and (self.fault is None or not self._record.waits_for_clean_up):
             self._cancellation.advance()
@@ -369,7 +373,7 @@ class Replay(BaseReplay):
     def _find_matching_step(self, key: str, entry: JournalEntry) -> Step | None:
         """Return the open step that a journal entry belongs to. If none matches, make the run stuck and return None.
 
-        A run that is already stuck also gets None, except if it is stuck at an exception that ``run()`` has raised.
+        Also return None if the run is already stuck, unless the cause is an exception that ``run()`` has raised.
         """
         step = self.steps.get(key) or self.waits.get(key)
         if step is None:
@@ -431,11 +435,11 @@ class Replay(BaseReplay):
         self.is_canceled = self.loop.tracks_clean_up = True
 
     def _describe_progress(self) -> CanceledBug:
-        """Return how far the code has got: the number of its compensations, and the keys of its open steps."""
+        """Return the number of registered compensations, and the keys of the steps that have no outcome yet."""
         return CanceledBug(len(self._compensations), tuple(self.steps))
 
     def _cancel_run_stuck_at_bug(self, bug: CanceledBug, text: str) -> None:
-        """End a run that is stuck at a bug as canceled, after running its compensations.
+        """Cancel a run that became stuck because ``run()`` raised an exception: run its compensations, and end it.
 
         ``bug`` says how far the faulty code got. If the bug has been fixed since, this replay has got further. In that
         case, discard the steps and compensations that it has added beyond that point.
@@ -455,15 +459,15 @@ class Replay(BaseReplay):
         del self._compensations[bug.compensations :]
         for step in self._compensations:
             step.is_abandoned = False
-            # The prefix numbers compensations separately, so that their keys do not depend on which steps the fixed
-            # code began after the bug.
+            # A step's key is its target plus a counter for that target. The prefix gives compensations their own
+            # counters, so that their keys do not depend on which steps the fixed code began after the bug.
             step.target = f"undo/{step.target}"
         self._counts.clear()
         self._load_patches().forget_marks()
         self._start_main(self._end(Ending(error=Error("Canceled", text))))
 
     def _unload_tasks(self) -> Fault | None:
-        """End all asyncio tasks. If some never end, keep this replay alive forever, and return a fault."""
+        """End all asyncio tasks. If some never end, add this replay to ``_leaked_replays``, and return a fault."""
         if (fault := self._end_tasks()) is not None:
             _leaked_replays.append(self)
         return fault
@@ -525,16 +529,17 @@ class Replay(BaseReplay):
         if is_cancelable and self.is_canceled and (ending.error is None or self._restart is not None):
             self._warn_of_ignored_cancel("restarts" if self._restart else "returns", self.program.first_line)
         if is_cancel_pending(self._main):
-            # A TaskGroup that raises another error in place of a cancel also cancels its parent task again. Absorb that
-            # second cancel here, so that it does not interrupt the compensations.
+            # If a canceled TaskGroup raises some other error instead of CancelledError, it cancels its parent task
+            # again. Catch that second CancelledError here, so that it does not interrupt the compensations.
             with contextlib.suppress(asyncio.CancelledError):
                 await asyncio.sleep(0)
         if not self._record.waits_for_clean_up:
             if isinstance(self._cancellation, Cancellation):
                 await self._cancellation.wait_for_clean_up()
         elif len(self.loop.tasks) > 1:
-            # After a missed cancel, leave is_ending unset, so that the cancel is stored before the clean-up goes on.
-            # Otherwise a replay could not tell it from a cancel that arrived during the clean-up.
+            # The state machine stores a pending cancel only while is_ending is false. So after a missed cancel, clear
+            # is_ending to have the cancel stored before the clean-up goes on. If it were stored later, a replay could
+            # not tell it from a cancel that arrived during the clean-up.
             self.is_ending = not has_missed_cancel
             self._cancellation = CleanUp(
                 self.loop, self.steps, self.waits, self._warn_at_line_of, self._refuse_at_line_of
@@ -548,7 +553,7 @@ class Replay(BaseReplay):
             await self._end_tasks_and_steps()
         if has_missed_cancel and self.fault is None:
             # run() has returned, so it has no await left at which the cancel could be raised. Make the run stuck as if
-            # at a bug. The pending cancel then ends it like any run that is stuck at a bug.
+            # run() had raised an exception. The pending cancel then ends the run through _cancel_run_stuck_at_bug().
             self.is_ending = False
             self.fault = self._bug = Fault("run() has returned although it was canceled", self.program.first_line)
             return
@@ -688,7 +693,7 @@ class Replay(BaseReplay):
         timers = self._timers = self._timers or Timers(self.loop, self.waits)
         handle, step = timers.create(self.position, self.line(), when, callback, arguments, context)
         task = None if self.is_unloaded else asyncio.current_task(self.loop)
-        # Timers in clean-up code are exempt from these checks, because a clean-up may use a timeout.
+        # A task must not wait again after a cancel or the end of run(). But its clean-up code may use a timeout.
         if task is not None and not self.loop.is_cleaning_up():
             if self._has_ended_tasks:
                 self.refuse(_WAITS_AFTER_END, step.line)
@@ -794,12 +799,12 @@ class Replay(BaseReplay):
         if name not in patches.answers:
             if not isinstance(name, str) or len(name) > 100 or len(patches.answers) >= PATCHES_MAX:
                 self.stop(f"invalid patch {name!r}: use up to {PATCHES_MAX} names of at most 100 characters")
-            # When a run takes the new branch, the patch's name is stored before any later step starts. The name is not
-            # stored here, so a run that has passed this point before took the old branch.
+            # When a run takes the new branch, the patch's name is stored before any later step starts. This run's
+            # record lacks the name. So if an earlier execution got past this point, it took the old branch.
             #
-            # Right after the last stored outcome, the journal cannot tell whether it has: old code may have passed this
-            # point without storing anything. Then take the new branch only if all code that has executed this run had
-            # the patch.
+            # Right after the last stored outcome, the journal cannot show whether an earlier execution got this far:
+            # old code may have passed this point without storing anything. In that case, take the new branch only if
+            # all code that has executed this run had the patch.
             is_new = not self._has_passed_this_point() and (
                 self.position > self._last_stored_position or name in self._record.known_patches
             )
@@ -823,8 +828,8 @@ class Replay(BaseReplay):
                 self.stop(str(error))
             task = asyncio.current_task()
             if task is not self._main and isinstance(task, RunTask) and self._record.waits_for_clean_up:
-                # The end of the run cancels each asyncio task only once. For this task, the CancelledError below counts
-                # as that cancel.
+                # When run() ends, CleanUp cancels each asyncio task that has not been canceled yet. Count the
+                # CancelledError below as this task's cancel, so that its clean-up is not interrupted.
                 task.cancels, task.is_ending = task.cancels + 1, True
                 cancel_except([self._main], {task})
             elif task is not self._main:

@@ -1,4 +1,4 @@
-"""What the code of a run awaits, and how a run ends or gets stuck. The state machine reads these from the replay."""
+"""The types that a replay reports to the run's state machine, and the error texts for runs that become stuck."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ class Fault(NamedTuple):
 
 
 def is_workflow(reference: Reference) -> bool:
-    """Return whether a reference leads to a run."""
+    """Return whether a reference points to a workflow's run, and not to another kind of component."""
     return bool(reference.definition.is_workflow)
 
 
@@ -72,7 +72,7 @@ def describe_different_step(entry: JournalEntry, position: int, other: Step | No
 
 
 def why_not_a_step(program: Program, reference: Reference, method: Method) -> str:
-    """Return why ``run()`` may not make this call, or "" if it may."""
+    """Return why this call cannot become a step, so that ``run()`` must not make it. Return "" if it can."""
     if not (method.is_exactly_once or method.is_read):
         return (
             f"{method.shown} is a plain {method.kind}, which a replay would repeat: declare it with "

@@ -1,8 +1,8 @@
 """The timers of a run's event loop, on which the sleeps and timeouts of asyncio and AnyIO are built.
 
-A timer is a wait, and gets an entry in the journal only if it fires. Its key is ``timer@P#N``: it is the Nth timer that
-the code has started after the outcome at position P. So adding a timeout to the code, or removing one, does not change
-the keys of the timers that start after later outcomes.
+A timer is a ``Step`` of the kind "sleep", and gets an entry in the journal only if it fires. Its key is ``timer@P#N``:
+it is the Nth timer that the code has started after receiving the outcome at journal position P. So adding a timeout to
+the code, or removing one, does not change the keys of the timers that start after later outcomes.
 """
 
 from __future__ import annotations
@@ -64,7 +64,7 @@ class Timers:
         return handle, step
 
     def start(self, handle: _Handle, step: Step, task: asyncio.Task[Any] | None) -> None:
-        """Add a timer to the waits. ``task`` is the asyncio task that has created the timer."""
+        """Add a timer to the replay's ``waits``. ``task`` is the asyncio task that has created the timer."""
         self._handles[step.key], self._waits[step.key] = handle, step
         if isinstance(task, RunTask):
             if handle._args and isinstance(handle._args[0], asyncio.Future):  # as in asyncio.sleep()
@@ -83,7 +83,7 @@ class Timers:
         return handle is not None
 
     def remove(self, key: str) -> None:
-        """Remove a timer from the waits, if it is there."""
+        """Remove a timer from the replay's ``waits``, if it is there."""
         handle = self._handles.pop(key, None)
         if handle is not None and handle.task is not None:
             handle.task.timers -= 1

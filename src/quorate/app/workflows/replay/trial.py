@@ -1,9 +1,10 @@
-"""Finds out which outcomes of a failed run ``resume()`` has to forget. It does no I/O.
+"""Finds the outcomes that ``resume()`` has to remove from the journal of a failed run. It does no I/O.
 
-Only the code knows whether it has handled a failure. So this module runs *trials*: replays that have no effect. A trial
-replays the journal without the failures that are known to be unhandled, and then lets the steps that have no outcome
-succeed with made-up *placeholder* results. If ``run()`` still ends with a failure from the journal, that failure is
-unhandled too, and the next trial leaves it out. A placeholder never reaches the journal.
+The journal does not show whether the workflow's code has caught a step's failure and recovered from it. So this module
+runs *trials*: replays that have no effect. A trial replays the journal without the failures that are known to be
+unhandled, and then lets the steps that have no outcome succeed with made-up *placeholder* results. If ``run()`` still
+ends with a failure from the journal, that failure is unhandled too, and the next trial leaves it out. A placeholder
+never reaches the journal.
 """
 
 from __future__ import annotations
@@ -33,8 +34,8 @@ __all__ = ["Retries", "TrialReplay", "find_retries"]
 EXACT_TRIALS: Final = 6
 """The number of trial replays that each find at most one unhandled failure.
 
-Later trials generalize, to finish sooner. When one finds an unhandled failure, every failure that the code treated in
-the same way counts as unhandled too.
+Later trials may find many at once, so that the search ends sooner: when a trial finds an unhandled failure, every
+failure that the code treated in the same way counts as unhandled too.
 """
 TRIALS_MAX: Final = 24
 """The maximum number of trial replays that look for unhandled failures in one journal."""
@@ -54,12 +55,12 @@ class Retries(NamedTuple):
     forgotten: set[str]
     """Entries that are deleted: waits, reads, and steps that ran only because of the failure."""
     displaced: dict[str, Step]
-    """Steps whose outcomes are still valid, but no longer fit their positions in the journal.
+    """Steps whose outcomes can be reused, but cannot be replayed at their current positions in the journal.
 
     The resumed code reaches these steps later than the failed run did, or under another key.
     """
     children: set[str]
-    """For each child run whose failure has made this run fail, the entry that started it or asked for its outcome."""
+    """For each child run whose failure has failed this run: the call that started the child or subscribed to it."""
 
 
 class _TrialLoop(RunLoop):  # type: ignore[misc]
@@ -70,10 +71,10 @@ class _TrialLoop(RunLoop):  # type: ignore[misc]
         return {}
 
     def handled_error(self) -> BaseException | None:
-        """Return the exception that is being handled now, or else when the current asyncio task was created."""
+        """Return the exception being handled now, or else the one being handled when the current task was created."""
         error = sys.exc_info()[1]
-        is_own = error is not None and error is not self._outer_error
-        return error if is_own else self._inherited_errors.get(asyncio.current_task(self))
+        is_from_run = error is not None and error is not self._outer_error
+        return error if is_from_run else self._inherited_errors.get(asyncio.current_task(self))
 
     def _create_other_task(self, coroutine: Any, options: dict[str, Any]) -> asyncio.Task[Any]:
         task = super()._create_other_task(coroutine, options)
@@ -133,7 +134,7 @@ def _related_errors(error: BaseException | None) -> list[BaseException]:
 def find_retries(
     entries: Mapping[str, JournalEntry], position: int, create_trial: Callable[[], TrialReplay], *, has_children: bool
 ) -> Retries | None:
-    """Return how ``resume()`` must change the journal of a run that failed at ``position``.
+    """Return how ``resume()`` must change the journal of a run that failed at the outcome at ``position``.
 
     Return None if the code does not match the journal. ``has_children`` says whether ``resume()`` may also resume the
     child runs whose failures have made this run fail.
@@ -182,12 +183,15 @@ class _RetrySearch:
         self._failures_handled_by_step: dict[str, set[str]] = {}
         """For each step that began in an exception handler, the keys of the failures that were being handled.
 
-        Cancels do not count as failures.
+        A CancelledError does not count as a failure.
         """
         self._steps_after_cancel: set[str] = set()
         """The keys of the steps that began in the clean-up of a canceled asyncio task."""
         self._handling_signatures: dict[str, Hashable] = {}
-        """For each failure, a summary of how the code handled it. Failures with equal summaries were handled alike."""
+        """By failure key, a value that is equal for failures that the code treated in the same way.
+
+        It mainly holds line numbers: those of the failed step, of the traceback, and of the steps in the handlers.
+        """
         self._unhandled_keys: set[str] = set()
         """The keys of the failures that have been found to be unhandled so far."""
 
@@ -195,7 +199,7 @@ class _RetrySearch:
     def _start_trial(self) -> Iterator[TrialReplay]:
         trial = self._create_trial()
         try:
-            # This runs the code until it first waits, and delivers nothing.
+            # Stop at the generator's first yield: run() has then reached its first wait, but received no outcome.
             next(trial.replay(self._stored_entries[INPUT], self._stored_entries, seen=sys.maxsize), None)
             yield trial
         finally:
@@ -212,30 +216,30 @@ class _RetrySearch:
                 if trial.fault is not None and not trial.can_cancel_bug():
                     return False
             self._steps = {key: step for key, (step, _) in trial.begun_steps.items()}
-            raised = {
+            error_of = {
                 key: error for key in self._failure_keys if (error := _raised_by(self._steps.get(key))) is not None
             }
-            keys = {id(error): key for key, error in raised.items()}
-            handlers = defaultdict(list)
+            key_of = {id(error): key for key, error in error_of.items()}
+            handler_steps = defaultdict(list)
             for key, (step, errors) in trial.begun_steps.items():
                 if errors:
-                    self._failures_handled_by_step[key] = {keys[id(error)] for error in errors if id(error) in keys}
+                    self._failures_handled_by_step[key] = {key_of[id(error)] for error in errors if id(error) in key_of}
                     if _indicates_cancel(errors):
                         self._steps_after_cancel.add(key)
                     for failure in self._failures_handled_by_step[key]:
-                        handlers[failure].append(
+                        handler_steps[failure].append(
                             (step.line, key in self._stored_entries and self._stored_entries[key].error is None)
                         )
-            awaited = {step.source for key, step in self._steps.items() if key in self._stored_entries}
+            awaited_sources = {step.source for key, step in self._steps.items() if key in self._stored_entries}
             for key in self._failure_keys:
-                lines = [line for _, line in traceback.walk_tb(raised[key].__traceback__)] if key in raised else []
-                self._handling_signatures[key] = self._stored_entries[key].line, tuple(lines), tuple(handlers[key])
+                lines = [line for _, line in traceback.walk_tb(error_of[key].__traceback__)] if key in error_of else []
+                self._handling_signatures[key] = self._stored_entries[key].line, tuple(lines), tuple(handler_steps[key])
                 if (
                     key.startswith(CHILD)
                     and (start := self._steps.get(source := self._subscription_key_of(key))) is not None
                 ):
-                    self._handling_signatures[key] = start.line, source in awaited
-                if key in self._steps and key not in raised and self._stored_entries[key].kind in KINDS_WITH_ATTEMPTS:
+                    self._handling_signatures[key] = start.line, source in awaited_sources
+                if key in self._steps and key not in error_of and self._stored_entries[key].kind in KINDS_WITH_ATTEMPTS:
                     self._unhandled_keys.add(key)  # the code never received this failure, so it cannot have handled it
             self._unhandled_keys.update(self._find_cause(trial, self._outcome_keys)[:1])
         return True
@@ -258,9 +262,9 @@ class _RetrySearch:
         """Return how ``resume()`` must change the journal of a run that has failed at ``position``."""
         self._unhandled_keys.update(key for key in self._failure_keys if self._stored_entries[key].position == position)
         for number in range(TRIALS_MAX):
-            if not (found := self._find_unhandled(position, is_exact=number < EXACT_TRIALS)):
+            if not (new_keys := self._find_unhandled(position, is_exact=number < EXACT_TRIALS)):
                 break
-            self._unhandled_keys |= found
+            self._unhandled_keys |= new_keys
         with self._start_trial() as trial:
             undelivered = self._replay_without_unhandled(trial, [])
             attempted = [key for key in undelivered if self._stored_entries[key].kind in KINDS_WITH_ATTEMPTS]
@@ -271,13 +275,13 @@ class _RetrySearch:
             for key in self._unhandled_keys
             if is_child_failure(key, self._stored_entries[key])
         }
-        saved = {
+        saved_failures = {
             key for key in self._unhandled_keys if not (self._stored_entries[key].position or key.startswith(CHILD))
         }
-        return Retries(reopened, set(undelivered) - reopened - displaced.keys() | saved, displaced, children)
+        return Retries(reopened, set(undelivered) - reopened - displaced.keys() | saved_failures, displaced, children)
 
     def _subscription_key_of(self, key: str) -> str:
-        """Given the key of a child run's outcome, return the key of the call that started or followed that child."""
+        """Given the key of a child run's outcome, return the key of the call that subscribed to that outcome."""
         return key[len(CHILD) :] if key.startswith(CHILD) else self._steps[key].source
 
     def _find_unhandled(self, position: int, *, is_exact: bool) -> set[str]:
@@ -299,8 +303,9 @@ class _RetrySearch:
             return {key for key in others if self._handling_signatures[key] == self._handling_signatures[causes[0]]}
         if not is_inconclusive:
             return set()
-        # The code got stuck on a made-up result, so this replay proves nothing. Instead, pick the failures after
-        # ``position`` that led to no step other than clean-up. Nothing depends on them, so they are safe to retry.
+        # The code got stuck on a made-up result, so this replay proves nothing. Instead, look at the failures that come
+        # after ``position`` in the journal. Pick each failure to which the code responded with no new step, or only
+        # with clean-up steps. No other work depends on such a failure, so its step is safe to retry.
         acted_on = {step.position for key, step in self._steps.items() if not self._is_clean_up(key)}
         outcomes = {
             key: self._stored_entries[key] for key in others if self._stored_entries[key].kind in KINDS_WITH_ATTEMPTS
@@ -319,7 +324,7 @@ class _RetrySearch:
         )
 
     def _is_reusable(self, key: str) -> bool:
-        """Return whether the resumed run may reuse an outcome that no longer fits its position in the journal.
+        """Return whether the resumed run may reuse an outcome that cannot be replayed at its current journal position.
 
         Only outcomes of steps and calls can be reused. A step that must be retried has to run again, and so does a step
         that cleaned up after an unhandled failure or a cancel.
@@ -362,14 +367,14 @@ class _RetrySearch:
         Each step gets a stored outcome that it can reuse, or else a made-up result. The keys of the reused outcomes are
         appended to ``delivered``.
         """
-        saved: defaultdict[tuple[str, bytes], list[str]] = defaultdict(list)
+        reusable_keys: defaultdict[tuple[str, bytes], list[str]] = defaultdict(list)
         for key in reversed(undelivered):
             if self._is_reusable(key):
-                saved[self._steps[key].target, self._steps[key].digest].append(key)
+                reusable_keys[self._steps[key].target, self._steps[key].digest].append(key)
         for key in reversed(find_unused_outcomes(self._stored_entries)):
             if key not in self._unhandled_keys:
-                saved[self._stored_entries[key].name, self._stored_entries[key].digest].append(key)
-        resumed = {
+                reusable_keys[self._stored_entries[key].name, self._stored_entries[key].digest].append(key)
+        resumed_children = {
             self._subscription_key_of(key)
             for key in self._unhandled_keys
             if is_child_failure(key, self._stored_entries[key])
@@ -379,29 +384,29 @@ class _RetrySearch:
             if step.kind == "child":
                 return (
                     CHILD + step.source
-                    if CHILD + step.source in self._stored_entries and step.source not in resumed
+                    if CHILD + step.source in self._stored_entries and step.source not in resumed_children
                     else None
                 )
-            name = find_saved_key(step, saved, lambda key: self._steps.get(key) or self._stored_entries[key])
-            return keys.pop() if (keys := saved.get(name)) else None
+            name = find_saved_key(step, reusable_keys, lambda key: self._steps.get(key) or self._stored_entries[key])
+            return keys.pop() if (keys := reusable_keys.get(name)) else None
 
         position = max((self._stored_entries[key].position for key in self._outcome_keys), default=0)
         rounds = placeholders = 0
         while not trial.is_over and rounds < PLACEHOLDER_ROUNDS_MAX and placeholders < PLACEHOLDERS_MAX:
             steps = [*trial.steps.values(), *trial.waits.values()]
-            ready = [(step, find_outcome(step)) for step in steps]
-            ready = [(step, key) for step, key in ready if key is not None]
-            # No stored outcome fits, so make up results. Answer the newest steps first, because they are the ones that
-            # exception handlers have begun.
-            if not ready:
-                guessed = [step for step in reversed(steps) if step.kind not in WAITS or step.kind == "child"]
-                guessed = guessed or sorted(steps, key=lambda step: (step.name == "timer", step.until or 0.0))[:1]
-                ready, rounds, placeholders = (
-                    [(step, None) for step in guessed],
+            answers = [(step, find_outcome(step)) for step in steps]
+            answers = [(step, key) for step, key in answers if key is not None]
+            # No stored outcome fits, so make up results. Start with the newest steps, because any steps that exception
+            # handlers have begun are among the newest.
+            if not answers:
+                to_fake = [step for step in reversed(steps) if step.kind not in WAITS or step.kind == "child"]
+                to_fake = to_fake or sorted(steps, key=lambda step: (step.name == "timer", step.until or 0.0))[:1]
+                answers, rounds, placeholders = (
+                    [(step, None) for step in to_fake],
                     rounds + 1,
-                    placeholders + len(guessed),
+                    placeholders + len(to_fake),
                 )
-            for step, name in ready:
+            for step, name in answers:
                 if trial.find_open(step.key) is step and not trial.is_over:
                     entry = JournalEntry(step.kind, step.name, 0.0, digest=step.digest, position=position)
                     if name is None:
