@@ -5,15 +5,15 @@ The checks use only Quorate's API, what user code saw, and the stored rows. Belo
 ::
 
     once.py   durable_first.py   same_story.py   cancel.py   time.py   permits.py   readers.py   truth.py
-                   check the whole history when the story is over
+                   check the whole history when the story (one test case) is over
     progress.py    finds overdue work after the faults have ended, and runs that are stuck without a valid reason
     audit.py       compares status, listings, health and limits with the rows, for *truth* and *permits*
-    due_times.py   judges the runs of schedules
-    leftovers.py   looks for anything that remains after the last erasure
-    rows.py        judges the rows of the outbox, for *once* and *progress*
-    tasks.py       judges the ids that Quorate derives for tasks, for *once*
-    transactions.py judges the SQL of steps, for *once*, *truth* and *nothing stays*
-    placement.py   checks the claims and plans of slots, on which all other laws depend
+    due_times.py   checks the runs that schedules start
+    leftovers.py   looks for rows and objects that remain after all runs have been erased
+    rows.py        checks the rows of the app's outbox table, for *once* and *progress*
+    tasks.py       checks the ids that Quorate derives for tasks, for *once*
+    transactions.py checks transactional steps, for *once*, *truth* and *nothing stays*
+    placement.py   checks how slots are assigned to workers, on which all other laws depend
 """
 
 from simulator.laws import (

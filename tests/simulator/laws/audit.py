@@ -16,13 +16,14 @@ from simulator.model import WAITS
 
 LAW = "truth"
 _PAST_ACTIONS = ("dropped", "interrupted", "set aside")
-"""The endings of ``problem.action`` that report a past event. Such a problem need not name a run that is open."""
+"""The suffixes of ``problem.action`` that report a past event. Such a problem may name a run that has ended."""
 
 
 def compare_with_rows(judge):
     """Return a coroutine that lists the differences between Quorate's reports and the stored rows.
 
-    Run it in the caller's process. The rows may change meanwhile, so only a difference that persists is a violation.
+    Run the coroutine in ``stage.caller``, the process that makes requests. The rows may change meanwhile, so only a
+    difference that persists is a violation.
     """
     models = [
         judge.model(history.segments[-1]) for history in _existing_runs(judge) if history.last.status == "running"
@@ -49,7 +50,7 @@ def _existing_runs(judge):
     return [history for history in judge.store_history.histories if history.until == math.inf]
 
 
-async def _compare_runs(waiting, judge, caller):
+async def _compare_runs(waiting_runs, judge, caller):
     for workflow in judge.story.workflows:
         listed = await caller.list_runs(workflow)
         if listed != (
@@ -66,7 +67,7 @@ async def _compare_runs(waiting, judge, caller):
             yield Violation(
                 LAW, "a status is that of the rows", f"{history.name} is {history.last.status}, not {status.status}"
             )
-        if ((history in waiting and status.status == "running") or status.status == "queued") and not status.waits:
+        if ((history in waiting_runs and status.status == "running") or status.status == "queued") and not status.waits:
             yield Violation("progress", "a status names what the run waits for", f"{history.name} names nothing")
 
 
@@ -78,7 +79,7 @@ async def _compare_health(judge, caller):
         "messages_set_aside": bool(judge.store_history.find_rows("failed")),
     }
     if judge.store_history.find_rows("message"):
-        expected["messages_waiting"] = "messages_waiting" in reasons  # either is valid, depending on their age
+        expected["messages_waiting"] = "messages_waiting" in reasons  # accept both: it depends on the messages' age
     for reason in (
         "runs_stuck",
         "messages_set_aside",
@@ -102,18 +103,18 @@ async def _compare_health(judge, caller):
 async def _compare_limits(judge, caller):
     for limit, find_holders in (("pool", permits.holders_of_pool), ("gate", permits.holders_of_gate)):
         if judge.declares_limit(judge.stage, limit):
-            reported_holders, queued_runs = await caller.look_at_limit(limit)
+            reported_holders, reported_count = await caller.look_at_limit(limit)
             holders = [holder.name for holder in find_holders(judge) if holder.until > judge.world.now]
             if len(reported_holders) != len(holders):
                 text = f"{limit} has {reported_holders}, but it is held by {holders}"
                 yield Violation("permits", "every holder is alive", text)
-            queued = [
+            stored_queue = [
                 history
                 for history in _existing_runs(judge)
                 if history.last.record.is_queued and history.last.record.limit == limit
             ]
-            if queued_runs != len(queued):
-                yield Violation("permits", "a limit knows its queue", f"{limit} has {queued_runs} queued runs")
+            if reported_count != len(stored_queue):
+                yield Violation("permits", "a limit knows its queue", f"{limit} has {reported_count} queued runs")
 
 
 async def _compare_accounts(judge, caller):

@@ -1,6 +1,6 @@
-"""Checks that ``run()`` is interrupted if a cancel is acknowledged, or the deadline passes, before it has ended.
+"""Checks that a cancel or a deadline interrupts ``run()``, if it is acknowledged or passes before ``run()`` ends.
 
-``same_story.py`` checks how the code reacts, by comparing it with the reference model.
+``same_story.py`` checks how the workflow reacts to the interruption, by comparing the run with the reference model.
 """
 
 import itertools
@@ -52,11 +52,11 @@ def _acknowledged_at(judge, history, requested_at):
 def _check_cancel_has_cause(judge, history, requested_at):
     """Check that a stored cancel was caused by a request or by the run's deadline."""
     write = next((write for write in history.writes if write.at == requested_at), None)
-    has_parent = history.workflow != next(iter(judge.story.workflows))
-    if write is None or (has_parent and any(node.options.get("how") == "cancel" for node in judge.story.nodes())):
+    may_have_parent = history.workflow != next(iter(judge.story.workflows))
+    if write is None or (may_have_parent and any(node.options.get("how") == "cancel" for node in judge.story.nodes())):
         return
-    is_late = (write.record.deadline or math.inf) <= write.sent_at + judge.stage.clock_spread
-    if not is_late and not any(
+    may_be_past_deadline = (write.record.deadline or math.inf) <= write.sent_at + judge.stage.clock_spread
+    if not may_be_past_deadline and not any(
         request.run == history.name and request.began <= requested_at
         and (request.action in ("cancel", "end") or request.options.get("how") == "cancel")
         for request in judge.requests
@@ -67,15 +67,16 @@ def _check_cancel_has_cause(judge, history, requested_at):
 
 
 def _check_cancel_overrides_bug(judge, history):
-    """Check that a pending cancel takes precedence over a bug.
+    """Check that a run with a pending cancel is canceled, even if its code has a bug.
 
-    If ``run()`` raises ``Bug`` after its last stored outcome while a cancel is pending, the run must not become stuck.
+    ``Bug`` is the simulator's unexpected exception, which normally makes a run stuck. If ``run()`` raises it after its
+    last stored outcome while a cancel is pending, the run must not become stuck.
     """
     if len({write.process.version for write in history.writes}) == 1:
-        for before, write in itertools.pairwise(history.writes):
-            has_run_code = before.status == "running" or before.record.epoch != write.record.epoch
+        for previous_write, write in itertools.pairwise(history.writes):
+            has_run_code = previous_write.status == "running" or previous_write.record.epoch != write.record.epoch
             has_bug = write.status == "stuck" and "Bug" in write.record.reason
-            if has_run_code and has_bug and before.record.cancel == "requested":
+            if has_run_code and has_bug and previous_write.record.cancel == "requested":
                 yield Violation(LAW, "a cancel ends a bug", f"{history.name} is stuck in spite of its cancel")
 
 
@@ -90,48 +91,48 @@ def _check_early_return(judge, history, requested_at):
         None,
     )
     if "cancel" in segment.entries and first and first.how_ended == "returns" and first.ended < segment.until:
-        time = min(requested_at - first.ended, (segment.record.deadline or math.inf) - first.wall_time)
-        is_in_time = time > judge.stage.clock_spread + 20 * (judge.story.commit_latency + judge.story.latency)
+        margin_seconds = min(requested_at - first.ended, (segment.record.deadline or math.inf) - first.wall_time)
+        is_in_time = margin_seconds > judge.stage.clock_spread + 20 * (judge.story.commit_latency + judge.story.latency)
         if is_in_time and not judge.stage.had_fault(first.ended, segment.entries["cancel"].stored_at):
             yield Violation(LAW, "a run that has returned in time completes", f"{history.name} was canceled afterwards")
 
 
 def _check_run_is_interrupted(judge, history, acknowledged_at):
-    """Check that ``run()`` was interrupted if a cancel was acknowledged, or the deadline passed, before it ended."""
+    """Check that ``run()`` was interrupted, unless it ended before its deadline and before any acknowledged cancel."""
     for segment in history.segments:
         if "cancel" in segment.entries and segment.has_restarted:
             return  # run() has caught the cancel, and restarted the run
         end = segment.entries.get("end")
         if end is None or "cancel" in segment.entries or judge.was_ended_without_code(segment):
             continue
-        ends = [
+        ended_executions = [
             execution
             for execution in judge.witness.executions
             if execution.history is history
             and execution.how_ended in ("returns", "raises")
             and segment.since <= execution.ended <= end.stored_at
         ]
-        if not ends:  # only a replay reached the end of run(), and judge.witness does not record that
+        if not ended_executions:  # only a replay reached the end of run(), and judge.witness does not record that
             continue
-        first = min(ends, key=lambda execution: execution.ended)
-        # If run() raised, compare with the time of its last outcome instead of its end. A cancel that comes after that
-        # outcome finds no await to interrupt, so the run may fail instead of being canceled.
+        first = min(ended_executions, key=lambda execution: execution.ended)
+        # If run() raised, the cancel or deadline must precede the last stored outcome, not just run()'s end. A cancel
+        # after that outcome finds no await to interrupt, so the run may fail instead of being canceled.
         has_returned, deadline = first.how_ended == "returns", segment.record.deadline or math.inf
-        seen = [entry for entry in segment.outcomes() if entry.stored_at <= first.ended]
-        ended_at = first.ended if has_returned else max((entry.stored_at for entry in seen), default=0.0)
-        wall_time = first.wall_time if has_returned else max((entry.ended for entry in seen), default=0.0)
+        past_outcomes = [entry for entry in segment.outcomes() if entry.stored_at <= first.ended]
+        ended_at = first.ended if has_returned else max((entry.stored_at for entry in past_outcomes), default=0.0)
+        wall_time = first.wall_time if has_returned else max((entry.ended for entry in past_outcomes), default=0.0)
         if acknowledged_at < ended_at:
             text = (
                 f"{history.name} has {end.write.status}, "
                 f"although its cancel was acknowledged before run() {first.how_ended}"
             )
             yield Violation(LAW, "a cancel reaches the code", text)
-        elif (late := wall_time - deadline) > (
+        elif (seconds_late := wall_time - deadline) > (
             _largest_backward_jump(judge) if has_returned else judge.stage.clock_spread
         ):
             text = (
                 f"{history.name} has {end.write.status}, "
-                f"although run() {first.how_ended} {late:.3f} s after its deadline"
+                f"although run() {first.how_ended} {seconds_late:.3f} s after its deadline"
             )
             yield Violation(LAW, "a deadline reaches the code", text)
 

@@ -19,7 +19,7 @@ def check(judge):
     for run in judge.store_history.schedules.runs.values():
         runs[run.name].append(run)
     for name in sorted({*runs, *(_schedule_name(request) for request in _requests(judge))}):
-        for rule in (_check_once, _check_cause, _check_overlap, _check_triggers):
+        for rule in (_check_once, _check_schedule_was_active, _check_overlap, _check_triggers):
             yield from rule(judge, name, runs[name])
 
 
@@ -62,28 +62,29 @@ def _deletion_time_if_set_again(judge, name):
 
 
 def _check_once(judge, name, runs):
-    # Deleting a schedule erases its record. If it is set again on a clock that is behind, a due time can repeat.
+    # Deleting a schedule erases its record of the due times that have started a run. If the schedule is then set again
+    # by a process whose clock is behind, a due time can start a second run.
     may_repeat = judge.stage.clock_spread > 0.01 and _deletion_time_if_set_again(judge, name) < math.inf
     for id, count in collections.Counter(run.id for run in runs).items():
         if count > 1 and not may_repeat:
             yield Violation(LAW, "a due time starts only one run", f"{id} has started {count} times")
 
 
-def _check_cause(judge, name, runs):
+def _check_schedule_was_active(judge, name, runs):
     spread = judge.stage.clock_spread
 
-    def may_be_in_effect(beginnings, ends, due):
-        """Return whether a request in ``beginnings`` may be in effect at the time ``due``.
+    def may_be_in_effect(requests, undoing_requests, due):
+        """Return whether one of ``requests`` may be in effect at the time ``due``.
 
-        It is not in effect if a request in ``ends`` has certainly undone it by then.
+        A request is not in effect if one of ``undoing_requests`` has certainly undone it by then.
         """
         return any(
             request.began < due + spread
             and not any(
                 end.has_succeeded and _latest_effect_at(request) < end.began and end.ended + spread < due
-                for end in ends
+                for end in undoing_requests
             )
-            for request in beginnings
+            for request in requests
         )
 
     sets, deletes, pauses, resumes = (_requests(judge, name, how) for how in CHANGES)
@@ -115,9 +116,9 @@ def _check_triggers(judge, name, runs):
 def find_missing_runs(judge):
     """Return a violation for each due time that should have started a run, but has not.
 
-    Only due times before the end of the faults are checked, and only those of each schedule's last ``set()``.
+    Only due times before the end of the faults are checked, and only those after each schedule's last ``set()``.
     """
-    violations, story, stage, rows = [], judge.story, judge.stage, judge.store_history.schedules
+    violations, story, stage, schedule_history = [], judge.story, judge.stage, judge.store_history.schedules
     slack = 1 + stage.clock_spread + 30 * (story.latency + story.commit_latency + story.pass_seconds)
     for name in sorted({_schedule_name(request) for request in _requests(judge)}):
         *earlier, last = _requests(judge, name, *CHANGES) or [None]
@@ -125,16 +126,17 @@ def find_missing_runs(judge):
             continue
         if any(_method_of(request) == "pause" or _latest_effect_at(request) > last.began for request in earlier):
             continue
-        options, runs = last.options, [run for run in rows.runs.values() if run.name == name]
+        options, runs = last.options, [run for run in schedule_history.runs.values() if run.name == name]
         every, due_times = options.get("every", 2), set(map(_due_time, runs))
-        first = math.ceil((last.ended + stage.clock_spread) / every) * every
-        for due in range(first, int(rows.faults_ended_at), every):
+        first_due = math.ceil((last.ended + stage.clock_spread) / every) * every
+        for due in range(first_due, int(schedule_history.faults_ended_at), every):
             until = due + every + slack
-            is_disturbed = stage.had_fault(due - slack, until) or stage.had_slot_moves(due - slack, until)
-            may_be_missed = options.get("missed") != "all" and (is_disturbed or slack > 1.5)
-            # A run counts as active from its due time until the schedule learns that it has ended.
+            had_fault_or_move = stage.had_fault(due - slack, until) or stage.had_slot_moves(due - slack, until)
+            may_be_missed = options.get("missed") != "all" and (had_fault_or_move or slack > 1.5)
+            # overlap="skip" skips a due time while an earlier run is active. A run counts as active from its own due
+            # time until the schedule learns that the run has ended.
             may_be_skipped = options.get("overlap", "skip") == "skip" and any(
-                (_due_time(run) or 0) < due and (is_disturbed or run.until + slack > due) for run in runs
+                (_due_time(run) or 0) < due and (had_fault_or_move or run.until + slack > due) for run in runs
             )
             if due not in due_times and not (may_be_missed or may_be_skipped):
                 violations.append(Violation(LAW, "each due time starts a run", f"{name} has none for {due} s"))

@@ -11,8 +11,8 @@ LAW = "durable first"
 def check(judge):
     for time, description, text in judge.witness.exposed_values:
         for token in TOKEN.findall(text):
-            # A token that begins with "[c" comes from an account (accounts.py). Its write may never appear in the
-            # store, if the same commit also closes the account.
+            # A token is a unique string in a generated value. One that begins with "[c" comes from a write to an
+            # account (accounts.py), and may never be stored if the same commit also closes that account.
             if judge.store_history.token_stored_at.get(token, math.inf) > time and not (
                 token[1] == "c" and judge.may_miss_account_writes
             ):
@@ -20,12 +20,12 @@ def check(judge):
                     LAW, "what leaves a worker is durable", f"{description} shows {token} before it is durable"
                 )
     for model in judge.matching_models():
-        begins = {
+        earliest_begins = {
             (operation.name, operation.arguments[0]): judge.earliest_begin(model, operation)
             for operation in model.operations
             if operation.kind == "step"
         }
         for attempt in judge.attempts_in(model.segment):
-            if attempt.began < begins[attempt.step, attempt.at]:
+            if attempt.began < earliest_begins[attempt.step, attempt.at]:
                 text = f"the {attempt} has begun before the outcome that leads to it was durable"
                 yield Violation(LAW, "a step follows durable outcomes", text)

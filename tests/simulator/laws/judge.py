@@ -6,7 +6,7 @@ from simulator.model import Model
 
 
 class Violation(NamedTuple):
-    """A broken law. ``rule`` names the part of the law that is broken."""
+    """A broken guarantee. ``law`` names the guarantee, ``rule`` the part that is broken, and ``text`` the evidence."""
 
     law: str
     rule: str
@@ -17,13 +17,13 @@ class Violation(NamedTuple):
 
 
 class Judge:
-    """Answers the laws' questions about one story's history."""
+    """The recorded history of one simulated test case (a *story*), with the queries that the checks share."""
 
     def __init__(self, stage):
         self.stage, self.story, self.world, self.program = stage, stage.story, stage.world, stage.program
         self.store_history, self.witness, self.requests = stage.store_history, stage.witness, stage.requests
         self.first_idle_at = None
-        """The first time after the end of the faults at which no work was due."""
+        """The first time, after the faults had ended, at which Quorate had caught up with all work that was due."""
         self._models = {}
 
     @property
@@ -38,7 +38,8 @@ class Judge:
     def journal_segments(self):
         """Return the journal segments of all runs.
 
-        A segment is one version of a run's journal. A new one begins at a restart, and when ``resume()`` rewrites it.
+        A segment is one version of a run's journal. A restart begins a new one, and so does a ``resume()`` that
+        rewrites the journal.
         """
         return [segment for history in self.store_history.histories for segment in history.segments]
 
@@ -62,40 +63,40 @@ class Judge:
     def model(self, segment):
         """Return the reference model of a program version that matches the journal segment.
 
-        If no version matches, use the version that ended the run, or else wrote to it last. Return None while
-        ``resume()`` is still rewriting the journal, and after an incompatible deployment.
+        If no version matches, use the version that ended the run, or else the version that last wrote to the run.
+        Return None while ``resume()`` is still rewriting the journal, and after an incompatible deployment.
         """
         if segment.record.is_repairing or self.has_incompatible_deployment(segment):
             return None
-        oldest = max((self.program.patches[name] for name in segment.record.patches), default=1)
-        versions = [version for version in self._writer_versions(segment) if version >= oldest] or [oldest]
+        version_min = max((self.program.patches[name] for name in segment.record.patches), default=1)
+        versions = [version for version in self._writer_versions(segment) if version >= version_min] or [version_min]
         models = (self.model_for_version(segment, version) for version in versions)
-        matching = (model for model in models if self.find_difference(model) is None)
-        return next(matching, None) or self.model_for_version(segment, versions[0])
+        matching_models = (model for model in models if self.find_difference(model) is None)
+        return next(matching_models, None) or self.model_for_version(segment, versions[0])
 
     def _writer_versions(self, segment):
         """Return the program versions that have written to a segment's run.
 
         The version that ended the run comes first. The others follow in the order of their last write, newest first.
         """
-        ends = [segment.entries["end"].write] if "end" in segment.entries else []
-        return dict.fromkeys(write.process.version for write in (*ends, *reversed(segment.history.writes)))
+        ending_writes = [segment.entries["end"].write] if "end" in segment.entries else []
+        return dict.fromkeys(write.process.version for write in (*ending_writes, *reversed(segment.history.writes)))
 
     def has_incompatible_deployment(self, segment):
         """Return whether a deployment has made the code incompatible with this journal segment.
 
         That happens in three cases:
 
-        * The run went on after a bug raised its error, and the new version no longer raises that error.
+        * The old version raised ``Bug`` and the run continued past it, but the new version no longer raises it.
         * A rollback restores a bug that was fixed.
-        * An old version carries out ``resume()`` on a journal with a patch that it does not know.
+        * An old version carries out ``resume()`` on a journal that records a ``patched()`` name from a newer version.
         """
-        versions, previous = (
+        versions, before_resume = (
             self._writer_versions(segment),
             segment.repair and segment.history.segment_at(segment.since - 1e-9),
         )
         oldest = min(write.process.version for write in segment.writes)
-        if previous and any(self.program.patches[name] > oldest for name in previous.record.patches):
+        if before_resume and any(self.program.patches[name] > oldest for name in before_resume.record.patches):
             return True
         if not any(min(versions) < node.options.get("until", 0) <= max(versions) for node in self.story.nodes()):
             return False
@@ -142,18 +143,18 @@ class Judge:
         end = segment.entries.get("end")
         if end is None or end.write.status != "canceled":
             return False
-        before = [write for write in segment.history.writes if write.at < end.stored_at]
-        return bool(before and before[-1].status == "queued") or any(
+        earlier_writes = [write for write in segment.history.writes if write.at < end.stored_at]
+        return bool(earlier_writes and earlier_writes[-1].status == "queued") or any(
             request.action == "end" and request.run == segment.history.name and request.began <= end.stored_at
             and "operator" in end.error["message"]
             for request in self.requests
         )  # fmt: skip
 
     def earliest_begin(self, model, operation):
-        """Return the earliest time at which a step or wait may begin: when the outcome before it became durable."""
+        """Return the earliest time at which a step or wait may begin: when the preceding outcome became durable."""
         segment = model.segment
-        stored = [entry.stored_at for entry in segment.outcomes() if entry.position == operation.position]
-        return stored[0] if stored else segment.entries["input"].stored_at
+        stored_times = [entry.stored_at for entry in segment.outcomes() if entry.position == operation.position]
+        return stored_times[0] if stored_times else segment.entries["input"].stored_at
 
     def starts_of(self, history):
         """Return the time and the options of each start that may have created a run, by a caller or by a parent."""
@@ -177,7 +178,7 @@ class Judge:
     def declares_limit(self, process, limit):
         """Return whether the program version of ``process`` declares the limit.
 
-        ``process`` may also be the ``Stage``, whose version is the one deployed last.
+        ``process`` may also be the ``Stage``, to ask about the version that was deployed last.
         """
         bounds = getattr(self.story, limit)
         return bounds is not None and bounds.get("since", 1) <= process.version < bounds.get("until", 99)
@@ -187,7 +188,7 @@ class Judge:
         return any(self.declares_limit(worker, limit) for worker in self.stage.workers if not worker.is_dead)
 
     def is_limit_paused(self, limit):
-        """Return whether a limit may stay paused for more than another 100 seconds, which is too long to wait for."""
+        """Return whether a limit may stay paused for over 100 more seconds. The checks wait out shorter pauses."""
         return self.is_limit_declared(limit) and any(
             request.action == "pause_limit" and request.options["limit"] == limit
             and self.world.now < request.began + request.options.get("seconds", 0.0) - 100
@@ -201,7 +202,8 @@ class Judge:
     def count_unseen_failures(self, step, begin, end):
         """Return how many attempts at a transactional step may have failed between the times ``begin`` and ``end``.
 
-        Only failures outside the step's own code count, because ``self.witness`` does not record those.
+        This counts only the failures that ``self.witness`` cannot record, because they happen outside the step's own
+        code: database errors, lost sessions and timeouts.
         """
         if step not in self.program.transactional:
             return 0
@@ -211,19 +213,19 @@ class Judge:
             for session in worker.connection.sessions
             if session.is_worker_session
         ]
-        losses = [
+        session_loss_times = [
             min(session.ended_at, session.lost_at)
             for session in sessions
             if not session.client.process.has_left or session.is_forced
         ]
-        failures = sum(begin <= time <= end for time in (*self.stage.app_database.failures, *losses))
+        failures = sum(begin <= time <= end for time in (*self.stage.app_database.failures, *session_loss_times))
         return failures + (end - begin) // self.program.steps[step].get("timeout", 600)
 
     def has_timed_out(self, attempt, until):
         """Return whether an attempt may have reached its step's ``timeout`` before the time ``until``.
 
-        If the step emits output items, their commits also count toward the timeout. So do the commits that retract the
-        items of earlier attempts.
+        If the step emits output items, the time to commit them also counts toward the timeout. So does the time to
+        retract the items of earlier attempts.
         """
         options, seconds = self.program.steps[attempt.step], min(attempt.until, until) - attempt.began
         if attempt.transaction is not None:  # the time limit covers the whole transaction

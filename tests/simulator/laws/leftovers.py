@@ -10,7 +10,7 @@ from simulator.laws.transactions import find_leftover_step_rows
 LAW = "nothing stays"
 _SKIPPED_TYPES = (type, types.ModuleType, types.FunctionType, types.BuiltinFunctionType, types.FrameType, BaseException)
 """The types that ``_find_reference_chain`` does not follow, because they lead to everything in the process."""
-_SKIPPED_TYPES += (types.CodeType,)  # without a GIL, gc also lists its constants, and one may equal the id of a run
+_SKIPPED_TYPES += (types.CodeType,)  # in free-threaded Python, gc lists code constants, which may equal a run's id
 _SHARED_CLASSES = ("App", "Definition", "Extensions", "Limit", "Method", "Program")
 """The classes that ``_find_reference_chain`` also skips, because all workers of a version share their instances."""
 
@@ -37,21 +37,21 @@ def find_in_workers(judge):
     return []
 
 
-def _find_reference_chain(wanted, roots):
-    """Return the class names along a chain of references from ``roots`` to a string in ``wanted``, or None."""
+def _find_reference_chain(wanted_strings, roots):
+    """Return the class names along a chain of references from ``roots`` to one of ``wanted_strings``, or None."""
     parents, queue = dict.fromkeys(map(id, roots)), list(roots)
-    for holder in queue:
-        for held in gc.get_referents(holder):
-            kind = type(held)
+    for referrer in queue:
+        for referent in gc.get_referents(referrer):
+            kind = type(referent)
             if kind is str or kind is bytes:
-                if held in wanted:
-                    path = [repr(held)]
-                    while holder is not None:
-                        path, holder = [type(holder).__name__, *path], parents[id(holder)]
+                if referent in wanted_strings:
+                    path = [repr(referent)]
+                    while referrer is not None:
+                        path, referrer = [type(referrer).__name__, *path], parents[id(referrer)]
                     return path
-            elif id(held) not in parents and not isinstance(held, _SKIPPED_TYPES) and _belongs_to_worker(kind):
-                parents[id(held)] = holder
-                queue.append(held)
+            elif id(referent) not in parents and not isinstance(referent, _SKIPPED_TYPES) and _belongs_to_worker(kind):
+                parents[id(referent)] = referrer
+                queue.append(referent)
     return None
 
 

@@ -33,23 +33,23 @@ def _check_stored_outcomes(judge):
                 LAW, "a stored outcome stays", f"outcome {entry.position} of {segment.history.name} is replaced"
             )
         for attempt, entry in itertools.product(judge.attempts_in(segment), segment.outcomes()):
-            is_same = entry.kind == "step" and (entry.name, entry.arguments[0]) == (attempt.step, attempt.at)
-            if is_same and entry.stored_at < attempt.began:
+            is_same_step = entry.kind == "step" and (entry.name, entry.arguments[0]) == (attempt.step, attempt.at)
+            if is_same_step and entry.stored_at < attempt.began:
                 yield Violation(LAW, "a stored outcome is not produced again", f"the {attempt} began after its outcome")
 
 
 def _check_repeated_attempts(judge):
-    by_step = collections.defaultdict(list)
+    attempts_by_step = collections.defaultdict(list)
     for attempt in judge.witness.attempts:
-        by_step[attempt.history.segment_at(attempt.began), attempt.step, attempt.at].append(attempt)
-    for attempts in by_step.values():
+        attempts_by_step[attempt.history.segment_at(attempt.began), attempt.step, attempt.at].append(attempt)
+    for attempts in attempts_by_step.values():
         for first, second in itertools.pairwise(attempts):
             if not (first.has_session(first.began) and second.has_session(second.began)):
                 continue
             # A step in a finally block first ran because the try block raised Bug. Once a deployment has fixed the bug,
             # the code reaches that step without an error, so it counts as a new step with a new id.
-            is_new = first.step in judge.stage.program.finally_steps_after_bugs and _versions_differ(first, second)
-            if first.step_id != second.step_id and not is_new:
+            is_new_step = first.step in judge.stage.program.finally_steps_after_bugs and _versions_differ(first, second)
+            if first.step_id != second.step_id and not is_new_step:
                 yield Violation(LAW, "a step keeps its id", f"the {second} has another id than the one before it")
             if not _is_repeat_justified(judge, first, second):
                 text = f"the {second} follows one that has ended with '{first.how_ended}'"
@@ -64,14 +64,14 @@ def _is_repeat_justified(judge, first, second):
     """Return whether there is a valid reason why the attempt ``second`` repeats the attempt ``first``."""
     process = first.process
     # If all workers stop together, even a finished attempt may be repeated: no worker is left to store its result.
-    is_outage = (
+    have_all_workers_stopped = (
         process.has_left and first.how_ended != "canceled" and not judge.stage.had_serving_worker(process.died_at)
     )
     return (
         first.how_ended in ENDINGS_THAT_ALLOW_RETRY
         or (first.transaction is not None and _may_be_rolled_back(judge, first, second))
         or judge.has_timed_out(first, second.began)
-        or is_outage
+        or have_all_workers_stopped
         or (first.how_ended in ("return a huge result", "decline with a huge error") and second.process is not process)
         or not (first.has_session(second.began) or process.has_left)
         or judge.stage.had_fault(first.began, second.began, process)
@@ -83,15 +83,16 @@ def _is_repeat_justified(judge, first, second):
 def _may_be_rolled_back(judge, first, second):
     """Return whether the first attempt's transaction may have been rolled back without a stored outcome.
 
-    Before Quorate stores the error of a transactional step, it queries quorate_marks to rule out that the step has
-    committed. If the run moves to another worker before that query ends, the error is not stored, and the step repeats.
+    Before Quorate stores the error of a transactional step, it queries the table quorate_marks to make sure that the
+    step's transaction has not committed. If the run moves to another worker before that query ends, the error is not
+    stored, and the step repeats.
     """
     has_raised = first.how_ended not in ("succeed", "linger", "canceled")
     return first.transaction.has_failed or (has_raised and judge.stage.had_slot_moves(first.until, second.began))
 
 
 def _check_effects(judge):
-    """Check that each call or message to the test's account component writes to it only once.
+    """Check that each call or message to the simulator's ``Account`` component writes to its account only once.
 
     A run's call may be repeated after ``resume()`` has rewritten the journal, and in each new run with the same id.
     """
@@ -124,8 +125,8 @@ def _check_call(judge, model, operation):
         yield Violation(
             LAW, "a call's result is that of its effect", f"{segment.history.name}: {operation} has no effect"
         )
-    since = next((write.at for write in segment.writes if not write.record.is_repairing), math.inf)
-    if entry.error is not None and any(since < effect.at < segment.until for effect in effects):
+    resume_done_at = next((write.at for write in segment.writes if not write.record.is_repairing), math.inf)
+    if entry.error is not None and any(resume_done_at < effect.at < segment.until for effect in effects):
         yield Violation(
             LAW, "a call that has failed has no effect", f"{segment.history.name}: {operation} has taken effect"
         )
@@ -134,26 +135,26 @@ def _check_call(judge, model, operation):
 def _check_messages(judge):
     if judge.first_idle_at is None or judge.may_miss_account_writes:
         return
-    effects, last_sent = {effect.mark: effect for effect in judge.store_history.effects}, {}
+    effects, last_mark_by_pair = {effect.mark: effect for effect in judge.store_history.effects}, {}
     order = {effect.mark: number for number, effect in enumerate(judge.store_history.effects)}
     undeliverable = b"".join(judge.store_history.given_up_messages)
-    sent = [request for request in judge.requests if request.token in effects]
-    for request in sorted(sent, key=lambda request: order[request.token]):
+    stored_requests = [request for request in judge.requests if request.token in effects]
+    for request in sorted(stored_requests, key=lambda request: order[request.token]):
         if request.action == "send":
             yield from _check_message_to_run(judge, request, effects[request.token].at, undeliverable)
         if request.options.get("method") != "forward":
             continue
-        to, count, _ = request.options["arguments"]
+        receiver, count, _ = request.options["arguments"]
         for mark in (f"{request.token} message {number}" for number in range(count)):
             if mark.encode() in undeliverable:
                 continue
             if mark not in effects:
                 yield Violation(LAW, "a message takes effect", f"{mark!r} was sent, and has no effect")
                 continue
-            pair = effects[request.token].key, to
-            if order[mark] < order[last_sent.get(pair, mark)]:
-                yield Violation(LAW, "messages keep their order", f"{mark!r} has overtaken {last_sent[pair]!r}")
-            last_sent[pair] = mark
+            pair = effects[request.token].key, receiver
+            if order[mark] < order[last_mark_by_pair.get(pair, mark)]:
+                yield Violation(LAW, "messages keep their order", f"{mark!r} has overtaken {last_mark_by_pair[pair]!r}")
+            last_mark_by_pair[pair] = mark
     for effect in judge.store_history.effects:
         if (sender := re.sub(r" message \d+$", "", effect.mark)) not in effects:
             yield Violation(LAW, "a message belongs to its commit", f"{effect.mark!r} has no stored sender {sender!r}")
@@ -168,7 +169,8 @@ def _check_message_to_run(judge, request, sent_at, undeliverable):
         is_open = (
             history.since < sent_at and history.until > judge.first_idle_at and not statuses & {"completed", "canceled"}
         )
-        # Messages between two keys keep their order, so the signal waits behind a start that the run keeps refusing.
+        # Messages from one sender to one receiver are delivered in order. So if the run keeps refusing an earlier start
+        # message, the signal is not delivered either.
         is_behind_refused_start = any(
             run == request.run and "start" in method for _, run, method in judge.store_history.failed_messages
         )
@@ -187,12 +189,13 @@ def _check_signals(judge):
         if method == "signal" and has_existed and not judge.stage.had_fault(time - 1.0, time):
             yield Violation(LAW, "a message to a run is taken or dropped", f"a signal for {receiver} is retried")
     for history in judge.store_history.histories:
-        read = collections.Counter(value for values in history.last.unread.values() for value in values)
+        counts = collections.Counter(value for values in history.last.unread.values() for value in values)
         for segment in history.segments:
             if segment.has_restarted or segment is history.segments[-1]:
-                read.update(entry.value for entry in segment.outcomes() if entry.kind == "signal" and not entry.error)
+                counts.update(entry.value for entry in segment.outcomes() if entry.kind == "signal" and not entry.error)
         for value in history.signals:
-            # Only a parent run sends a value without a leading "[". It may resend it after a resume() or a new start.
+            # A value without a leading "[" comes from a parent run, which may send the same signal again after the
+            # parent is resumed or started anew.
             is_from_run = not value.startswith("[")
-            if not 1 <= read[value] <= (math.inf if is_from_run else 1):
-                yield Violation(LAW, "a signal is read once", f"{history.name} has {value!r} {read[value]} times")
+            if not 1 <= counts[value] <= (math.inf if is_from_run else 1):
+                yield Violation(LAW, "a signal is read once", f"{history.name} has {value!r} {counts[value]} times")

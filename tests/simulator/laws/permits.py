@@ -1,9 +1,8 @@
 """Checks that a limit's bounds are never exceeded. A story can have two limits: "pool" for steps, and "gate" for runs.
 
-An attempt counts as a holder if its worker declares the limit and still has its session. A run counts if it was
-admitted by the limit.
-``audit.py`` checks that every holder is alive, and ``progress.py`` checks that no work waits while its permits are
-free.
+A step attempt counts as the holder of a permit if its worker declares the limit and still has its session. A run counts
+as a holder if the limit admitted it. ``audit.py`` checks that a limit reports only its real holders, and
+``progress.py`` checks that no work waits while its permits are free.
 """
 
 import itertools
@@ -50,8 +49,8 @@ def _check_reported_holders(judge):
             if judge.stage.had_fault(begin, request.ended) or judge.stage.had_slot_moves(begin, request.ended):
                 continue
             for history in judge.store_history.histories:
-                is_named = any(name.startswith(f"{history.workflow} {history.id!r}:") for name in request.result[0])
-                if is_named and history.statuses(begin, request.ended) == {"stuck"}:
+                is_reported = any(name.startswith(f"{history.workflow} {history.id!r}:") for name in request.result[0])
+                if is_reported and history.statuses(begin, request.ended) == {"stuck"}:
                     yield Violation(LAW, "every holder is alive", f"the stuck run {history.name} holds a place")
 
 
@@ -67,8 +66,8 @@ def holders_of_pool(judge):
         Return -inf for a retry after an SQL serialization conflict, because it keeps the previous attempt's permit.
         """
         earlier = [other for other in attempts if other.step_id == attempt.step_id and other.began < attempt.began]
-        is_repeated = earlier and earlier[-1].transaction and earlier[-1].transaction.has_conflict
-        return -math.inf if is_repeated else judge.store_history.token_stored_at.get(attempt.last, 0.0)
+        is_retry_after_conflict = earlier and earlier[-1].transaction and earlier[-1].transaction.has_conflict
+        return -math.inf if is_retry_after_conflict else judge.store_history.token_stored_at.get(attempt.last, 0.0)
 
     attempts = [attempt for attempt in judge.witness.attempts if judge.uses_pool(attempt)]
     holders = [
@@ -88,10 +87,10 @@ def holders_of_gate(judge):
     for history in judge.store_history.histories:
         requested_at, since = history.since, None
         for write in history.writes:
-            holds = bool(write.record.limit) and write.status in ("running", "stuck")
-            if holds and since is None:
+            has_permit = bool(write.record.limit) and write.status in ("running", "stuck")
+            if has_permit and since is None:
                 since = write.at
-            elif not holds and since is not None:
+            elif not has_permit and since is not None:
                 holders.append(Holder(history.name, write.record.group, since, write.at, requested_at))
                 requested_at, since = write.at, None
         if since is not None:
@@ -100,16 +99,16 @@ def holders_of_gate(judge):
 
 
 def _was_always_declared(judge, limit):
-    """Return whether some worker has declared the limit ever since it was introduced.
+    """Return whether the limit stayed declared from the time that a worker first declared it.
 
-    A limit that no worker declares admits all queued runs.
+    If not, its bounds need not hold, because a limit that no worker declares admits all queued runs.
     """
-    declaring = [worker for worker in judge.stage.workers if judge.declares_limit(worker, limit)]
-    others = [worker for worker in judge.stage.workers if worker not in declaring]
+    workers_with_limit = [worker for worker in judge.stage.workers if judge.declares_limit(worker, limit)]
+    workers_without_limit = [worker for worker in judge.stage.workers if worker not in workers_with_limit]
     return (
-        bool(declaring)
-        and not any(worker.started_at > declaring[0].started_at for worker in others)
-        and (not others or judge.declares_limit(judge.stage, limit))
+        bool(workers_with_limit)
+        and not any(worker.started_at > workers_with_limit[0].started_at for worker in workers_without_limit)
+        and (not workers_without_limit or judge.declares_limit(judge.stage, limit))
     )
 
 
@@ -118,9 +117,9 @@ def _check_bounds(judge, limit, holders):
     if limit == "gate" and not _was_always_declared(judge, limit):
         return
     for holder in holders:
-        concurrent = [other for other in holders if other.since <= holder.since < other.until]
-        in_group = [other for other in concurrent if other.group == holder.group]
-        for bound, others in (("concurrency", concurrent), ("per_group", in_group)):
+        concurrent_holders = [other for other in holders if other.since <= holder.since < other.until]
+        in_group = [other for other in concurrent_holders if other.group == holder.group]
+        for bound, others in (("concurrency", concurrent_holders), ("per_group", in_group)):
             if len(others) > bounds.get(bound, math.inf):
                 text = f"{limit} is held by {' and '.join(other.name for other in others)}"
                 yield Violation(LAW, f"{bound} holds", text)

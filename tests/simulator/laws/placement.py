@@ -1,7 +1,7 @@
 """Checks how slots are assigned to workers. The other laws depend on these guarantees.
 
-A *plan* says which worker should own each slot, and a *claim* is the key by which a worker owns one. The checks run at
-each change of either.
+A *plan* says which worker should own each slot, and a *claim* is the key that a worker creates in the cluster to own a
+slot. The checks run whenever a plan or a claim changes.
 """
 
 import collections
@@ -20,7 +20,7 @@ VALID_PLANS_MAX = 3
 
 
 class Placement:
-    """Follows an app's workers, slot plans and slot claims, which are stored below ``live/``, and collects violations.
+    """Follows an app's workers, slot plans and slot claims (the keys under ``live/``), and collects violations.
 
     ``owners`` maps each claimed slot to the name of its worker.
     """
@@ -32,7 +32,7 @@ class Placement:
         self._stage = stage
         self._free_since = {}
         self._reassigned_slots = set()
-        """The slots whose owner may give them up, because a recent plan assigns them to another worker."""
+        """The slots that a recent plan assigns to a worker other than their owner. The owner may release these."""
         self._leaving_workers = set()
 
     def on_change(self, event):
@@ -72,9 +72,9 @@ class Placement:
             if slot_id in self.owners or (is_served and not is_unaware_of_loss):
                 self._report("a slot has one owner", f"{name} has claimed {slot_id} beside another owner")
         since = stage.world.now - FREE_SECONDS_MAX
-        is_late = self._free_since.pop(slot_id, since) < since and not slot_id[0].startswith("limit:")
-        is_disturbed = stage.had_fault(since, stage.world.now) or stage.had_slot_moves(since, stage.world.now)
-        if is_late and not is_disturbed:
+        was_free_too_long = self._free_since.pop(slot_id, since) < since and not slot_id[0].startswith("limit:")
+        had_fault_or_move = stage.had_fault(since, stage.world.now) or stage.had_slot_moves(since, stage.world.now)
+        if was_free_too_long and not had_fault_or_move:
             self._report("a free slot gets an owner", f"{slot_id} has had none for over {FREE_SECONDS_MAX:g} s")
         self.owners[slot_id] = name
         is_planned_owner = all(plan.owner(slot_id[1]) == name for plan in self.plans[slot_id[0]])
@@ -91,13 +91,13 @@ class Placement:
 
     def _on_plan(self, component, plan):
         if plans := self.plans[component]:
-            before, counts = plans[-1], plan.counts()
+            previous_plan, counts = plans[-1], plan.counts()
             slots = sum(counts.values())
             slots_per_worker_max = -(-slots // len(counts))
             moves_needed = slots - sum(
-                min(count, slots_per_worker_max) for name, count in before.counts().items() if name in counts
+                min(count, slots_per_worker_max) for name, count in previous_plan.counts().items() if name in counts
             )
-            moved = sum(before.owner(slot) != plan.owner(slot) for slot in range(slots))
+            moved = sum(previous_plan.owner(slot) != plan.owner(slot) for slot in range(slots))
             if moved != moves_needed:
                 self._report("a plan moves as few slots as it can", f"{component}: {moved} instead of {moves_needed}")
         plans.append(plan)

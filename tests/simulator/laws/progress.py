@@ -13,7 +13,7 @@ from simulator.model import WAITS
 
 LAW = "progress"
 SOON_SECONDS = 40.0
-"""The checks expect a timer to fire if it ends within this time. That exempts the 50-minute timers of some stories."""
+"""The checks wait only for timers that expire within this time, and so not for the 50-minute timers of some stories."""
 LATE_SECONDS = 2.0
 """How late a timer may fire without faults, in addition to clock skew and the time of a few commits."""
 PAIR_BYTES = 32
@@ -24,10 +24,10 @@ ENDED_STATUSES = ("completed", "failed", "canceled")
 def check(judge):
     for segment in judge.journal_segments():
         for before, write in itertools.pairwise([None, *segment.writes]):
-            is_new = before is None or (before.status, before.record.reason) != (write.status, write.record.reason)
+            has_changed = before is None or (before.status, before.record.reason) != (write.status, write.record.reason)
             if write.status == "stuck" and write.record.is_repairing:
                 yield Violation(LAW, "a repair is carried out", f"{segment.history.name} is stuck again without it")
-            elif write.status == "stuck" and is_new and not _is_stuck_for_valid_reason(judge, segment, write):
+            elif write.status == "stuck" and has_changed and not _is_stuck_for_valid_reason(judge, segment, write):
                 record = write.record
                 text = f"{segment.history.name} is stuck at {record.line}: {record.reason[:300]}"
                 yield Violation(LAW, "a run is stuck only for a reason of the manual", text)
@@ -38,15 +38,15 @@ def check(judge):
 
 
 def _check_lateness(judge, model, operation):
-    """Check that, without faults or moves of slots, a timer is late by no more than the time of a few commits."""
+    """Check that a timer fires at most a few seconds late, unless there was a fault or slots moved between workers."""
     segment, entry, story = model.segment, operation.entry, judge.story
     began, late = judge.earliest_begin(model, operation), entry.ended - operation.since - operation.seconds
     if late < LATE_SECONDS + judge.stage.clock_spread + 20 * (story.latency + story.commit_latency) or segment.repair:
         return
-    is_undisturbed = not judge.stage.had_fault(began, entry.stored_at) and not judge.stage.had_slot_moves(
+    had_no_fault_or_move = not judge.stage.had_fault(began, entry.stored_at) and not judge.stage.had_slot_moves(
         began, entry.stored_at
     )
-    if is_undisturbed and segment.history.statuses(began, entry.stored_at) <= {"running", *ENDED_STATUSES}:
+    if had_no_fault_or_move and segment.history.statuses(began, entry.stored_at) <= {"running", *ENDED_STATUSES}:
         yield Violation(
             LAW, "a timer fires on time", f"{segment.history.name}: {operation} has ended {late:.1f} s late"
         )
@@ -81,14 +81,14 @@ def _is_stuck_for_valid_reason(judge, segment, write):
 
 def _was_abandoned(judge, segment, attempt):
     """Return whether the program had canceled the step well before this attempt ended."""
-    model, positions = judge.model(segment), {entry.position: entry.stored_at for entry in segment.outcomes()}
-    is_disturbed = any(
+    model, stored_at = judge.model(segment), {entry.position: entry.stored_at for entry in segment.outcomes()}
+    had_fault_or_move = any(
         had_disturbance(attempt.began, attempt.until)
         for had_disturbance in (judge.stage.had_fault, judge.stage.had_slot_moves)
     )
-    return not is_disturbed and any(
+    return not had_fault_or_move and any(
         (operation.name, *operation.arguments[:1]) == (attempt.step, attempt.at)
-        and attempt.began < positions.get(operation.abandoned_at, math.inf) < attempt.ended - 0.5
+        and attempt.began < stored_at.get(operation.abandoned_at, math.inf) < attempt.ended - 0.5
         for operation in (model.operations if model else ())
     )
 
@@ -108,7 +108,7 @@ def _count_output_items(judge, segment):
 
 
 def find_due_work(judge):
-    """Return a candidate violation for each piece of work that is due.
+    """Return a candidate violation for each piece of work that should be progressing now, but is not yet done.
 
     ``play.py`` calls this function repeatedly, and reports the candidates that persist for too long.
     """
@@ -127,35 +127,36 @@ def find_due_work(judge):
 
 def _may_wait_in_acquire(judge, attempt):
     """Return whether an attempt may be blocked in ``acquire()``, because the limit has no free permit."""
-    waits = judge.program.steps[attempt.step].get("acquires") and not attempt.has_acquired
-    return waits and _is_limit_full(judge, "pool", permits.holders_of_pool(judge), "")
+    is_before_acquire = judge.program.steps[attempt.step].get("acquires") and not attempt.has_acquired
+    return is_before_acquire and _is_limit_full(judge, "pool", permits.holders_of_pool(judge), "")
 
 
 def _find_due_rows(judge):
     """Yield a candidate violation for each stored message or reminder that should have been delivered by now."""
     wall_time = judge.stage.caller.wall_time()
     for (component, key), rows in judge.store_history.rows.items():
-        refused = set()
+        blocked_pairs = set()
         for kind, name in sorted(rows):
             if kind == "message":
                 receiver, method, failures = judge.store_history.read_message(rows[kind, name])
                 if failures and method in ("start", "start_with", "signal", "cancel"):
-                    # The receiving run refuses this message, and the retries take minutes.
-                    refused.add(name[:PAIR_BYTES])
-                elif name[:PAIR_BYTES] not in refused:
+                    # The receiving run refuses this message, and retries take minutes. Later messages from the same
+                    # sender to that run must wait, so skip them too.
+                    blocked_pairs.add(name[:PAIR_BYTES])
+                elif name[:PAIR_BYTES] not in blocked_pairs:
                     text = f"{component}/{key.decode()} still has a message for {receiver}.{method}, after {failures} "
                     text += f"failures and {len(judge.store_history.effects)} effects"
                     yield Violation(LAW, "a stored message is delivered", text)
-            elif component == "Branch":  # a daemon's reminders wait for its own worker
+            elif component == "Branch":  # a per-worker daemon, whose reminders no other worker delivers
                 continue
             elif kind == "reminder" and judge.witness.reminders.get(name.decode(), math.inf) < wall_time + SOON_SECONDS:
                 yield Violation(LAW, "a reminder is delivered", f"{component}/{key.decode()} has {name.decode()}")
-    reminded = {name for name, _, _ in judge.witness.delivered_reminders}
+    delivered_names = {name for name, _, _ in judge.witness.delivered_reminders}
     if not any(
         request.options.get("method") in ("close", "forget_reminders") or request.action == "erase"
         for request in judge.requests
     ):
-        for name in judge.witness.reminders.keys() - reminded:
+        for name in judge.witness.reminders.keys() - delivered_names:
             if name.encode() in judge.store_history.reminder_removed_at:
                 yield Violation(LAW, "a reminder is delivered", f"the reminder {name} is gone, and has not come")
 

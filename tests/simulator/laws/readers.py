@@ -1,4 +1,7 @@
-"""Checks that all readers of an output see the same items, and that only items of discarded attempts are retracted."""
+"""Checks that all readers of a run's output see the same items.
+
+It also checks that ``q.Retried`` retracts only the items of step attempts whose outcome was discarded.
+"""
 
 import collections
 import math
@@ -16,7 +19,7 @@ def check(judge):
         has_failed = isinstance(request.error, (Indeterminate, NotHappened)) or type(request.error) is CallFailed
         if request.action in ("read", "result") and has_failed:
             has_timed_out = request.ended - request.began >= (request.options.get("timeout") or math.inf) - 0.05
-            # A reader of an output may fail in an outage, but result() has to keep waiting.
+            # Reading a run's output may fail during a fault, but result() has to keep waiting.
             must_not_fail = request.action == "result" or not judge.stage.had_fault(request.began, request.ended)
             has_stopped = getattr(request.process, "stop_began", math.inf) <= request.ended
             if must_not_fail and not has_stopped and not (has_timed_out or isinstance(request.error, RequestTimeout)):
@@ -41,14 +44,14 @@ def _check_reader(judge, request):
     if numbers != list(range(first, first + len(numbers))):
         yield Violation(LAW, "a reader gets each item once, in order", f"{request} has got {numbers}")
     histories = judge.store_history.histories_of(request.run, request.began, request.ended)
-    seen = {number: item for _, number, item in request.items}
-    matching = [history for history in histories if seen.items() <= _stored_items(history).items()]
-    if seen and not matching:
-        yield Violation(LAW, "readers see the stored items", f"{request} has got {seen}")
+    received_items = {number: item for _, number, item in request.items}
+    matching_histories = [history for history in histories if received_items.items() <= _stored_items(history).items()]
+    if received_items and not matching_histories:
+        yield Violation(LAW, "readers see the stored items", f"{request} has got {received_items}")
     elif isinstance(request.error, Compacted):
         if not any(segment.has_restarted for history in histories for segment in history.segments):
             yield Violation(LAW, "only a restart drops items", f"{request} has raised Compacted")
-    elif request.result and not any(_has_read_to_end(request, history, numbers) for history in matching):
+    elif request.result and not any(_has_read_to_end(request, history, numbers) for history in matching_histories):
         yield Violation(LAW, "a reader ends with the run", f"{request} has ended after {numbers}")
 
 
@@ -63,11 +66,11 @@ def _has_read_to_end(request, history, numbers):
 
 def _check_stored_items(judge, model):
     history, items = model.segment.history, dict(model.segment.items)
-    for retried in [item for item in items.values() if isinstance(item, tuple)]:
-        for number in retried:
+    for retracted_numbers in [item for item in items.values() if isinstance(item, tuple)]:
+        for number in retracted_numbers:
             items.pop(number, None)
-    valid = collections.Counter(item for item in items.values() if not isinstance(item, tuple))
-    needed, allowed = collections.Counter(model.emitted), collections.Counter()
+    kept_items = collections.Counter(item for item in items.values() if not isinstance(item, tuple))
+    required_items, optional_items = collections.Counter(model.emitted), collections.Counter()
     for operation in (
         operation for operation in model.operations if operation.kind == "step" and operation.entry is not None
     ):
@@ -77,16 +80,14 @@ def _check_stored_items(judge, model):
             if attempt.history is history and (attempt.step, attempt.at) == (operation.name, operation.arguments[0])
         ]
         for attempt in attempts:
-            is_disturbed = judge.stage.had_fault(attempt.began, operation.entry.stored_at)
+            had_fault = judge.stage.had_fault(attempt.began, operation.entry.stored_at)
             if attempt.token in f"{operation.entry.value}{operation.entry.error}" and attempt.how_ended != "canceled":
-                needed.update(attempt.items)
-            elif operation.entry.error is not None and (
-                operation.is_abandoned or attempt is attempts[-1] or is_disturbed
-            ):
-                allowed.update(attempt.items)
-    if missing := needed - valid:
+                required_items.update(attempt.items)
+            elif operation.entry.error is not None and (operation.is_abandoned or attempt is attempts[-1] or had_fault):
+                optional_items.update(attempt.items)
+    if missing := required_items - kept_items:
         yield Violation(LAW, "no item is lost", f"{history.name} lacks {sorted(missing)}")
-    if extra := valid - needed - allowed:
+    if extra := kept_items - required_items - optional_items:
         yield Violation(
             LAW, "the items of discarded attempts are retracted", f"{history.name} has kept {sorted(extra)}"
         )

@@ -12,29 +12,29 @@ def check(judge):
     store_history, set_aside = judge.store_history, b"".join(judge.store_history.given_up_messages)
     for row in judge.stage.sent_rows:
         histories = [history for history in store_history.histories_of(row.receiver) if history.input == row.mark]
-        times = [effect.at for effect in store_history.effects if effect.mark == row.mark] + [
+        effect_times = [effect.at for effect in store_history.effects if effect.mark == row.mark] + [
             history.since for history in histories
         ]
-        text = f"{row.mark!r} for {row.receiver} has taken effect {len(times)} times"
+        text = f"{row.mark!r} for {row.receiver} has taken effect {len(effect_times)} times"
         may_be_missing = judge.first_idle_at is None or judge.may_miss_account_writes or row.mark.encode() in set_aside
-        if any(time < row.transaction.committed_at for time in times):
+        if any(time < row.transaction.committed_at for time in effect_times):
             yield Violation(LAW, "a row that is not committed has no effect", text)
-        elif len(times) > 1 or not (times or may_be_missing or row.transaction.committed_at == math.inf):
+        elif len(effect_times) > 1 or not (effect_times or may_be_missing or row.transaction.committed_at == math.inf):
             yield Violation(LAW, "a committed row takes effect once", text)
         for history in histories:
             yield from _check_times(judge, row, history)
     order = {effect.mark: number for number, effect in enumerate(store_history.effects)}
     rows = [row for row in judge.stage.sent_rows if row.mark in order and row.mark.encode() not in set_aside]
     for first, second in itertools.combinations(rows, 2):
-        is_before = first.transaction is second.transaction or first.transaction.committed_at <= second.at
-        if is_before and first.receiver == second.receiver and order[first.mark] > order[second.mark]:
+        must_come_first = first.transaction is second.transaction or first.transaction.committed_at <= second.at
+        if must_come_first and first.receiver == second.receiver and order[first.mark] > order[second.mark]:
             yield Violation(LAW, "rows keep their order", f"{second.mark!r} has overtaken {first.mark!r}")
 
 
 def _check_times(judge, row, history):
-    """Check that ``after=`` and ``deadline=`` count from the ``send`` call.
+    """Check that ``after=`` and ``deadline=`` count from the ``send`` call that wrote the outbox row.
 
-    If such a time has already passed when the run is started, the run's record has the time of the start instead.
+    If the resulting time has already passed when the run starts, the run's record has the time of the start instead.
     """
     record, spread = history.writes[0].record, judge.stage.clock_spread
     for option, stored in (("after", record.begins or record.started), ("deadline", record.deadline)):

@@ -29,14 +29,14 @@ def check(judge):
 
 
 def _check_patches(judge, model):
-    """Check that ``patched()`` is true in a run that only code with that patch has executed."""
+    """Check that ``patched(name)`` is true in a run if every version that executed the run has that patch."""
     history = model.segment.history
     versions = {execution.process.version for execution in judge.witness.executions if execution.history is history}
-    oldest = min(versions | {write.process.version for write in history.writes})
+    oldest_version = min(versions | {write.process.version for write in history.writes})
     for name in (
         model.patches if "end" in model.segment.entries and not judge.was_ended_without_code(model.segment) else ()
     ):
-        if name not in model.segment.record.patches and oldest >= judge.program.patches[name]:
+        if name not in model.segment.record.patches and oldest_version >= judge.program.patches[name]:
             text = f"{history.name} has taken the old branch of {name}, although only new code has run it"
             yield Violation(LAW, "patched() is true for a new run", text)
 
@@ -44,7 +44,7 @@ def _check_patches(judge, model):
 def _check_signal_beats_timeout(judge, model):
     """Check that a wait receives a signal that was stored in time, instead of timing out.
 
-    In time means before the wait began, and before any enclosing timeout passed.
+    A signal is in time if it was stored before the wait began, and before any enclosing timeout passed.
     """
     segment = model.segment
     outcomes = {entry.position: entry for entry in segment.outcomes()}
@@ -58,22 +58,22 @@ def _check_signal_beats_timeout(judge, model):
         wait_stored_times = (
             write.at for write in segment.writes if write.at >= began and write.record.passed >= operation.position
         )
-        reached = min(next(wait_stored_times, math.inf), end.stored_at)
+        wait_reached_at = min(next(wait_stored_times, math.inf), end.stored_at)
         for value in end.write.unread.get(operation.name, ()):
-            stored = segment.history.signals[value]
-            is_in_time = min(operation.since, stored + EPOCH + judge.stage.clock_spread) < end.until
-            if stored < reached and is_in_time:
+            signal_stored_at = segment.history.signals[value]
+            is_in_time = min(operation.since, signal_stored_at + EPOCH + judge.stage.clock_spread) < end.until
+            if signal_stored_at < wait_reached_at and is_in_time:
                 text = f"{segment.history.name}: {operation} has timed out, although {value!r} was stored before"
                 yield Violation(LAW, "a stored signal wins over a timeout", text)
 
 
 def _check_failures_after_resume(judge, model):
-    """Check that a resumed run neither fails again with an old failure, nor retries a failure that it handled."""
+    """Check that ``resume()`` retries the step that failed the run, but no step whose error the code had handled."""
     segment, end = model.segment, model.segment.entries.get("end")
-    later = next((other for other in segment.history.segments if other.since == segment.until), None)
-    if later and later.repair and "from_step" not in later.repair and not later.record.is_repairing:
+    successor = next((other for other in segment.history.segments if other.since == segment.until), None)
+    if successor and successor.repair and "from_step" not in successor.repair and not successor.record.is_repairing:
         for operation in model.handled_failures():
-            if operation.entry.position != getattr(later.entries.get(operation.entry.key), "position", 0):
+            if operation.entry.position != getattr(successor.entries.get(operation.entry.key), "position", 0):
                 yield Violation(
                     LAW, "a handled failure stays", f"resume() of {segment.history.name} has repeated {operation}"
                 )
@@ -87,7 +87,8 @@ def _check_failures_after_resume(judge, model):
 def _check_log_lines(judge, model):
     """Check that a replay logs nothing, and that no log line is lost.
 
-    One exception: after a crash, a move or a ``resume()``, the run may repeat what it logged since its last outcome.
+    One exception: after a crash, a move to another worker or a ``resume()``, the run may repeat what it logged since
+    its last outcome.
     """
     segment, stage = model.segment, judge.stage
     until = segment.entries["end"].stored_at + 1.0 if "end" in segment.entries else segment.until
@@ -108,10 +109,10 @@ def _check_log_lines(judge, model):
         yield Violation(LAW, "a replay is silent", f"the repair of {name} has logged {text!r}")
     owners = len({execution.process for execution in executions})
     for position, text in model.logged:
-        is_old = any(entry.position > position and entry.stored_at < segment.since for entry in segment.outcomes())
+        is_replayed = any(entry.position > position and entry.stored_at < segment.since for entry in segment.outcomes())
         if counts[text] > (
             0
-            if is_old
+            if is_replayed
             else expected[text] * (1 if owners == 1 and not stage.had_slot_moves(segment.since, until) else 9)
         ):
             yield Violation(LAW, "a replay is silent", f"{name} has logged {text!r} {counts[text]} times")
@@ -134,8 +135,8 @@ def _check_calls(judge):
             for segment in history.segments
         ]
         models = list(map(judge.model, segments))
-        is_known = models and all(model and judge.find_difference(model) is None for model in models)
-        if is_known and not any(
+        all_models_match = models and all(model and judge.find_difference(model) is None for model in models)
+        if all_models_match and not any(
             operation.arguments == (effect.mark,) for model in models for operation in model.operations
         ):
             yield Violation(LAW, "a run makes only the calls of the model", f"{effect.key} has got {effect.mark!r}")

@@ -1,4 +1,4 @@
-"""Checks that no timer, timeout or ``after=`` ends early, and that time in a limit's queue shortens no later wait."""
+"""Checks that no timer, timeout or ``after=`` ends early, even if the run first spent time in a limit's queue."""
 
 import itertools
 import math
@@ -20,7 +20,7 @@ def check(judge):
         for operation in model.operations:
             if operation.seconds is not None and operation.entry is not None and operation.entry.until is not None:
                 yield from _check_wait(judge, model, operation)
-    yield from _check_delays(judge)
+    yield from _check_after_option(judge)
     yield from _check_retry_after(judge)
     for name, _, wall_time in judge.witness.delivered_reminders:
         if wall_time < judge.witness.reminders[name] - 1e-3:
@@ -43,23 +43,23 @@ def _check_wait(judge, model, operation):
             "a wait does not end early",
             f"{name}: {operation} has ended after {entry.ended - operation.since:.3f} s",
         )
-    is_new = segment.repair is None or "from_step" in segment.repair
-    if operation.position < (segment.repair["position"] - 1 if segment.repair else 0) or not is_new:
+    is_start_or_from_step = segment.repair is None or "from_step" in segment.repair
+    if operation.position < (segment.repair["position"] - 1 if segment.repair else 0) or not is_start_or_from_step:
         return
     if segment.repair and entry.ended < segment.repair["at"] + operation.seconds - 1e-3:
         yield Violation(LAW, "a repaired wait gets its whole time", f"{name}: {operation} has ended early")
-    for before, admission in itertools.pairwise(segment.writes):
-        if before.status == "queued" != admission.status and admission.at < entry.stored_at:
-            waited = entry.ended - admission.sent_at
-            is_calm = not judge.stage.had_fault(before.at, admission.at)
-            if is_calm and waited < operation.seconds - spread - ADMISSION_SECONDS:
-                text = f"{name}: {operation} has ended {waited:.3f} s after the run's admission"
+    for previous_write, admission in itertools.pairwise(segment.writes):
+        if previous_write.status == "queued" != admission.status and admission.at < entry.stored_at:
+            waited_seconds = entry.ended - admission.sent_at
+            had_no_faults = not judge.stage.had_fault(previous_write.at, admission.at)
+            if had_no_faults and waited_seconds < operation.seconds - spread - ADMISSION_SECONDS:
+                text = f"{name}: {operation} has ended {waited_seconds:.3f} s after the run's admission"
                 yield Violation(LAW, "time in a queue does not count toward a later wait", text)
 
 
-def _check_delays(judge):
+def _check_after_option(judge):
     for history in judge.store_history.histories:
-        executions = [
+        begins = [
             execution.began
             for execution in judge.witness.executions
             if execution.history is history and not execution.is_replay
@@ -67,17 +67,17 @@ def _check_delays(judge):
         earliest = min(
             (time + (options.get("after") or 0.0) for time, options in judge.starts_of(history)), default=0.0
         )
-        if executions and not history.id.endswith("daily") and executions[0] < earliest - judge.stage.clock_spread:
+        if begins and not history.id.endswith("daily") and begins[0] < earliest - judge.stage.clock_spread:
             yield Violation(LAW, "after= does not end early", f"{history.name} has begun before its time")
 
 
 def _check_retry_after(judge):
-    last = {}
+    last_attempts = {}
     for attempt in judge.witness.attempts:
-        before, last[attempt.step_id] = last.get(attempt.step_id), attempt
+        before, last_attempts[attempt.step_id] = last_attempts.get(attempt.step_id), attempt
         if before is None or before.how_ended != "retry later" or judge.stage.had_fault(before.began, attempt.began):
             continue
         is_early = attempt.began < before.ended + RETRY_AFTER_SECONDS - judge.stage.clock_spread
-        is_same = attempt.history.segment_at(attempt.began) is attempt.history.segment_at(before.began)
-        if is_early and is_same and before.process.stop_began + judge.story.stop_seconds > attempt.began:
+        is_same_segment = attempt.history.segment_at(attempt.began) is attempt.history.segment_at(before.began)
+        if is_early and is_same_segment and before.process.stop_began + judge.story.stop_seconds > attempt.began:
             yield Violation(LAW, "RetryAfter does not end early", f"the {attempt} has begun too early")

@@ -1,7 +1,7 @@
 """Checks that a transactional step commits its SQL at most once, and that its outcome says whether it committed.
 
-In the end, the step's row in quorate_marks, which proves the commit, must be deleted. ``same_story.py`` checks what a
-canceled run does with the result of a committed step.
+The step's transaction also inserts a row into the table quorate_marks, as proof of the commit. That row must eventually
+be deleted. ``same_story.py`` checks what a canceled run does with the result of a committed step.
 """
 
 import collections
@@ -38,7 +38,7 @@ def check(judge):
 def _check_commit(judge, attempt):
     """Check that a committed attempt's result is in the journal.
 
-    It may be missing if an operator has ended the run or discarded the step.
+    The result may be missing if an operator has ended the run or discarded the step.
     """
     segment = attempt.history.segment_at(attempt.began)
     outcomes = [

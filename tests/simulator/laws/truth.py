@@ -1,4 +1,4 @@
-"""Checks that a result or an error correctly says whether a request took effect, or says that this is unknown.
+"""Checks that each result or error is truthful: it says correctly whether the request took effect, or "unknown".
 
 This file checks the requests of callers, and those that a run sends to its children. Each ``_rule_broken_by_*``
 function returns the rule that an answer breaks, or a false value. ``audit.py`` checks the rest of this law, *truth*:
@@ -52,7 +52,7 @@ def check(judge):
 
 
 def _check_options(judge):
-    """Check that a run's record has the group and deadline of its start. The other laws read both from the record."""
+    """Check that a run's record has the ``group`` and ``deadline`` it was started with. Other checks rely on both."""
     for history in judge.store_history.histories:
         record = history.writes[0].record
         stored = record.group, None if record.deadline is None else round(record.deadline - record.started, 3)
@@ -94,8 +94,8 @@ def _rule_broken_by_run_request(judge, request):
     is_start = request.action in ("start", "execute")
     has_existed = any(history.since <= request.began and history.until >= request.ended for history in histories)
     if isinstance(error, NoSuchRun) and request.action == "execute" and statuses <= ENDED:
-        is_plain = request.process is judge.stage.caller and not judge.story.is_observed
-        return is_plain and "execute() answers with the run that it has found"
+        is_external_without_middleware = request.process is judge.stage.caller and not judge.story.is_observed
+        return is_external_without_middleware and "execute() answers with the run that it has found"
     if isinstance(error, NoSuchRun):
         return has_existed and "NoSuchRun means that there is no run"
     if isinstance(error, RunEnded):
@@ -126,16 +126,16 @@ def _rule_broken_by_run_request(judge, request):
         compensations = {name for name, options in judge.program.steps.items() if options.get("how") == "step"}
         for history in histories:
             for segment in history.segments[1:]:
-                former = history.segment_at(segment.since - 1e-9)
+                previous_segment = history.segment_at(segment.since - 1e-9)
                 has_compensated = any(
                     attempt.step in compensations and attempt.how_ended != "canceled"
-                    for attempt in judge.attempts_in(former)
+                    for attempt in judge.attempts_in(previous_segment)
                 )
                 if (
                     has_compensated
                     and segment.repair
                     and segment.repair.get("from_step", 1) > 1
-                    and not judge.stage.had_fault(former.since, segment.since)
+                    and not judge.stage.had_fault(previous_segment.since, segment.since)
                 ):
                     return "a run that has compensated can only begin again"
     if request.action == "signal" and not any(request.token in history.signals for history in histories):
@@ -174,24 +174,25 @@ def _rule_broken_by_step(judge, model, operation):
     if error["kind"] == "declared" or any(attempt.how_ended == "give up" for attempt in attempts):
         return None
     unseen = judge.count_unseen_failures(operation.name, model.segment.history.since, operation.entry.stored_at)
-    is_suspect = unseen or (attempts and _may_have_killed(judge, attempts[-1], operation.entry))
-    if error.get("type") == "WorkerLost" and not is_suspect:
+    may_have_killed_worker = unseen or (attempts and _may_have_killed(judge, attempts[-1], operation.entry))
+    if error.get("type") == "WorkerLost" and not may_have_killed_worker:
         return "WorkerLost means that the step may have killed its worker"
-    failed = [
+    failed_attempts = [
         attempt
         for attempt in attempts
         if attempt.how_ended not in ("succeed", "linger", "canceled", "retry later", "pause the pool")
         or judge.has_timed_out(attempt, math.inf)
         or _may_have_killed(judge, attempt, operation.entry)
     ]
-    count = len(failed) + _count_timeouts_before_code(options, attempts, operation.entry) + unseen
+    count = len(failed_attempts) + _count_timeouts_before_code(options, attempts, operation.entry) + unseen
     return count < options.get("attempts", 10) and "StepFailed means that the attempts are used up"
 
 
 def _count_timeouts_before_code(options, attempts, outcome):
     """Return how many attempts may have timed out before their code began.
 
-    Before a retry runs its code, Quorate retracts the output items of earlier attempts. That counts toward the timeout.
+    Before a retry runs its code, Quorate retracts the output items of earlier attempts. The time for that counts toward
+    the retry's timeout.
     """
     first = next((attempt for attempt in attempts if attempt.items), None)
     return 0 if first is None else max(outcome.stored_at - first.until, 0.0) // options.get("timeout", 600)
@@ -200,11 +201,11 @@ def _count_timeouts_before_code(options, attempts, outcome):
 def _may_have_killed(judge, attempt, outcome):
     """Return whether Quorate may blame an attempt for the loss of its worker.
 
-    Quorate must not blame it if the death was caused by another step that had already killed several workers.
+    Quorate must not blame the attempt if the worker was killed by another step that had already killed several workers.
     """
     process = attempt.process
-    is_lost = attempt.session is None or attempt.session.is_forced or attempt.session.lost_at < process.died_at
-    if attempt.has_session(outcome.stored_at) or (process.has_left and not is_lost):
+    has_lost_session = attempt.session is None or attempt.session.is_forced or attempt.session.lost_at < process.died_at
+    if attempt.has_session(outcome.stored_at) or (process.has_left and not has_lost_session):
         return False
     if process.died_at > outcome.stored_at:  # the worker only lost its session, but to other workers it looks dead
         return len(judge.stage.workers) > 1
@@ -212,7 +213,7 @@ def _may_have_killed(judge, attempt, outcome):
         worker is not process and worker.started_at < process.died_at <= worker.died_at
         for worker in judge.stage.workers
     ):
-        return True  # a planned move to another worker may have made Quorate forget which step was the killer
+        return True  # a planned move to another worker may have made Quorate forget which step crashes workers
     crashes = [
         attempt
         for attempt in judge.witness.attempts

@@ -1,1 +1,1 @@
-"""The codec of an app, its checks that a value arrives unchanged, and the reader of JSON."""
+"""Encodes an app's values, checks that they decode unchanged, and converts them to and from JSON."""

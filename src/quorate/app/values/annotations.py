@@ -1,7 +1,7 @@
 """Splits an annotation into the members of its unions, the items of its containers and the fields of its records.
 
 A *record* is a class with named fields: a dataclass, an attrs class, a struct, a pydantic model, a ``NamedTuple`` or a
-``TypedDict``. This module looks only at types, so its results can be computed once.
+``TypedDict``. This module looks only at types, never at values, so its results can be cached.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ class Field(NamedTuple):
     default: Any = NO_DEFAULT
     factory: Callable[..., Any] | None = None
     is_settable: bool = True
-    """False if decoding might not set the field: a private field of attrs, or a field with ``init=False``."""
+    """False if decoding might not set the field: a private attrs field, or a dataclass field with ``init=False``."""
 
 
 def class_of(annotation: Any) -> Any:
@@ -72,7 +72,7 @@ def name_of(annotation: Any) -> str:
 
 
 def is_record(cls: Any) -> bool:
-    """Return whether a class has named fields."""
+    """Return whether a class has named fields, as a dataclass, a struct, a pydantic model or a ``TypedDict`` does."""
     return isinstance(cls, type) and (
         hasattr(cls, "__dataclass_fields__")
         or hasattr(cls, "__struct_fields__")
@@ -91,7 +91,7 @@ def sends_other_keys(cls: Any) -> bool:
 
 
 def members(annotation: Any) -> list[Any]:
-    """Return the members of a union, or else the type itself, without ``Annotated``, aliases and the like."""
+    """Return the member types of a union, or ``[annotation]`` for any other type. Unwraps ``Annotated`` and aliases."""
     origin = class_of(annotation)
     if origin is Union or origin is types.UnionType:
         return [member for argument in get_args(annotation) for member in members(argument)]
@@ -138,7 +138,7 @@ def _fields(cls: Any) -> tuple[Field, ...]:
     # An annotation that cannot be resolved is ignored here. It is reported when a value is decoded.
     with contextlib.suppress(NameError, TypeError):
         hints = {name: hint for name, hint in get_type_hints(cls).items() if class_of(hint) is not ClassVar}
-    return tuple(field._replace(annotation=hints.get(field.name, Any)) for field in _untyped_fields(cls, hints))
+    return tuple(field._replace(annotation=hints.get(field.name, Any)) for field in _fields_typed_as_any(cls, hints))
 
 
 def _pydantic_field(name: str, annotation: Any, info: Any) -> Field:
@@ -146,7 +146,7 @@ def _pydantic_field(name: str, annotation: Any, info: Any) -> Field:
     return Field(name, name, annotation, info.default if has_default else NO_DEFAULT, info.default_factory)
 
 
-def _untyped_fields(cls: Any, hints: dict[str, Any]) -> Iterator[Field]:
+def _fields_typed_as_any(cls: Any, hints: dict[str, Any]) -> Iterator[Field]:
     if dataclasses.is_dataclass(cls):
         for field in dataclasses.fields(cls):
             if hasattr(field.default, "default_factory") and hasattr(field.default, "is_required"):
@@ -195,7 +195,7 @@ def parts(annotation: Any, *, into_records: bool = True) -> Iterator[tuple[list[
 def _mentions_pydantic(kinds: list[Any], seen: list[Any]) -> bool:
     """Return whether any of these types mentions a type of pydantic.
 
-    Pydantic may then decode the whole annotation: the codec hands it to pydantic if msgspec cannot decode it.
+    If so, pydantic may decode the whole annotation, because the codec falls back to pydantic when msgspec cannot.
     """
     for kind in kinds:
         if models.is_pydantic(class_of(kind)):

@@ -58,7 +58,7 @@ def _replace_dataclasses(annotation: Any, enclosing_classes: tuple[Any, ...] = (
 
 @final
 class _RoundTripChecker:
-    """Decodes encoded values again as one type, to check that they survive the round trip."""
+    """Checks that values of one annotated type survive a round trip, by decoding them right after they are encoded."""
 
     def __init__(self, codec: Codec, annotation: Any, decoder: msgspec.msgpack.Decoder[Any] | None = None) -> None:
         self._codec = codec
@@ -73,7 +73,7 @@ class _RoundTripChecker:
         if self._needs_no_comparison and decoder is None:
             with contextlib.suppress(TypeError, ValueError, NameError):  # such as a field name that structs reserve
                 structs = _replace_dataclasses(annotation)
-                # If adapt() replaces the type, pydantic would decode it, and pydantic does not support structs.
+                # adapt() returns another type if pydantic must do the decoding, and pydantic cannot decode structs.
                 if codec.adapt(structs) is structs:
                     self._decode = codec.decoder(structs).decode
 
@@ -81,15 +81,15 @@ class _RoundTripChecker:
         """Check that ``data`` decodes back to ``value``.
 
         Returns the bytes to send or store, in which secrets and excluded fields are marked, and whether the decoded
-        copy equals ``value``. If the copy differs in a permitted way, the caller may need to check each part of the
-        value against that part's own class.
+        copy equals ``value``. The copy can differ without an error, as when a dataclass in a field of type ``Any``
+        comes back as a dict. The caller may then need to check each part of the value against that part's own class.
 
         Raises DecodeError if the type cannot read the bytes, and ValueError if it would change the value.
         """
         decoded = self._decode(data)
         if self.add_marks is not None:
             data = self.add_marks(data, value)
-        if self._needs_no_comparison:  # skip the comparison, which takes longer for dataclasses than decoding them
+        if self._needs_no_comparison:  # for dataclasses, comparing would take longer than decoding
             return data, True
         is_same = is_equal(value, decoded)
         if not self._may_change or (is_same and self._is_equality_enough):
@@ -106,7 +106,7 @@ class _RoundTripChecker:
 
 @final
 class Checks:
-    """Encodes values with one codec, and checks that they can be decoded unchanged."""
+    """Encodes values with an app's codec, and checks that they can be decoded unchanged."""
 
     def __init__(self, codec: Codec) -> None:
         self._codec = codec
@@ -120,7 +120,7 @@ class Checks:
             return _RoundTripChecker(self._codec, annotation)
 
     def encoder(self, annotation: Any, decoder: msgspec.msgpack.Decoder[Any]) -> Callable[[Any], bytes]:
-        """Return the encoder for arguments or results of a type. Most types need no check, and get a plain encoder."""
+        """Return the encoder for arguments or results of a type. It checks the round trip only if the type needs it."""
         if not may_change(annotation):
             marker = create_marking_function(annotation)
             return self._encode if marker is None else lambda value: marker(self._encode(value), value)
@@ -132,14 +132,14 @@ class Checks:
                 return data
             try:
                 return checker.check(value, data)[0]
-            except msgspec.DecodeError:  # leave this to the receiver, whose version of the type may be able to read it
+            except msgspec.DecodeError:  # send it anyway: the receiver's version of the type may be able to read it
                 return data
 
         return encode
 
     def mark_encoded(self, data: bytes, annotation: Any) -> bytes:
         """Mark the secrets and excluded fields in ``data``, which was encoded before its type was known."""
-        with contextlib.suppress(*DECODING_ERRORS):  # the type is checked elsewhere
+        with contextlib.suppress(*DECODING_ERRORS):  # an unsupported type is reported elsewhere
             if (marker := self._checker(annotation).add_marks) is not None:
                 return marker(data, UNKNOWN)
         return data
@@ -156,7 +156,7 @@ class Checks:
     def encode_state(self, value: Any, expected: Any = Any) -> tuple[bytes, str]:
         """Encode a value for storage. Returns its bytes, and an error text if the ``expected`` type cannot read them.
 
-        Raises one of ENCODING_ERRORS if a class in the value cannot read its own instance, or would change it.
+        Raises one of ENCODING_ERRORS if an object in the value does not survive a round trip as its own class.
         """
         data, cls, type_error = self._encode(value), type(value), ""
         if cls in SCALARS and (cls is expected or expected is Any):
@@ -164,14 +164,14 @@ class Checks:
         if expected is not Any:
             try:
                 checker = self._checker(expected)
-                data, is_checked = checker.check(value, data)
-                if is_checked and (cls in checker.classes or not is_record(cls)):
+                data, is_copy_equal = checker.check(value, data)
+                if is_copy_equal and (cls in checker.classes or not is_record(cls)):
                     return data, ""
             except DECODING_ERRORS as error:
                 type_error = str(error)
-        return self._check_own_types(value, data), type_error
+        return self._check_parts_by_class(value, data), type_error
 
-    def _check_own_types(self, value: Any, data: bytes) -> bytes:
+    def _check_parts_by_class(self, value: Any, data: bytes) -> bytes:
         """Check each record or custom object in a value against its own class, and return the bytes to store."""
         if is_record(type(value)):
             return self._check_as(type(value), type(value), value, data)
@@ -180,24 +180,24 @@ class Checks:
             if type(part) not in _BUILT_IN_CONTAINERS:
                 groups.setdefault(type(part), []).append(part)
         has_reordered_keys = OrderedDict in groups and has_moved_keys(value)
-        has_hidden = False
+        has_hidden_parts = False
         for cls, group in groups.items():
             if models.is_bare_secret(cls):
-                has_hidden = True
+                has_hidden_parts = True
             elif is_record(cls) or self._codec.is_custom(cls):
                 encoded = self._encode(group)
                 if self._check_as(cls, list[cls], group, encoded) != encoded:  # type: ignore[valid-type]
-                    has_reordered_keys, has_hidden = has_moved_keys(value), True
+                    has_reordered_keys, has_hidden_parts = has_moved_keys(value), True
         data = self._encode(copy.deepcopy(value)) if has_reordered_keys else data
-        return mark(data, Any, value) if has_hidden else data
+        return mark(data, Any, value) if has_hidden_parts else data
 
     def _check_as(self, cls: type, annotation: Any, value: Any, data: bytes) -> bytes:
         try:
-            data, is_checked = self._checker(annotation).check(value, data)
+            data, is_copy_equal = self._checker(annotation).check(value, data)
         except DECODING_ERRORS as error:
             raise ValueError(
                 f"{error}; {name_of(cls)} could not read this value back: correct the value or the annotation"
             ) from None
-        if not is_checked:  # a field of type Any may hold a model, which is not yet validated
+        if not is_copy_equal:  # a field of type Any may hold a pydantic model, which check() does not validate
             self._codec.encode_validated(value)
         return data

@@ -1,7 +1,8 @@
 """The codec of an app: arguments, results, state and broadcasts as MessagePack.
 
-msgspec handles the types that it knows, so their bytes never depend on what an app declares. It asks this module about
-the others: classes with a converter from ``app.codec()``, and pydantic models.
+msgspec encodes the types that it supports natively, so an app cannot change their encoding. For other types it calls
+this module's hooks, which handle pydantic models and classes with a *converter*: the two functions given to
+``app.codec()``.
 """
 
 from __future__ import annotations
@@ -38,9 +39,9 @@ _TO_BASE_CLASS: Final[dict[str, Callable[[Any, Any], Any]]] = {
     "datetime.timedelta": lambda base, value: base.__pos__(value),
     "decimal.Decimal": lambda base, value: base(value),
 }
-"""For each class, a function that converts an instance of a subclass, which msgspec cannot encode, to that class.
+"""Functions that convert an instance of a subclass to the named base class, because msgspec cannot encode subclasses.
 
-The keys are names, because freezegun replaces the classes in their modules.
+The keys are names instead of classes, because freezegun replaces the classes in ``datetime`` with fakes.
 """
 CONVERTER_SAMPLES: Final = 8
 """How many values of a class with a converter are encoded twice, to find out whether their bytes vary."""
@@ -52,7 +53,7 @@ class _Converter(NamedTuple):
 
 
 class _PydanticStandIn(type):
-    """Replaces an annotation that only pydantic can decode, such as a union of models, in the type given to msgspec."""
+    """A placeholder class given to msgspec for an annotation that only pydantic can decode, like a union of models."""
 
     annotation: Any
 
@@ -78,7 +79,7 @@ class Codec:
         self.encode_validated: Final = msgspec.msgpack.Encoder(enc_hook=self._to_valid_plain).encode
         """Like ``encode``, but also validates models.
 
-        A model that was changed in place might otherwise be unreadable.
+        Otherwise a pydantic model that was modified in place could be encoded, and then fail to decode.
         """
         self._cached_decoder = functools.lru_cache(maxsize=1024)(self.decoder)
 
@@ -141,7 +142,7 @@ class Codec:
         return cls.__qualname__
 
     def _to_plain_with_marks(self, value: Any) -> Any:
-        """The encoding hook: like :meth:`_to_plain`, but also mark the secrets and excluded fields of a model."""
+        """msgspec's ``enc_hook``: like :meth:`_to_plain`, but also mark a model's secrets and excluded fields."""
         plain = self._to_plain(value)
         return mark_dump(value, plain, self.encode) if hasattr(value, "__get_pydantic_core_schema__") else plain
 
@@ -161,14 +162,14 @@ class Codec:
             if omit is not None:
                 with contextlib.suppress(Exception):  # fails if a field can be encoded only by its serializer
                     return models.dump_bare(value, omit)
-            return self._faithful_dump(value) if models.has_two_dumps(value.__class__) else models.dump(value)
+            return self._dump_losslessly(value) if models.has_two_dumps(value.__class__) else models.dump(value)
 
-    def _faithful_dump(self, value: Any) -> Any:
-        """Dump a model with excluded fields in a form that is read back unchanged.
+    def _dump_losslessly(self, value: Any) -> Any:
+        """Dump a pydantic model that has excluded fields, choosing a form that decodes back to the same value.
 
-        A model can be dumped with its custom serializers (``full``) or without them (``bare``). Neither always works:
-        one field may be encodable only by its serializer, while the serializer of another field masks its value.
-        Quorate 0.3 wrote the bare form, so that form is preferred if it is read back unchanged.
+        The ``full`` dump runs all custom serializers. The ``bare`` dump skips some, such as those of excluded fields.
+        Neither always works: one field may be encodable only by its serializer, while the serializer of another field
+        masks its value. Quorate 0.3 wrote the bare form, so that form is preferred if it is read back unchanged.
         """
         full = None
         with contextlib.suppress(Exception):  # serializers and validators may raise anything
@@ -186,27 +187,27 @@ class Codec:
         data = self.encode(value)
         if models.is_bare_secret(type(value)):
             return msgspec.Raw(data)
-        copy = self.from_plain(type(value), msgspec.msgpack.decode(data))
+        decoded = self.from_plain(type(value), msgspec.msgpack.decode(data))
         if self._converter(type(value)) is None:
-            for change in find_changes(value, copy, type(value)):
+            for change in find_changes(value, decoded, type(value)):
                 raise ValueError(change)
         return msgspec.Raw(data)
 
     # Decoding
 
     def adapt(self, annotation: Any) -> Any:
-        """Return the form of an annotation that is passed to msgspec."""
-        named = [cls for cls in _classes_in(annotation) if models.is_pydantic(cls)]
-        if not named:
+        """Return the annotation to pass to msgspec: the same one, or a placeholder if pydantic has to decode it."""
+        pydantic_types = [cls for cls in _classes_in(annotation) if models.is_pydantic(cls)]
+        if not pydantic_types:
             return annotation
         with contextlib.suppress(TypeError):  # msgspec refuses a union of classes that it does not know
-            unknown = [cls for cls in custom_classes(annotation) if cls in named and not self._converter(cls)]
+            unknown = [cls for cls in custom_classes(annotation) if cls in pydantic_types and not self._converter(cls)]
             if all(map(models.is_model, unknown)):
                 return annotation
         return _PydanticStandIn(str(annotation), (), {"annotation": annotation})
 
     def from_plain(self, annotation: Any, data: Any) -> Any:
-        """The decoding hook: build a value of a type that msgspec does not know. msgspec checks the result's type."""
+        """msgspec's ``dec_hook``: build a value of a type that msgspec does not know. msgspec then checks its type."""
         cls = get_origin(annotation) or annotation
         with _as_value_error():
             if isinstance(cls, _PydanticStandIn):
@@ -255,7 +256,7 @@ class Codec:
         return hashlib.blake2b(self.encode(self._canonical(value, omit, lacks)), digest_size=8).digest()
 
     def _canonical(self, value: Any, omit: models.Omit, lacks: models.Omit | None) -> Any:
-        """Sort sets and dicts by their bytes. msgspec would sort with ``<``, which does not order all values."""
+        """Sort a value's sets and dicts by encoded bytes. msgspec sorts with ``<``, which cannot order all values."""
         if type(value) in SCALARS:
             return value
         if isinstance(value, (list, tuple)):
@@ -275,7 +276,7 @@ class Codec:
         return value
 
     def dropped_fields(self, stored: msgspec.Raw | bytes, type: Any, new: msgspec.Raw | bytes) -> list[str]:
-        """Return the fields of a stored value that are lost if it is read as ``type`` and replaced by ``new``."""
+        """Return the fields of ``stored`` that decoding as ``type`` drops, and that the new value ``new`` lacks."""
         try:
             reencoded = self.encode(self.decode(stored, type))
         except (msgspec.DecodeError, *ENCODING_ERRORS):
@@ -327,9 +328,9 @@ def _convert_to_base_class(value: Any) -> Any:
 
 
 def with_base_classes(key: Any) -> Any:
-    """Convert each instance of a subclass of ``datetime`` or the like in a component's key to its base class.
+    """If a component's key is an instance of a subclass of ``datetime`` or the like, convert it to that base class.
 
-    The key may be a tuple.
+    If the key is a tuple, convert each of its items.
     """
     if type(key) is tuple:
         return tuple(map(with_base_classes, key))
@@ -352,7 +353,7 @@ def _default_factory_for(annotation: Any) -> Callable[[], Any] | None:
 
 
 def _accepts_plain_data(cls: type) -> bool:
-    """Return whether plain data is an instance of a class, as it is of ``object`` and ``Iterable``."""
+    """Return whether ``cls`` is a base of some built-in scalar, list or dict, as ``object`` and ``Iterable`` are."""
     try:
         return any(issubclass(plain, cls) for plain in (*SCALARS, list, dict))
     except TypeError:  # issubclass() refuses a Protocol
@@ -400,7 +401,7 @@ def _missing_fields(old: Any, new: Any) -> Iterator[str]:
 
 @contextlib.contextmanager
 def _as_value_error() -> Iterator[None]:
-    """Turn the errors of converters and validators into ValueError, to which msgspec adds the position."""
+    """Turn the errors of converters and validators into ValueError, to which msgspec adds the field's path."""
     try:
         yield
     except (TypeError, ValueError):

@@ -1,4 +1,4 @@
-"""Exceptions of user code. Declared ones reach the caller with their own class, and all others as ``CallFailed``."""
+"""Sends exceptions of user code to the caller. ``@app.error`` classes are kept, and others become ``CallFailed``."""
 
 from __future__ import annotations
 
@@ -52,7 +52,8 @@ __all__ = ["Exceptions", "is_outage_or_refusal", "members_of"]
 DECLARED_BYTES_MAX: Final = VALUE_BYTES_MAX // 4
 """The size limit of an encoded ``@app.error`` exception.
 
-One reply may have to hold four things of this size: an exception and its message, and both again for a nested call.
+It is a quarter of the limit for values, because one reply may hold an exception and its message, and both again for a
+nested call.
 """
 LOGGED_CHARACTERS_MAX: Final = 20_000
 """The limit for an exception's text in the log. Writing megabytes would block the worker."""
@@ -62,6 +63,7 @@ TRACEBACKS_PER_SECOND: Final = 10
 Formatting a traceback takes as long as serving ten calls.
 """
 _HINTABLE_CLASSES: Final = (date, datetime, time_of_day, timedelta, Decimal, UUID, tuple, set, frozenset, bytearray)
+"""The classes, besides enums and secrets, that a caller accepts in a type hint; see ``_find_type_hints``."""
 _FALLBACK_TEXT: Final = "(its __str__ raised too)"
 
 _decode_declared: Final = msgspec.msgpack.Decoder(tuple[list[str], list[msgspec.Raw], dict[str, msgspec.Raw]]).decode
@@ -77,8 +79,8 @@ def members_of(error: BaseException) -> tuple[BaseException, ...]:
 def is_outage_or_refusal(error: BaseException) -> bool:
     """Return whether an error comes from an outage or a refusal by Quorate, as opposed to a failure of user code.
 
-    The answer depends on where the error was raised, because a program may raise Quorate's errors too, or have classes
-    of the same names.
+    The answer depends on where the error was raised, because user code may also raise Quorate's error classes, or
+    define classes with the same names.
     """
     if isinstance(error, CallFailed):  # raised by a nested call
         return error._is_prevented or not error._has_run
@@ -86,7 +88,7 @@ def is_outage_or_refusal(error: BaseException) -> bool:
         return all(map(is_outage_or_refusal, members))
     if not (is_transient(error) or isinstance(error, (AccessDenied, Unsupported, LimitExceeded))):
         return False
-    # A custom store is user code, but its errors are still outages.
+    # An error from a store is an outage even if the store is a custom one, whose traceback ends in user code.
     if isinstance(error, QuorateError) and error._is_from_store:
         return True
     modules = [frame.f_globals.get("__name__", "") for frame, _ in traceback.walk_tb(error.__traceback__)]
@@ -127,7 +129,7 @@ class Exceptions:
         self.statuses[cls] = int(status or next(inherited, 409))
 
     def declared_class(self, error: BaseException) -> type | None:
-        """Return the nearest declared class of an exception, if it has one."""
+        """Return the first class in an exception's MRO that is declared with ``@app.error``, or None."""
         return next((cls for cls in type(error).__mro__ if cls in self.statuses), None)
 
     @staticmethod
@@ -155,16 +157,16 @@ class Exceptions:
         else:
             failure._declared = self.encode(error)
             failure._is_outage, failure._is_prevented = is_transient(error), is_outage_or_refusal(error)
-        shown = _shortened(str(failure))
+        log_text = _shortened(str(failure))
         # Log an outage at most once a second, because it makes every call fail in the same way.
         if failure._is_outage:
             if time.monotonic() >= self._outage_logged_at + 1.0:
                 self._outage_logged_at = time.monotonic()
-                _log.warning("%s", shown)
+                _log.warning("%s", log_text)
         elif not failure._declared and self._may_log_traceback(name):
-            _log_traceback(shown, error)
+            _log_traceback(log_text, error)
         elif not (failure._declared and has_caller):
-            _log.warning("%s", shown)
+            _log.warning("%s", log_text)
         return failure
 
     def _may_log_traceback(self, name: str) -> bool:
@@ -181,8 +183,8 @@ class Exceptions:
         the arguments first.
         """
         if (failure := self._original_failure(error)) is not None and failure.original.text:
-            # Use the text made by the worker that raised the error. In this process, a secret in the arguments may have
-            # been decoded as a plain string, which would not be masked.
+            # The error was rebuilt from a reply, so use the text from the worker that raised it. In this process, a
+            # secret in the error's arguments may have been decoded as a plain string, which would not be masked.
             return failure.original.text
         if type(error).__str__ is BaseException.__str__ and not SCALARS.issuperset(map(type, error.args)):
             error = Exception(*(self._concealed_argument(error, argument) for argument in error.args))
@@ -206,10 +208,10 @@ class Exceptions:
         cause = error.__cause__
         if isinstance(cause, CallFailed) and (copy := self.restore(cause)) is not None:
             with contextlib.suppress(*ENCODING_ERRORS):
-                ours, theirs = (
+                error_digest, copy_digest = (
                     self._codec.digest((exception.args, self.attributes_of(exception))) for exception in (error, copy)
                 )
-                return cause if (ours, type(error).__name__) == (theirs, type(copy).__name__) else None
+                return cause if (error_digest, type(error).__name__) == (copy_digest, type(copy).__name__) else None
         return None
 
     def shown_attributes(self, error: BaseException) -> Iterator[tuple[str, Any, Any]]:
@@ -219,21 +221,22 @@ class Exceptions:
         ENCODING_ERRORS.
         """
         failure, types = self._original_failure(error), self.types_of(self.declared_class(error))
-        received = {} if failure is None else _decode_declared(failure._declared)[2]
+        received_attributes = {} if failure is None else _decode_declared(failure._declared)[2]
         for name, value in self.attributes_of(error).items():
             if name.startswith("_"):
                 continue
             annotation = types.get(name, Any)
             data = (
-                received[name]
-                if name in received
+                received_attributes[name]
+                if name in received_attributes
                 else mark(self._codec.encode(_escape_surrogates(value)), annotation, value)
             )
             try:
                 shown = self._codec.decode(conceal(data, annotation), annotation)
             except DECODING_ERRORS:  # the attribute has another type than the constructor's parameter of that name
                 shown, annotation = self._codec.decode(conceal(data)), Any
-            # Skip an untyped value that contains a dict: the dict may have been a record with excluded fields.
+            # Skip an untyped value that contains a dict. The dict may have been a model or a dataclass, and could
+            # expose that class's excluded fields.
             if not (annotation is Any and _contains_dict(shown)):
                 yield name, shown, annotation
 
@@ -247,8 +250,8 @@ class Exceptions:
         if not names:
             return b""
         if (failure := self._original_failure(error)) is not None:
-            # Reuse the received bytes. They say which untyped values are secret, and encoding the decoded values again
-            # would lose that.
+            # The error was rebuilt from a reply, so reuse the received bytes. They mark which untyped values are
+            # secret, and encoding the decoded values again would lose those marks.
             return failure._declared
         args = tuple(map(_escape_surrogates, error.args))
         attributes = {name: _escape_surrogates(value) for name, value in self.attributes_of(error).items()}
@@ -256,10 +259,10 @@ class Exceptions:
             hints = self._find_type_hints(self._classes[names[0]], args, attributes)
             data = self._codec.encode(([*names, *hints], args, attributes))
         except ENCODING_ERRORS as problem:
-            _warn_of_attributes(names[0], f"cannot be encoded: {problem}")
+            _warn_arrives_as_call_failed(names[0], f"cannot be encoded: {problem}")
             return b""
         if len(data) > DECLARED_BYTES_MAX:
-            _warn_of_attributes(names[0], f"take {len(data):,} bytes: at most {DECLARED_BYTES_MAX:,} fit")
+            _warn_arrives_as_call_failed(names[0], f"take {len(data):,} bytes: at most {DECLARED_BYTES_MAX:,} fit")
             return b""
         return data
 
@@ -268,11 +271,12 @@ class Exceptions:
     ) -> Iterator[str]:
         """Yield hints that tell the caller which type to use when it decodes an attribute or an argument.
 
-        A hint is needed if the annotation with the attribute's own name does not restore the value. It has the form
-        ``name=source``, where an argument's name is its position.
+        An attribute needs a hint if decoding it with its own annotation does not reproduce its value. A hint has the
+        form ``name=source``. ``name`` is the attribute's name, or the argument's index in ``args``.
 
-        ``source`` is another annotated name of the exception class, or ``module:class``, or empty for plain data. Hints
-        are sent in the list of class names, where callers that run Quorate 0.2 ignore them.
+        ``source`` says where to find the type. It is the name of another annotated attribute or constructor parameter,
+        or ``module:class``, or empty for plain data. Hints are appended to the encoded list of the exception's class
+        names, because callers that run Quorate 0.2 ignore unknown names in that list.
         """
         types = self.types_of(cls)
         for name, value in (*attributes.items(), *((str(number), value) for number, value in enumerate(args))):
@@ -293,7 +297,7 @@ class Exceptions:
                     _log.warning("the attribute %s of %s arrives as plain data: %s", name, cls.__name__, advice)
 
     def restore(self, failure: CallFailed) -> Exception | None:
-        """Return the declared exception behind a failure, if this process knows its class. No constructor runs."""
+        """Rebuild the ``@app.error`` exception in ``failure`` without its constructor. Returns None if it cannot."""
         if not failure._declared:
             return None
         names, args, attributes = _decode_declared(failure._declared)
@@ -308,7 +312,7 @@ class Exceptions:
             if _text_of(error) == _FALLBACK_TEXT != failure.original.text:
                 _replace_text(error, failure.original.text)
         except Exception as problem:  # this error must not hide the failure of the call
-            _warn_of_attributes(cls.__name__, f"cannot be restored: {problem}")
+            _warn_arrives_as_call_failed(cls.__name__, f"cannot be restored: {problem}")
             return None
         object.__setattr__(error, "__cause__", failure)
         return error
@@ -333,9 +337,9 @@ class Exceptions:
             object.__setattr__(error, name, values.setdefault(name, decode(name, data)))
         # An argument without a type hint would be decoded as plain data, which could change str(error). So if it has
         # the same bytes as an attribute, use that attribute's decoded value.
-        by_data = {bytes(attributes[name]): value for name, value in values.items()}
+        by_bytes = {bytes(attributes[name]): value for name, value in values.items()}
         arguments = [
-            by_data[bytes(data)] if str(number) not in hints and bytes(data) in by_data else decode(str(number), data)
+            by_bytes[bytes(data)] if str(number) not in hints and bytes(data) in by_bytes else decode(str(number), data)
             for number, data in enumerate(args)
         ]
         object.__setattr__(error, "args", tuple(arguments))
@@ -353,7 +357,7 @@ def _replace_text(error: Exception, text: str) -> None:
     object.__setattr__(error, "__class__", type(cls.__name__, (cls,), namespace))
 
 
-def _warn_of_attributes(name: str, problem: str) -> None:
+def _warn_arrives_as_call_failed(name: str, problem: str) -> None:
     _log.warning("%s arrives as CallFailed, because its attributes %s", name, problem)
 
 
@@ -386,15 +390,16 @@ def _type_of(source: str, types: dict[str, Any]) -> Any:
 
 
 def _has_same_classes(value: Any, copy: Any) -> bool:
-    """Return whether equal values also have the same classes. An ``IntEnum`` member equals its number."""
-    ours, theirs = (Counter(map(type, contents(side, into_records=False))) for side in (value, copy))
-    return ours == theirs
+    """Return whether two values contain the same classes. ``==`` cannot tell an ``IntEnum`` member from an int."""
+    value_classes, copy_classes = (Counter(map(type, contents(side, into_records=False))) for side in (value, copy))
+    return value_classes == copy_classes
 
 
 def _annotations(cls: type[Exception]) -> Iterator[tuple[str, Any]]:
     """Yield the annotations of a class's properties, of its constructors' parameters and of the class itself.
 
-    Each name comes with its type, or with the error raised in resolving it. If a name repeats, the last one counts.
+    Each item is ``(name, type)``, or ``(name, error)`` if the annotation cannot be resolved. A later item overrides an
+    earlier one with the same name.
     """
     for name, member in inspect.getmembers(cls, lambda member: isinstance(member, property)):
         yield from ((name, hint) for part, hint in _resolved_annotations(member.fget) if part == "return")
@@ -457,8 +462,8 @@ def _log_traceback(message: str, error: BaseException) -> None:
 
 
 def _shortened(text: str) -> str:
-    rest = len(text) - LOGGED_CHARACTERS_MAX
-    return text if rest <= 0 else f"{text[:LOGGED_CHARACTERS_MAX]}... ({rest:,} more characters)"
+    excess = len(text) - LOGGED_CHARACTERS_MAX
+    return text if excess <= 0 else f"{text[:LOGGED_CHARACTERS_MAX]}... ({excess:,} more characters)"
 
 
 def _text_of(error: BaseException) -> str:

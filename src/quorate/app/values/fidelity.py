@@ -1,8 +1,8 @@
 """Compares a value with its decoded copy, so that a sender can refuse a value that would arrive changed.
 
 Not every difference is a change. A ``dict`` passed for a dataclass is converted as the annotation asks, ``Any`` arrives
-as plain data, and validators may rewrite a field. Only two things count as changes: a value loses its type although
-that type is declared, or decoding does not set a field.
+as plain data, and validators may rewrite a field. Only two things count as changes: a value of a declared type comes
+back as another type, or decoding does not set a field.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ _COLLECTIONS: Final = (list, tuple, deque, set, frozenset)
 
 
 def may_change(annotation: Any) -> bool:
-    """Return whether a value of this type can arrive changed. Values of all other types need no check."""
+    """Return whether encoding and decoding can change a value of this type. If not, its values need no check."""
     for kinds, is_pydantic in parts(annotation):
         classes = [class_of(kind) for kind in kinds if kind is not types.NoneType]
         if is_pydantic and len(classes) > 1 and not all(cls in SCALARS or cls is Literal for cls in classes):
@@ -117,12 +117,12 @@ def _changes(value: Any, copy: Any, kinds: list[Any]) -> Iterator[str]:
         yield from _changed_members(value, copy, item_kinds(kinds, 0))
     elif isinstance(value, _COLLECTIONS) and isinstance(copy, _COLLECTIONS) and len(value) == len(copy):
         is_tuple = isinstance(copy, tuple)
-        items = item_kinds(kinds, 0)
+        item_types = item_kinds(kinds, 0)
         if not is_tuple and sorted(map(id, map(type, value))) == sorted(map(id, map(type, copy))):
             # Validators may reorder a list, so pair the items by type.
             value, copy = (sorted(both, key=lambda item: id(type(item))) for both in (value, copy))
         for position, (item, copied) in enumerate(zip(value, copy, strict=True)):
-            changes = list(_changes(item, copied, item_kinds(kinds, position) if is_tuple else items))
+            changes = list(_changes(item, copied, item_kinds(kinds, position) if is_tuple else item_types))
             # Report no change for an item that is merely at another position of the list, as after a validator's sort.
             if changes and (is_tuple or is_equal(item, copied) or not any(is_equal(item, other) for other in copy)):
                 yield from changes
@@ -135,8 +135,8 @@ def _has_lost_class(value: Any, copy: Any, kinds: list[Any]) -> bool:
     if any(value is literal for kind in kinds if class_of(kind) is Literal for literal in get_args(kind)):
         return True
     classes = list(map(class_of, kinds))
-    declared = next((base for base in type(value).__mro__[:-1] if base in classes), None)
-    return declared is not None and declared is not type(copy)
+    declared_class = next((base for base in type(value).__mro__[:-1] if base in classes), None)
+    return declared_class is not None and declared_class is not type(copy)
 
 
 def _changed_fields(value: Any, copy: Any, kinds: list[Any]) -> Iterator[str]:
@@ -161,8 +161,8 @@ def _is_computed(record: Any, field: Field) -> bool:
     code = getattr(getattr(record, "__post_init__", None), "__code__", None)
     if code is None:
         return False
-    is_set = field.factory is None and not is_equal(getattr(record, field.name, field.default), field.default)
-    return is_set or field.name in (*code.co_names, *code.co_consts)
+    is_non_default = field.factory is None and not is_equal(getattr(record, field.name, field.default), field.default)
+    return is_non_default or field.name in (*code.co_names, *code.co_consts)
 
 
 def _changed_items(value: dict[Any, Any], copy: dict[Any, Any], kinds: list[Any]) -> Iterator[str]:
@@ -174,24 +174,24 @@ def _changed_items(value: dict[Any, Any], copy: dict[Any, Any], kinds: list[Any]
     if any(len(members(key)) > 1 for kind in kinds for key in get_args(kind)[:1]):
         yield from _changed_members(value, copy, item_kinds(kinds, 0))
     typed_dict_fields = {field.name: members(field.annotation) for kind in kinds for field in fields_of(kind)}
-    items = item_kinds(kinds, 1)
+    value_types = item_kinds(kinds, 1)
     for key, item in value.items():
         if key in copy:
-            yield from _changes(item, copy[key], typed_dict_fields.get(key, items))
+            yield from _changes(item, copy[key], typed_dict_fields.get(key, value_types))
 
 
 def _changed_members(value: Iterable[Any], copy: Any, kinds: list[Any]) -> Iterator[str]:
-    """Compare the items of sets, or the keys of dicts. They have no order by which to pair them."""
+    """Compare the items of two sets, or the keys of two dicts. These cannot be paired by position."""
     candidates = [item for item in copy if item not in value] or list(copy)
-    for lost in (item for item in value if item not in copy):
-        changes = [next(_changes(lost, item, kinds), None) for item in candidates[:8]]
+    for lost_item in (item for item in value if item not in copy):
+        changes = [next(_changes(lost_item, item, kinds), None) for item in candidates[:8]]
         if changes and all(changes):
             yield from filter(None, changes[:1])
 
 
 def _has_same_default(value: defaultdict[Any, Any], copy: defaultdict[Any, Any]) -> bool:
-    ours, theirs = value.default_factory, copy.default_factory
-    return ours is theirs or ours is None or (theirs is not None and is_equal(ours(), theirs()))
+    factory, new_factory = value.default_factory, copy.default_factory
+    return factory is new_factory or factory is None or (new_factory is not None and is_equal(factory(), new_factory()))
 
 
 def item_kinds(kinds: list[Any], position: int) -> list[Any]:

@@ -1,8 +1,8 @@
-"""Tells the receiver of a value which fields its pydantic models have generated, such as an id from ``uuid4``.
+"""Tells a value's receiver which fields of pydantic models were filled by a ``default_factory``, such as ``uuid4``.
 
-A generated value is sent like any other, so the receiver would take it for one that the caller has set. The ``start``
-of a workflow must tell the two apart, because a repeated request may carry a different generated value. So its sender
-adds the paths of the generated fields.
+Such a *generated* value is sent like any other, so to the receiver it looks as if the caller had set it. A workflow's
+``start`` compares the input of a repeated request with the first input, and must ignore generated values, which may
+differ each time. So the sender of ``start`` appends the paths of the generated fields to the arguments.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ __all__ = ["generated_paths", "is_generated", "mark_generated", "may_be_generate
 class _FieldsSet(set[str]):
     """The ``model_fields_set`` of a decoded pydantic model. ``generated`` names the fields that a factory has filled.
 
-    Those names are not added to the set itself, because stored digests depend on the set's items.
+    Those names are not added to the set itself, because its items affect the model's digest, which is stored.
     """
 
     generated: frozenset[str] = frozenset()
@@ -48,9 +48,9 @@ def generated_paths(value: Any) -> list[str]:
 
 def mark_generated(value: Any, paths: Iterable[str]) -> None:
     """Make :func:`is_generated` true for the fields of a decoded value that have these paths."""
-    wanted = set(paths)
+    wanted_paths = set(paths)
     for path, record, name in _fields_with_factories(value, ""):
-        if path in wanted and models.is_model(type(record)):
+        if path in wanted_paths and models.is_model(type(record)):
             fields_set = _FieldsSet(record.model_fields_set)
             fields_set.generated = getattr(record.model_fields_set, "generated", fields_set.generated) | {name}
             object.__setattr__(record, "__pydantic_fields_set__", fields_set)

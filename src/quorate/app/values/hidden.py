@@ -1,8 +1,9 @@
-"""Decides what a value looks like to the outside: to an HTTP client, in a command's output, and in the console. No I/O.
+"""Hides the private parts of a value from HTTP clients, from the output of commands, and from the console. No I/O.
 
-Three things are *hidden*: a secret of pydantic, an excluded field, and a field that the declared class lacks, such as
-one of a subclass. The codec stores and sends all of them. :func:`mark` notes in the encoded value where they are, and
-:func:`conceal` takes them out, also in a process that does not have the app's code.
+Three things are *hidden*: a pydantic secret such as ``SecretStr``, a field with ``exclude=True`` or ``exclude_if``, and
+a field that the declared class lacks, such as one that a subclass adds. The codec stores and sends all of them.
+:func:`mark` notes in the encoded value where they are, and :func:`conceal` masks or removes them, even in a process
+that does not have the app's code.
 """
 
 from __future__ import annotations
@@ -71,8 +72,8 @@ def _takes_anything(kind: Any) -> bool:
 class _Field(NamedTuple):
     """A field of a record.
 
-    ``conditions`` has an entry for each class that excludes the field: its ``exclude_if`` function, or None if the
-    class always excludes it.
+    In a union, several classes may have this field. ``conditions`` has an entry for each class that excludes it: its
+    ``exclude_if`` function, or None if the class always excludes it.
     """
 
     name: str
@@ -100,11 +101,11 @@ class _TypeNode:
         self.is_secret: Final = any(map(models.is_secret, self.classes))
         mappings = [kind for kind in kinds if kind not in self._records and _is_mapping(class_of(kind))]
         self.is_open: Final = not kinds or any(map(_takes_anything, kinds + item_kinds(mappings, 1)))
-        """Whether any value is accepted here, or as a value of a dict here."""
+        """Whether this position accepts any value, as ``Any`` does, or is a dict whose values can be anything."""
         self.accepts_mask: Final = not kinds or any(
             cls in (Any, object) or type(cls) is TypeVar for cls in self.classes
         )
-        """Whether the mask, which is a string, can be decoded here in place of a map or an array."""
+        """Whether the string ``MASK`` can replace a map or an array at this position, and still be decoded."""
         self._takes_any_key = self.is_open or bool(mappings) or any(map(sends_other_keys, self._declared))
         self.keeps_extras: Final = any(map(_keeps_extras, self.classes))
         """Whether a pydantic model here has ``extra="allow"``."""
@@ -134,7 +135,7 @@ class _TypeNode:
 
     @functools.cached_property
     def fields(self) -> dict[Any, _Field]:
-        """The fields of the records by their keys. In a union, a field is hidden if any member hides it."""
+        """The fields of this node's record types, by key. In a union, a field is hidden if any member hides it."""
         by_key: dict[Any, list[Any]] = {}
         for kind in self._records:
             for field in fields_of(kind):
@@ -155,7 +156,7 @@ class _TypeNode:
         return keys | {0 if config.array_like else config.tag_field for config in configs if config.tag is not None}
 
     def is_undeclared(self, key: Any) -> bool:
-        """Return whether decoding would drop a key or a position, because no declared record has it."""
+        """Return whether decoding would drop this map key or array index, because no declared class has it."""
         if not self._declared or self._takes_any_key or key in self._declared_keys:
             return False
         return any(type(other) is type(key) for other in self._declared_keys) or not self._declared_keys
@@ -193,20 +194,20 @@ def mark_dump(model: Any, dumped: Any, encode: Callable[[Any], bytes]) -> Any:
 
     Returns the marked encoding as ``Raw``, or ``dumped`` itself if there is nothing to hide.
     """
-    declares_hidden, may_have_hidden = _declares_or_may_have_hidden(model.__class__)
-    if not (declares_hidden or (may_have_hidden and _has_hidden(model))):
+    declares_hidden, may_have_hidden = _classify_hidden_parts(model.__class__)
+    if not (declares_hidden or (may_have_hidden and _has_hidden_parts(model))):
         return dumped
     data = encode(dumped)
     return msgspec.Raw(_mark(data, _node_of(model.__class__), model, True) or data)
 
 
 def create_marking_function(annotation: Any) -> Callable[[bytes, Any], bytes] | None:
-    """Return a function ``(data, value)`` that calls :func:`mark` for this type, or None if it has nothing to hide."""
+    """Return a function ``(data, value)`` that calls :func:`mark` for a type, or None if the type hides nothing."""
     classes = _classes_in(annotation)
     if any(map(_declares_hidden_parts, classes)):
         return lambda data, value: mark(data, annotation, value)
-    # Only the fields that a subclass adds may need hiding. Searching the bytes for their names is much faster than
-    # visiting each record.
+    # The declared classes hide nothing, so only the fields that a subclass adds may need hiding. Searching the bytes
+    # for those field names is much faster than visiting each object in the value.
     names = {key.encode() if isinstance(key, str) else b"" for cls in classes for key in _keys_of_subclasses(cls)}
     if not names:
         return None
@@ -232,10 +233,11 @@ def _keys_of_subclasses(cls: Any) -> Iterator[str | int]:
 
 
 @functools.lru_cache(maxsize=1024)
-def _declares_or_may_have_hidden(cls: Any) -> tuple[bool, bool]:
+def _classify_hidden_parts(cls: Any) -> tuple[bool, bool]:
     """Return two flags: whether a class declares secrets or excluded fields, and whether it may hold undeclared ones.
 
-    Undeclared ones can be in a field that accepts any value, in an extra field, or in an instance of a subclass.
+    Undeclared secrets and excluded fields can be in a field that accepts any value, in a pydantic extra field, or in an
+    instance of a subclass.
     """
     classes = _classes_in(cls)
     has_subclasses = any(is_record(inner) and inner.__subclasses__() for inner in classes[1:])
@@ -244,12 +246,12 @@ def _declares_or_may_have_hidden(cls: Any) -> tuple[bool, bool]:
 
 @functools.lru_cache(maxsize=4096)
 def _inspect_class(cls: Any) -> tuple[bool, tuple[str, ...]]:
-    """Return whether a class declares secrets or excluded fields, and the names of the attributes to search."""
+    """Return whether a class declares secrets or excluded fields, and which attributes to search for more."""
     extras = ("__pydantic_extra__",) if _keeps_extras(cls) else ()
     return any(map(_declares_hidden_parts, _classes_in(cls))), (*(field.name for field in fields_of(cls)), *extras)
 
 
-def _has_hidden(value: Any) -> bool:
+def _has_hidden_parts(value: Any) -> bool:
     """Return whether a value contains an instance of a class that declares secrets or excluded fields."""
     pending, seen = [value], set()
     for part in pending:
@@ -272,8 +274,8 @@ def _has_hidden(value: Any) -> bool:
 def _mark(data: bytes, node: _TypeNode, value: Any, is_in_dump: bool) -> bytes | None:
     """Return ``data`` with its secrets and excluded fields marked.
 
-    Returns None for a secret that cannot be marked, such as a float. The caller then marks its key or its container.
-    ``is_in_dump`` is true if pydantic's dump of a model produced ``data``.
+    Returns None for a secret that cannot be marked, such as a float. The caller then marks the secret's map key, or the
+    whole container, instead. ``is_in_dump`` is true if pydantic's dump of a model produced ``data``.
     """
     cls = type(value)
     if (cls in SCALARS and not node.is_secret) or marks.is_secret(data):
@@ -292,8 +294,8 @@ def _mark(data: bytes, node: _TypeNode, value: Any, is_in_dump: bool) -> bytes |
         marked = _mark_pairs(marks.pairs_of(data), node, value, is_in_dump)
     elif marks.is_array(data):
         marked = _mark_items(marks.items_of(data), node, value, is_in_dump)
-    else:  # a serializer may have turned a record with secrets into text
-        marked = None if _has_hidden(value) else data
+    else:  # a serializer may have turned an object with secrets into a string
+        marked = None if _has_hidden_parts(value) else data
     return marked or marks.mark_secret(data)
 
 
@@ -306,21 +308,21 @@ def _mark_items(items: list[bytes], node: _TypeNode, value: Any, is_in_dump: boo
         if (field := node.fields.get(position)) is not None:
             inner, part = field.node, getattr(value, field.name, part)
         marked.append(marks.mark_secret(item) if node.is_undeclared(position) else _mark(item, inner, part, is_in_dump))
-    if None in marked or (marked == items and UNKNOWN in values[:1] and not node.fields and _has_hidden(value)):
+    if None in marked or (marked == items and UNKNOWN in values[:1] and not node.fields and _has_hidden_parts(value)):
         return None
     return marks.build_array(filter(None, marked))
 
 
 def _mark_pairs(pairs: list[tuple[bytes, bytes]], node: _TypeNode, value: Any, is_in_dump: bool) -> bytes | None:
     is_dict = isinstance(value, dict)
-    if node.item(0).is_secret or (is_dict and _has_hidden(list(value))):
+    if node.item(0).is_secret or (is_dict and _has_hidden_parts(list(value))):
         return None
-    in_order = list(value.values()) if is_dict and len(value) == len(pairs) else [UNKNOWN] * len(pairs)
-    named = value if is_dict else getattr(value, "__pydantic_extra__", None) or {}
+    values_in_order = list(value.values()) if is_dict and len(value) == len(pairs) else [UNKNOWN] * len(pairs)
+    values_by_name = value if is_dict else getattr(value, "__pydantic_extra__", None) or {}
     marked = []
-    for (key, item), part in zip(pairs, in_order, strict=True):
+    for (key, item), part in zip(pairs, values_in_order, strict=True):
         name = marks.name_of(key)
-        field, part = node.fields.get(name), part if name is None else named.get(name, part)
+        field, part = node.fields.get(name), part if name is None else values_by_name.get(name, part)
         if field is not None and not is_dict:
             part = getattr(value, field.name, UNKNOWN)
         new_key: bytes | None = key
@@ -328,8 +330,8 @@ def _mark_pairs(pairs: list[tuple[bytes, bytes]], node: _TypeNode, value: Any, i
             field is not None and any(_is_excluded_by(condition, part) for condition in field.conditions)
         ):
             new_key, new_item = marks.mark_excluded(key), item
-        elif field is None and part is UNKNOWN and is_in_dump and _has_hidden(value):
-            # A serializer has added this key, which may hold a hidden value.
+        elif field is None and part is UNKNOWN and is_in_dump and _has_hidden_parts(value):
+            # A pydantic serializer has added this key, and may have copied a secret or an excluded field into it.
             return None
         elif (inner := _mark(item, node.item(1) if field is None else field.node, part, is_in_dump)) is not None:
             new_item = inner
@@ -354,11 +356,11 @@ def conceal(data: bytes | msgspec.Raw, annotation: Any = Any, *, shows_names: bo
     """Return an encoded value with a mask for each secret, and without its excluded fields.
 
     With an ``annotation``, only the parts that accept any value (such as ``Any``) are changed, so the result can still
-    be decoded as that type. With ``shows_names``, an excluded field keeps its name, and its value is masked.
+    be decoded as ``annotation``. With ``shows_names``, an excluded field keeps its name, and its value is masked.
     """
     try:
         return _conceal(bytes(data), _node_of(annotation), shows_names, False)
-    except (msgspec.DecodeError, UnicodeError, RecursionError):  # damaged, or too deep to find its hidden parts
+    except (msgspec.DecodeError, UnicodeError, RecursionError):  # invalid or too deeply nested: mask all of it
         return _MASK
 
 
@@ -411,8 +413,8 @@ def _conceal(data: bytes, node: _TypeNode | None, shows_names: bool, is_in_secre
 def _inner_node(node: _TypeNode, key: Any, position: int) -> _TypeNode | None:
     """Return the node of a field or an item, or None if no annotation describes it.
 
-    A part without an annotation was added by a pydantic serializer. It must stay unchanged, because a validator may
-    need it.
+    A part without an annotation was added by a pydantic serializer. That part must stay unchanged, because the model's
+    validator may need it when decoding.
     """
     if node.is_open or (node.keeps_extras and key not in node.fields):
         return _node_of(Any)

@@ -1,6 +1,6 @@
-"""Stored values as JSON, and the one reader of JSON for the command line and for HTTP. Pure.
+"""Converts stored values to and from JSON. The command line and the HTTP API both read JSON only here. No I/O.
 
-MessagePack has types that JSON lacks. Each becomes an object with one member whose name begins with a dollar sign:
+MessagePack has types that JSON lacks. Their values become objects whose only key is a *tag* like ``$bytes``:
 
 >>> data = msgspec.msgpack.encode({"photo": b"\\xff", "votes": {7: math.inf}})
 >>> to_json(data)
@@ -45,7 +45,7 @@ __all__ = [
 ]  # fmt: skip
 
 Position: TypeAlias = tuple[str | int, ...]
-"""The fields and indexes that lead into a value."""
+"""The path to a part of a value, as field names and list indexes."""
 
 TEST_DECODES_MAX: Final = 100
 """The most extra decodes that ``_Reader`` spends on one value.
@@ -95,15 +95,15 @@ class Number(float):
 
     @property
     def is_exact(self) -> bool:
-        """Whether the float can be printed with the digits that were typed."""
+        """Whether the float has lost none of the digits in ``text``: printing it can reproduce them."""
         if not self.is_in_range or not self:
             return self.is_in_range
-        typed = Decimal(self.text)
-        return typed in (Decimal(repr(self)), Decimal(f"{self:.{len(typed.as_tuple().digits)}g}"))
+        written = Decimal(self.text)
+        return written in (Decimal(repr(self)), Decimal(f"{self:.{len(written.as_tuple().digits)}g}"))
 
     @property
     def loss(self) -> str:
-        """The message for a number that is not exact."""
+        """The error message for a number that would lose digits as a float."""
         return (
             f'the number {self.text} would become the float {self!r}; write "{self.text}" in double quotes for a '
             f'Decimal, or {{"$float": "{self.text}"}} to round it'
@@ -111,7 +111,7 @@ class Number(float):
 
 
 def to_json(data: bytes | msgspec.Raw) -> Any:
-    """Return a stored value in the types of JSON."""
+    """Decode a stored value into data that ``json.dumps()`` accepts."""
     try:
         return _tagged(msgspec.msgpack.decode(data))
     except (msgspec.DecodeError, TypeError, RecursionError):  # such as a dict whose keys are structs
@@ -119,7 +119,7 @@ def to_json(data: bytes | msgspec.Raw) -> Any:
 
 
 def show(data: bytes | msgspec.Raw, *, has_encoded_values: bool = False) -> Any:
-    """Return a stored value for an operator: in the types of JSON, and with secrets and excluded fields masked.
+    """Like :func:`to_json`, but mask secrets and excluded fields, so that the value can be shown to an operator.
 
     Pass ``has_encoded_values`` for one of Quorate's own records, which hold the app's encoded values as bytes.
     """
@@ -147,7 +147,7 @@ def _tagged(value: Any) -> Any:
 
 
 def from_json(value: Any) -> bytes:
-    """Return the stored form of a value. Raises InvalidArgument."""
+    """Encode parsed JSON as MessagePack, which undoes :func:`to_json`. Raises InvalidArgument."""
     try:
         return msgspec.msgpack.encode(_untagged(value))
     except (TypeError, ValueError, OverflowError, RecursionError, msgspec.DecodeError) as error:
@@ -211,7 +211,7 @@ def parse_json(text: bytes, *, is_shell: bool = False) -> Any:
 
 
 def parse_word(word: bytes) -> Any:
-    """Parse a word of a command line or of a query. It is text unless it looks like JSON. Raises InvalidArgument.
+    """Parse a shell argument or URL query value: as text, unless it looks like JSON. Raises InvalidArgument.
 
     >>> parse_word(b"anna"), parse_word(b"10115"), parse_word(b'"10115"')
     ('anna', 10115, '10115')
@@ -255,11 +255,11 @@ def _list_parameters(names: list[str]) -> str:
 def read_value(value: Any, annotation: Any, codec: Codec, *, name: str = "", is_shell: bool = False) -> Any:
     """Convert a result of :func:`parse_json` to a type. Raises InvalidField, whose ``field`` begins with ``name``.
 
-    A ``Decimal`` gets the digits that were written. A field that the type would ignore is refused, and so is a number
-    that would be rounded, unless it is declared as a ``float``. Keys of a dict may be numbers in quotes.
+    A ``Decimal`` gets the digits that were written. A field that the type would ignore is refused. A number that would
+    be rounded is refused too, unless it is declared as a ``float``. Numeric keys of a dict may be written as strings.
 
     ``is_shell`` says that the value was typed on a command line, so the hints in errors are quoted for a shell.
-    If it is false, a string given for ``bytes`` is read as Base64, as in a JSON schema.
+    Without ``is_shell``, a string given for ``bytes`` is read as Base64, as in a JSON schema.
     """
     if _has_declared_type(value, annotation):
         return value
@@ -340,8 +340,8 @@ class _Reader:
 
     Only the codec knows what a type does with a value, especially with pydantic and converters. So the reader decodes
     the value, encodes the result again, and compares that with the input. If a number comes back as a string, as for a
-    ``Decimal``, the reader passes its original digits instead. If a field does not come back, the reader decodes the
-    value again with a test string in that field, to find out whether the type ignores the field.
+    ``Decimal``, the reader decodes again with the number's original digits as a string. If a field does not come back,
+    the reader decodes the value again with a test string in that field, to find out whether the type ignores the field.
     """
 
     def __init__(self, annotation: Any, codec: Codec, name: str, is_shell: bool) -> None:
@@ -356,9 +356,9 @@ class _Reader:
         """The cached results of ``_does_text_survive``."""
         self._inner_types: dict[tuple[int, str | int], list[Any]] = {}
         self._pydantic_type_list_ids: set[int] = set()
-        """The ids of the lists in ``_inner_types`` that pydantic decodes.
+        """The ``id()`` of each list in ``_inner_types`` whose types are inside a pydantic model, which decodes them.
 
-        Pydantic reads a string for ``bytes`` as plain text, not as Base64.
+        These types need no ``$bytes`` tag, because pydantic reads a string for ``bytes`` as plain text, not as Base64.
         """
 
     def read(self, written: Any) -> Any:
@@ -376,8 +376,8 @@ class _Reader:
         for position, number in self._numbers.items():
             if position in digits or number.is_exact:
                 continue
-            # A number may be rounded only if it is declared as a float, not as Any. To tell which, decode it as a
-            # string: Any keeps the string, and float does not.
+            # A number may be rounded only if it is declared as a float, not as Any. To tell the two apart, put a string
+            # in the number's place and decode again: Any keeps the string, and float does not.
             is_float = isinstance(reencoded.get(position), float) and not self._does_text_survive(
                 value, position, number.text
             )
@@ -407,18 +407,18 @@ class _Reader:
         if not isinstance(value, dict):
             return value
         is_tagged = len(value) == 1 and value.keys() <= _TAGS
-        declared = _declared_fields(types[0]) if len(types) == 1 and isinstance(types[0], type) else {}
-        if not (is_tagged or declared) and (pairs := _with_number_keys(value, types)):
+        declared_fields = _declared_fields(types[0]) if len(types) == 1 and isinstance(types[0], type) else {}
+        if not (is_tagged or declared_fields) and (pairs := _with_number_keys(value, types)):
             value, is_tagged = {"$map": pairs}, True
         prepared = {}
         for key, item in value.items():
-            if key in declared and _has_declared_type(item, declared[key]):
+            if key in declared_fields and _has_declared_type(item, declared_fields[key]):
                 prepared[key] = item
                 continue
-            inner, at = self._types_inside(types, key), (*position, key)
-            if not (is_tagged or key in declared):
-                self._declaration_ids[at] = id(inner) if inner else _without_indexes(at)
-            prepared[key] = self._prepare(item, inner, at)
+            item_types, at = self._types_inside(types, key), (*position, key)
+            if not (is_tagged or key in declared_fields):
+                self._declaration_ids[at] = id(item_types) if item_types else _without_indexes(at)
+            prepared[key] = self._prepare(item, item_types, at)
         return prepared
 
     def _types_inside(self, types: list[Any], element: str | int) -> list[Any]:
@@ -426,7 +426,8 @@ class _Reader:
 
         ``types`` are the possible types of the whole value.
 
-        The result is cached. So all items of a list get the same list object, whose ``id()`` identifies them later.
+        The result is cached, so all items of a JSON array share one list of types. ``_declaration_ids`` relies on that,
+        because it stores the list's ``id()``.
         """
         if not any(is_record(class_of(kind)) or class_of(kind) is tuple for kind in types) and element not in _TAGS:
             element = "" if isinstance(element, str) else 0
@@ -454,7 +455,7 @@ class _Reader:
             if not path and isinstance(self._annotation, type):
                 problem = problem.replace("Expected `object`", f"Expected `{self._annotation.__name__}`")
             refusal = self._error(path, problem)
-            refusal.field = f"{refusal.field}{_path_inside(error)}".removeprefix(".")
+            refusal.field = f"{refusal.field}{_rest_of_error_path(error)}".removeprefix(".")
             raise refusal from None
 
     def _reencode(self, result: Any) -> dict[Position, Any]:
@@ -493,7 +494,7 @@ class _Reader:
                 raise _invalid(field, f"unknown field {field}: {advice}")
 
     def _quoting_hint(self, written: Any, error: str) -> str:
-        """Return advice if text, such as a postal code, was written as another type of JSON."""
+        """Return advice on quoting if a string was expected, but a value such as a postal code was written unquoted."""
         if self._is_shell and not isinstance(written, (str, list, dict)):
             text = written.text if isinstance(written, Number) else json.dumps(written)
             with contextlib.suppress(InvalidField):
@@ -531,7 +532,7 @@ def _takes_only_integers(types: list[Any]) -> bool:
 
 
 def _with_number_keys(value: dict[str, Any], types: list[Any]) -> list[list[Any]]:
-    """Return an object's pairs with their keys parsed, if the keys are declared as numbers, and else an empty list."""
+    """If a dict's keys are declared as numbers, return its pairs with the keys parsed. Otherwise return ``[]``."""
     if any(is_record(class_of(kind)) for kind in types) or not _are_all_subclasses(item_kinds(types, 0), (int, float)):
         return []
     with contextlib.suppress(ValueError):
@@ -548,16 +549,16 @@ def _is_encodable(part: Any) -> bool:
     return False
 
 
-def _path_inside(error: msgspec.DecodeError) -> str:
+def _rest_of_error_path(error: msgspec.DecodeError) -> str:
     """Return the end of the path to an invalid field, which msgspec's error leaves out.
 
-    The path in that error does not lead into a pydantic model, and does not include a missing or unknown field.
+    msgspec's path stops at a pydantic model, and omits the name of a missing or unknown field.
     """
     if hasattr(cause := error.__cause__ and error.__cause__.__context__, "errors"):
         has_few_errors = cause.error_count() <= models.VALIDATION_ERRORS_MAX  # type: ignore[union-attr]
         return _format_position(cause.errors()[0]["loc"]) if has_few_errors else ""  # type: ignore[union-attr]
-    named = re.match(r"Object (?:missing required|contains unknown) field `(.*?)`", str(error))
-    return f".{named[1]}" if named else ""
+    field_match = re.match(r"Object (?:missing required|contains unknown) field `(.*?)`", str(error))
+    return f".{field_match[1]}" if field_match else ""
 
 
 def _digits_of_decimals(numbers: Mapping[Position, Number], reencoded: Mapping[Position, Any]) -> dict[Position, str]:
@@ -565,15 +566,15 @@ def _digits_of_decimals(numbers: Mapping[Position, Number], reencoded: Mapping[P
 
     List indexes are ignored when matching positions, because a set may come back in another order.
     """
-    texts = set()
+    numeric_strings = set()
     for position, part in reencoded.items() if numbers else ():
         if isinstance(part, str):
             with contextlib.suppress(ValueError):
-                texts.add((_without_indexes(position), float(part)))
+                numeric_strings.add((_without_indexes(position), float(part)))
     return {
         position: number.text
         for position, number in numbers.items()
-        if (_without_indexes(position), float(number)) in texts
+        if (_without_indexes(position), float(number)) in numeric_strings
         and not isinstance(reencoded.get(position), (int, float))
     }
 
@@ -585,18 +586,18 @@ def _parts(value: Any, position: Position = ()) -> Iterator[tuple[Position, Any]
             yield from _parts(item, (*position, element))
 
 
-def _replaced(value: Any, parts: Mapping[Position, Any], position: Position = ()) -> Any:
-    if position in parts:
-        return parts[position]
+def _replaced(value: Any, replacements: Mapping[Position, Any], position: Position = ()) -> Any:
+    if position in replacements:
+        return replacements[position]
     if isinstance(value, dict):
-        return {name: _replaced(item, parts, (*position, name)) for name, item in value.items()}
+        return {name: _replaced(item, replacements, (*position, name)) for name, item in value.items()}
     if isinstance(value, list):
-        return [_replaced(item, parts, (*position, index)) for index, item in enumerate(value)]
+        return [_replaced(item, replacements, (*position, index)) for index, item in enumerate(value)]
     return value
 
 
 def _without_indexes(position: Position) -> Position:
-    """Return a position without its indexes."""
+    """Return a position with only its field names, so that all items of a list have the same position."""
     return tuple(element for element in position if isinstance(element, str))
 
 
@@ -622,7 +623,7 @@ def key_of(document: dict[str, Any], name: str = "key") -> bytes:
 
 
 def timestamp(seconds: float) -> str:
-    """Format a time.
+    """Format a Unix time as ISO 8601 in UTC.
 
     >>> timestamp(1.5)
     '1970-01-01T00:00:01Z'

@@ -1,11 +1,12 @@
-"""Marks secrets and excluded fields in MessagePack data, so that they can be hidden without knowing its type.
+"""Marks secrets and excluded fields in MessagePack data, so that they can be hidden without knowing any types.
 
-MessagePack has several forms for most values, and msgspec always writes the shortest. A *mark* is a longer form, so
-every decoder, and every release of Quorate, reads a marked value like any other:
+MessagePack has several forms for most values, and msgspec always writes the shortest. To *mark* a value is to write it
+in a longer form than it needs. That is still valid MessagePack, so every decoder, and every release of Quorate, reads a
+marked value like any other. The marks are:
 
-* A secret is text, bytes, an array or a map with a length of 32 bits, or a signed integer of 64 bits.
-* The name of an excluded field has a length of 32 bits.
-* The name of a field has a length of 16 bits if its value is a secret without a longer form, such as a float.
+* A secret string, bytes, array or map has a 32-bit length header. A secret integer is written as an int64.
+* The map key of an excluded field has a 32-bit length header.
+* A secret such as a float has no longer form, so its map key gets a 16-bit length header instead.
 
 Marks are stored, so their meaning must never change.
 
@@ -70,9 +71,9 @@ def _parse(data: bytes) -> tuple[bytes, int, bytes]:
     The type byte is the one that MessagePack uses for that type with a 32-bit length: ``_TEXT_32`` for any string, for
     example. It is ``b""`` for a type without a length, such as a number.
     """
-    form, size = _HEADER_BY_FIRST_BYTE.get(data[0], (b"", 0))
-    length = int.from_bytes(data[1 : 1 + size], "big") if size else data[0] & (0x1F if form == _TEXT_32 else 0x0F)
-    return form, length, data[1 + size :]
+    type_byte, size = _HEADER_BY_FIRST_BYTE.get(data[0], (b"", 0))
+    length = int.from_bytes(data[1 : 1 + size], "big") if size else data[0] & (0x1F if type_byte == _TEXT_32 else 0x0F)
+    return type_byte, length, data[1 + size :]
 
 
 def is_array(data: bytes) -> bool:
@@ -99,8 +100,8 @@ def pairs_of(data: bytes) -> list[tuple[bytes, bytes]]:
 
 def name_of(key: bytes) -> str | None:
     """Return the text of a key, or None if it is of another type."""
-    form, _, contents = _parse(key)
-    return contents.decode() if form == _TEXT_32 else None
+    type_byte, _, contents = _parse(key)
+    return contents.decode() if type_byte == _TEXT_32 else None
 
 
 def build_array(items: Iterable[bytes]) -> bytes:
@@ -119,7 +120,7 @@ def build_map(pairs: list[tuple[bytes, bytes]]) -> bytes:
 
 
 def may_have_marks(data: bytes) -> bool:
-    """Return False if an encoded value certainly has no part that is marked as secret or excluded."""
+    """Return whether an encoded value may have a part that is marked as secret or excluded. Only False is certain."""
     return _ANY_MARK.search(data) is not None
 
 
@@ -131,8 +132,8 @@ def mark_secret(data: bytes) -> bytes | None:
     if data[0] in _INTEGER_FIRST_BYTES:
         number: int = msgspec.msgpack.decode(data)
         return _INT_64 + number.to_bytes(8, "big", signed=True) if -(1 << 31) <= number < 1 << 63 else None
-    form, length, contents = _parse(data)
-    return form + length.to_bytes(4, "big") + contents if form and length < 1 << 16 else None
+    type_byte, length, contents = _parse(data)
+    return type_byte + length.to_bytes(4, "big") + contents if type_byte and length < 1 << 16 else None
 
 
 def is_secret(data: bytes) -> bool:
@@ -158,8 +159,8 @@ def mark_name_of_secret(name: bytes) -> bytes | None:
 
     Returns None if the key is not a string, or is too long to be marked.
     """
-    form, length, contents = _parse(name)
-    return _TEXT_16 + length.to_bytes(2, "big") + contents if form == _TEXT_32 and length < 1 << 8 else None
+    type_byte, length, contents = _parse(name)
+    return _TEXT_16 + length.to_bytes(2, "big") + contents if type_byte == _TEXT_32 and length < 1 << 8 else None
 
 
 def is_name_of_secret(name: bytes) -> bool:
@@ -168,7 +169,7 @@ def is_name_of_secret(name: bytes) -> bool:
 
 
 def copy_marks(data: bytes, old_data: bytes) -> bytes:
-    """Return ``data`` with each part marked as secret or excluded that is so marked in ``old_data``.
+    """Return ``data`` with the marks for secrets and excluded fields copied from the matching parts of ``old_data``.
 
     ``old_data`` is an earlier encoding of the same value.
     """

@@ -1,10 +1,10 @@
-"""Compares the arguments of a call with those of an earlier call, although their classes may have changed. Pure.
+"""Compares the arguments of a call with those of an earlier call, even if their classes have changed. No I/O.
 
 A digest of all arguments changes when a class gains or loses a field. So a *shape* has one digest for each *column*
-instead. A column is a field such as ``order.items.price``, with all its values and their locations. Two shapes match if
-their common columns are equal, and if each column that only the newer one has contains nothing but defaults. A column
-that only the older one has is ignored, because its field has been removed. The size of a shape depends on the types,
-not on the number of items.
+instead. A column is a field such as ``order.items.price``, with its value in every list item or dict entry, and the
+index or key of each. Two shapes match if their common columns are equal, and if each column that is only in the newer
+shape holds only default values. A column that is only in the older shape is ignored, because its field has been
+removed. The size of a shape depends on the types, not on the number of items.
 
 A value is *varying* if it is encoded differently each time, as by a converter that encrypts it. Its digest cannot be
 compared. So its column records only its location, and the shape keeps its bytes, which are decoded for a comparison.
@@ -38,8 +38,8 @@ __all__ = ["OldDigestTest", "Shapes", "has_default", "has_varying", "is_comparab
 COLUMNS_MAX: Final = 200
 """The most columns (fields of the arguments) for which a shape stores separate digests.
 
-With more, it stores only one overall digest. It then still matches after a field is added, but not after one is
-removed.
+With more columns, the shape stores only one overall digest. Such a shape still matches after a field is added, but not
+after one is removed.
 """
 GENERATED_FIELDS_MAX: Final = 16
 """The most fields that a shape lists as filled by a model's ``default_factory``."""
@@ -49,22 +49,22 @@ VARYING_BYTES_MAX: Final = 4096
 Values beyond this limit are not compared.
 """
 GUESSES_MAX: Final = 256
-"""How many earlier versions of the types are tried against a digest that was stored without a shape."""
+"""The most guesses at an earlier version of the argument types, to match a digest that was stored without a shape."""
 GUESSES_MIN: Final = 16
 GUESS_BUDGET_BYTES: Final = 1 << 20
-"""The budget of bytes for all guesses. Large arguments get fewer guesses, because each guess hashes all of them."""
+"""The bytes to hash for all guesses together. Each guess hashes all arguments, so large ones get fewer guesses."""
 _KEY_BYTES: Final = 4
 _DIGEST_BYTES: Final = 6
 _ABSENT: Final = msgspec.msgpack.Ext(0, b"")
-"""Stands for a value that the caller did not set, or that a model generated."""
+"""Stands for a value that the caller did not set, or that a model's ``default_factory`` generated."""
 _SETS: Final = (set, frozenset)
 _SEQUENCES: Final = (list, tuple, deque)
 
 OldDigestTest: TypeAlias = Callable[[models.Omit, models.Omit], bool]
 """A function that returns whether the arguments match a stored digest.
 
-It takes two predicates of a record and a field name: whether a ``default_factory`` filled the field, and whether the
-earlier version of the class lacked the field.
+It takes two predicates, each called as ``predicate(record, field_name)``. The first says whether a ``default_factory``
+filled the field, and the second whether the earlier version of the class lacked the field.
 """
 _Location: TypeAlias = tuple[int | bytes, ...]
 """The positions in lists and the keys in dicts that lead to a value."""
@@ -76,7 +76,7 @@ _is_record: Final[Callable[[Any], bool]] = functools.lru_cache(maxsize=4096)(is_
 class _Varying(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """A value that is encoded differently each time, as with encryption. It is stored whole, not as a digest.
 
-    If ``field`` is set, ``data`` is the whole model, because only its serializer encodes that field.
+    If ``field`` is set, ``data`` is the whole pydantic model, because only the model can serialize that field.
     """
 
     column: bytes
@@ -89,8 +89,8 @@ class _Varying(msgspec.Struct, array_like=True, frozen=True, gc=False):
 class _Shape(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """The stored form of a shape.
 
-    ``defaults`` has the key and the digest of each column that contains only default values. ``given`` has the same for
-    all other columns.
+    A *column* is one field of the arguments. ``defaults`` concatenates the key (a hash of the name) and the digest of
+    each column that contains only default values. ``given`` does the same for all other columns.
     """
 
     digest: bytes
@@ -101,16 +101,16 @@ class _Shape(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """Hashes of the names of the model fields that a ``default_factory`` has filled."""
 
 
-class _FullShape(_Shape, frozen=True, gc=False):
+class _ShapeWithVarying(_Shape, frozen=True, gc=False):
     """A shape that also stores the values that are encoded differently each time, such as encrypted ones.
 
-    Only a shape with such values is stored in this form. Earlier releases ignore the last field.
+    Only a shape with such values is stored in this form. Earlier releases of Quorate ignore the field ``varying``.
     """
 
     varying: tuple[_Varying, ...] | None = None
 
 
-_decode: Final = msgspec.msgpack.Decoder(_FullShape).decode
+_decode: Final = msgspec.msgpack.Decoder(_ShapeWithVarying).decode
 
 
 def is_comparable_without_shape(annotation: Any) -> bool:
@@ -175,7 +175,7 @@ def has_varying(shape: bytes) -> bool:
 
 
 def _varying_of(shape: _Shape) -> tuple[_Varying, ...] | None:
-    return shape.varying if isinstance(shape, _FullShape) else None
+    return shape.varying if isinstance(shape, _ShapeWithVarying) else None
 
 
 def _group_by_location(values: Sequence[_Varying]) -> dict[tuple[bytes, bytes], list[_Varying]]:
@@ -213,7 +213,7 @@ def has_default(record: Any, name: str) -> bool:
 
 
 class _FieldLayout(NamedTuple):
-    """A field of a record. Its column's name is that of the record's column plus ``suffix``."""
+    """A field of a record. The name of the field's column is the name of the record's column plus ``suffix``."""
 
     field: Field
     suffix: str
@@ -267,7 +267,7 @@ class _TypeNode:
         return f"<{next((values[0] for _, values in _literal_fields(fields) if len(values) == 1), cls.__name__)}>"
 
     def record_of(self, value: dict[Any, Any]) -> Any:
-        """Return the class that fits a dict best."""
+        """Return the declared record class that best fits a dict, by its ``Literal`` fields and then its keys."""
 
         def count_mismatches(kind: Any) -> tuple[int, int]:
             fields = fields_of(kind)
@@ -292,7 +292,7 @@ def _literal_fields(fields: Sequence[Field]) -> Iterator[tuple[Field, tuple[Any,
 
 
 class _Column(NamedTuple):
-    """A column's name, and its ``label`` for error messages, such as ``order.id``. A label never has a dict's key."""
+    """A column's name, and its ``label`` for error messages, such as ``order.id``. Labels leave out dict keys."""
 
     name: str
     label: str
@@ -310,7 +310,7 @@ class _Columns:
         """One pair for each value: the name of its column, and the encoded location and value."""
         self._non_default_columns: set[str] = set()
         self._set_item_ranges: dict[str, list[slice]] = {}
-        """For each column of sets, the part of ``_encoded_values`` that each item has added."""
+        """For each column that holds sets, the slices of ``_encoded_values`` that the sets' items added, one each."""
         self._generated: set[bytes] = set()
         self.labels: dict[str, str] = {}
         self.has_records = False
@@ -400,27 +400,27 @@ class _Columns:
         self.has_records = True
         variant, fields = node.layout(cls)
         self._add_encoded(("record", variant), column, location, is_default)
-        for field, suffix, default, inner in fields:
+        for field, suffix, default, field_node in fields:
             value = self._field_value(record, field, default)
-            is_unchanged = value is _ABSENT or _is_default(value, default)
-            if field.factory and not is_unchanged and self._is_generated(record, field.name):
+            counts_as_default = value is _ABSENT or _is_default(value, default)
+            if field.factory and not counts_as_default and self._is_generated(record, field.name):
                 self._generated.add(_field_key(record, field.name))
-                value, is_unchanged = value if self._keeps_generated else _ABSENT, True
-            is_unchanged |= is_default
+                value, counts_as_default = value if self._keeps_generated else _ABSENT, True
+            counts_as_default |= is_default
             field_column, first = (
                 _Column(column.name + suffix, f"{column.label}.{field.name}"),
                 len(self._encoded_values),
             )
             try:
-                self.add(value, inner, field_column, location, is_unchanged)
+                self.add(value, field_node, field_column, location, counts_as_default)
             except Exception:  # pydantic raises its own exception classes
                 if not models.is_model(type(record)):
                     raise
                 del self._encoded_values[first:]  # only the model's serializers can encode this field
                 if (digest := self._digest_in_model(record, field.name)) == self._digest_in_model(record, field.name):
-                    self._add_encoded(("digest", digest), field_column, location, is_unchanged)
+                    self._add_encoded(("digest", digest), field_column, location, counts_as_default)
                 else:
-                    self._add_varying(record, field.name, field_column, location, is_unchanged)
+                    self._add_varying(record, field.name, field_column, location, counts_as_default)
         if (extras := getattr(record, "__pydantic_extra__", None)) is not None:
             self.add(
                 extras,
@@ -436,7 +436,7 @@ class _Columns:
 
     @property
     def needs_shape(self) -> bool:
-        """Whether a single digest could differ for matching arguments, because they have records or varying bytes."""
+        """Whether one digest is not enough: classes may change their fields, or encodings may differ each time."""
         return self.has_records or bool(self._varying)
 
     def _field_value(self, record: Any, field: Field, default: Any) -> Any:
@@ -456,8 +456,8 @@ class _Columns:
             columns.setdefault(name, []).append(encoded)
         for name, items in self._set_item_ranges.items():
             # With one column for each field, the sets {(1, 2), (3, 4)} and {(1, 4), (3, 2)} would look the same. So add
-            # a joint column that keeps each item's fields together. Its name lists those fields, so it is compared
-            # only if none of them has been removed.
+            # a joint column that keeps each item's fields together. The joint column's name lists those fields, so
+            # removing one renames the column, which is then not compared.
             rows = [
                 sorted(encoded for encoded in self._encoded_values[item] if encoded[0] in self._non_default_columns)
                 for item in items
@@ -471,15 +471,15 @@ class _Columns:
             )
         joined = b"".join(sorted(non_defaults))
         digest, generated = _hash(joined, 8), tuple(sorted(self._generated)[:GENERATED_FIELDS_MAX])
-        listed = (b"", b"") if is_bounded and len(columns) > COLUMNS_MAX else (joined, b"".join(sorted(defaults)))
+        digests = (b"", b"") if is_bounded and len(columns) > COLUMNS_MAX else (joined, b"".join(sorted(defaults)))
         if not self._varying:
-            return _Shape(digest, *listed, generated)
+            return _Shape(digest, *digests, generated)
         stored_values, size = list[_Varying](), 0
         for group in _group_by_location(self._varying).values():
-            if (needed := len(_encode(group))) + size <= VARYING_BYTES_MAX or not is_bounded:
+            if (group_size := len(_encode(group))) + size <= VARYING_BYTES_MAX or not is_bounded:
                 stored_values += group
-                size += needed
-        return _FullShape(digest, *listed, generated, tuple(stored_values))
+                size += group_size
+        return _ShapeWithVarying(digest, *digests, generated, tuple(stored_values))
 
 
 @final
@@ -505,10 +505,10 @@ class Shapes:
         return columns
 
     def of(self, values: Sequence[Any], *, keeps_generated: bool = False) -> bytes:
-        """Return the shape of arguments that can be encoded, or empty bytes if their digest is enough.
+        """Return the encoded shape of the arguments, or empty bytes if one digest is enough. They must be encodable.
 
-        Normally the shape leaves out values that a model's ``default_factory`` has generated. With ``keeps_generated``
-        it includes them, so they must be equal if both versions of the class have that field.
+        Normally the shape leaves out values that a model's ``default_factory`` has generated. With ``keeps_generated``,
+        the shape includes those values, so a generated field is compared if both versions of the class have it.
         """
         if not SCALARS.issuperset(map(type, values)):
             with contextlib.suppress(*ENCODING_ERRORS):  # too deep for a shape, so fall back to comparing digests
@@ -535,21 +535,21 @@ class Shapes:
 
     def _differences(self, old: _Shape, new: _Shape) -> set[bytes] | None:
         """Like :func:`_different_columns`, but also decode and compare the values that have no stable encoding."""
-        if (different := _different_columns(old, new)) is not None or not _varying_of(old):
-            return different
+        if (different_keys := _different_columns(old, new)) is not None or not _varying_of(old):
+            return different_keys
         classes = self._codec.named_classes
 
         def decode(value: _Varying) -> Any:
             decoded = self._codec.decode(value.data, classes[value.cls])
             return getattr(decoded, value.field) if value.field else decoded
 
-        stored, keys = _group_by_location(_varying_of(old) or ()), set[bytes]()
+        old_groups, keys = _group_by_location(_varying_of(old) or ()), set[bytes]()
         for group_key, group in _group_by_location(_varying_of(new) or ()).items():
-            both = stored.get(group_key, []) + group
-            # Skip values whose class is not in named_classes. That happens if this process has so far handled a model
-            # only as bytes.
-            if group_key in stored and all(value.cls in classes for value in both):
-                old_values_here = list(map(decode, stored[group_key]))
+            old_and_new = old_groups.get(group_key, []) + group
+            # A value cannot be decoded if its class is not in named_classes, so skip it. A model's class is missing
+            # there if this process has so far only passed on the model's encoded bytes.
+            if group_key in old_groups and all(value.cls in classes for value in old_and_new):
+                old_values_here = list(map(decode, old_groups[group_key]))
                 if not all(
                     any(_is_same(value, old_value) for old_value in old_values_here) for value in map(decode, group)
                 ):
@@ -565,25 +565,25 @@ class Shapes:
         The text is empty if the arguments differ, but it is not known in which field.
 
         ``values`` and ``old_values`` have been decoded with the current types. ``shape`` is the shape that the sender
-        of ``values`` made, or empty. If present, it is used instead of a shape computed here, because only the sender
-        knows which fields a ``default_factory`` has filled.
+        of ``values`` made, or empty. If present, ``shape`` is used instead of a shape computed here, because only the
+        sender knows which fields a ``default_factory`` has filled.
         """
         try:
             columns = self._columns(values)
             new, keys = columns.shape(), set[bytes]()
             new = _decode(shape) if shape else new
             if old_shape:
-                if (different := self._differences(_decode(old_shape), new)) is None:
+                if (different_keys := self._differences(_decode(old_shape), new)) is None:
                     return None
-                keys = different
+                keys = different_keys
             if old_values is not None:
                 omit = _generated_field_test(new) if not old_shape else lambda record, name: False
-                before, now = (
+                recomputed_old, recomputed_new = (
                     self._columns(arguments, omit).shape(is_bounded=False) for arguments in (old_values, values)
                 )
-                if (different := self._differences(before, now)) is None:
+                if (different_keys := self._differences(recomputed_old, recomputed_new)) is None:
                     return None
-                keys = different
+                keys = different_keys
             if not old_shape and _varying_of(new) is None and self.matches_old_digest(values, shape, has_old_digest):
                 return None
         except (*ENCODING_ERRORS, msgspec.DecodeError):
@@ -610,8 +610,8 @@ def _generated_field_test(shape: _Shape) -> models.Omit:
     """
 
     def was_generated(record: Any, name: str) -> bool:
-        is_named = _field_key(record, name) in shape.generated and may_be_generated(record, name)
-        return is_named or is_generated(record, name)
+        is_listed_in_shape = _field_key(record, name) in shape.generated and may_be_generated(record, name)
+        return is_listed_in_shape or is_generated(record, name)
 
     return was_generated
 
@@ -631,16 +631,16 @@ def _trailing_default_fields(values: Sequence[Any], is_generated: models.Omit) -
 
 
 def _earlier_versions(trailing_fields: dict[type, list[str]]) -> Iterator[models.Omit]:
-    """Yield a predicate for each possible earlier version of some classes, which says whether it lacked a field.
+    """Yield a predicate ``lacks(record, name)`` for each possible earlier version of the given classes.
 
-    Versions that lack fewer fields come first.
+    The predicate says whether that version lacked the field. Versions that lack fewer fields come first.
     """
     classes = sorted(trailing_fields, key=lambda cls: cls.__qualname__)
     pending = deque([((0,) * len(classes), 0)])
     while pending:
         counts, first = pending.popleft()
-        lacking = {cls: trailing_fields[cls][:count] for cls, count in zip(classes, counts, strict=True)}
-        yield functools.partial(_lacks, lacking)
+        lacking_fields = {cls: trailing_fields[cls][:count] for cls, count in zip(classes, counts, strict=True)}
+        yield functools.partial(_lacks, lacking_fields)
         for index in range(first, len(classes)):  # start at `first`, so that no version is yielded twice
             if counts[index] < len(trailing_fields[classes[index]]):
                 pending.append(((*counts[:index], counts[index] + 1, *counts[index + 1 :]), index))

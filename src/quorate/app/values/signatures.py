@@ -38,7 +38,7 @@ _CONSTANT_CLASS_MODULES: Final = ("builtins", "collections", "datetime", "decima
 
 
 class _SignatureField(NamedTuple):
-    """A field in a signature: its encoded default (empty if none), and the indexes of the records it may contain."""
+    """A field in a signature: its encoded default (or empty), and the index of each ``_Record`` that it may contain."""
 
     default: bytes
     records: Sequence[int] = ()
@@ -58,9 +58,10 @@ _decode: Final = msgspec.msgpack.Decoder(tuple[bytes, list[_Record]]).decode
 
 
 def signature_of(parameters: Sequence[Field], codec: Codec, *, has_notes: bool = False) -> bytes:
-    """Return the signature of a method. Its first record is the list of parameters.
+    """Return a method's signature: a hash and a list of ``_Record``, the first of which describes the parameters.
 
-    ``has_notes`` says that Quorate appends data of its own after the arguments. A receiver may drop that data.
+    ``has_notes`` says that Quorate appends data of its own after the arguments: the paths of generated fields (see
+    ``generated.py``). A receiver may drop that data.
     """
     if not parameters:
         return b""
@@ -72,17 +73,18 @@ def signature_of(parameters: Sequence[Field], codec: Codec, *, has_notes: bool =
             inner = _records_in(field.annotation)
             annotations += [kind for number, kind in enumerate(inner) if kind not in annotations + inner[:number]]
             entries[field.key] = _SignatureField(_encode_default(field, codec), list(map(annotations.index, inner)))
-        is_open = sends_other_keys(annotation) if records else not has_notes
-        records.append(_Record(entries, None if is_open else b"".join(map(_checksum, entries))))
+        may_send_any_key = sends_other_keys(annotation) if records else not has_notes
+        records.append(_Record(entries, None if may_send_any_key else b"".join(map(_checksum, entries))))
     digest = hashlib.blake2b(msgspec.msgpack.encode(records), digest_size=6).digest()
-    # To keep the signature small, leave out the fields without a default. Such a field stays only if it contains a
-    # record, or if a field of that name has a default in another class, which may be a member of the same union.
-    optional = {key for record in records for key, entry in record.entries.items() if entry.default}
-    needed = [
-        _Record({key: entry for key, entry in entries.items() if key in optional or entry.records}, keys)
+    # To keep the signature small, leave out the fields without a default. Keep such a field in two cases: it contains a
+    # class with fields, or another class has a default for a field of the same name. The two classes may be members of
+    # one union, and that default must not be applied to both.
+    keys_with_default = {key for record in records for key, entry in record.entries.items() if entry.default}
+    trimmed_records = [
+        _Record({key: entry for key, entry in entries.items() if key in keys_with_default or entry.records}, keys)
         for entries, keys in records
     ]
-    return msgspec.msgpack.encode((digest, needed if needed[0].entries else []))
+    return msgspec.msgpack.encode((digest, trimmed_records if trimmed_records[0].entries else []))
 
 
 def _checksum(key: str | int) -> bytes:
@@ -125,7 +127,7 @@ def _encode_set(items: list[Any]) -> bytes:
 
 
 def _is_constant(factory: Callable[..., Any]) -> bool:
-    """Return whether a factory can be called without effects: ``list`` or ``lambda: ["a"]``, but not ``uuid4``."""
+    """Return whether a factory has no effects and a constant result: ``list`` or ``lambda: [1]``, not ``uuid4``."""
     if inspect.isfunction(factory):
         constructors = [factory.__globals__.get(name, dict) for name in factory.__code__.co_names]
         return (
@@ -137,10 +139,10 @@ def _is_constant(factory: Callable[..., Any]) -> bool:
 def _uses_attributes(function: Any) -> bool:
     """Return whether a function uses any attribute other than a member of an enum."""
     names, known = function.__code__.co_names, function.__globals__ | function.__builtins__
-    members = {
+    enum_members = {
         member for name in names if isinstance(known.get(name), enum.EnumMeta) for member in known[name].__members__
     }
-    return any(name not in known and name not in members for name in names)
+    return any(name not in known and name not in enum_members for name in names)
 
 
 def _constructs_constant(cls: Any) -> bool:
@@ -182,8 +184,8 @@ class _SenderTypes(NamedTuple):
 
     def inside(self, key: str | int) -> _SenderTypes:
         """Return the sender's classes for the field ``key`` of the value being checked."""
-        numbers = {number for entries, _ in self.candidates if key in entries for number in entries[key].records}
-        return _SenderTypes(self.records, [self.records[number] for number in numbers])
+        record_indexes = {number for entries, _ in self.candidates if key in entries for number in entries[key].records}
+        return _SenderTypes(self.records, [self.records[number] for number in record_indexes])
 
     def may_drop(self, key: str | int, sent: Any) -> bool:
         """Return whether a value may be dropped: it is the sender's default, or the sender's type lacks the field."""
@@ -255,16 +257,16 @@ def _dropped_fields(value: Any, sent: dict[Any, Any] | list[Any], sender: _Sende
 
 
 def _is_used_by_validator(value: Any, sent: Any, key: Any) -> bool:
-    """Return whether a validator of a model uses a field that the model does not have, such as a field's old name."""
+    """Return whether a model's validator uses the sent ``key`` although it is not a field, as with a renamed field."""
     if not (models.is_model(type(value)) and value.__pydantic_decorators__.model_validators):
         return False
     try:
         without_field = models.validate(type(value), {name: sent[name] for name in sent if name != key})
-        again = models.validate(type(value), sent)
+        revalidated = models.validate(type(value), sent)
     except (TypeError, ValueError):
         return True
     first, second, without = (
-        vars(model) | (model.__pydantic_private__ or {}) for model in (value, again, without_field)
+        vars(model) | (model.__pydantic_private__ or {}) for model in (value, revalidated, without_field)
     )
     # Compare only the values on which two validations agree, because a generated id or time differs each time.
     return any(

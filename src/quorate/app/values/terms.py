@@ -1,8 +1,8 @@
 """Encodes *terms*, the results of index functions, as bytes that sort as the values do in Python. No I/O.
 
-A term is a sequence of parts, and ends with ``END``. A part is one byte for its family, followed by a prefix-free
-encoding. Stored rows depend on these encodings, so they must never change. ``core/state/indexes.pxi`` encodes text and
-floats, and joins the parts.
+An encoded term has one *part* for each scalar, and ends with ``END``. A part is one byte for the scalar's family of
+types (see ``FAMILIES``), followed by an encoding that is never a prefix of another. Stored rows depend on these
+encodings, so they must never change. ``core/state/indexes.pxi`` encodes text and floats, and joins the parts.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ Term: TypeAlias = Scalar | tuple[Scalar, ...] | None
 END: Final = b"."
 """Ends an encoded term.
 
-It is lower than the first byte of any part, so a tuple sorts before longer tuples that begin with it.
+This byte is lower than the first byte of any part, so ``("a",)`` sorts before ``("a", 1)``.
 """
 
 FAMILIES: Final = {
@@ -114,13 +114,13 @@ def _encode_int(value: int) -> bytes:
 
 
 def _encode_decimal(value: Decimal) -> bytes:
-    """Encode a number as its nearest float. If that is inexact, append ``<`` or ``>``, and all the number's digits."""
+    """Encode a number as its nearest float. If it is below or above that, append ``<`` or ``>`` and its digits."""
     nearest = math.nan if value.is_nan() else float(value)
-    if value.is_nan() or value == (exact := Decimal.from_float(nearest)):
+    if value.is_nan() or value == (nearest_as_decimal := Decimal.from_float(nearest)):
         return encode_float_part(nearest)
     digits = "".join(map(str, value.as_tuple().digits)).rstrip("0")
     magnitude = b"%b%b." % ((_SIGN_BIAS + value.adjusted()).to_bytes(8, "big"), digits.encode())
-    side = b"<" if value < exact else b">"  # replaces the "=" of an exact number
+    side = b"<" if value < nearest_as_decimal else b">"  # replaces the "=" of an exact number
     return encode_float_part(nearest)[:-1] + side + (magnitude.translate(_INVERTED_BYTES) if value < 0 else magnitude)
 
 

@@ -1,6 +1,6 @@
 """Reads a stored ``NamedTuple`` after trailing fields have been removed from its class.
 
-msgspec ignores removed fields of other records, but raises an error for a ``NamedTuple``.
+msgspec ignores a stored field that a dataclass or a struct no longer has, but raises an error for a ``NamedTuple``.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ __all__ = ["ignoring_removed_fields", "without_removed_fields"]
 
 
 def ignoring_removed_fields(decode: Callable[[Any], Any], annotation: Any) -> Callable[[Any], Any]:
-    """Return a function that decodes like ``decode``, but drops the items for which a ``NamedTuple`` has no fields."""
+    """Return a function that decodes like ``decode``, but drops stored items beyond a ``NamedTuple``'s last field."""
     if not any(_is_named_tuple(kind) for kinds, _ in parts(annotation) for kind in kinds):
         return decode
 
@@ -35,7 +35,7 @@ def ignoring_removed_fields(decode: Callable[[Any], Any], annotation: Any) -> Ca
 
 
 def without_removed_fields(data: bytes | msgspec.Raw, annotation: Any) -> bytes:
-    """Drop the items for which a ``NamedTuple`` has no fields. Raises DecodeError."""
+    """Drop the encoded items beyond the last field of each ``NamedTuple``. Raises DecodeError."""
     return _drop_surplus_items(bytes(data), members(annotation))
 
 
@@ -46,7 +46,7 @@ def _is_named_tuple(kind: Any) -> bool:
 def _drop_surplus_items(data: bytes, kinds: list[Any]) -> bytes:
     """Drop the surplus items of named tuples, at any depth.
 
-    This edits the encoded bytes. Decoding them without a type would fail for a dict whose keys are records.
+    This works on the encoded bytes, because decoding without a type would fail for a dict whose keys are structs.
     """
     if not kinds or not (marks.is_map(data) or marks.is_array(data)):
         return data
