@@ -227,3 +227,29 @@ def test_message_hides_an_excluded_field_of_a_signal_and_of_a_subclass():
     start = methods["start"].encode_message((GuestBadge(VISIBLE, WORD),), {})
     assert [show(signal)[1], show(start)[0]] == [shown, shown]
     assert to_json(signal)[1]["pin"] == to_json(start)[0]["pin"] == WORD
+
+
+@pytest.mark.parametrize("is_used_first", [False, True])
+@pytest.mark.parametrize("has_child", [False, True])
+@pytest.mark.parametrize("kind", ["dataclass", "struct", "model"])
+def test_subclass_hides_its_fields_if_it_is_defined_after_the_declaration(kind, has_child, is_used_first):
+    def define(name, fields, base=None):
+        if kind == "model":
+            return pydantic.create_model(name, __base__=base, **fields)
+        make = dataclasses.make_dataclass if kind == "dataclass" else msgspec.defstruct
+        return make(name, list(fields.items()), bases=(base,) if base else ())
+
+    person = define("Person", {"name": str})
+    parent = define("Member", {}, person) if has_child else person
+    team = define("Team", {"lead": pydantic.SerializeAsAny[person] if kind == "model" else person})
+    send = checks.encoder(team, codec.decoder(team))
+    encoders = [send, lambda value: checks.encode_state(value, team)[0]]
+    if is_used_first:
+        for encode in encoders:
+            assert show(encode(team(lead=person(name=VISIBLE)))) == {"lead": {"name": VISIBLE}}
+
+    admin = define("Admin", {"password": SecretStr if kind == "model" else str}, parent)
+    for encode in encoders:
+        data = encode(team(lead=admin(name=VISIBLE, password=WORD)))
+        assert show(data) == {"lead": {"name": VISIBLE, "password": MASK}}
+        assert to_json(data)["lead"]["password"] == WORD

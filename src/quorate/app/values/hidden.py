@@ -44,6 +44,7 @@ _NONE: Final = msgspec.msgpack.encode(None)
 
 _is_record: Final[Callable[[Any], bool]] = functools.lru_cache(maxsize=4096)(is_record)
 _is_secret: Final[Callable[[Any], bool]] = functools.lru_cache(maxsize=4096)(models.is_secret)
+_subclasses_of: Final[Callable[[type], list[type]]] = type.__subclasses__
 
 
 def is_open(annotation: Any) -> bool:
@@ -194,7 +195,8 @@ def mark_dump(model: Any, dumped: Any, encode: Callable[[Any], bytes]) -> Any:
 
     Returns the marked encoding as ``Raw``, or ``dumped`` itself if there is nothing to hide.
     """
-    declares_hidden, may_have_hidden = _classify_hidden_parts(model.__class__)
+    declares_hidden, has_open_parts, inner_records = _classify_hidden_parts(model.__class__)
+    may_have_hidden = has_open_parts or any(map(_subclasses_of, inner_records))
     if not (declares_hidden or (may_have_hidden and _has_hidden_parts(model))):
         return dumped
     data = encode(dumped)
@@ -206,12 +208,38 @@ def create_marking_function(annotation: Any) -> Callable[[bytes, Any], bytes] | 
     classes = _classes_in(annotation)
     if any(map(_declares_hidden_parts, classes)):
         return lambda data, value: mark(data, annotation, value)
-    # The declared classes hide nothing, so only the fields that a subclass adds may need hiding. Searching the bytes
-    # for those field names is much faster than visiting each object in the value.
-    names = {key.encode() if isinstance(key, str) else b"" for cls in classes for key in _keys_of_subclasses(cls)}
-    if not names:
-        return None
-    return lambda data, value: mark(data, annotation, value) if any(map(data.__contains__, names)) else data
+    records = list(filter(is_record, classes))
+    return _SubclassMarker(annotation, records).mark if records else None
+
+
+@final
+class _SubclassMarker:
+    """Marks the fields that subclasses add, in values of a type whose declared classes hide nothing.
+
+    It searches the bytes for the names of those fields, which is much faster than visiting each object in the value.
+    It collects the names on first use, when the app's modules have been imported. Once a further subclass is defined,
+    it visits every value instead. Collecting again would be unsafe: another thread may still be building that class.
+    """
+
+    def __init__(self, annotation: Any, records: list[type]) -> None:
+        self._annotation = annotation
+        self._records = records
+
+    @functools.cached_property
+    def _known(self) -> tuple[list[type], list[list[type]], set[bytes]]:
+        """The declared classes and all their descendants, the subclasses of each, and the names of added fields."""
+        family = list(self._records)
+        for cls in family:
+            family += [subclass for subclass in _subclasses_of(cls) if subclass not in family]
+        subclasses = list(map(_subclasses_of, family))
+        keys = [key for cls in self._records for key in _keys_of_subclasses(cls)]
+        return family, subclasses, {key.encode() if isinstance(key, str) else b"" for key in keys}
+
+    def mark(self, data: bytes, value: Any) -> bytes:
+        family, subclasses, names = self._known
+        if list(map(_subclasses_of, family)) != subclasses or (names and any(map(data.__contains__, names))):
+            return mark(data, self._annotation, value)
+        return data
 
 
 def _classes_in(annotation: Any) -> list[Any]:
@@ -233,15 +261,14 @@ def _keys_of_subclasses(cls: Any) -> Iterator[str | int]:
 
 
 @functools.lru_cache(maxsize=1024)
-def _classify_hidden_parts(cls: Any) -> tuple[bool, bool]:
-    """Return two flags: whether a class declares secrets or excluded fields, and whether it may hold undeclared ones.
+def _classify_hidden_parts(cls: Any) -> tuple[bool, bool, tuple[type, ...]]:
+    """Return whether a class declares secrets or excluded fields, and where it may hold undeclared ones.
 
-    Undeclared secrets and excluded fields can be in a field that accepts any value, in a pydantic extra field, or in an
-    instance of a subclass.
+    The second result says whether the class has a field that accepts any value, or pydantic extra fields. The third
+    lists the record classes inside it: any of them may get a subclass with secrets, even after this call.
     """
     classes = _classes_in(cls)
-    has_subclasses = any(is_record(inner) and inner.__subclasses__() for inner in classes[1:])
-    return any(map(_declares_hidden_parts, classes)), has_subclasses or needs_concealing(cls)
+    return any(map(_declares_hidden_parts, classes)), needs_concealing(cls), tuple(filter(is_record, classes[1:]))
 
 
 @functools.lru_cache(maxsize=4096)
