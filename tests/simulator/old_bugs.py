@@ -68,7 +68,7 @@ CANCEL_BUGS = (
     ),
     Mutation(
         "canceled-bug-forgets-its-progress",
-        "A run that a cancel ends behind a bug runs other compensations, or is stuck, once the bug has been fixed.",
+        "A run is canceled after a bug. Once the bug is fixed, the run gets other compensations, or is stuck.",
         "83f9c3f3",
         (Edit(REPLAY, "entry.value = msgspec.msgpack.encode(self._describe_progress())", "pass"),),
         WORKFLOW_TESTS + "test_cancel.py::test_canceled_bug_ends_the_same_way_after_any_fix",
@@ -193,7 +193,7 @@ TIMING_BUGS = (
     ),
     Mutation(
         "long-run-misses-timer-behind-limit",
-        "A run with a long journal gets its timer up to ten seconds late while one of its steps waits for a place.",
+        "A run with a long journal gets its timer up to ten seconds late while one of its steps waits for a permit.",
         "3e2a04d2",
         (Edit(COMMITS, "if steps.queued and run.record.timer is not None:", "if False:"),),
         WORKFLOW_TESTS + "test_step_limits.py::test_timer_of_a_long_run_fires_while_a_step_waits_for_a_place",
@@ -418,7 +418,7 @@ RESUME_BUGS = (
     ),
     Mutation(
         "repair-runs-code-of-queued-run",
-        "resume(from_step=) executes the code of a queued run, which has no place yet.",
+        "resume(from_step=) executes the code of a queued run, which has no permit yet.",
         "f9ea979a",
         (Edit(COMPONENT, '(phase == "asleep" and await', '(phase in ("asleep", "queued", "delayed") and await'),),
         LIMIT_TESTS + "test_mishaps.py::test_repair_of_a_queued_run_is_refused_without_running_its_code",
@@ -549,14 +549,14 @@ LIMIT_BUGS = (
     ),
     Mutation(
         "removed-workflow-keeps-places",
-        "A limit loses the places of a workflow for good if that is removed while no worker runs, and declared again.",
+        "A limit loses the permits of a workflow for good if that is removed while no worker runs, and declared again.",
         "f9ea979a",
         (Edit(LIMIT_SERVER, "self._forget_removed_runs(runs)", "self._forget_removed_runs([])"),),
         "tests/app/admin/test_limit_commands.py::test_places_of_a_workflow_that_was_removed_and_is_declared_again_are_returned",
     ),
     Mutation(
         "operator-drops-message-of-limit",
-        "A place leaks, or a run stays queued forever, after an operator has dropped a message from or to a limit.",
+        "A permit leaks, or a run stays queued forever, after an operator has dropped a message from or to a limit.",
         "f9ea979a",
         (Edit(HANDLER, "self._check_may_drop(owned, message)", "pass"),),
         LIMIT_TESTS + "test_mishaps.py::test_operator_can_neither_drop_the_messages_of_a_limit_nor_erase_it",
@@ -602,7 +602,7 @@ LIMIT_BUGS = (
     ),
     Mutation(
         "stuck-run-keeps-tickets",
-        "A run that becomes stuck while a step waits for a limit is still granted places, which stay unused.",
+        "A run that becomes stuck while a step waits for a limit is still granted permits, which stay unused.",
         "3e2a04d2",
         (
             Edit(

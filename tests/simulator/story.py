@@ -14,7 +14,7 @@ SETTINGS = {
     "pass_seconds": 20e-6,  # how long one event loop iteration takes; a longer one batches more callbacks
     "skew": 0.0,  # the largest error of a new process's wall clock, in seconds
     "stop_seconds": 30.0,
-    "seconds": 10.0,  # no fault or request begins after this time
+    "seconds": 10.0,  # no fault or request begins after this time, unless its event has a delay
     "pool": None,  # the options of the app.limit() that steps use (spelling.LIMIT_OPTIONS); None leaves it out
     "gate": None,  # the options of the app.limit() that whole runs use, in the same form as "pool"
     "accounts": None,  # the options of accounts.declare_accounts(); None leaves its components out

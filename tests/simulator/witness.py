@@ -65,6 +65,7 @@ class Attempt(Work):
     is_long: bool = False
     items: list = dataclasses.field(default_factory=list)
     has_acquired: bool = False
+    """Whether the step is past the point at which it may wait in ``acquire()`` of a limit."""
     """Whether the attempt has entered its ``limit.acquire()`` block. A step without that block sets this too."""
     saw_tenant_reset: bool = False
     """Whether the attempt saw ``self.tenant`` of its workflow as None. ``run()`` clears it only when it ends."""

@@ -30,7 +30,7 @@ def impatient(monkeypatch):
     monkeypatch.setattr(outbox, "RETRY", q.Retry(attempts=1, pause=0.01))
     monkeypatch.setattr(scheduler, "RETRY_SECONDS", 0.01)
     monkeypatch.setattr(scheduler, "RETRY_SECONDS_MAX", 0.05)
-    monkeypatch.setattr(attempt, "PREVENTED_PAUSE_SECONDS_MAX", 0.05)
+    monkeypatch.setattr(attempt, "PREVENTED_ATTEMPT_BACKOFF_SECONDS_MAX", 0.05)
 
 
 class AheadClock(Clock):

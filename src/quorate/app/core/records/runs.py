@@ -89,7 +89,7 @@ class JournalEntry(msgspec.Struct, omit_defaults=True, gc=False):
     line: str = ""
     digest: bytes = b""
     arguments: bytes = b""
-    """Stored only for display to operators; empty if the arguments are long."""
+    """Shown to operators, and compared in a replay; empty if the arguments are long."""
     is_compensation: bool = False
     position: int = 0
     shares_commit: bool = False

@@ -47,7 +47,7 @@ __all__ = ["Attempt", "Site"]
 
 FAILURES_KEPT_MAX: Final = 10
 """How many of a step's most recent failures its journal entry lists."""
-PREVENTED_PAUSE_SECONDS_MAX: Final = 10.0
+PREVENTED_ATTEMPT_BACKOFF_SECONDS_MAX: Final = 10.0
 """The longest pause before a retry, if something outside of the step's code has prevented the attempt."""
 BUSY_KEY_WAIT_SECONDS: Final = HOLD_SECONDS / 2
 """How long a call may wait in its receiver's queue while other calls to the same key run.
@@ -288,7 +288,7 @@ class Attempt(AttemptResult):
     def _record_prevented_attempt(self, error: QuorateError | Obstacle) -> None:
         """Schedule a retry after an error that the step's code did not cause. It does not count as a failed attempt."""
         self.entry.prevented += 1
-        pause = backoff(self.entry.prevented, 1.0, PREVENTED_PAUSE_SECONDS_MAX)
+        pause = backoff(self.entry.prevented, 1.0, PREVENTED_ATTEMPT_BACKOFF_SECONDS_MAX)
         if self._site.engine.probe is not None and self.entry.prevented == 1:
             # A test is injecting faults. Retry at once: the test does not know of the pause, so it would never advance
             # its manual clock to the time of the retry.

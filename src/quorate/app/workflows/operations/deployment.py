@@ -130,7 +130,7 @@ class _WorkflowCheck:
 
     def __init__(self, host: Host, checker: Checker, client: Client, table: Table, version: str) -> None:
         self.pending: Final[dict[SlotId, OwnedSlot]] = {}
-        """The owned slots whose runs have not been checked yet."""
+        """The owned slots in which some runs have not been checked yet."""
         self._findings: dict[Address, tuple[str, str]] = {}
         """For each run that would become stuck, the source line and the reason."""
         self.has_new_findings: Final = asyncio.Event()

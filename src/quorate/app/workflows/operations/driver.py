@@ -247,7 +247,7 @@ class Driver:
                 await work
             except BaseException as error:
                 is_closing = self._activation.ending is not None and self.stored.state.refusal is None
-                # In an orderly deactivation, ignore Moved: it only means that the work did not get access to the key.
+                # Moved is no failure while the key is being deactivated normally: the work merely came too late.
                 if not (is_closing and isinstance(error, Moved)):
                     self._log_failure(error)
                     self._queue_event(events.Abort(error))
