@@ -189,8 +189,8 @@ class Database:
 
 def _with_send_time(moment: float, data: bytes) -> bytes:
     """Return the arguments of ``start_with``, changed so that ``after`` and ``deadline`` count from ``moment``."""
-    input, encoded_options, *other_arguments = msgspec.msgpack.decode(data, type=list[msgspec.Raw])
+    input, encoded_options, *notes = msgspec.msgpack.decode(data, type=list[msgspec.Raw])
     options = msgspec.msgpack.decode(encoded_options, type=StartOptions)
     if not options.after and options.deadline is None:
         return data
-    return msgspec.msgpack.encode([input, msgspec.structs.replace(options, since=moment), *other_arguments])
+    return msgspec.msgpack.encode([input, msgspec.structs.replace(options, since=moment), *notes])

@@ -135,7 +135,7 @@ class OutboxTable(NamedTuple):
     def set_transaction_options(self) -> Script[None]:
         """On PostgreSQL, make the current transaction use indexes, time out if it stalls, and commit synchronously.
 
-        Call this at the start of a transaction that selects or deletes rows to relay.
+        Call this at the start of a transaction that selects, counts or deletes rows.
         """
         if self.dialect == "postgresql":
             yield (_SET_OPTIONS,)

@@ -25,7 +25,7 @@ __all__ = ["Limit", "LimitBlock", "Rate", "define_server", "open_clients", "reti
 BOUND_MAX: Final = 1_000_000_000
 """The largest value of ``concurrency=``, ``per_group=`` and the count of a rate."""
 TIMEOUT_SECONDS_MIN: Final = 0.25
-"""``acquire()`` raises a shorter timeout to this, because even a free permit takes a request to the limit's server."""
+"""``acquire()`` extends a shorter timeout to this, because even a free permit takes a request to the limit's server."""
 
 
 @final

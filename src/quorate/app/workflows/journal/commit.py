@@ -57,7 +57,7 @@ class RunCommit:
         """Journal entries to overwrite, by name, even if they already have an outcome. None deletes the entry."""
         self.entries = [] if entries is None else entries
         """Journal entries to write for steps that have no stored outcome yet, as (name, entry, has_scalars).
-        ``has_scalars`` says that all arguments are scalars. Their digest can then be recomputed, and is not stored."""
+        ``has_scalars`` says that all arguments are scalars. Their digest can be recomputed, and need not be stored."""
         self.rows = rows
         """Rows of maps other than the journal, as (map, name, value). The value None deletes the row."""
         self.reminders = reminders

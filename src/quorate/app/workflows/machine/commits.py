@@ -420,7 +420,7 @@ def must_queue(run: RunState) -> bool:
 
 
 def enqueue(run: RunState, since: float) -> None:
-    """Ask the workflow's limit for a permit. The run stays unloaded for as long as it is queued."""
+    """Ask the workflow's limit for a permit. A queued run has no timer, so it stays unloaded."""
     assert run.program.limit is not None, "the workflow has a limit"
     run.phase = "queued"
     run.change(

@@ -236,7 +236,7 @@ class CountEnd(Action):
     """Count a run whose ``run()`` has returned or raised, for the worker's health report.
 
     ``failure`` is the message of the error with which the run failed. It is empty if the run did not fail, or failed
-    with an exception that the workflow declares.
+    with an exception that is declared with ``@app.error``.
     """
 
     failure: str

@@ -71,7 +71,7 @@ class RepairPlan(NamedTuple):
 
 
 def check_deadline(run_name: str, record: RunRecord, now: float) -> None:
-    """Raise InvalidArgument if a failed run's deadline has passed. Once resumed, the run would be canceled at once."""
+    """Raise InvalidArgument if a failed run's deadline has passed. Resuming would cancel it at once and for good."""
     if record.status == "failed" and record.deadline is not None and record.deadline <= now:
         raise InvalidArgument(
             f"the deadline of {run_name} has passed at {to_datetime(record.deadline):%Y-%m-%d %H:%M:%S} UTC, so it "

@@ -60,7 +60,7 @@ __all__ = ["JournalPage", "Runs"]
 PAGE_BYTES: Final = 1 << 20
 """The size limit of a :class:`JournalPage`. A page with a single entry may exceed it."""
 _START_OPTIONS_FEATURE: Final = "a start with group=, priority=, after= or deadline="
-"""Names the start options in the Unsupported error that they raise until ``quorate app finalize`` has run."""
+"""Names the start options in the Unsupported error that they raise until the upgrade from Quorate 0.3 is final."""
 
 
 class _SignalName(msgspec.Struct):
@@ -364,7 +364,7 @@ class Runs(Component[str]):
 
     @call(idempotent=True, retry=Retry(attempts=None))
     async def child_ended(self, incarnation: str, step: str, outcome: JournalEntry) -> None:
-        """Store the outcome of a child. An outcome is dropped if it is stale, as after a ``restart()``."""
+        """Store the outcome of a child, unless this run can no longer use it, as when the run has completed."""
         await self._join_run_trace()
         stored, (key, renewals) = self._driver.stored, split_subscription(step)
         may_be_stale = stored.record is not None and renewals < stored.record.renewals

@@ -205,8 +205,8 @@ class Driver:
     def _closing_event(self, attempts: RunningAttempts) -> RunEvent | None:
         """Return the event that tells the state machine that the key is being deactivated.
 
-        A failed write makes the key refuse further writes, and the event is then an ``Abort``. If the machine still
-        awaits a commit, that commit may be the failed write. Return None in that case, until its result has arrived.
+        If the key refuses writes, as after a failed write or the loss of its slot, the event is an ``Abort``. But if
+        the machine still awaits a commit, that commit may be the failed write. Return None until its result arrives.
         """
         if self.stored.state.refusal is None:
             self._is_closing = True

@@ -79,7 +79,7 @@ class Cancellation:
         return Canceled(self._message) if is_cancellation(error) else error
 
     def add_clean_up(self, future: asyncio.Future[Any]) -> None:
-        """Register the future of a step begun in an exception handler. The run waits for that step before it ends."""
+        """Register the future of a clean-up step. The canceled run waits for that step instead of interrupting it."""
         self._clean_up_steps.append(future)
 
     async def wait_for_clean_up(self) -> None:

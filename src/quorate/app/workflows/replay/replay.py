@@ -828,7 +828,7 @@ class Replay(BaseReplay):
                 self.stop(str(error))
             task = asyncio.current_task()
             if task is not self._main and isinstance(task, RunTask) and self._record.waits_for_clean_up:
-                # When run() ends, CleanUp cancels each asyncio task that has not been canceled yet. Count the
+                # When run() ends, CleanUp cancels each asyncio task that is not cleaning up after a cancel. Count the
                 # CancelledError below as this task's cancel, so that its clean-up is not interrupted.
                 task.cancels, task.is_ending = task.cancels + 1, True
                 cancel_except([self._main], {task})
