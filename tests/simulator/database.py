@@ -239,26 +239,27 @@ class Store:
         rows = sorted(
             (entry.name + sort_key[2], entry.name, sort_key[2]) for sort_key, entry, _ in self._index_entries(range)
         )
-        heads, seal = self._database.heads, self._database.seals.get((range.component, range.index), b"")
+        heads, build_id = self._database.heads, self._database.seals.get((range.component, range.index), b"")
         matches = [
             Match(name, key, heads.get((range.component, key), (0, b""))[1])
             for position, name, key in rows
             if range.start <= position < range.end
         ]
-        return matches, seal
+        return matches, build_id
 
     def _index_entries(self, range):
         return self._database.select(range.component, "index")
 
     async def search(self, range, limit, reverse):
-        matches, seal = await self._query(lambda: self._matches(range))
-        return (matches[::-1] if reverse else matches)[:limit], seal
+        matches, build_id = await self._query(lambda: self._matches(range))
+        return (matches[::-1] if reverse else matches)[:limit], build_id
 
     async def count(self, range):
-        matches, seal = await self._query(lambda: self._matches(range))
-        return len(matches), seal
+        matches, build_id = await self._query(lambda: self._matches(range))
+        return len(matches), build_id
 
     async def seal(self, component, index, seal):
+        """Store ``seal``, the id of the index's last complete build."""
         await self._query(lambda: self._database.seals.update({(component, index): seal}))
 
 

@@ -55,7 +55,7 @@ class Plot:
         return Event(at, "start", run=run, **options)
 
     def resume_events(self, run, from_steps=(None, None, 1, 2, 3)):
-        """Return events that resume ``run`` the first one to three times that it fails, and likewise if it is stuck."""
+        """Return events that resume ``run`` when it fails or gets stuck, up to three times for each of the two."""
         features, events = self._features, []
         for cue in ("failed", "stuck"):
             for skip in range(features.one_of(1, 2, 3)):

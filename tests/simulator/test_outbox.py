@@ -7,7 +7,7 @@ from simulator import outbox, search
 from simulator.play import judge
 from simulator.story import Event, Node, Story
 
-RELAY = f"{outbox.RELAY}/"
+RELAY_KEY_PREFIX = f"{outbox.RELAY}/"
 _oldest, _round = rows.OutboxTable.oldest, relay.Relay._relay_one_round  # the originals, before any patch
 
 
@@ -36,7 +36,7 @@ BUGS = {
     "a committed row takes effect once": [
         (
             (relay.Relay, "_relay_one_round", forget_the_last_batch),
-            [Event(0, "kill", cue="landed", of=RELAY), Event(0.1, "transact", accounts="a")],
+            [Event(0, "kill", cue="landed", of=RELAY_KEY_PREFIX), Event(0.1, "transact", accounts="a")],
         ),
         (
             (rows.OutboxTable, "delete", delete_by_number),

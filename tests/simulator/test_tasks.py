@@ -7,7 +7,7 @@ from simulator.mutations import Edit, Mutation, applied
 from simulator.play import judge
 from simulator.story import Event, Node, Story
 
-MARKS = "quorate.app.database.marks"
+MARKS_MODULE = "quorate.app.database.marks"
 START = Event(0, "start", run="A/r1")
 BOOK = Node("step", transaction=True)  # a step that inserts a row into the table "bookings"
 LOST_ANSWER = Event(0, "spoil_commit", cue="sql commit")  # the SQL commit succeeds, but its reply is lost
@@ -24,7 +24,7 @@ def story(statements, *events, kind="workflow", dialect="postgresql", **settings
 
 BUGS = {
     "an attempt does not confirm its mark": (
-        Edit(MARKS, "await transaction.confirm()", "pass"), OUTCOME, story([BOOK], LOST_ANSWER, CANCEL),
+        Edit(MARKS_MODULE, "await transaction.confirm()", "pass"), OUTCOME, story([BOOK], LOST_ANSWER, CANCEL),
     ),
     "an attempt asks only its own worker whether it is current": (
         Edit("quorate.app.workflows.attempts.transaction", "await stored.write(commit)", "pass"),
@@ -34,28 +34,29 @@ BUGS = {
         ),
     ),
     "a cancel does not look at the mark": (
-        Edit(MARKS, "return await self._write(read_result())", "return None"),
+        Edit(MARKS_MODULE, "return await self._write(read_result())", "return None"),
         "a transactional task is completed exactly if it has committed",
         story([BOOK], LOST_ANSWER, CANCEL, kind="task"),
     ),
     "a last failure does not wait for an open commit": (
-        Edit(MARKS, "except (Obstacle, StepMistake):\n            raise", "except Obstacle:\n            return None"),
+        Edit(MARKS_MODULE, "except (Obstacle, StepMistake):\n            raise",
+             "except Obstacle:\n            return None"),
         OUTCOME,
         story([Node("step", transaction=True, attempts=1)], Event(0, "spoil_commit", cue="sql commit", seconds=2.0)),
     ),
     "a mark is removed before the outcome is stored": (
-        Edit(MARKS, "return await self._run_async(transaction, code)",
+        Edit(MARKS_MODULE, "return await self._run_async(transaction, code)",
              "return [await self._run_async(transaction, code), self.remove(transaction.mark.step)][0]"),
         ONCE,
         story([BOOK], CUT_OFF, dialect="sqlite"),
     ),
     "marks are swept by age": (
-        Edit(MARKS, " and not await is_needed(mark)", ""),
+        Edit(MARKS_MODULE, " and not await is_needed(mark)", ""),
         ONCE,
         story([BOOK], CUT_OFF, knobs={"database.relay.SWEEP_SECONDS": 1.0}),
     ),
     "marks are not swept": (
-        Edit(MARKS, "if unneeded:", "if False:"),
+        Edit(MARKS_MODULE, "if unneeded:", "if False:"),
         "no mark stays",
         story([BOOK], LOST_ANSWER, Event(0, "end", run="A/r1", cue="sql commit")),
     ),

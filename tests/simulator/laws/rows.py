@@ -9,14 +9,16 @@ LAW = "once"
 
 
 def check(judge):
-    store_history, set_aside = judge.store_history, b"".join(judge.store_history.given_up_messages)
+    store_history, given_up_bytes = judge.store_history, b"".join(judge.store_history.given_up_messages)
     for row in judge.stage.sent_rows:
         histories = [history for history in store_history.histories_of(row.receiver) if history.input == row.mark]
         effect_times = [effect.at for effect in store_history.effects if effect.mark == row.mark] + [
             history.since for history in histories
         ]
         text = f"{row.mark!r} for {row.receiver} has taken effect {len(effect_times)} times"
-        may_be_missing = judge.first_idle_at is None or judge.may_miss_account_writes or row.mark.encode() in set_aside
+        may_be_missing = (
+            judge.first_idle_at is None or judge.may_miss_account_writes or row.mark.encode() in given_up_bytes
+        )
         if any(time < row.transaction.committed_at for time in effect_times):
             yield Violation(LAW, "a row that is not committed has no effect", text)
         elif len(effect_times) > 1 or not (effect_times or may_be_missing or row.transaction.committed_at == math.inf):
@@ -24,7 +26,7 @@ def check(judge):
         for history in histories:
             yield from _check_times(judge, row, history)
     order = {effect.mark: number for number, effect in enumerate(store_history.effects)}
-    rows = [row for row in judge.stage.sent_rows if row.mark in order and row.mark.encode() not in set_aside]
+    rows = [row for row in judge.stage.sent_rows if row.mark in order and row.mark.encode() not in given_up_bytes]
     for first, second in itertools.combinations(rows, 2):
         must_come_first = first.transaction is second.transaction or first.transaction.committed_at <= second.at
         if must_come_first and first.receiver == second.receiver and order[first.mark] > order[second.mark]:

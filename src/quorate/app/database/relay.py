@@ -147,13 +147,13 @@ class Databases:
         for name, pool in self.pools.items():
             table = OutboxTable(app_column_value(self.app, name), pool.dialect)
             try:
-                rows = await self.run(name, table.measure(self._storage.clock.now()))
+                table_backlog = await self.run(name, table.measure(self._storage.clock.now()))
                 waiting = backlog[PREFIX + name].waiting
             except Exception:  # the count is unknown; the relay's health() reports the error
                 backlog.pop(PREFIX + name, None)
             else:
-                waiting.count, waiting.age = waiting.count + rows.count, max(waiting.age, rows.age)
-                waiting.is_partial |= rows.is_partial
+                waiting.count, waiting.age = waiting.count + table_backlog.count, max(waiting.age, table_backlog.age)
+                waiting.is_partial |= table_backlog.is_partial
 
     async def needs_mark(self, mark: StepMark) -> bool:
         """Ask a run whether it still needs a step's row in ``quorate_marks``.
@@ -402,9 +402,9 @@ class Relay(Component[None]):
         return StoredMessage(*fields, arguments, now, headers, signature=signature)
 
     async def _recount_in_flight(self) -> None:
-        """Rebuild ``_in_flight`` by reading the relay's undelivered messages, if its total differs from their number.
+        """Rebuild ``_in_flight`` from the relay's undelivered messages, if its total no longer matches their count.
 
-        They differ after the relay has moved, a commit has failed, or an operator has changed the messages.
+        The total can be wrong after the relay has moved, a commit has failed, or an operator has changed the messages.
         """
         unsent = self._key.latest.unsent
         if unsent == self._in_flight.totals.total() or (
@@ -421,13 +421,13 @@ class Relay(Component[None]):
 
     def _report_obstacles(self, obstacles: dict[str, str]) -> None:
         """Let ``quorate app status`` say why rows wait."""
-        problems, owned = self._activation.environment.problems, self._activation.owned
+        problems, owned_slot = self._activation.environment.problems, self._activation.owned
         for component in self._obstacles:
             if component not in obstacles:
-                problems.remove(owned, b"", f"relay to {component}")
+                problems.remove(owned_slot, b"", f"relay to {component}")
         for component, obstacle in obstacles.items():
             if obstacle != self._obstacles.get(component):
-                problems.add(owned, b"", f"relay to {component}", obstacle, failures=1)
+                problems.add(owned_slot, b"", f"relay to {component}", obstacle, failures=1)
         self._obstacles = obstacles
 
 

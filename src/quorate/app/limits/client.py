@@ -266,7 +266,8 @@ class RemoteClient(PermitClient):
             if (ticket := self.tickets.get(number)) is not None:
                 ticket.notify()
         if self._clients.host.environment.runtime.clock.is_manual:
-            # A test's clock advances only when no grant is in flight, so tell the server that this message has arrived.
+            # A test's manual clock does not advance until this worker has acknowledged all of the server's messages.
+            # So acknowledge `turns` now, with an update that carries the new _received_message_count.
             self._must_send_update.set()
 
     async def _send_updates(self, session: int, stream_id: int) -> None:

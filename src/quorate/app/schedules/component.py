@@ -78,7 +78,7 @@ class ScheduleKey(Component[str]):
 
     @read
     async def look(self) -> StoredSchedule | None:
-        """Return the schedule, if it exists."""
+        """Return the stored schedule, or None if it does not exist."""
         with _passing_errors_to_caller():
             return await self.state.get(StoredSchedule, default=None)
 
@@ -191,9 +191,9 @@ class ScheduleKey(Component[str]):
         workflow_by_run = dict(itertools.islice(schedule.started.items(), RUNS_PER_UPDATE_MAX))
         for id, name in workflow_by_run.items():
             is_declared = name in self.definitions or name in workflows_of(self.table)
-            # If no worker declares a run's workflow, count the run as ended. If the schedule still targets that
-            # workflow, its next start message stays in the outbox, and the health check reports the problem. To keep
-            # more such messages from piling up, a run of that workflow counts as active while the outbox is not empty.
+            # Count a run as ended if no worker declares its workflow, with one exception: the schedule still targets
+            # that workflow, and the outbox is not empty. A start message for that workflow stays in the outbox, where
+            # the health check reports it. Ending the run would let the schedule add another one at each due time.
             if not is_declared and (is_outbox_empty or name != schedule.terms.workflow):
                 self._note_run_ended(schedule, id, f"no worker declares {name}")
         if is_outbox_empty:
@@ -215,8 +215,9 @@ class ScheduleKey(Component[str]):
             schedule.started[run.id] = terms.workflow
             parent = Parent(SCHEDULES, self.key.encode(), SCHEDULES, f"{run.id}#0", terms.options)
             arguments = msgspec.msgpack.encode((parent, terms.arguments))
-            # follow() starts the run and subscribes the schedule to its outcome. The message is addressed by the
-            # workflow's name, so it waits in the outbox if this version of the program lacks the workflow.
+            # The message calls the run's "follow" method, which starts the run and subscribes the schedule to its
+            # outcome. Building it needs only the workflow's name, not its class, which this version of the program may
+            # lack. In that case the message stays in the outbox until the workflow is deployed.
             message = StoredMessage(new_message_id(), terms.workflow, run.id.encode(), "", "follow", arguments, now)
             await state.send(message)
         if schedule.started and not record.paused and (record.waiting or wake_at == math.inf):

@@ -66,6 +66,6 @@ def _fields_with_factories(value: Any, path: str) -> Iterator[tuple[str, Any, st
         parts = value.items()
     elif isinstance(value, (list, tuple, deque)):
         parts = enumerate(value)
-    for step, part in parts:
+    for segment, part in parts:
         if type(part) not in SCALARS:
-            yield from _fields_with_factories(part, f"{path}{step}.")
+            yield from _fields_with_factories(part, f"{path}{segment}.")

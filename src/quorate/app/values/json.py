@@ -465,9 +465,9 @@ class _Reader:
             raise self._error("", f"the value cannot be encoded: {error}") from None
 
     def _does_text_survive(self, value: Any, position: Position, text: str) -> bool | None:
-        """Decode ``value`` with ``text`` at ``position``, and return whether ``text`` is in the result.
+        """Put ``text`` at ``position`` in a copy of ``value``, decode the copy, and return whether ``text`` is kept.
 
-        Returns None if the type refuses that value.
+        Returns None if the declared type refuses the copy.
         """
         test_key = (self._declaration_ids[position], text.startswith("probe"))
         if test_key not in self._text_survives:
@@ -540,12 +540,12 @@ def _with_number_keys(value: dict[str, Any], types: list[Any]) -> list[list[Any]
     return []
 
 
-def _is_encodable(part: Any) -> bool:
-    """Return whether a part can be encoded. The items of lists and objects are not checked."""
-    if isinstance(part, list) or (isinstance(part, dict) and not part.keys() & _TAGS):
+def _is_encodable(json_value: Any) -> bool:
+    """Return whether parsed JSON can be encoded as MessagePack. Items of lists and plain objects are not checked."""
+    if isinstance(json_value, list) or (isinstance(json_value, dict) and not json_value.keys() & _TAGS):
         return True
     with contextlib.suppress(InvalidArgument):
-        return bool(from_json(part))
+        return bool(from_json(json_value))
     return False
 
 
@@ -580,6 +580,7 @@ def _digits_of_decimals(numbers: Mapping[Position, Number], reencoded: Mapping[P
 
 
 def _parts(value: Any, position: Position = ()) -> Iterator[tuple[Position, Any]]:
+    """Yield the *parts* of parsed JSON with their positions: ``value`` itself, and every value nested in it."""
     yield position, value
     if isinstance(value, (dict, list)):
         for element, item in value.items() if isinstance(value, dict) else enumerate(value):

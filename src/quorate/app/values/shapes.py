@@ -49,7 +49,10 @@ VARYING_BYTES_MAX: Final = 4096
 Values beyond this limit are not compared.
 """
 GUESSES_MAX: Final = 256
-"""The most guesses at an earlier version of the argument types, to match a digest that was stored without a shape."""
+"""The maximum number of guesses when arguments are compared with a digest that was stored without a shape.
+
+The argument types may have gained fields since then. Each *guess* leaves out some fields, and computes the digest.
+"""
 GUESSES_MIN: Final = 16
 GUESS_BUDGET_BYTES: Final = 1 << 20
 """The bytes to hash for all guesses together. Each guess hashes all arguments, so large ones get fewer guesses."""

@@ -315,8 +315,9 @@ class WorkflowHandle(_Reference, Generic[In, Out]):
         run, only ``from_step=1`` is allowed. ``from_step`` also works for a waiting run whose journal no longer matches
         the code, and which would therefore get stuck when it wakes.
 
-        Raises NoSuchRun, RunEnded if the run has completed or was canceled, InvalidArgument if it cannot continue in
-        this way, and Unsupported if this kind of resume needs ``quorate app finalize``, which has not run.
+        Raises NoSuchRun for an unknown id, RunEnded if the run has completed or was canceled, and InvalidArgument if
+        the run cannot be resumed with these arguments. After an upgrade from Quorate 0.3, resuming a failed run or
+        passing ``from_step`` raises Unsupported until you have run ``quorate app finalize``.
         """
         if from_step is not None and (type(from_step) is not int or from_step < 1):
             raise InvalidArgument(f"invalid from_step={from_step!r}: expected the position of a step, from 1")

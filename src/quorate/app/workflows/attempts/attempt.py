@@ -105,18 +105,20 @@ class Attempt(AttemptResult):
             entry.generation = record.generation
         else:
             entry.started, entry.line, entry.digest, entry.arguments = now, step.line, step.digest, arguments
-            entry.until = None
+            entry.until = None  # clear the time of the next attempt, which is this one
         entry.is_compensation, entry.shape = step.is_compensation, step.shape
         self.entry = entry
         self.key = step.key
         self.step = step
         self.instance = instance
+        """The object of the workflow's class on which the step's method is called."""
         self.is_inherited = is_inherited
         self.has_result = self.is_executing = self.is_stopped = self._has_timed_out = False
         self.fault = None
         self.task: Any = None
         """The asyncio task. It is None until the attempt first has to wait, because attempts start eagerly."""
         self._site = site
+        """The run that this attempt belongs to, with its engine, program and stored state."""
         self._id = (record.incarnation, step.key, entry.generation)
         self._tickets = tickets
         # Whether the run no longer awaits the step. This is a copy, because ``step.is_abandoned`` is also set when the
@@ -180,7 +182,7 @@ class Attempt(AttemptResult):
 
     async def run(self) -> None:
         """Make the attempt, set ``has_result`` if it has left a result in ``entry``, and call ``Site.on_end()``."""
-        site, step, entry = self._site, self.step, self.entry
+        site, step, entry = self._site, self.step, self.entry  # `site` is the run that this attempt belongs to
         try:
             if site.extensions.injectors:
                 site.extensions.resume(step.headers)
@@ -365,6 +367,7 @@ class Attempt(AttemptResult):
         return True
 
     def _set_crash_mark(self, mark: TrialMark) -> None:
+        """Copy ``mark`` to the journal entry. ``level`` counts the workers in a row that died running the step."""
         entry = self.entry
         entry.epoch, entry.is_alone, entry.level, entry.rounds, entry.cause = mark
 

@@ -6,7 +6,7 @@ only in the worker that currently owns the run, and only for the step's current 
 code does not run. If it succeeds, the step had no outcome yet when the attempt locked the mark. Three things follow:
 
 * If the step's journal entry records no mark, no code of the step has run in a transaction.
-* An attempt that can insert the mark knows that no earlier attempt has committed, and that none ever will.
+* An attempt that both inserts the mark and records it knows that no earlier attempt has committed, or ever will.
 * Once the outcome is durable, the mark can be removed, even if a paused worker wakes up later with an old attempt. That
   attempt can insert the mark again, but cannot record it in the journal, so its code does not run.
 """

@@ -65,10 +65,11 @@ def earlier_map_names(count: int) -> tuple[str, ...]:
 
 
 async def add_earlier_outcome(state: StateView, record: RunRecord, step: Step) -> bytes:
-    """Return the encoded arguments of a call. To a ``follow`` call, add the child's outcome from before ``restart()``.
+    """Return the encoded arguments to send for the call ``step``. They are unchanged unless it is a ``follow`` call.
 
-    A parent sends ``follow`` when it awaits the ``result()`` of a child without starting it. If the child has been
-    erased meanwhile, the reply to ``follow`` is the outcome that was added here.
+    A parent sends ``follow`` when it awaits the ``result()`` of a child without starting it. If the parent has kept
+    that child's outcome from before a ``restart()``, the outcome is added to the arguments. If the child has been
+    erased meanwhile, the reply to ``follow`` is that outcome.
     """
     key, arguments = step.key, step.arguments
     if not (record.earlier and ".follow@" in key and step.reference.definition.is_workflow):

@@ -29,11 +29,11 @@ __all__ = [
 ]
 
 KEPT: Final = "kept/"
-"""The prefix of the journal entry that ``resume()`` leaves in place of a call that started or subscribed to a child.
+"""The prefix of a journal entry that stands for a call to start a child, or to subscribe to a child's outcome.
 
-If the entry has a value, that value is reused as the call's result. Otherwise the call is made again, and subscribes
-under a higher number (``RunRecord.renewals``). The entry's ``generation`` holds that number. If the child sends its
-outcome for a lower number, that outcome is dropped.
+``resume()`` writes this entry when it removes the call's own entry. If this entry has a value, that value is reused as
+the call's result. Otherwise the call is made again, and subscribes under a higher number (``RunRecord.renewals``). The
+entry's ``generation`` holds that number. If the child sends its outcome for a lower number, that outcome is dropped.
 """
 SAVED: Final = "saved/"
 """The prefix of a journal entry that preserves the outcome of a step across ``resume()``, for the step to reuse."""

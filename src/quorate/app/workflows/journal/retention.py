@@ -202,8 +202,8 @@ class Retention(WorkKind):
         tombstones = tuple(
             [result.without_contents() for result in head.results if self._call_may_be_repeated(result, now)]
         )
-        generations = head.generations
-        has_leftovers = head.incarnation or head.spilled_until or (generations and any(generations.values()))
+        clear_counts = head.generations  # how often each of the key's maps has been cleared
+        has_leftovers = head.incarnation or head.spilled_until or (clear_counts and any(clear_counts.values()))
         # Keep the counters that number the key's messages if a message is still unsent. Also keep them until the app's
         # format allows deleting receipts, the rows by which receivers detect duplicates: new counters would leave a
         # second set of receipts behind. Unlike compact() in cleanup/compaction.py, this need not look for failed

@@ -167,6 +167,7 @@ class StoredRun(BaseStoredRun):
         head = self.state.key.latest
         if has_journal_rows(head, self.record):
             self._clear_map(changes, JOURNAL)
+        # _last_line is the source line ("file:number") of the last step that pack_step() packed into this journal.
         changes.fields["journal"], self._last_line, self.last_entry = (), "", None
         if self.outputs is not None and (row := self.outputs.restart()) is not None:
             self._clear_map(changes, row[0])

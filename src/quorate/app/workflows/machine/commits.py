@@ -218,7 +218,8 @@ def _store_progress(run: RunState, replay: Replay, queued: Sequence[JournalEntry
         fields |= _describe_waits(run, replay, queued)
     # known_patches names the patched() calls that were in every version of the code that has executed this run. A
     # replay may take the new branch of those patches. So remove the names that this version lacks, in the first commit
-    # after a load. By any later commit, this version may have started a step of the old, unpatched branch.
+    # after a load. A later commit would be too late: this version may have started a step of the old branch by then,
+    # and after a crash, a replay that took the new branch would not match that step.
     if run.phase != "running":
         fields["known_patches"] = tuple(name for name in run.record.known_patches if name in run.program.patches)
     is_record_changed = run.commit is not None and run.commit.record is not None

@@ -513,7 +513,8 @@ class Runs(Component[str]):
 def _copy_secret_flags(input: bytes) -> bytes:
     """Return the encoded ``input``, with its parts flagged as secret as they were in the caller's request.
 
-    This worker has decoded the input and encoded it again, which loses the flag of a secret in a value of type ``Any``.
+    The flags are part of the encoded bytes; see ``values/marks.py``. This worker has decoded the input and encoded it
+    again. Where the declared type is ``Any``, a secret is decoded as a plain value, so its flag was lost.
     """
     context = current.get()
     if not isinstance(context, Invocation):

@@ -33,7 +33,8 @@ _LATEST_TIMESTAMP: Final = 253_402_214_400.0
 class AttemptReport(msgspec.Struct, frozen=True):
     """A failed attempt at a step.
 
-    If the cause was outside of the step's code, ``error`` begins with "prevented" or "blocked".
+    ``error`` begins with "blocked" if the attempt could not use its SQL transaction yet. It begins with "prevented" if
+    the attempt failed for any other reason outside of the step's code.
     """
 
     started: datetime

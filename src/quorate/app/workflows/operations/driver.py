@@ -167,7 +167,8 @@ class Driver:
         if self._request_commit is not None:
             self._watch_request_commit()
         while (event := self._next_event()) is not None:
-            # Exclusive access to the key lasts until `Committed` is handled, so that no request overtakes that event.
+            # End the turn (exclusive access to the key) only now that `Committed` is about to be decided. If it ended
+            # while that event was still queued, a request could reach the state machine first.
             if self._has_turn and type(event) is Committed:
                 self._engine.failing_since = None
                 self._end_turn()

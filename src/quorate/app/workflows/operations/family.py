@@ -51,7 +51,10 @@ class RepairPreview(msgspec.Struct, frozen=True):
     repeated: list[int] = msgspec.field(default_factory=list)
     """The positions of the steps and calls that would lose their stored outcomes, and so would take effect again."""
     resumed: list[str] = msgspec.field(default_factory=list)
-    """The children whose failure would be removed from the journal. Those that are still "failed" would be resumed."""
+    """The children whose failure the parent would remove from its journal.
+
+    Each would be resumed too, unless its status is no longer "failed", as when someone has resumed it already.
+    """
     begun_again: list[str] = msgspec.field(default_factory=list)
     """The children that the parent would start again as new runs, under the same ids."""
 

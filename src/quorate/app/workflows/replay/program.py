@@ -250,9 +250,10 @@ class Program:
                 first = (self.decode(stored, self.input_type, "the input"),)
 
         def has_old_digest(generated: models.Omit, lacks: models.Omit) -> bool:
-            # `generated` says which fields a default factory has filled. Ignore it, to get the same digest as the
-            # worker that stored record.digest. That worker hashed the decoded input, in which such fields look like
-            # explicit ones. `lacks` says which fields the input's class did not have at that time.
+            # The parameter `generated` is unused on purpose. It also covers fields that a default factory filled in the
+            # caller, but the worker that stored record.digest hashed those as explicit fields. Like that worker, use
+            # models.is_generated, which covers only fields filled in this process. `lacks` says which fields the
+            # input's class did not have when the digest was stored.
             return self.extensions.codec.digest(input, models.is_generated, lacks) == record.digest
 
         return self._input_shapes.difference((input,), shape, first, record.shape, has_old_digest)

@@ -279,8 +279,8 @@ class Replay(BaseReplay):
         This generator pauses at intervals, so that the caller can do other work. It also pauses before each entry whose
         value is not loaded, so that the caller can read the value. Each time, it yields the key of the next entry.
 
-        ``seen`` is a position up to which the caller knows that the code has run before. ``is_replaying`` is true up to
-        that position, or further if the journal shows that the code got further.
+        ``seen`` is a journal position that an earlier execution of the code is known to have reached. ``is_replaying``
+        is true up to that position, or further if the journal shows that the code got further.
         """
         items = sorted(entries.items(), key=lambda item: item[1].position)
         open_count = bisect.bisect_left(items, 1, key=lambda item: item[1].position)

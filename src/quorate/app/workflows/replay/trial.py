@@ -387,8 +387,10 @@ class _RetrySearch:
                     if CHILD + step.source in self._stored_entries and step.source not in resumed_children
                     else None
                 )
-            name = find_saved_key(step, reusable_keys, lambda key: self._steps.get(key) or self._stored_entries[key])
-            return keys.pop() if (keys := reusable_keys.get(name)) else None
+            target_and_digest = find_saved_key(
+                step, reusable_keys, lambda key: self._steps.get(key) or self._stored_entries[key]
+            )
+            return keys.pop() if (keys := reusable_keys.get(target_and_digest)) else None
 
         position = max((self._stored_entries[key].position for key in self._outcome_keys), default=0)
         rounds = placeholders = 0
@@ -406,14 +408,17 @@ class _RetrySearch:
                     rounds + 1,
                     placeholders + len(to_fake),
                 )
-            for step, name in answers:
+            for step, outcome_key in answers:
                 if trial.find_open(step.key) is step and not trial.is_over:
                     entry = JournalEntry(step.kind, step.name, 0.0, digest=step.digest, position=position)
-                    if name is None:
+                    if outcome_key is None:
                         entry.value = _choose_placeholder(step)
                     else:
-                        entry.value, entry.error = self._tagged_entries[name].value, self._tagged_entries[name].error
-                        delivered.append(name)
+                        entry.value, entry.error = (
+                            self._tagged_entries[outcome_key].value,
+                            self._tagged_entries[outcome_key].error,
+                        )
+                        delivered.append(outcome_key)
                     trial.deliver(step.key, entry)
 
 
