@@ -1,5 +1,6 @@
 """Hidden parts of generated values are stored, and are missing from all that the outside sees."""
 
+import collections
 import dataclasses
 from typing import Annotated, Any
 
@@ -253,3 +254,37 @@ def test_subclass_hides_its_fields_if_it_is_defined_after_the_declaration(kind, 
         data = encode(team(lead=admin(name=VISIBLE, password=WORD)))
         assert show(data) == {"lead": {"name": VISIBLE, "password": MASK}}
         assert to_json(data)["lead"]["password"] == WORD
+
+
+def test_model_hides_a_plain_field_that_the_subclass_of_an_inner_model_adds():
+    class Person(BaseModel):
+        name: str
+
+    class Admin(Person):
+        password: str
+
+    class Team(BaseModel):
+        lead: pydantic.SerializeAsAny[Person]
+
+    data = checks.encoder(Team, codec.decoder(Team))(Team(lead=Admin(name=VISIBLE, password=WORD)))
+    assert show(data) == {"lead": {"name": VISIBLE, "password": MASK}}
+    assert to_json(data)["lead"]["password"] == WORD
+
+
+def test_field_is_hidden_if_only_a_subclass_excludes_it():
+    @dataclasses.dataclass
+    class Card:
+        pin: str
+
+    @dataclasses.dataclass
+    class PrivateCard(Card):
+        pin: Annotated[str, Field(exclude=True)]
+
+    encode = checks.encoder(Card, codec.decoder(Card))
+    assert [show(encode(card)) for card in (Card(VISIBLE), PrivateCard(WORD))] == [{"pin": VISIBLE}, {"pin": MASK}]
+
+
+def test_value_that_its_own_type_cannot_read_is_sent_with_its_fields_hidden():
+    annotation = tuple[Badge, collections.Counter[str], int]
+    data = checks.encoder(annotation, codec.decoder(annotation))((Badge(VISIBLE, WORD), {}, "not a number"))
+    assert show(data) == [{"name": VISIBLE, "pin": MASK}, {}, "not a number"]

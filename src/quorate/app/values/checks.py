@@ -133,7 +133,7 @@ class Checks:
             try:
                 return checker.check(value, data)[0]
             except msgspec.DecodeError:  # send it anyway: the receiver's version of the type may be able to read it
-                return data
+                return data if checker.add_marks is None else checker.add_marks(data, value)
 
         return encode
 
@@ -198,6 +198,7 @@ class Checks:
             raise ValueError(
                 f"{error}; {name_of(cls)} could not read this value back: correct the value or the annotation"
             ) from None
-        if not is_copy_equal:  # a field of type Any may hold a pydantic model, which check() does not validate
+        # A pydantic model in a field of type Any comes back as a dict: unvalidated, and unequal to the original.
+        if not is_copy_equal:
             self._codec.encode_validated(value)
         return data

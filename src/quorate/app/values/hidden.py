@@ -197,7 +197,7 @@ def mark_dump(model: Any, dumped: Any, encode: Callable[[Any], bytes]) -> Any:
     """
     declares_hidden, has_open_parts, inner_records = _classify_hidden_parts(model.__class__)
     may_have_hidden = has_open_parts or any(map(_subclasses_of, inner_records))
-    if not (declares_hidden or (may_have_hidden and _has_hidden_parts(model))):
+    if not (declares_hidden or (may_have_hidden and _has_hidden_parts(model, inner_records))):
         return dumped
     data = encode(dumped)
     return msgspec.Raw(_mark(data, _node_of(model.__class__), model, True) or data)
@@ -251,24 +251,27 @@ def _declares_hidden_parts(cls: Any) -> bool:
 
 
 def _keys_of_subclasses(cls: Any) -> Iterator[str | int]:
+    """Yield the keys of the fields that the descendants of a class add or exclude."""
     if is_record(cls):
         own = {field.key for field in fields_of(cls)}
         for subclass in cls.__subclasses__():
             # Avoid fields_of() for a model: it builds the model's schema, which a library may have deferred on purpose.
             keys = getattr(subclass, "__pydantic_fields__", None) or [field.key for field in fields_of(subclass)]
             yield from (key for key in keys if key not in own)
+            if not models.is_model(subclass):  # mark_dump() marks the excluded fields of a model
+                yield from (field.key for field in fields_of(subclass) if field.name in models.exclusions(subclass))
             yield from _keys_of_subclasses(subclass)
 
 
 @functools.lru_cache(maxsize=1024)
-def _classify_hidden_parts(cls: Any) -> tuple[bool, bool, tuple[type, ...]]:
+def _classify_hidden_parts(cls: Any) -> tuple[bool, bool, frozenset[type]]:
     """Return whether a class declares secrets or excluded fields, and where it may hold undeclared ones.
 
     The second result says whether the class has a field that accepts any value, or pydantic extra fields. The third
     lists the record classes inside it: any of them may get a subclass with secrets, even after this call.
     """
     classes = _classes_in(cls)
-    return any(map(_declares_hidden_parts, classes)), needs_concealing(cls), tuple(filter(is_record, classes[1:]))
+    return any(map(_declares_hidden_parts, classes)), needs_concealing(cls), frozenset(filter(is_record, classes[1:]))
 
 
 @functools.lru_cache(maxsize=4096)
@@ -278,8 +281,11 @@ def _inspect_class(cls: Any) -> tuple[bool, tuple[str, ...]]:
     return any(map(_declares_hidden_parts, _classes_in(cls))), (*(field.name for field in fields_of(cls)), *extras)
 
 
-def _has_hidden_parts(value: Any) -> bool:
-    """Return whether a value contains an instance of a class that declares secrets or excluded fields."""
+def _has_hidden_parts(value: Any, bases: frozenset[type] = frozenset()) -> bool:
+    """Return whether a value contains an instance of a class that declares secrets or excluded fields.
+
+    An instance of a subclass of one of ``bases`` counts too, because the fields that it adds are hidden.
+    """
     pending, seen = [value], set()
     for part in pending:
         cls: Any = type(part)
@@ -292,7 +298,7 @@ def _has_hidden_parts(value: Any) -> bool:
         elif id(part) not in seen:  # a value may contain a cycle that its serializer leaves out
             seen.add(id(part))
             declares_hidden, names = _inspect_class(cls)
-            if declares_hidden:
+            if declares_hidden or not bases.isdisjoint(cls.__mro__[1:]):
                 return True
             pending += [getattr(part, name, None) for name in names]
     return False
