@@ -368,7 +368,7 @@ class WorkflowHandle(_Reference, Generic[In, Out]):
         it raises RequestTimeout. If no worker serves the run at that time, it raises a subclass of NotHappened instead.
         Raises NoSuchRun for an unknown id.
 
-        With ``missing="wait"``, an unknown id is not an error: the call waits for the run to be started. That is the
+        If ``missing`` is "wait", an unknown id is not an error: the call waits for the run to be started. That is the
         default for a handle from :meth:`Database.send`. Inside another run, "wait" raises InvalidArgument.
         """
         if missing not in (None, "raise", "wait"):
