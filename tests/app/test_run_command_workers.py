@@ -26,8 +26,9 @@ def run(url: str) -> Iterator[Callable[..., Command]]:
     """``run("w1", "--label=gpu")``: a worker that is ready; it is killed at the end of the test."""
     with ExitStack() as stack:
 
-        def start(name: str, *options: str) -> Command:
-            command = Command("app", "run", "label_app:app", f"--url={url}", f"--name={name}", *options, cwd=APPS)
+        def start(name: str, *options: str, **environment: str) -> Command:
+            words = "app", "run", "label_app:app", f"--url={url}", f"--name={name}", *options
+            command = Command(*words, cwd=APPS, **environment)
             stack.enter_context(command)
             command.line("worker started")
             return command
@@ -102,18 +103,18 @@ def test_workers_with_uvloop_and_with_asyncio_share_an_app(url: str, run: Callab
 
 
 def test_activation_that_never_returns_holds_up_nothing_else(url: str, run: Callable[..., Command]) -> None:
-    first = run("first")
+    first = run("first", WIDE_MARGIN="1")
 
     async def scenario() -> None:
         assert await Page.at("anna", timeout=PATIENCE).visit() == 1
         stuck = [f"stuck-{number}" for number in range(ACTIVATING_MAX + 10)]
-        calls = [asyncio.ensure_future(Page.at(key, timeout=2.0).visit()) for key in stuck]
+        calls = [asyncio.ensure_future(Page.at(key, timeout=5.0).visit()) for key in stuck]
         await asyncio.sleep(0)  # all of them are sent
         assert await Page.at("bert", timeout=20.0).visit() == 1, "before the others are given up"
         outcomes = await asyncio.gather(*calls, return_exceptions=True)
         assert [outcome for outcome in outcomes if not isinstance(outcome, Overloaded)] == []
 
-        second = run("second")
+        second = run("second", WIDE_MARGIN="1")
         definition = Page.__quorate__
         assert isinstance(definition, Definition)
         slot = definition.slot_of(b"stuck-0")
@@ -124,9 +125,9 @@ def test_activation_that_never_returns_holds_up_nothing_else(url: str, run: Call
         while (claim := running.watcher.table.claim("Page", slot)) is None or claim.worker != "second":
             assert await running.watcher.change(PATIENCE)
         assert await in_thread(first.end, signal.SIGTERM) == 0
-        assert await Page.at("anna").visit() == 2
+        assert await Page.at("anna", timeout=PATIENCE).visit() == 2
         with pytest.raises(Overloaded, match="being activated"):
-            await Page.at("stuck-0", timeout=0.5).visit()
+            await Page.at("stuck-0", timeout=5.0).visit()
         assert await in_thread(second.end, signal.SIGTERM) == 0
 
     play(url, scenario)

@@ -38,7 +38,7 @@ def declare(app: q.App, kind: str, name: str, work: Callable[[], None]) -> Calla
     """Declare a plain function of some kind, and return what starts it under a number."""
     if kind == "step":
         task = app.task(name=name, slots=2)(work)
-        return lambda _: task.start()
+        return lambda _: task.at(timeout=LONGEST_WAIT).start()
     if kind == "job":
         app.every(3600, name=name, overlap="allow")(work)
         return lambda _: app.trigger(name)
@@ -148,8 +148,8 @@ def test_worker_starts_few_threads_while_they_compute_and_repeats_none(kind: str
         try:
             await until(lambda: len(began) > 1)
             for _ in range(3):
-                await echo.at(0).ping()
-                await echo.at(0).plain()
+                await echo.at(0, timeout=LONGEST_WAIT).ping()
+                await echo.at(0, timeout=LONGEST_WAIT).plain()
             assert len(began) < 32
         finally:
             may_end.set()

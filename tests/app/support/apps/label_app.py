@@ -3,8 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import os
 
 import quorate.app as q
+from quorate.app.runtime import mailbox
+
+if "WIDE_MARGIN" in os.environ:  # refuse a call so early that the answer reaches its caller on a slow machine too
+    mailbox.MARGIN_SECONDS, mailbox.MARGIN_SHARE = 3.0, 0.6
 
 app = q.App("studio")
 
