@@ -181,6 +181,8 @@ class Session(RigSession):
         """Whether ``Faults.end_session`` ended this session early. Its worker may still believe that it is valid."""
         self.opened_at = self.rig.now
         self.ended_at = self.lost_at = math.inf
+        self.expired_at = math.inf
+        """When the cluster ended this session for lack of renewals. A paused worker may never notice that."""
         self._world = self.rig.world
         self._world.after(ttl / 10, self._renew)
 
@@ -192,6 +194,8 @@ class Session(RigSession):
             elif not client.cut_off:
                 self.renew()
         if now >= self.expires:
+            if not self.ended:
+                self.expired_at = now
             self.rig.end_session(self, SessionEnd.EXPIRED)
         if not self.ended or (self.state == "open" and not client.dead):
             self._world.after(self.ttl / 10, self._renew)

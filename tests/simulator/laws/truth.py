@@ -203,8 +203,10 @@ def _may_have_killed(judge, attempt, outcome):
 
     Quorate must not blame the attempt if the worker was killed by another step that had already killed several workers.
     """
-    process = attempt.process
-    has_lost_session = attempt.session is None or attempt.session.is_forced or attempt.session.lost_at < process.died_at
+    process, session = attempt.process, attempt.session
+    has_lost_session = (
+        session is None or session.is_forced or min(session.lost_at, session.expired_at) < process.died_at
+    )
     if attempt.has_session(outcome.stored_at) or (process.has_left and not has_lost_session):
         return False
     if process.died_at > outcome.stored_at:  # the worker only lost its session, but to other workers it looks dead
