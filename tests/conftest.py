@@ -19,7 +19,7 @@ from hypothesis import HealthCheck, settings
 
 from effort import effort
 
-pytest_plugins = ["allowed_skips", "app_variants", "lag"]
+pytest_plugins = ["allowed_skips", "app_variants", "lag", "leaked_patches"]
 
 # Importing gevent turns the GIL back on, and Sentry imports it if it can. Our tests use it only in child processes.
 if sysconfig.get_config_var("Py_GIL_DISABLED"):

@@ -64,6 +64,21 @@ def test_allowed_skips_name_existing_stages() -> None:
     assert {stage for allowed in ALLOWED for stage in allowed.stages} <= {*stages("gate"), *stages("nightly")}
 
 
+@pytest.mark.parametrize(("undo_order", "status"), [("second, first", 0), ("first, second", 1)])
+def test_file_fails_if_it_leaves_a_constant_replaced(tmp_path: Path, undo_order: str, status: int) -> None:
+    source = f"""
+from quorate.recipes import permits
+def test_a():
+    first, second = pytest.MonkeyPatch(), pytest.MonkeyPatch()
+    first.setattr(permits, "RETRY_SECONDS", 1)
+    second.setattr(permits, "RETRY_SECONDS", 2)
+    for patch in {undo_order}: patch.undo()
+"""
+    result = run_sample(tmp_path, source, "-p", "leaked_patches")
+    assert result.returncode == status, result.stdout + result.stderr
+    assert ("did not restore quorate.recipes.permits.RETRY_SECONDS" in result.stdout) == bool(status)
+
+
 def test_run_on_another_store_fails_if_it_starts_no_worker(tmp_path: Path) -> None:
     result = run_sample(tmp_path, "@pytest.mark.skip\ndef test_a(): pass", "--store=postgres", "test_sample.py")
     assert result.returncode == 1, result.stdout + result.stderr

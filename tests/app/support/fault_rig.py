@@ -344,6 +344,8 @@ def run_with_rig(test, over=None, **arguments):
 
     with contextlib.nullcontext(over) if over else new_node() as url, pytest.MonkeyPatch.context() as monkeypatch:
         adjust_pauses(monkeypatch)
+        if "monkeypatch" in arguments:  # pytest's own would be undone later, and so put the adjusted pauses back
+            arguments["monkeypatch"] = monkeypatch
         asyncio.run(main(url, monkeypatch))
     assert not raised, "a callback of the event loop has raised"
 
