@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import contextvars
+import dataclasses
 import sys
 from collections.abc import Iterator
 from types import SimpleNamespace
@@ -23,6 +24,8 @@ from quorate.app.core.records.head import Head, Result
 from quorate.app.core.records.wire import Call, Reply, decode_messages
 from quorate.app.runtime.endpoint import Recipients, RemoteEndpoint
 from quorate.app.transport.connection import Connection
+from quorate.app.values.checks import Checks
+from quorate.app.values.codec import Codec
 
 FRAME_MESSAGES = 32
 
@@ -83,6 +86,19 @@ def connect(received: Any) -> tuple[Connection, list[bytes]]:
 
 def test_reference(benchmark: Any, running: q.Running) -> None:
     benchmark(Counter.at, "anna")
+
+
+@dataclasses.dataclass
+class Line:
+    product: str
+    count: int
+
+
+@pytest.mark.parametrize("is_checked", [False, True], ids=["codec alone", "with the check for subclasses"])
+def test_encode_a_record(benchmark: Any, is_checked: bool) -> None:
+    codec = Codec()
+    encode = Checks(codec).encoder(Line, codec.decoder(Line)) if is_checked else codec.encode
+    assert codec.decoder(Line).decode(benchmark(encode, Line("tea", 2))) == Line("tea", 2)
 
 
 def test_encode_a_head(benchmark: Any) -> None:

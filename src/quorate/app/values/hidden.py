@@ -226,18 +226,21 @@ class _SubclassMarker:
         self._records = records
 
     @functools.cached_property
-    def _known(self) -> tuple[list[type], list[list[type]], set[bytes]]:
-        """The declared classes and all their descendants, the subclasses of each, and the names of added fields."""
+    def _known(self) -> tuple[list[tuple[type, list[type]]], set[bytes]]:
+        """The declared classes and all their descendants, each with its subclasses, and the names of added fields."""
         family = list(self._records)
         for cls in family:
             family += [subclass for subclass in _subclasses_of(cls) if subclass not in family]
-        subclasses = list(map(_subclasses_of, family))
+        hierarchy = [(cls, _subclasses_of(cls)) for cls in family]
         keys = [key for cls in self._records for key in _keys_of_subclasses(cls)]
-        return family, subclasses, {key.encode() if isinstance(key, str) else b"" for key in keys}
+        return hierarchy, {key.encode() if isinstance(key, str) else b"" for key in keys}
 
     def mark(self, data: bytes, value: Any) -> bytes:
-        family, subclasses, names = self._known
-        if list(map(_subclasses_of, family)) != subclasses or (names and any(map(data.__contains__, names))):
+        hierarchy, names = self._known
+        for cls, subclasses in hierarchy:
+            if _subclasses_of(cls) != subclasses:
+                return mark(data, self._annotation, value)
+        if names and any(map(data.__contains__, names)):
             return mark(data, self._annotation, value)
         return data
 
