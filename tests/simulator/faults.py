@@ -41,6 +41,7 @@ class Faults:
         self.all_ended_at = 0.0
         """The time at which all faults injected so far will have ended."""
         self._deployment_number = 0
+        self._full_until = 0.0
 
     def _choose_worker(self, number):
         """Return the worker that a fault should hit, or None if there is no suitable worker.
@@ -218,9 +219,11 @@ class Faults:
     def lag(self, worker=None, seconds=3.0, most=0.5):
         """For the next ``seconds``, delay each network message of a worker by up to ``most`` seconds."""
         if process := self._choose_worker(worker):
-            self._stage.note_fault("network", None, seconds + most + RECOVERY_SECONDS)
-            process.delay = most
-            process.slow_until = self._record_fault(f"gets up to {most} s of delay for {seconds} s", process, seconds)
+            process.delay = max(process.delay, most) if process.slow_until > self._world.now else most
+            until = self._record_fault(f"gets up to {most} s of delay for {seconds} s", process, seconds)
+            process.slow_until = max(process.slow_until, until)
+            remaining = process.slow_until - self._world.now
+            self._stage.note_fault("network", None, remaining + process.delay + RECOVERY_SECONDS)
 
     # The store
 
@@ -233,16 +236,20 @@ class Faults:
                 self._stage.note_fault("store", None, seconds + RECOVERY_SECONDS)
 
     def fill_store(self, seconds=2.0):
+        def make_room():
+            if self._world.now >= self._full_until:
+                store.set_full(False)
+
         store = self._stage.store_database or self._stage.cluster
-        self._record_fault(f"the store is full for {seconds} s", None, seconds)
+        until = self._record_fault(f"the store is full for {seconds} s", None, seconds)
+        self._full_until = max(self._full_until, until)
         store.set_full(True)
-        self._world.after(seconds, store.set_full, False)
+        self._world.at(until, make_room)
 
     def fail_reads(self, seconds=2.0):
-        if self._stage.store_database is not None:
-            self._stage.store_database.flaky_until = self._record_fault(
-                f"some reads fail for {seconds} s", None, seconds
-            )
+        if (database := self._stage.store_database) is not None:
+            until = self._record_fault(f"some reads fail for {seconds} s", None, seconds)
+            database.flaky_until = max(database.flaky_until, until)
 
     def take_store_down(self, seconds=2.0):
         until = self._record_fault(f"the store is down for {seconds} s", None, seconds)
