@@ -63,6 +63,17 @@ def test_two_settings_and_two_commands_run_a_task(project):
         assert shell(f"add.get_result({id})") == "Unreachable"
 
 
+def test_worker_starts_its_node_although_the_environment_names_that_node(project):
+    """The manual exports this URL for the command ``quorate``, and the same shell may then start a worker."""
+    project.configure(TWO_SETTINGS)
+    project.manage("migrate")
+    url = project.manage("shell", "-v0", "-c", "import quorate.app.django as d; print(d.url())").strip()
+    project.environment["QUORATE_URL"] = url
+    with project.shell() as shell, project.worker():
+        shell("(result := add.enqueue(1, b=2))")
+        wait_for_status(shell, "result", "SUCCESSFUL")
+
+
 def test_backend_in_the_tests_of_a_project(project):
     """These are the tests of support/django_shop/tests.py."""
     project.configure(TWO_SETTINGS)

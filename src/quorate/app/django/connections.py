@@ -87,13 +87,16 @@ def _configured_url() -> str | None:
 def node_directory(alias: str) -> str | None:
     """Return the data directory of the Quorate node that runs inside a worker, or None if no such node is needed.
 
-    Only SQLite without QUORATE_URL needs the node. Raises ConfigError for an unknown or unsupported database.
+    Only SQLite needs the node, and only if QUORATE_URL is not set or names the socket of that very node. Raises
+    ConfigError for an unknown or unsupported database.
     """
-    if _configured_url() or dialect_of(alias) != "sqlite":
+    configured = _configured_url()  # with it, the database may be of any kind
+    if (connections[alias].vendor if configured else dialect_of(alias)) != "sqlite":
         return None
     name = str(connections[alias].settings_dict["NAME"])
     path = name.removeprefix("file:").partition("?")[0] if name.startswith("file:") else name
-    return f"{os.path.realpath(path)}.quorate"
+    directory = f"{os.path.realpath(path)}.quorate"
+    return directory if not configured or configured == f"unix:{directory}/socket" else None
 
 
 def url(alias: str = "default") -> str:
