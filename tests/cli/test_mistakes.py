@@ -51,6 +51,12 @@ def test_unreachable_cluster_is_explained(tmp_path: Path) -> None:
     assert "`quorate up` starts one on this machine" in output
 
 
+def test_advice_for_a_unix_socket_is_not_to_start_another_cluster(tmp_path: Path) -> None:
+    output = fails("get", "key", "--url", "unix:socket", "--timeout", "0.5", cwd=tmp_path)
+    assert "the process that listens on this socket" in output
+    assert "quorate up" not in output
+
+
 def test_port_in_use_is_explained(tmp_path: Path, port: int) -> None:
     assert "another --port" in fails("up", "--port", str(port), cwd=tmp_path)
     serve = ("serve", "--name", "a", "--members", f"a=127.0.0.1:{port}", "--data-dir", "a")

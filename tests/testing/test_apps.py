@@ -316,3 +316,47 @@ async def test_thread_of_a_killed_worker_can_neither_write_nor_call():
         while len(log) < 3:
             await asyncio.sleep(0.001)
         assert (log, await Slow.at("a").stored()) == (["started", "refused", "refused"], 0)
+
+
+def declare_booking(book):
+    """Return an app, and its workflow whose step awaits ``book()`` twice at most. The result names the step's error."""
+    travel = q.App("travel")
+
+    @travel.workflow
+    class Trip(q.Workflow[None, str]):
+        async def run(self, input: None) -> str:
+            try:
+                await self.book()
+            except q.StepFailed as error:
+                return error.type
+            return "booked"
+
+        @q.step(retry=q.Retry(attempts=2), timeout=0.05)
+        async def book(self) -> None:
+            await book()
+
+    return travel, Trip
+
+
+async def raise_timeout():
+    raise TimeoutError
+
+
+@pytest.mark.parametrize("book", [asyncio.Future, raise_timeout], ids=["hangs", "raises"])
+@in_event_loop
+async def test_fake_that_raises_timeout_error_is_like_a_step_that_hangs(book):
+    travel, trip = declare_booking(book)
+    async with run_app(travel) as rig:
+        await trip.at("t1").start(None)
+        await rig.clock.advance(60)
+        assert await trip.at("t1").result(timeout=30) == "TimeoutError"
+
+
+@in_event_loop
+async def test_result_that_times_out_says_that_the_clock_stands_still():
+    travel, trip = declare_booking(raise_timeout)
+    async with run_app(travel) as rig:
+        await trip.at("t1").start(None)
+        await rig.settle()
+        with pytest.raises(RequestTimeout, match=r"still running.*call rig\.clock\.advance\(\)"):
+            await trip.at("t1").result(timeout=0.01)

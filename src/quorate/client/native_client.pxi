@@ -266,6 +266,9 @@ cdef class NativeClient:
         if self.is_replaced():
             return kind(f"the cluster was replaced, as by a restore from a backup: {where}; create a new client, or restart "
                         "this program")
+        if all([address.startswith("unix:") for address in self.addresses]):  # `quorate up` would start another cluster
+            return kind(f"no node reachable: {where}; start the cluster's node (the process that listens on this socket) or "
+                        "correct the address")
         return kind(f"no node reachable: {where}; start the cluster (`quorate up` starts one on this machine) or correct the "
                     "address")
 

@@ -348,8 +348,8 @@ class AppRig:
 
 def _unsettled(work: object) -> RequestTimeout:
     return RequestTimeout(
-        f"the app has not settled, because {work} is still busy: let it end first; asyncio.sleep() does not follow the "
-        "test's clock"
+        f"the app has not settled, because {work} is still busy: let it end first; asyncio.sleep() and the timeouts "
+        "of steps and calls do not follow the test's clock"
     )
 
 

@@ -23,6 +23,7 @@ from quorate.app.core.records.messages import StoredMessage
 from quorate.app.core.records.runs import JournalEntry
 from quorate.app.core.transient import is_transient
 from quorate.app.limits.records import check_group, check_priority
+from quorate.app.model.clock import outside_clock
 from quorate.app.model.context import current
 from quorate.app.model.listing import Listing
 from quorate.app.model.methods import Method, read
@@ -62,6 +63,7 @@ run, and must arrive before the run is erased and a new run reuses the id.
 """
 MISSING_RUN_PAUSE_SECONDS: Final = (0.005, 0.5)
 """The first and the longest pause between requests for a run that has not been started yet."""
+STANDING_CLOCK_HINT: Final = "; the test's clock stands still, so call rig.clock.advance() to end a sleep or to retry"
 
 
 def current_replay(action: str) -> Replay:
@@ -455,4 +457,5 @@ class WorkflowHandle(_Reference, Generic[In, Out]):
             if entry.ended is not None:
                 return self._decode_result(entry.value)
             if time.monotonic() >= deadline:
-                raise RequestTimeout(f"{self!r} has not ended within the timeout: {entry.name}")
+                hint = STANDING_CLOCK_HINT if outside_clock().is_manual else ""
+                raise RequestTimeout(f"{self!r} has not ended within the timeout: {entry.name}{hint}")
