@@ -34,6 +34,9 @@ async def wait_for_owners(running, **expected):
 
 
 def test_dedicated_worker_hosts_only_its_pool_and_stands_by_for_limits_and_jobs():
+    async def concurrency():
+        return (await images.status()).bounds.concurrency
+
     async def main():
         async with quorate.aio.local() as client, app.run(client, name="g", labels=["gpu"], dedicated=True) as gpu:
             await wait_for_owners(gpu, Model={"g"}, jobs={"g"}, images={"g"})
@@ -44,7 +47,7 @@ def test_dedicated_worker_hosts_only_its_pool_and_stands_by_for_limits_and_jobs(
                 others = dict.fromkeys(("Cart", "Billing", "Cache", "Metrics", "jobs", "images"), frozenset("w"))
                 await wait_for_owners(gpu, Model={"g"}, **others)
             await wait_for_owners(gpu, Model={"g"}, jobs={"g"}, images={"g"})
-            assert (await images.status()).bounds.concurrency == 1
+            await until(concurrency, 1)  # a limit that has moved learns its bounds from the workers' reports
 
     asyncio.run(main())
 
