@@ -10,6 +10,7 @@ import pytest
 
 import quorate.app as q
 from app.support.event_loop import in_event_loop
+from app.support.fault_rig import until
 from quorate import ConfigError, InvalidArgument, QuorateError, RequestTimeout
 from quorate.testing import run_app
 
@@ -354,9 +355,13 @@ async def test_fake_that_raises_timeout_error_is_like_a_step_that_hangs(book):
 
 @in_event_loop
 async def test_result_that_times_out_says_that_the_clock_stands_still():
+    async def has_hint():
+        with pytest.raises(RequestTimeout) as raised:
+            await trip.at("t1").result(timeout=0.01)
+        return "still running; if it sleeps or waits for a retry, advance the test's clock" in str(raised.value)
+
     travel, trip = declare_booking(raise_timeout)
     async with run_app(travel) as rig:
         await trip.at("t1").start(None)
         await rig.settle()
-        with pytest.raises(RequestTimeout, match=r"still running.*call rig\.clock\.advance\(\)"):
-            await trip.at("t1").result(timeout=0.01)
+        await until(has_hint)  # on a slow machine, the request itself may time out

@@ -68,7 +68,7 @@ def test_worker_starts_its_node_although_the_environment_names_that_node(project
     project.configure(TWO_SETTINGS)
     project.manage("migrate")
     url = project.manage("shell", "-v0", "-c", "import quorate.app.django as d; print(d.url())").strip()
-    project.environment["QUORATE_URL"] = url
+    project.environment["QUORATE_URL"] = f"{url}?timeout=30"
     with project.shell() as shell, project.worker():
         shell("(result := add.enqueue(1, b=2))")
         wait_for_status(shell, "result", "SUCCESSFUL")

@@ -84,19 +84,23 @@ def _configured_url() -> str | None:
     return getattr(settings, VARIABLE, None) or os.environ.get(VARIABLE)
 
 
+def _directory_beside(alias: str) -> str:
+    name = str(connections[alias].settings_dict["NAME"])
+    path = name.removeprefix("file:").partition("?")[0] if name.startswith("file:") else name
+    return f"{os.path.realpath(path)}.quorate"
+
+
 def node_directory(alias: str) -> str | None:
     """Return the data directory of the Quorate node that runs inside a worker, or None if no such node is needed.
 
-    Only SQLite needs the node, and only if QUORATE_URL is not set or names the socket of that very node. Raises
-    ConfigError for an unknown or unsupported database.
+    Only SQLite needs the node, and only if QUORATE_URL is not set, or is what ``url()`` would return without it.
+    Without QUORATE_URL, raises ConfigError for an unknown or unsupported database.
     """
-    configured = _configured_url()  # with it, the database may be of any kind
-    if (connections[alias].vendor if configured else dialect_of(alias)) != "sqlite":
-        return None
-    name = str(connections[alias].settings_dict["NAME"])
-    path = name.removeprefix("file:").partition("?")[0] if name.startswith("file:") else name
-    directory = f"{os.path.realpath(path)}.quorate"
-    return directory if not configured or configured == f"unix:{directory}/socket" else None
+    if not (configured := _configured_url()):
+        return _directory_beside(alias) if dialect_of(alias) == "sqlite" else None
+    if alias in connections and configured.partition("?")[0] == f"unix:{_directory_beside(alias)}/socket":
+        return _directory_beside(alias)
+    return None
 
 
 def url(alias: str = "default") -> str:

@@ -63,7 +63,7 @@ run, and must arrive before the run is erased and a new run reuses the id.
 """
 MISSING_RUN_PAUSE_SECONDS: Final = (0.005, 0.5)
 """The first and the longest pause between requests for a run that has not been started yet."""
-STANDING_CLOCK_HINT: Final = "; the test's clock stands still, so call rig.clock.advance() to end a sleep or to retry"
+STANDING_CLOCK_HINT: Final = "; if it sleeps or waits for a retry, advance the test's clock, which stands still"
 
 
 def current_replay(action: str) -> Replay:
