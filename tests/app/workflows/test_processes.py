@@ -12,6 +12,7 @@ import sys
 from collections.abc import Callable
 from pathlib import Path
 
+import pebble
 import pytest
 
 import quorate.app as q
@@ -69,6 +70,26 @@ def test_child_has_the_context_logs_and_errors_of_a_step(tmp_path: Path, caplog:
     assert has_ended(play(app, scenario, processes=1)), "a stopped worker leaves no child"
     first, *others = (record for record in caplog.records if record.name == "children")
     assert (first.getMessage(), vars(first)["size"], len(others)) == ("describe 'd': hello, Anna", 3, 2)
+
+
+def test_attempt_goes_on_if_the_pool_breaks_just_as_it_takes_a_call(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Pebble checks its pool, and then queues the call. It never answers a call if the pool has broken in between."""
+    check_status, victims = pebble.ProcessPool._check_pool_status, []
+
+    def check_and_break(pool: pebble.ProcessPool) -> None:
+        check_status(pool)
+        if victims:
+            os.kill(victims.pop(), signal.SIGKILL)
+            pool._pool_manager_loop.join(LONGEST_WAIT)  # this thread ends once it has marked the pool as broken
+
+    async def scenario() -> None:
+        victims.append(child := (await describe.execute("Anna"))[0])
+        new_child, _, attempt, _ = await describe.execute("Ben")
+        assert (victims, attempt) == ([], 1)
+        assert new_child != child
+
+    monkeypatch.setattr(pebble.ProcessPool, "_check_pool_status", check_and_break)
+    play(app, scenario, processes=1, ttl=LONGEST_WAIT)
 
 
 def test_crash_timeout_and_cancel_each_end_one_attempt(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:

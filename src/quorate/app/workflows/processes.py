@@ -44,6 +44,8 @@ MESSAGE_CHARACTERS_MAX: Final = 16_000
 """A child truncates a log message to this many characters."""
 LOG_RECORD_BYTES_MAX: Final = 100_000
 """The maximum size of an encoded log record that a child sends to the worker."""
+POOL_CHECK_SECONDS: Final = 1.0
+"""How often a call that waits for its result checks that the pool still works."""
 
 _acquired_pool: Final[ContextVar[Processes]] = ContextVar("quorate.processes")
 """The pool in which the current attempt has reserved a child process."""
@@ -165,7 +167,7 @@ class Processes:
             )
         pool = self._pool
         try:
-            return await asyncio.wrap_future(pool.schedule(function, arguments))
+            return await _call_in_pool(pool, function, arguments)
         except self._pebble.ProcessExpired as error:
             raise ProcessDied(_describe_exit(error.exitcode)) from None
         except (BrokenExecutor, RuntimeError) as error:
@@ -207,6 +209,22 @@ async def run_in_process(task: Any, input: bytes) -> Any:
     failure._declared = outcome.value
     error = context.runtime.extensions.exceptions.restore(failure) or type(outcome.type, (Exception,), {})(outcome.text)
     raise error from Exception(f"in the child process:\n{outcome.traceback}")
+
+
+async def _call_in_pool(pool: Any, function: Callable[..., Any], arguments: tuple[Any, ...]) -> Any:
+    """Return the result of a call in a child. Raises BrokenExecutor if the pool breaks or stops first.
+
+    Pebble never answers a call that was still in its queue at that moment, so this function watches the pool too.
+    """
+    future = asyncio.wrap_future(pool.schedule(function, arguments))
+    try:
+        while pool.active and not future.done():
+            await asyncio.wait([future], timeout=POOL_CHECK_SECONDS)
+        if not future.done():
+            raise BrokenExecutor("the pool has stopped")
+        return future.result()
+    finally:
+        future.cancel()
 
 
 def _stop_pool(pool: Any) -> None:
