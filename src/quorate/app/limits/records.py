@@ -194,6 +194,6 @@ class LimitStatus(msgspec.Struct, frozen=True):
     """How much longer the limit is paused."""
     missing_workers: tuple[str, ...] = ()
     """The workers that have not yet reported which permits they hold. After the limit has moved to another worker, it
-    grants nothing until all have reported, and ``bounds`` has only what the others declare."""
+    grants nothing until all have reported. Until then, ``bounds`` lacks what these workers declare."""
     holders: tuple[LimitHolder, ...] = ()
     lanes: tuple[Lane, ...] = ()
