@@ -165,10 +165,14 @@ class Continuity:
 
     async def select(self, function: str, *arguments: object, within: str = "%s") -> list[Any]:
         """Return the rows of a function that takes the app, the cluster and these arguments, or of an outer query."""
+        return await self.read(within % _select(function, len(arguments)), *arguments)
+
+    async def read(self, template: str, *arguments: object) -> list[Any]:
+        """Return the rows of a query that passes ``$1, {cluster}`` to a routine. Its arguments begin at ``$3``."""
         for _ in range(CHANGES_MAX):
             is_attached = self.server is not None
             run = await self._current_server_run() if is_attached else ""
-            query = within % _select(function, len(arguments), is_attached)
+            query = _with_cluster(template, len(arguments), is_attached)
             try:
                 rows = await self._database.fetch(query, *self._owner, *arguments, *([run] if is_attached else []))
             except ServerChanged:
@@ -231,10 +235,14 @@ class Continuity:
 
 
 @functools.cache
-def _select(function: str, count: int, is_attached: bool) -> str:
-    cluster = f"{{schema}}.quorate_on(${count + 3}, $2)" if is_attached else "$2"
+def _select(function: str, count: int) -> str:
     parameters = ", ".join(f"${number + 3}" for number in range(count))
-    return f"SELECT * FROM {{schema}}.quorate_{function}($1, {cluster}, {parameters})"
+    return f"SELECT * FROM {{schema}}.quorate_{function}($1, {{cluster}}, {parameters})"
+
+
+@functools.cache
+def _with_cluster(template: str, count: int, is_attached: bool) -> str:
+    return template.replace("{cluster}", f"{{schema}}.quorate_on(${count + 3}, $2)" if is_attached else "$2")
 
 
 @functools.cache

@@ -11,7 +11,7 @@ import asyncio
 import functools
 import math
 import time
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Mapping, Sequence
 from typing import Any, Final, TypeAlias, final
 from urllib.parse import quote, unquote
 
@@ -50,6 +50,17 @@ SELECT name, value, total FROM (
 
 This is cheap, because the server knows the length of a value without reading it.
 """
+_SLOTS_WITH_DUE: Final = """
+SELECT ARRAY(
+    SELECT r.n FROM unnest($3::text::text[], $4::text::text[]) WITH ORDINALITY r (component, slot, n), LATERAL (
+        SELECT FROM {schema}.quorate_entries e
+        WHERE (e.app, e.component, e.slot) = ($1, r.component, r.slot) AND e.due IS NOT NULL ORDER BY e.due LIMIT 1
+    ) e
+) FROM {schema}.quorate_check($1, {cluster})
+"""
+"""Returns the positions of the slots that have timed entries. The order makes the planner use the index of times."""
+TAKE_BYTES: Final = 1024
+"""What a slot counts for in a group of takes. This ends a group at about 1,024 slots, which it keeps locked."""
 DUE_PAGE_ROWS: Final = 250
 PURGE_ROWS: Final = 1000
 _NO_EPOCH: Final = -1
@@ -75,7 +86,7 @@ class PostgresStore:
         self._database = database
         self._upkeep_lock = asyncio.Lock()
         """Serializes seals and purges, which share a lane."""
-        self._takes: Batcher[tuple[str, str, int], None] = Batcher(self._take_group)
+        self._takes: Batcher[Mapping[SlotId, int], set[SlotId]] = Batcher(self._take_group)
         self._loads: Batcher[_Columns, tuple[int, bytes]] = Batcher(self._load_group)
         self._gets: Batcher[_Columns, Entry | None] = Batcher(self._get_group)
         self._scans: Batcher[_Columns, list[Entry]] = Batcher(self._scan_group)
@@ -95,19 +106,29 @@ class PostgresStore:
 
     async def take(self, slot_id: SlotId, epoch: int) -> None:
         """See :class:`StateStore`."""
-        await self._takes.submit((slot_id[0], _encode_slot(slot_id[1]), epoch), slot_id)
+        if not await self.take_many({slot_id: epoch}):
+            raise Moved("the slot has a later owner")
 
-    async def _take_group(self, requests: list[tuple[str, str, int]]) -> list[Moved | None]:
-        ordered = sorted(requests)
-        components, slots, epochs = zip(*ordered, strict=True)
+    async def take_many(self, epochs: Mapping[SlotId, int]) -> set[SlotId]:
+        """Take slots as :meth:`take` does, in one statement. Return them, except those that have a later owner."""
+        return await self._takes.submit(dict(epochs), size=TAKE_BYTES * len(epochs)) if epochs else set()
+
+    async def _take_group(self, requests: list[Mapping[SlotId, int]]) -> list[set[SlotId]]:
+        latest: dict[SlotId, int] = {}  # a statement can change a row only once
+        for request in requests:
+            for slot_id, epoch in request.items():
+                latest[slot_id] = max(epoch, latest.get(slot_id, epoch))
+        ordered = sorted((slot_id[0], _encode_slot(slot_id[1]), epoch, slot_id) for slot_id, epoch in latest.items())
+        components, slots, epochs, slot_ids = zip(*ordered, strict=True)
 
         def arguments() -> _Columns:
-            return components, slots, [max(epoch, 0) for epoch in self._fenced(components, slots, epochs)]
+            valid_epochs = [max(epoch, 0) for epoch in self._fenced(components, slots, epochs)]
+            return text_array(components), text_array(slots), bigint_array(valid_epochs)
 
-        stored = await self.continuity.write("take", "take", arguments)
-        outcomes = zip(ordered, stored, self._fenced(components, slots, epochs), strict=True)
-        stale = {request for request, highest, epoch in outcomes if highest > epoch}
-        return [Moved("the slot has a later owner") if request in stale else None for request in requests]
+        stored = await self.continuity.write("take", "take", arguments, ("text", "text", "bigint"))
+        outcomes = zip(slot_ids, stored, self._fenced(components, slots, epochs), strict=True)
+        taken = {slot_id: epoch for slot_id, highest, epoch in outcomes if highest <= epoch}
+        return [{slot_id for slot_id, epoch in request.items() if taken.get(slot_id) == epoch} for request in requests]
 
     def _fenced(self, components: Sequence[str], slots: Sequence[str], epochs: Sequence[int]) -> Sequence[int]:
         """Replace the epochs that ended before the server changed. The new server may not know their successors."""
@@ -194,6 +215,15 @@ class PostgresStore:
             if len(rows) < DUE_PAGE_ROWS or rows[-1]["due"] > until:
                 return
             last = rows[-1]
+
+    async def slots_without_due(self, slot_ids: Sequence[SlotId]) -> set[SlotId]:
+        """Return the slots for which :meth:`due` would yield nothing. They may belong to several components."""
+        if not slot_ids:
+            return set()
+        components, slots = zip(*slot_ids, strict=True)
+        arrays = text_array(components), text_array(map(_encode_slot, slots))
+        [(positions,)] = await self.continuity.read(_SLOTS_WITH_DUE, *arrays)
+        return set(slot_ids) - {slot_ids[position - 1] for position in positions}
 
     # Indexes
 

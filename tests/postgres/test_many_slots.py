@@ -1,0 +1,54 @@
+"""The store takes and checks many slots with one statement."""
+
+import asyncio
+
+import pytest
+
+from postgres.test_conformance import bare_store
+from quorate.app.core.records.slots import claim_key
+from quorate.app.state.store import Address, Commit, Entry
+from quorate.app.stores.failover import Fence
+from quorate.errors import ConfigError, Moved
+
+pytestmark = pytest.mark.slow
+SLOT_IDS = [(f"task{number}", slot) for number in range(16) for slot in (*range(63), 'a "name"')]
+
+
+def test_many_slots_are_taken_in_one_transaction_except_those_of_later_owners(postgres):
+    async def main():
+        async with bare_store(postgres.store_url("many_takes")) as store:
+            await store.take(("task10", 2), 9)
+            assert await store.take_many({}) == set()
+            assert await store.take_many(dict.fromkeys(SLOT_IDS, 5)) == set(SLOT_IDS) - {("task10", 2)}
+            assert postgres.sql("SELECT count(*), count(DISTINCT xmin::text) FROM many_takes.quorate_slots") == "1024|1"
+            with pytest.raises(Moved):
+                await store.commit(Commit(Address("task3", 7, b"key"), 4, 0, b"head"))
+
+            first, second = SLOT_IDS[:2]
+            overlapping = store.take_many({first: 7}), store.take_many({first: 6, second: 6})
+            assert await asyncio.gather(*overlapping) == [{first}, {second}]
+
+            store.continuity.fence = Fence(10, {claim_key(*second): 8})
+            assert await store.take_many({first: 8, second: 8}) == {second}
+
+    asyncio.run(main())
+
+
+def test_slots_without_due_entries_are_found_across_components(postgres):
+    used = {("task1", 10): "message", ("task12", 'a "name"'): "reminder"}
+
+    async def main():
+        async with bare_store(postgres.store_url("many_checks")) as store:
+            assert await store.slots_without_due([]) == set()
+            assert await store.slots_without_due(SLOT_IDS) == set(SLOT_IDS)
+            await store.take_many(dict.fromkeys(SLOT_IDS, 1))
+            await store.commit(Commit(Address("task2", 10, b"key"), 1, 0, b"head", [Entry("item", b"a", b"")]))
+            for slot_id, kind in used.items():
+                await store.commit(Commit(Address(*slot_id, b"key"), 1, 0, b"head", [Entry(kind, b"a", b"", 1e12)]))
+            assert await store.slots_without_due(SLOT_IDS) == set(SLOT_IDS) - set(used)
+
+            postgres.sql("UPDATE many_checks.quorate_apps SET cluster = 'other'")
+            with pytest.raises(ConfigError, match="another cluster"):
+                await store.slots_without_due(SLOT_IDS)
+
+    asyncio.run(main())
