@@ -11,8 +11,7 @@ import unittest.mock
 import pydantic
 
 import quorate.app as q
-from quorate.app.model import methods
-from quorate.app.model.methods import Method
+from quorate.app.model import function_types
 from quorate.app.model.resources import Resources
 from quorate.app.values import annotations, fidelity, shapes, signatures, tuples
 from quorate.errors import ConfigError
@@ -50,14 +49,14 @@ _MEMOIZED = {
     **{function: _memoize(function, _annotation_key) for function in _FUNCTIONS_OF_AN_ANNOTATION},
     annotations.parts: _memoize(annotations.parts, _annotation_key, list),
     signatures.signature_of: _memoize(signatures.signature_of, _parameters_key),
-    methods._type_hints: _memoize(methods._type_hints, lambda function, names: (function, *names)),
+    function_types._type_hints: _memoize(function_types._type_hints, lambda function, names: (function, *names)),
 }
 
 
 def install_caches():
     """Install the caching functions, and return an ExitStack that restores the originals."""
     stack = contextlib.ExitStack()
-    stack.enter_context(unittest.mock.patch.object(Method, "check_types", return_value=None))  # check_types only warns
+    stack.enter_context(unittest.mock.patch.object(function_types.FunctionTypes, "check"))  # it only warns
     for module in [module for name, module in sys.modules.items() if name.startswith("quorate.app.")]:
         for function, memoized in _MEMOIZED.items():
             if vars(module).get(function.__name__) is function:
@@ -82,7 +81,7 @@ def warm_up():
 
     with install_caches():
         for definition in app.definitions.values():
-            definition.offer()
+            list(definition.methods.values())
             # ConfigError is expected for Quorate's own components, which need resources that only a worker provides.
             with contextlib.suppress(ConfigError):
                 Resources().for_component(definition.cls)

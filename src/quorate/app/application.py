@@ -10,7 +10,7 @@ import re
 import socket
 from collections.abc import Callable, Coroutine, Sequence
 from datetime import timedelta
-from typing import TYPE_CHECKING, Annotated, Any, Literal, ParamSpec, TypeVar, final, overload
+from typing import TYPE_CHECKING, Annotated, Any, Final, Literal, ParamSpec, TypeVar, final, overload
 
 from quorate.app.calling.detached import DetachedCaller
 from quorate.app.core._core import RuntimeFinder
@@ -71,6 +71,8 @@ E = TypeVar("E", bound=type[Exception])
 M = TypeVar("M", bound=Middleware)
 H = TypeVar("H", bound=ThreadMiddleware)
 F = TypeVar("F", bound=Callable[..., Any])
+
+_STEP_OPTIONS: Final = frozenset(inspect.signature(step).parameters)
 
 
 @final
@@ -317,7 +319,7 @@ class App:
 
         Raises InvalidArgument for an invalid duration, and ConfigError for another mistake or a name that is taken.
         """
-        if unknown := options.keys() - inspect.signature(step).parameters.keys():
+        if unknown := options.keys() - _STEP_OPTIONS:
             known = sorted([*TaskOptions.__annotations__, "transaction", "isolation"])
             raise ConfigError(f"@app.task has no option {min(unknown)}=: use one of {', '.join(known)}")
         step_decorator = step(**options)

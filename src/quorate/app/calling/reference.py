@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 from collections.abc import AsyncIterator, Callable
 from typing import Any, Protocol
 
@@ -40,8 +41,25 @@ class Reference(BaseReference):
 
 def reference_class(definition: Definition) -> type[Reference]:
     """Create the class of the references to a component."""
+    if definition.is_workflow:
+        return _run_reference_class(tuple(definition.methods))
     methods = {name: _remote_method(method) for name, method in definition.methods.items()}
     return type(f"{definition.name}Reference", (Reference,), {"__slots__": (), **methods})
+
+
+@functools.cache
+def _run_reference_class(names: tuple[str, ...]) -> type[Reference]:
+    """Return the class that all workflows share. It looks up a method only when it is called, which may build it."""
+    return type("RunReference", (Reference,), {"__slots__": (), **{name: _method_by_name(name) for name in names}})
+
+
+def _method_by_name(name: str) -> Callable[..., Any]:
+    def send(self: Reference, *arguments: Any, **named: Any) -> Any:
+        method = self.definition.methods[name]
+        return (self.caller.stream if method.is_stream else self.caller.call)(self, method, arguments, named)
+
+    send.__name__ = name
+    return send
 
 
 def _remote_method(method: Method) -> Callable[..., Any]:

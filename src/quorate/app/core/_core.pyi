@@ -77,7 +77,7 @@ def new_message(sender: BaseStateView, target: object, arguments: _Arguments, na
 def calls_of_messages(
     entries: list[Entry],
     messages: list[StoredMessage],
-    methods: dict[str, Any],
+    methods: Mapping[str, Any],
     slot: Slot,
     sender: tuple[str, Slot, bytes] | None,
     inherited_until: float,
@@ -294,6 +294,7 @@ class Outgoing(Awaitable):
     arguments: _Arguments
     named: _Named
     deadline: float
+    turn: asyncio.Future[float] | None
     first_deadline: float
     claim: Claim | None
     owner: Claim
@@ -670,6 +671,7 @@ class BaseHost:
     def is_alive(self) -> bool: ...
     def receive(self, call: Call, answer: SendAnswer) -> BaseInvocation | None: ...
     def _serve(self, incoming: BaseInvocation) -> None: ...
+    def _add_method(self, path: str) -> tuple[Any, Line, Any] | None: ...
     def _message_line(self, method: Any) -> Line: ...
     def _new_invocation(
         self, call: Call, method: Any, line: Line, answer: SendAnswer, arrived_at: float

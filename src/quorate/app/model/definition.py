@@ -6,7 +6,8 @@ import functools
 import inspect
 import logging
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Mapping
+from types import FunctionType
 from typing import Any, Final, Literal, NamedTuple, TypeAlias, TypeVar, final, get_args, get_origin
 
 import msgspec
@@ -18,6 +19,7 @@ from quorate.app.model.component import Component
 from quorate.app.model.context import Runtime, current
 from quorate.app.model.extensions import Extensions
 from quorate.app.model.index import indexes_of
+from quorate.app.model.members import members_of
 from quorate.app.model.methods import Method, get_mark
 from quorate.app.values.codec import custom_classes, with_base_classes
 from quorate.errors import ConfigError, InvalidArgument, Unsupported
@@ -41,6 +43,28 @@ class Declarer(NamedTuple):
 
 
 @final
+class _LazyMethods(Mapping[str, Method]):
+    """The methods of a component, each built on first use. A process uses few of the methods of most workflows."""
+
+    def __init__(self, functions: Mapping[str, object], build: Callable[[str], Method]) -> None:
+        self._functions = functions
+        self._build = build
+        self._built: dict[str, Method] = {}
+
+    def __getitem__(self, name: str) -> Method:
+        return self._built.get(name) or self._built.setdefault(name, self._build(name))
+
+    def __contains__(self, name: object) -> bool:
+        return name in self._functions
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._functions)
+
+    def __len__(self) -> int:
+        return len(self._functions)
+
+
+@final
 class Definition(BaseDefinition):
     """The declaration of one component."""
 
@@ -61,7 +85,11 @@ class Definition(BaseDefinition):
     ) -> None:
         if not (isinstance(cls, type) and issubclass(cls, Component)):
             raise ConfigError(f"{cls!r} is not a component: derive the class from Component[str] or another key type")
-        _check_hooks(cls)
+        self.is_workflow: Final = hasattr(cls, "__quorate_program__")
+        self._is_users_class = not (is_internal or self.is_workflow)
+        """Whether the user has written ``cls``. Quorate's own classes need no checks."""
+        if self._is_users_class:
+            _check_hooks(cls)
         if name is not None and not (isinstance(name, str) and re.fullmatch(r"[\w-]{1,100}", name)):
             raise ConfigError(f"{cls.__name__} has an invalid name={name!r}: use 1 to 100 letters, digits, '-' and '_'")
         self.app: Declarer = app
@@ -101,13 +129,14 @@ class Definition(BaseDefinition):
         """Whether an activation exists as long as a worker owns the slot, and not only while the key is used."""
         self.is_daemon: Final = declaration.kind.startswith("daemon")
         self.has_reminders: Final = cls.on_reminder is not Component.on_reminder
-        self.is_workflow: Final = hasattr(cls, "__quorate_program__")
         self.key_scopes: dict[str, Callable[..., str]] = {}
         """For some methods, by name, a function that returns the scope within which an ``idempotency_key`` is unique.
 
         For example, the scope of a run's ``signal`` method is the signal's name. The function takes the instance's main
         stored row (its head), followed by the call's arguments.
         """
+        self.argument_types: dict[str, Callable[..., Any]] = {}
+        """For methods whose arguments have no fixed type, by name, the function for :meth:`Method.mark_arguments`."""
         self._warnings: set[str] = set()
 
     def warn_once(self, text: str, *, about: str = "") -> None:
@@ -117,13 +146,25 @@ class Definition(BaseDefinition):
             _log.warning("%s: %s", self.name, text)
 
     @functools.cached_property
-    def methods(self) -> dict[str, Method]:
-        """The methods that other processes can call. Their types are resolved on first use."""
-        methods = {
-            name: Method(self.name, name, function, self.extensions.codec)
-            for name, function in inspect.getmembers(self.cls, inspect.isfunction)
-            if get_mark(function) is not None
-        }
+    def _functions(self) -> dict[str, FunctionType]:
+        return {name: function for name, function in members_of(self.cls, FunctionType).items() if get_mark(function)}
+
+    def _build_method(self, name: str) -> Method:
+        method = Method(self.name, name, self._functions[name], self.extensions.codec)
+        if name in self.argument_types:
+            method.mark_arguments(self.argument_types[name])
+        return method
+
+    @functools.cached_property
+    def methods(self) -> Mapping[str, Method]:
+        """The methods that other processes can call. Their types are resolved on first use.
+
+        The user's methods are resolved together, so that any mistake is found. Quorate's own are resolved one by one:
+        iterate over their names, and look up only those that you need.
+        """
+        if not self._is_users_class:
+            return _LazyMethods(self._functions, self._build_method)
+        methods = {name: self._build_method(name) for name in self._functions}
         for method in methods.values():
             if method.is_exactly_once and self.state != "store":
                 raise ConfigError(
@@ -139,8 +180,9 @@ class Definition(BaseDefinition):
                 f"{self.name} cannot have keys of type {cls.__name__}, because the bytes of a key must never change: "
                 "use str, int, bytes, UUID or a tuple of them"
             )
-        for method in self.methods.values():
-            method.check_types()
+        if self._is_users_class:  # Program checks the types of a workflow
+            for method in self.methods.values():
+                method.check_types()
 
     def offer(self) -> Offer:
         """Return what a worker announces about this component."""

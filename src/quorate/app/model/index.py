@@ -184,7 +184,7 @@ def check_limit(limit: int | None) -> None:
 def indexes_of(cls: type) -> dict[str, Index[Any]]:
     """Return the indexes of a class and its bases, by name. Raises ConfigError."""
     members = {name: member for base in reversed(cls.__mro__) for name, member in vars(base).items()}
-    indexes = {name: member for name, member in sorted(members.items()) if isinstance(member, Index)}
+    indexes = dict(sorted((name, member) for name, member in members.items() if isinstance(member, Index)))
     for name in indexes:
         if not name.isidentifier() or len(name.encode()) > NAME_BYTES_MAX:
             raise ConfigError(f"invalid name {name!r} of an index: use an identifier of at most {NAME_BYTES_MAX} bytes")

@@ -13,7 +13,6 @@ import inspect
 import logging
 import re
 from collections.abc import AsyncIterator, Callable, Container, Coroutine, Sequence
-from types import SimpleNamespace
 from typing import (
     Any,
     Final,
@@ -24,8 +23,6 @@ from typing import (
     TypeAlias,
     TypeVar,
     final,
-    get_args,
-    get_type_hints,
     overload,
 )
 
@@ -34,9 +31,10 @@ import msgspec
 from quorate.app.core._core import ARGUMENTS_BYTES_MAX, BaseMethod, digest_of_scalars
 from quorate.app.core.durations import Duration, to_seconds
 from quorate.app.core.records.call_id import CallId
+from quorate.app.model.function_types import FunctionTypes
 from quorate.app.model.functions import call_function
 from quorate.app.model.retry import Retry
-from quorate.app.values.annotations import NO_DEFAULT, Field, ambiguities, class_of, fields_of, is_record, parts
+from quorate.app.values.annotations import NO_DEFAULT, Field, class_of, fields_of, is_record, parts
 from quorate.app.values.checks import Checks
 from quorate.app.values.codec import Codec
 from quorate.app.values.fidelity import SCALARS, has_untyped_parts, is_equal
@@ -50,7 +48,7 @@ from quorate.mapping import models
 
 __all__ = [
     "Kind", "Method", "call", "cast", "get_mark", "read", "starts_run", "stream", "tolerates_duplicates",
-    "without_parameters",
+    "types_of", "without_parameters",
 ]  # fmt: skip
 
 P = ParamSpec("P")
@@ -221,12 +219,12 @@ def get_mark(function: object) -> Mark | None:
     return mark
 
 
-def _type_hints(function: Callable[..., Any], names: list[str]) -> dict[str, Any]:
-    """Resolve some annotations of a function. The types of resources may exist only for type checkers."""
-    chosen = {name: hint for name, hint in inspect.get_annotations(function).items() if name in names}
-    if len(chosen) == len(inspect.get_annotations(function)):
-        return get_type_hints(function)
-    return get_type_hints(SimpleNamespace(__annotations__=chosen), inspect.unwrap(function).__globals__)
+def types_of(shown: str, function: Callable[..., Any], codec: Codec, sent: int | None = None) -> FunctionTypes:
+    """Return the types of a marked function, with its first ``sent`` parameters or all. Raises ConfigError."""
+    mark, parameters = get_mark(function), list(inspect.signature(function).parameters.values())
+    parameters = parameters[1:] if parameters and parameters[0].name == "self" else parameters
+    is_stream = mark is not None and mark.kind == "stream"
+    return FunctionTypes(shown, function, parameters[:sent], codec, is_stream=is_stream)
 
 
 class _GeneratedFields(msgspec.Struct):
@@ -246,14 +244,16 @@ _POSITION: Final = re.compile(r" - at `\$(?:\[(\d+)\])?(.*)`$")
 class Method(BaseMethod):
     """A marked method, as both the caller and the worker use it.
 
-    Callers send the first ``sent`` parameters, or all of them. The others receive resources.
+    Callers send the first ``sent`` parameters, or all of them. The others receive resources. Pass ``types`` if
+    they have been resolved already.
     """
 
     retry: Retry | None
 
     def __init__(
-        self, component: str, name: str, function: Callable[..., Any], codec: Codec, *, sent: int | None = None
-    ) -> None:
+        self, component: str, name: str, function: Callable[..., Any], codec: Codec, *, sent: int | None = None,
+        types: FunctionTypes | None = None,
+    ) -> None:  # fmt: skip
         mark = get_mark(function)
         assert mark is not None, "only marked functions are methods"
         self.component = component
@@ -271,43 +271,25 @@ class Method(BaseMethod):
         self.function = function
         self.path = f"{component}.{name}"
         self.shown = f"{self.path}()"
-        parameters = list(inspect.signature(function).parameters.values())
-        self._parameters: Final = (parameters[1:] if parameters and parameters[0].name == "self" else parameters)[:sent]
-        for parameter in self._parameters:
-            if parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD):
-                raise ConfigError(f"{self.shown} takes *{parameter.name}: name each parameter, because they are typed")
-        self._names = [parameter.name for parameter in self._parameters]
-        self._defaults = {one.name: one.default for one in self._parameters if one.default is not one.empty}
-        self.keywords = [parameter.name for parameter in self._parameters if parameter.kind is parameter.KEYWORD_ONLY]
-        self._types: dict[str, Any] = {}
+        types = self._types = types or types_of(self.shown, function, codec, sent)
+        self.parameters: Final = types.parameters
+        self.keywords = types.keywords
+        self._names = [parameter.name for parameter in self.parameters]
+        self._defaults = {one.name: one.default for one in self.parameters if one.default is not NO_DEFAULT}
+        result = self.result_type = types.result
+        hints, checks = [parameter.annotation for parameter in self.parameters], Checks(codec)
+        self._arguments_type: Final = tuple[tuple(hints)]  # type: ignore[misc]
+        self._decode_exact = types.arguments_decoder.decode
         try:
-            hints = self._types = _type_hints(function, [*self._names, "return"])
-            result = hints.get("return", Any)
-            result = self.result_type = (get_args(result) or (Any,))[0] if self.is_stream else result
-            fields: list[Any] = [
-                self._field(parameter, codec.adapt(hints.get(parameter.name, Any))) for parameter in self._parameters
-            ]
+            fields: list[Any] = list(map(self._field, self.parameters, types.adapted))
             arguments = msgspec.defstruct(f"{component}_{name}", fields, array_like=True, kw_only=True)
             self._arguments: Final = codec.decoder(arguments)
-            exact = codec.decoder(tuple[tuple(field[1] for field in fields)])  # type: ignore[misc]
-            decoder = codec.decoder(result)
-            self._decode_exact, self._decode_result = exact.decode, ignoring_removed_fields(decoder.decode, result)
-            types, checks = [hints.get(name, Any) for name in self._names], Checks(codec)
-            self._arguments_type: Final = tuple[tuple(types)]  # type: ignore[misc]
-            self._encode_arguments = checks.encoder(self._arguments_type, exact)
-            self.encode_result = checks.encoder(result, decoder)
+            self._decode_result = ignoring_removed_fields(types.result_decoder.decode, result)
+            self._encode_arguments = checks.encoder(self._arguments_type, types.arguments_decoder)
+            self.encode_result = checks.encoder(result, types.result_decoder)
         except (NameError, TypeError) as error:
-            if isinstance(error, TypeError) and self._types and (problems := self._type_problems()):
-                raise ConfigError("; ".join(problems)) from None
-            raise ConfigError(
-                f"{self.shown} cannot be called from other processes: {error}. Use types that msgspec can encode, and "
-                "define them at the top level of a module"
-            ) from error
-        self.parameters: Final = [
-            Field(name, position, types[position], self._defaults.get(name, NO_DEFAULT))
-            for position, name in enumerate(self._names)
-        ]
-        classes = [class_of(kind) for annotation in types for kinds, _ in parts(annotation) for kind in kinds]
+            raise types.unusable(error) from error
+        classes = [class_of(kind) for annotation in hints for kinds, _ in parts(annotation) for kind in kinds]
         self._has_records = any(map(is_record, classes))
         self._has_factories: Final = any(
             one.factory for cls in classes if models.is_model(cls) for one in fields_of(cls)
@@ -319,8 +301,8 @@ class Method(BaseMethod):
         self._shapes: Final = Shapes(codec, self.parameters)
         self.match_varying: Final = self._shapes.match_varying
         """Compares two results of :meth:`shape` for values whose encoding differs each time, as with encryption."""
-        self._may_have_records: Final = self._has_records or any(map(has_untyped_parts, types))
-        self.needs_shape_if_stored: Final = not (self._has_records and all(map(is_comparable_without_shape, types)))
+        self._may_have_records: Final = self._has_records or any(map(has_untyped_parts, hints))
+        self.needs_shape_if_stored: Final = not (self._has_records and all(map(is_comparable_without_shape, hints)))
         """Whether the journal needs the arguments' :meth:`shape`, a digest of each field, besides their full values.
 
         A replay uses the digests to compare old and new arguments after their classes have changed. It can do without
@@ -331,13 +313,13 @@ class Method(BaseMethod):
             self._encode_arguments = lambda arguments: self._append_generated_paths(
                 self._encode_without_paths(arguments), arguments
             )
-        self._has_warned = self._has_passed_check = False
+        self._has_warned = False
 
     def with_concealed_results(self) -> Method:
         """Return a variant of this method that masks secrets and drops excluded fields in results, for display."""
         if not needs_concealing(self.result_type):
             return self
-        method = Method(self.component, self.name, self.function, self.codec)
+        method = Method(self.component, self.name, self.function, self.codec, types=self._types)
         method._decode_result = lambda data: self._decode_result(conceal(data, self.result_type))
         return method
 
@@ -347,41 +329,11 @@ class Method(BaseMethod):
         self._encode_arguments = lambda arguments: mark_encoded(encode(arguments), type_of(*arguments))
 
     def check_types(self) -> None:
-        """Warn about each parameter or result that cannot be encoded, or is ambiguous. Declare all codecs first.
+        """See :meth:`FunctionTypes.check`."""
+        self._types.check()
 
-        These are not errors, because the program may never call the method, or always leave the field empty.
-        """
-        if self._has_passed_check:  # tests start many workers, and this check takes most of each start
-            return
-        problems = self._type_problems()
-        for problem in problems:
-            _log.warning("%s", problem)
-        has_passed = not problems
-        for part, annotation in self._annotations():
-            for union in dict.fromkeys(ambiguities(annotation)):
-                has_passed = False
-                _log.warning(
-                    "%s, %s: %s is ambiguous, so a value that would arrive as the other type is refused: use one of "
-                    "them, or classes with a field that tells them apart, such as `kind: Literal[...]`",
-                    self.shown, part, union,
-                )  # fmt: skip
-        self._has_passed_check = has_passed
-
-    def _annotations(self) -> list[tuple[str, Any]]:
-        parameters = [(f"the parameter {name!r}", self._types.get(name, Any)) for name in self._names]
-        return [*parameters, ("the result", self.result_type)]
-
-    def _type_problems(self) -> list[str]:
-        problems = []
-        for part, annotation in self._annotations():
-            try:
-                self.codec.check(annotation)
-            except (NameError, TypeError, RuntimeError) as error:  # noqa: PERF203
-                problems.append(f"{self.shown}, {part}: {error}")
-        return problems
-
-    def _field(self, parameter: inspect.Parameter, type: Any) -> tuple[Any, ...]:
-        if parameter.default is parameter.empty:
+    def _field(self, parameter: Field, type: Any) -> tuple[Any, ...]:
+        if parameter.default is NO_DEFAULT:
             return parameter.name, type
         default = parameter.default
         return parameter.name, type, msgspec.field(default_factory=lambda: default)
@@ -600,7 +552,7 @@ class Method(BaseMethod):
         if position is None or int(position) >= len(self._names):
             return f"arguments{rest}: {text[: match.start()]}"
         problem, name = text[: match.start()], self._names[int(position)]
-        annotated = self._types.get(name)
+        annotated = self.parameters[int(position)].annotation
         if not rest and isinstance(annotated, type):
             problem = problem.replace("Expected `object`", f"Expected `{annotated.__name__}`")
         return f"{name}{rest}: {problem}"

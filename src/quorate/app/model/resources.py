@@ -110,8 +110,12 @@ class Resources:
 
     def for_component(self, cls: type[Any]) -> dict[str, object]:
         """Return the resources for the annotated attributes of a class. Raises ConfigError."""
+        if "__quorate_program__" in vars(cls):  # the components of all workflows need what their common base needs
+            return self._select(f"{cls.__name__}.", _attributes_of_base(cls.__mro__[1]))
         if (task := vars(cls).get("__quorate_task__")) is None:
             return self._select(f"{cls.__name__}.", _attributes(cls))
+        if not task._resource_names:
+            return {"resources": {}}
         needs = (need for need, default in _parameters(task.function) if default is RESOURCE)
         return {"resources": self._select(f"the task {cls.__name__}: the parameter ", needs)}
 
@@ -218,6 +222,8 @@ def _attributes(component: type[Any]) -> Iterable[_Need]:
     needs: dict[str, _Need] = {}
     root = next(base for base in reversed(component.__mro__) if "__quorate__" in vars(base))  # Component or Workflow
     bases = component.__mro__[: component.__mro__.index(root)]
+    if not any(map(_annotations, bases)):
+        return []
     assigned = _assigned_by(bases)
     for base in reversed(bases):
         namespace = {**getattr(sys.modules.get(base.__module__), "__dict__", {}), **vars(base)}
@@ -230,6 +236,9 @@ def _attributes(component: type[Any]) -> Iterable[_Need]:
                 is_required = isinstance(annotation, str) or (cls is not None and cls is annotation)
                 needs[name] = _Need(name, cls, is_required and name not in assigned)
     return [need for name, need in needs.items() if name not in _annotations(root)]
+
+
+_attributes_of_base: Final = functools.cache(_attributes)
 
 
 def _annotations(cls: type) -> dict[str, Any]:

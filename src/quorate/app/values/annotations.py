@@ -12,7 +12,7 @@ import functools
 import itertools
 import types
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping, Sequence, Set
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Set
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum
@@ -36,11 +36,14 @@ import msgspec
 from quorate.mapping import models
 
 __all__ = [
-    "NO_DEFAULT", "Field", "ambiguities", "class_of", "fields_of", "is_record", "members", "name_of", "parts",
-    "sends_other_keys",
+    "NO_DEFAULT", "Field", "ambiguities", "cached_by_annotation", "class_of", "fields_of", "is_record", "members",
+    "name_of", "parts", "sends_other_keys",
 ]  # fmt: skip
 
+T = TypeVar("T")
+
 NO_DEFAULT: Final[Any] = object()
+CACHED_ANNOTATIONS_MAX: Final = 1024
 _WRAPPERS: Final = ("Required", "NotRequired", "ReadOnly", "Final")
 """Qualifiers that wrap a type without changing it, as in ``Required[int]``."""
 _TEXT_CLASSES: Final = (date, time, timedelta, Decimal)
@@ -63,7 +66,7 @@ class Field(NamedTuple):
 
 def class_of(annotation: Any) -> Any:
     """Return an annotation without its type arguments, such as ``list`` for ``list[int]``."""
-    return get_origin(annotation) or annotation
+    return annotation if type(annotation) is type else get_origin(annotation) or annotation
 
 
 def name_of(annotation: Any) -> str:
@@ -92,6 +95,8 @@ def sends_other_keys(cls: Any) -> bool:
 
 def members(annotation: Any) -> list[Any]:
     """Return the member types of a union, or ``[annotation]`` for any other type. Unwraps ``Annotated`` and aliases."""
+    if type(annotation) is type:
+        return [annotation]
     origin = class_of(annotation)
     if origin is Union or origin is types.UnionType:
         return [member for argument in get_args(annotation) for member in members(argument)]
@@ -174,11 +179,55 @@ def _fields_typed_as_any(cls: Any, hints: dict[str, Any]) -> Iterator[Field]:
         yield from (Field(name, name, Any) for name in hints)
 
 
-def parts(annotation: Any, *, into_records: bool = True) -> Iterator[tuple[list[Any], bool]]:
-    """Walk an annotation. For each nested type, yield its union members, and whether pydantic may decode it."""
+class _Analysis(NamedTuple):
+    """What is known about an annotation. Holding ``annotation`` keeps its ``id()`` from being reused."""
+
+    annotation: Any
+    parts: Sequence[tuple[list[Any], bool]]
+    results: dict[Callable[[Any], Any], Any]
+
+
+_analyses: Final[dict[int, _Analysis]] = {}
+"""By ``id()``, because not every annotation is hashable, and ``A | B`` equals ``B | A`` but has another signature."""
+
+
+def _analyze(annotation: Any) -> _Analysis:
+    analysis = _analyses.get(id(annotation))
+    if analysis is None:
+        analysis = _Analysis(annotation, list(_walk(annotation, into_records=True)), {})
+        # A model that refers to a class that is not defined yet will have other parts later.
+        if all(getattr(kind, "__pydantic_complete__", True) for kinds, _ in analysis.parts for kind in kinds):
+            if len(_analyses) >= CACHED_ANNOTATIONS_MAX:
+                _analyses.clear()
+            _analyses[id(annotation)] = analysis
+    return analysis
+
+
+def cached_by_annotation(function: Callable[[Any], T]) -> Callable[[Any], T]:
+    """Cache a function whose result depends only on the :func:`parts` of an annotation."""
+
+    @functools.wraps(function)
+    def cached(annotation: Any) -> T:
+        results: dict[Any, T] = _analyze(annotation).results
+        if function not in results:
+            results[function] = function(annotation)
+        return results[function]
+
+    return cached
+
+
+def parts(annotation: Any, *, into_records: bool = True) -> Iterable[tuple[list[Any], bool]]:
+    """Return each type that is nested in an annotation: its union members, and whether pydantic may decode it."""
+    return _analyze(annotation).parts if into_records else _walk(annotation, into_records=False)
+
+
+def _walk(annotation: Any, *, into_records: bool) -> Iterator[tuple[list[Any], bool]]:
     pending, seen = deque([(annotation, False)]), list[tuple[Any, bool]]()  # not every annotation is hashable
     while pending:
         current, is_pydantic = pending.popleft()
+        if type(current) is type and current in (str, int, float, bool, bytes):  # the usual case
+            yield [current], is_pydantic
+            continue
         kinds = members(current)
         is_pydantic = is_pydantic or _mentions_pydantic(kinds, [])
         yield kinds, is_pydantic

@@ -82,6 +82,7 @@ class Codec:
         Otherwise a pydantic model that was modified in place could be encoded, and then fail to decode.
         """
         self._cached_decoder = functools.lru_cache(maxsize=1024)(self.decoder)
+        self._cached_check = functools.lru_cache(maxsize=1024)(self._check)
 
     def register(self, cls: type, encode: Callable[[Any], Any], decode: Callable[[Any], Any]) -> None:
         """Add the converter of a class and its subclasses. Raises ConfigError."""
@@ -100,6 +101,12 @@ class Codec:
 
     def check(self, annotation: Any) -> None:
         """Raise TypeError if values of a type cannot be sent."""
+        try:
+            self._cached_check(annotation)  # only a success is cached, and a later converter cannot undo that
+        except TypeError:  # perhaps only Annotated with unhashable metadata
+            self._check(annotation)
+
+    def _check(self, annotation: Any) -> None:
         for cls in custom_classes(self.adapt(annotation)):
             if self._converter(cls) is not None or cls in _DICT_SUBCLASSES or models.is_bare_secret(cls):
                 continue
@@ -197,6 +204,8 @@ class Codec:
 
     def adapt(self, annotation: Any) -> Any:
         """Return the annotation to pass to msgspec: the same one, or a placeholder if pydantic has to decode it."""
+        if (type(annotation) is type and annotation in SCALARS) or models.is_model(annotation):  # the usual cases
+            return annotation
         pydantic_types = [cls for cls in _classes_in(annotation) if models.is_pydantic(cls)]
         if not pydantic_types:
             return annotation
@@ -228,6 +237,10 @@ class Codec:
     def decoder(self, type: Any) -> msgspec.msgpack.Decoder[Any]:
         """Return a decoder for a type."""
         return msgspec.msgpack.Decoder(self.adapt(type), dec_hook=self.from_plain)
+
+    def tuple_decoder(self, adapted: tuple[Any, ...]) -> msgspec.msgpack.Decoder[Any]:
+        """Return a decoder for a tuple whose item types are results of :meth:`adapt`."""
+        return msgspec.msgpack.Decoder(tuple[adapted], dec_hook=self.from_plain)  # type: ignore[valid-type]
 
     def decode(self, data: msgspec.Raw | bytes, type: Any = Any) -> Any:
         """Decode one value."""
@@ -294,6 +307,8 @@ class Codec:
 
 def custom_classes(annotation: Any) -> Iterator[type]:
     """Yield the classes in an annotation, at any depth, that msgspec cannot decode by itself."""
+    if type(annotation) is type and annotation in SCALARS:
+        return
     nodes: list[Any] = [root := msgspec.inspect.type_info(annotation)]
     seen = {id(root)}  # types may be recursive
     while nodes:

@@ -12,7 +12,7 @@ from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Iterable, Iterator
 from typing import Any, Final, Literal, TypeVar, get_args
 
-from quorate.app.values.annotations import Field, class_of, fields_of, is_record, members, parts
+from quorate.app.values.annotations import Field, cached_by_annotation, class_of, fields_of, is_record, members, parts
 
 __all__ = [
     "SCALARS",
@@ -30,6 +30,7 @@ SCALARS: Final[frozenset[type]] = frozenset({str, int, float, bool, bytes, types
 _COLLECTIONS: Final = (list, tuple, deque, set, frozenset)
 
 
+@cached_by_annotation
 def may_change(annotation: Any) -> bool:
     """Return whether encoding and decoding can change a value of this type. If not, its values need no check."""
     for kinds, is_pydantic in parts(annotation):

@@ -17,7 +17,15 @@ from typing import Any, Final, NamedTuple, TypeVar, final, get_args
 import msgspec
 
 from quorate.app.values import marks
-from quorate.app.values.annotations import class_of, fields_of, is_record, members, parts, sends_other_keys
+from quorate.app.values.annotations import (
+    cached_by_annotation,
+    class_of,
+    fields_of,
+    is_record,
+    members,
+    parts,
+    sends_other_keys,
+)
 from quorate.app.values.fidelity import SCALARS, item_kinds
 from quorate.mapping import models
 
@@ -205,11 +213,20 @@ def mark_dump(model: Any, dumped: Any, encode: Callable[[Any], bytes]) -> Any:
 
 def create_marking_function(annotation: Any) -> Callable[[bytes, Any], bytes] | None:
     """Return a function ``(data, value)`` that calls :func:`mark` for a type, or None if the type hides nothing."""
-    classes = _classes_in(annotation)
-    if any(map(_declares_hidden_parts, classes)):
+    if _any_class_hides_parts(annotation):
         return lambda data, value: mark(data, annotation, value)
-    records = list(filter(is_record, classes))
+    records = _record_classes_in(annotation)
     return _SubclassMarker(annotation, records).mark if records else None
+
+
+@cached_by_annotation
+def _any_class_hides_parts(annotation: Any) -> bool:
+    return any(map(_declares_hidden_parts, _classes_in(annotation)))
+
+
+@cached_by_annotation
+def _record_classes_in(annotation: Any) -> list[type]:
+    return list(filter(is_record, _classes_in(annotation)))
 
 
 @final

@@ -19,7 +19,16 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from quorate.app.core.records.failures import ENCODING_ERRORS
-from quorate.app.values.annotations import NO_DEFAULT, Field, class_of, fields_of, is_record, parts, sends_other_keys
+from quorate.app.values.annotations import (
+    NO_DEFAULT,
+    Field,
+    cached_by_annotation,
+    class_of,
+    fields_of,
+    is_record,
+    parts,
+    sends_other_keys,
+)
 from quorate.app.values.codec import Codec
 from quorate.app.values.fidelity import SCALARS, is_equal
 from quorate.mapping import models
@@ -91,6 +100,7 @@ def _checksum(key: str | int) -> bytes:
     return binascii.crc_hqx(str(key).encode(), 0).to_bytes(2, "big")
 
 
+@cached_by_annotation
 def _records_in(annotation: Any) -> list[Any]:
     kinds = [kind for union_members, _ in parts(annotation, into_records=False) for kind in union_members]
     return [kind for kind in kinds if is_record(class_of(kind)) and not _is_root_model(kind)]

@@ -12,7 +12,7 @@ from typing import Any
 import msgspec
 
 from quorate.app.values import marks
-from quorate.app.values.annotations import class_of, fields_of, is_record, members, parts
+from quorate.app.values.annotations import cached_by_annotation, class_of, fields_of, is_record, members, parts
 from quorate.app.values.fidelity import item_kinds
 
 __all__ = ["ignoring_removed_fields", "without_removed_fields"]
@@ -20,7 +20,7 @@ __all__ = ["ignoring_removed_fields", "without_removed_fields"]
 
 def ignoring_removed_fields(decode: Callable[[Any], Any], annotation: Any) -> Callable[[Any], Any]:
     """Return a function that decodes like ``decode``, but drops stored items beyond a ``NamedTuple``'s last field."""
-    if not any(_is_named_tuple(kind) for kinds, _ in parts(annotation) for kind in kinds):
+    if not _has_named_tuple(annotation):
         return decode
 
     def decode_shortened(data: Any) -> Any:
@@ -37,6 +37,11 @@ def ignoring_removed_fields(decode: Callable[[Any], Any], annotation: Any) -> Ca
 def without_removed_fields(data: bytes | msgspec.Raw, annotation: Any) -> bytes:
     """Drop the encoded items beyond the last field of each ``NamedTuple``. Raises DecodeError."""
     return _drop_surplus_items(bytes(data), members(annotation))
+
+
+@cached_by_annotation
+def _has_named_tuple(annotation: Any) -> bool:
+    return any(_is_named_tuple(kind) for kinds, _ in parts(annotation) for kind in kinds)
 
 
 def _is_named_tuple(kind: Any) -> bool:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import inspect
-from types import GenericAlias
+from types import FunctionType, GenericAlias
 from typing import Any, Final, TypeVar, get_args, get_origin
 
 from quorate.app.core.durations import Duration, to_seconds
@@ -12,7 +12,8 @@ from quorate.app.core.records.slots import Declaration
 from quorate.app.limits.limit import Limit
 from quorate.app.model.definition import Declarer, Definition
 from quorate.app.model.index import Index
-from quorate.app.model.methods import call, get_mark, read, starts_run
+from quorate.app.model.members import members_of
+from quorate.app.model.methods import call, get_mark, read, starts_run, types_of
 from quorate.app.workflows.handle import Signal, WorkflowHandle
 from quorate.app.workflows.journal.records import StartOptions
 from quorate.app.workflows.operations.answers import scope_of_signal
@@ -40,6 +41,11 @@ _UNRESERVED_NAMES: Final = {"leave_limit", "resume", "events", "execute", "_exec
 
 Those two classes gained these methods after Quorate 0.3, so older workflows may already use the names.
 """
+_WORKFLOW_NAMES: Final = sorted({*dir(Workflow)} - _UNRESERVED_NAMES)
+_INVALID_STEP_NAMES: Final = {*_WORKFLOW_NAMES, *vars(WorkflowHandle)} - _UNRESERVED_NAMES
+_OUTCOME: Final = JournalEntry | None
+"""The result of ``execute``. All workflows share this object, so it is analyzed once."""
+_idempotent_call: Final = call(idempotent=True)
 
 
 def define_workflow(
@@ -50,9 +56,9 @@ def define_workflow(
     types = _check_class(cls)
     if not isinstance(slots, int) or not 1 <= slots <= SLOTS_MAX:
         raise ConfigError(f"invalid slots={slots!r}: expected an integer from 1 to {SLOTS_MAX}")
-    signals = {member.name: member.type for _, member in inspect.getmembers(cls) if isinstance(member, Signal)}
+    signals = {member.name: member.type for member in members_of(cls, Signal).values()}
     retention_seconds = to_seconds(retention, "retention", may_be_infinite=True)
-    outputs = {member.name: member.type for _, member in inspect.getmembers(cls) if isinstance(member, Output)}
+    outputs = {member.name: member.type for member in members_of(cls, Output).values()}
     # Convert an instance of a str subclass to a plain str, as Definition does. A name of any other type is left for
     # Definition to reject.
     name = str.__str__(name) if isinstance(name, str) else name
@@ -82,9 +88,9 @@ def define_workflow(
     has_input.__annotations__["input"] = program.input_type
     members: dict[str, Any] = {"__quorate_program__": program, "has_input": read(starts_run(has_input))}
     methods: list[Any] = [start, start_with, execute, execute_with]
-    for method, result in zip(methods, (None, None, JournalEntry | None, JournalEntry | None), strict=True):
+    for method, result in zip(methods, (None, None, _OUTCOME, _OUTCOME), strict=True):
         method.__annotations__ |= {"input": program.input_type, "return": result}
-        members[method.__name__] = call(idempotent=True)(starts_run(method))
+        members[method.__name__] = _idempotent_call(starts_run(method))
     # Index the runs by their group= only if the workflow uses limits. Other workflows rarely use groups, and should not
     # pay for the index.
     if limit is not None or program.step_limits:
@@ -95,7 +101,10 @@ def define_workflow(
     )
     definition.key_scopes["signal"] = lambda head, signal, value: scope_of_signal(head, signal.name)
     tuple_types = {name: GenericAlias(tuple, (Any, type)) for name, type in signals.items()}
-    definition.methods["signal"].mark_arguments(lambda signal, value: tuple_types.get(getattr(signal, "name", ""), Any))
+    definition.argument_types["signal"] = lambda signal, value: tuple_types.get(getattr(signal, "name", ""), Any)
+    program.start_types = (
+        program.task._types if program.task else types_of(f"{program.name}.start()", start, app.extensions.codec)
+    )
     app.extensions.hidden.update((definition.name, method) for method in _INTERNAL_METHODS)
     cls.__quorate__ = definition
     return definition
@@ -131,13 +140,12 @@ def _check_class(cls: type[Workflow[Any, Any]]) -> tuple[Any, ...]:
         raise ConfigError(f"{cls!r} is not a workflow: derive the class from q.Workflow[Input, Result]")
     if cls.run is Workflow.run or not inspect.iscoroutinefunction(inspect.unwrap(cls.run)):
         raise ConfigError(f"{cls.__name__} has nothing to run: write `async def run(self, input)`")
-    reserved = {*dir(Workflow), *vars(WorkflowHandle)} - _UNRESERVED_NAMES
-    for name, member in inspect.getmembers(cls, inspect.isfunction):
-        if hasattr(member, POLICY) and name in reserved:
+    for name, member in members_of(cls, FunctionType).items():
+        if hasattr(member, POLICY) and name in _INVALID_STEP_NAMES:
             raise ConfigError(f"{cls.__name__}.{name} cannot be a step, because workflows use that name: rename it")
         if get_mark(member) is not None:
             raise ConfigError(f"{cls.__name__}.{name} cannot be called from outside: use @q.step or a q.Signal")
-    for name in sorted({*dir(Workflow)} - _UNRESERVED_NAMES):
+    for name in _WORKFLOW_NAMES:
         if isinstance(getattr(cls, name, None), (Signal, Output)):
             role = "a signal" if isinstance(getattr(cls, name), Signal) else "an output"
             raise ConfigError(f"{cls.__name__}.{name} cannot be {role}, because workflows use that name: rename it")

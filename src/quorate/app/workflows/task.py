@@ -31,6 +31,7 @@ from quorate.app.core.records.call_id import fingerprint
 from quorate.app.core.records.messages import StoredMessage
 from quorate.app.limits.limit import Limit
 from quorate.app.model.context import Context, current
+from quorate.app.model.function_types import FunctionTypes
 from quorate.app.model.functions import resolve
 from quorate.app.model.methods import Method, call, without_parameters
 from quorate.app.model.resources import RESOURCE
@@ -56,6 +57,8 @@ R = TypeVar("R")
 T = TypeVar("T")
 
 _NO_WORKER_ADVICE: Final = "To store a task while no worker runs, send it through app.database()"
+_STEP_SIGNATURE: Final = inspect.signature(lambda self: None)
+_TRANSACTION_SIGNATURE: Final = inspect.signature(lambda self, connection: None)
 
 
 class Task(Generic[P, R]):
@@ -105,12 +108,18 @@ class Task(Generic[P, R]):
         self._positional_names: Final = [
             one.name for one in parameters if one.kind is one.POSITIONAL_ONLY and one.name not in injected_names
         ]
-        self.method: Final = Method(name, "start", call(without_parameters(function, injected_names)), codec)
-        """Describes the parameters that callers pass: all except the connection and the resources."""
-        fields = [_input_field(parameter, codec) for parameter in self.method.parameters]
+        sent = [parameter for parameter in parameters if parameter.name not in injected_names]
+        self._types: Final = FunctionTypes(f"{name}.start()", function, sent, codec)
+        fields = list(map(_input_field, self._types.parameters, self._types.adapted))
         self._input_type: Final = msgspec.defstruct(name, fields, array_like=True, kw_only=True)
         self.workflow: Final = self._create_workflow(name, codec, step, has_connection)
         """The one-step workflow that implements this task."""
+
+    @functools.cached_property
+    def method(self) -> Method:
+        """Describes the parameters that callers pass: all except the connection and the resources."""
+        function = call(without_parameters(self.function, ()))  # mark a wrapper, and not the user's function
+        return Method(self.workflow.__name__, "start", function, self._codec, types=self._types)
 
     def _create_workflow(
         self, name: str, codec: Codec, step_decorator: Callable[[Any], Any], has_connection: bool
@@ -135,11 +144,10 @@ class Task(Generic[P, R]):
 
         is_async = inspect.iscoroutinefunction(inspect.unwrap(function, stop=inspect.iscoroutinefunction))
         member: Any = perform_in_process if self._in_process else perform_async if is_async else perform
-        signature_template = (lambda self, connection: None) if has_connection else (lambda self: None)
-        member.__signature__ = inspect.signature(signature_template)
-        member.__name__, member.__annotations__ = name, {"return": self.method.result_type}
+        member.__signature__ = _TRANSACTION_SIGNATURE if has_connection else _STEP_SIGNATURE
+        member.__name__, member.__annotations__ = name, {"return": self._types.result}
         members = {"run": run, "perform": step_decorator(member), "__quorate_task__": self, "__doc__": function.__doc__}
-        base = Workflow[input_type, self.method.result_type]  # type: ignore[name-defined, valid-type]
+        base = types.GenericAlias(Workflow, (input_type, self._types.result))
         return types.new_class(name, (base,), exec_body=lambda body: body.update(members, __module__=__name__))
 
     def _call_function(self, input: bytes, connection: tuple[Any, ...], resources: dict[str, Any]) -> Any:
@@ -203,7 +211,7 @@ class Task(Generic[P, R]):
     start.__quorate_call__ = lambda self, *arguments, **named: self.at()._workflow_start_call(arguments, named)  # type: ignore[attr-defined]
 
     def __repr__(self) -> str:
-        return f"<Task {self.method.component}>"
+        return f"<Task {self.workflow.__name__}>"
 
 
 def workflow_of(target: Any) -> Any:
@@ -211,9 +219,9 @@ def workflow_of(target: Any) -> Any:
     return target.workflow if isinstance(target, Task) else target
 
 
-def _input_field(parameter: Field, codec: Codec) -> tuple[Any, ...]:
+def _input_field(parameter: Field, annotation: Any) -> tuple[Any, ...]:
     """Return the ``msgspec.defstruct()`` field for a parameter of a task's function."""
-    name, annotation, default = parameter.name, codec.adapt(parameter.annotation), parameter.default
+    name, default = parameter.name, parameter.default
     if default is NO_DEFAULT:
         return name, annotation
     # msgspec refuses most mutable default values, so pass those through a factory.

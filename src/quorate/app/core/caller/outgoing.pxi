@@ -153,7 +153,7 @@ cdef class Outgoing(Awaitable):
                                        └───┴────────────┴─────────────┘
                                    no owner yet, or an error that allows another attempt
 
-    Only a call that is nested or has an ``idempotency_key`` passes through INHERITING.
+    Only a call that is nested, has an ``idempotency_key`` or must wait for its ``turn`` passes through INHERITING.
     """
 
     cdef readonly BaseReference reference
@@ -168,6 +168,7 @@ cdef class Outgoing(Awaitable):
     cdef public Claim successor  # a claim that is newer than the table
     cdef public object refusal  # the error to raise at the deadline
     cdef public Context outer  # the invocation that counts this call among its open ones
+    cdef public object turn  # the future for which a paced call waits before it is sent
     cdef BaseCaller caller
     cdef BasePeer peer
     cdef Sending stage
@@ -196,7 +197,8 @@ cdef class Outgoing(Awaitable):
             )
             if self.caller._injectors or get_value(HEADERS):
                 self.call.extra = Extra(self.caller._extensions.outgoing_headers())
-            if (context := get_value(CURRENT)) is not None or reference.idempotency_key is not None:
+            context = get_value(CURRENT)
+            if context is not None or reference.idempotency_key is not None or self.turn is not None:
                 self.stage = INHERITING
                 return self.wait(self.caller._inherit(self, context))
         if method.is_exactly_once and (self.stage == ENCODING or self.call.idempotency_key is None):

@@ -43,7 +43,7 @@ def new_message(BaseStateView sender not None, target, tuple arguments, dict nam
 
 
 def calls_of_messages(
-    list entries not None, list messages not None, dict methods not None, slot, sender, double inherited_until,
+    list entries not None, list messages not None, methods, slot, sender, double inherited_until,
     usual_retry,
 ):
     """Return the calls for the leading messages of a pair that can be sent as one batch.

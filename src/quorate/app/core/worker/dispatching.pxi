@@ -40,6 +40,10 @@ cdef class BaseHost:
         """Return whether the worker's session is certainly alive."""
         return self.held is not None and self.held()
 
+    def _add_method(self, path):
+        """Add a method to ``_methods`` at its first call, and return its entry. Return None if it is unknown."""
+        return None
+
     def receive(self, Call call not None, answer):
         """Serve a call, and return its invocation. Raises an error only if the call was not started."""
         return self.admit(call, answer, None, read_clock(), False, False)
@@ -49,7 +53,7 @@ cdef class BaseHost:
     ):
         """Return the invocation of a call, or None if there is no such method."""
         cdef tuple served = self._methods.get(call.method)
-        if served is None:
+        if served is None and (served := self._add_method(call.method)) is None:
             return None
         cdef BaseMethod method = served[0]
         cdef BaseInvocation incoming

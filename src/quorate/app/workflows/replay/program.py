@@ -10,7 +10,7 @@ import itertools
 import os
 import traceback
 from collections.abc import Callable, Iterable, Iterator
-from types import FrameType
+from types import FrameType, FunctionType
 from typing import Any, Final, Literal, NamedTuple, Protocol, TypeAlias, final
 
 import msgspec
@@ -21,6 +21,8 @@ from quorate.app.core.records.runs import JournalEntry, RunRecord
 from quorate.app.limits.limit import Limit
 from quorate.app.model.definition import Definition
 from quorate.app.model.extensions import Extensions
+from quorate.app.model.function_types import FunctionTypes
+from quorate.app.model.members import members_of
 from quorate.app.model.methods import Method
 from quorate.app.model.retry import Retry
 from quorate.app.values.annotations import Field, name_of
@@ -84,6 +86,9 @@ class StepPolicy(NamedTuple):
 class Program:
     """A workflow class with its types, steps, signals and options. All of its runs share this object."""
 
+    start_types: FunctionTypes
+    """The types that ``start()`` takes. For a task, they include its result. ``define_workflow()`` sets this."""
+
     def __init__(
         self, name: str, cls: type[Any], extensions: Extensions, types: tuple[Any, ...], signals: dict[str, Any],
         retention: float, outputs: dict[str, Any], limit: Limit | None,
@@ -101,14 +106,14 @@ class Program:
         self.limit: Final = limit
         self.retention: Final = retention
         """How long an ended run is kept, in seconds."""
-        members = dict(inspect.getmembers(cls, inspect.isfunction))
+        members = members_of(cls, FunctionType)
         self._policies: dict[StepPolicy, str] = {
             getattr(member, POLICY): attribute for attribute, member in members.items() if hasattr(member, POLICY)
         }
         self.step_limits: Final = {name: one.limit for one, name in self._policies.items() if one.limit is not None}
         self.transactions: Final[list[tuple[str, TransactionPolicy]]] = [
             (f"the task {name}()" if self.task else f"the step {name}.{attribute}()", policy.transaction)
-            for base in cls.__mro__  # include overridden steps, which may be called via super()
+            for base in cls.__mro__[:-1]  # include overridden steps, which may be called via super()
             for attribute, member in vars(base).items()
             if inspect.isfunction(member) and (policy := getattr(member, POLICY, None)) and policy.transaction
         ]
@@ -125,9 +130,16 @@ class Program:
         """A cache that all replays share: for each bytecode location that calls a step, its ``file:line``."""
         self._start_methods: dict[str, Method] = {}
         """The ``start`` method of each child workflow that has been started so far, by the child workflow's name."""
-        self.takes_input: Final = len(inspect.signature(cls.run).parameters) > 1
-        self.patches: Final = tuple(sorted({name for member in members.values() for name in _patches_of(member)}))
+
+    @functools.cached_property
+    def takes_input(self) -> bool:
+        """Whether ``run()`` has a parameter for the input."""
+        return len(inspect.signature(self.cls.run).parameters) > 1
+
+    @functools.cached_property
+    def patches(self) -> tuple[str, ...]:
         """The string literals that the workflow's methods pass to ``patched()``."""
+        return tuple(sorted({name for member in self._members.values() for name in _patches_of(member)}))
 
     def method(self, policy: StepPolicy) -> Method:
         """Return the :class:`Method` of a step.
@@ -146,10 +158,13 @@ class Program:
         return method
 
     def check_types(self) -> None:
-        """Raise ConfigError, or warn, if a step's arguments or result cannot be encoded.
+        """Raise ConfigError, or warn, if the input, or a step's arguments or result, cannot be encoded.
 
         Also warn of each method that overrides a step but lacks ``@step``.
         """
+        self.start_types.check()
+        if self.task:
+            return
         for policy in self._policies:
             self.method(policy).check_types()
         for name, member in self._members.items():
@@ -164,6 +179,7 @@ class Program:
         """Yield the workflow's functions that are not part of Quorate, each with the name to show in log messages."""
         if self.task:
             yield f"the task {self.name}()", self.task.function
+            return
         for name, member in self._members.items():
             if not inspect.unwrap(member).__module__.startswith(_FRAMEWORK_MODULES):
                 yield f"{self.name}.{name}()", member

@@ -1,0 +1,19 @@
+"""Finds the members of a declared class. Pure."""
+
+from __future__ import annotations
+
+from typing import Any, TypeVar
+
+__all__ = ["members_of"]
+
+T = TypeVar("T")
+
+
+def members_of(cls: type, kind: type[T]) -> dict[str, T]:
+    """Return the attributes of a class and its bases that are instances of ``kind``, sorted by name.
+
+    This is a faster ``inspect.getmembers()``, which leaves out the attributes of ``object``.
+    """
+    names: set[str] = set().union(*map(vars, cls.__mro__[:-1]))
+    members: dict[str, Any] = {name: getattr(cls, name, None) for name in sorted(names)}
+    return {name: member for name, member in members.items() if isinstance(member, kind)}
