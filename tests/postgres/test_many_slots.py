@@ -1,6 +1,7 @@
 """The store takes and checks many slots with one statement."""
 
 import asyncio
+import math
 
 import pytest
 
@@ -34,21 +35,21 @@ def test_many_slots_are_taken_in_one_transaction_except_those_of_later_owners(po
     asyncio.run(main())
 
 
-def test_slots_without_due_entries_are_found_across_components(postgres):
+def test_first_due_times_are_found_across_components(postgres):
     used = {("task1", 10): "message", ("task12", 'a "name"'): "reminder"}
 
     async def main():
         async with bare_store(postgres.store_url("many_checks")) as store:
-            assert await store.slots_without_due([]) == set()
-            assert await store.slots_without_due(SLOT_IDS) == set(SLOT_IDS)
+            assert await store.first_due([]) == {}
+            assert await store.first_due(SLOT_IDS) == dict.fromkeys(SLOT_IDS, math.inf)
             await store.take_many(dict.fromkeys(SLOT_IDS, 1))
             await store.commit(Commit(Address("task2", 10, b"key"), 1, 0, b"head", [Entry("item", b"a", b"")]))
             for slot_id, kind in used.items():
                 await store.commit(Commit(Address(*slot_id, b"key"), 1, 0, b"head", [Entry(kind, b"a", b"", 1e12)]))
-            assert await store.slots_without_due(SLOT_IDS) == set(SLOT_IDS) - set(used)
+            assert await store.first_due(SLOT_IDS) == dict.fromkeys(SLOT_IDS, math.inf) | dict.fromkeys(used, 1e12)
 
             postgres.sql("UPDATE many_checks.quorate_apps SET cluster = 'other'")
             with pytest.raises(ConfigError, match="another cluster"):
-                await store.slots_without_due(SLOT_IDS)
+                await store.first_due(SLOT_IDS)
 
     asyncio.run(main())

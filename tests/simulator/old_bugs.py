@@ -675,8 +675,8 @@ MESSAGE_BUGS = (
         (
             Edit(
                 "quorate.app.delivery.scheduler",
-                'hasattr(type(store), "slots_without_due")',
-                'hasattr(store, "slots_without_due")',
+                'hasattr(type(store), "first_due")',
+                'hasattr(store, "first_due")',
             ),
         ),
         needs="a user's store that has its own due(), and passes unknown names on to one of Quorate's stores",

@@ -495,6 +495,8 @@ class Running:
 def _user_functions(app: Blueprint) -> Iterator[tuple[str, Callable[..., Any]]]:
     """Yield the functions that a worker calls, with their names for the log."""
     for name, definition in app.definitions.items():
+        if definition.is_workflow:  # its component is Quorate's own, and its program has the user's functions
+            continue
         for attribute, function in inspect.getmembers(definition.cls, inspect.isfunction):
             if getattr(Component, attribute, None) is not function:
                 yield f"{name}.{attribute}()", function

@@ -78,7 +78,7 @@ def test_worker_owns_more_slots_than_a_session_had_keys(
             try:
                 return await commit(transaction, **options)
             except quorate.LimitExceeded:
-                await client.set_limits(session_keys=2001)
+                await client.set_limits(session_keys=2000 + membership.SPARE_KEYS)
                 raise
 
         if is_raised_by_another_worker:
@@ -90,7 +90,7 @@ def test_worker_owns_more_slots_than_a_session_had_keys(
                 while len(running.host.owned) < 2000:
                     await asyncio.sleep(0.01)
                 await Cell.at(0, timeout=30).ping()
-                assert (await client.limits())["session_keys"] == 2001
+                assert (await client.limits())["session_keys"] == 2000 + membership.SPARE_KEYS
 
     asyncio.run(asyncio.wait_for(main(), 60))
     assert not [message for message in caplog.messages if "is full" in message or "cannot take more" in message]

@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from quorate.aio import Client
 from quorate.api import op
+from quorate.app.core.batches import in_batches
 from quorate.app.core.records.slots import Declaration
 from quorate.app.placement.table import (
     COMPONENTS,
@@ -117,9 +118,8 @@ class StoppedApp:
         """Replace the declarations, and delete the plans that were made for them."""
         former = self.components
         await self._declare(components)
-        for name in former:
-            keys = [PLANS + name] if name in components else [PLANS + name, component_key(name)]
-            await self._write(*map(op.delete, keys))
+        keys = [PLANS + name for name in former] + [component_key(name) for name in former if name not in components]
+        await self._write_all([op.delete(key) for key in keys])
 
     async def finish(self, **changes: Any) -> None:
         """Make the final changes to the record, and let workers start."""
@@ -134,14 +134,17 @@ class StoppedApp:
         await self.update(unfinished="", checksum="", **changes)
 
     async def _declare(self, components: Mapping[str, Declaration]) -> None:
-        for name, declaration in components.items():
-            await self._write(put_declaration(name, declaration, self.format))
+        await self._write_all([put_declaration(name, components[name], self.format) for name in components])
         self.components = dict(components)
 
     async def _write_record(self, record: StoreRecord) -> None:
         if record != self.record:
             self._revision = await self._write(op.put(RECORD, msgspec.json.encode(record)))
             self.record = record
+
+    async def _write_all(self, operations: list[op.Operation[Any]]) -> None:
+        for batch in in_batches(operations, self._client.capabilities.transaction_operations - 1):
+            await self._write(*batch)
 
     async def _write(self, *operations: op.Operation[Any]) -> int:
         transaction = self._client.transaction().when(op.mod_revision(RECORD) == self._revision).then(*operations)

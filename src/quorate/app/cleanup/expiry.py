@@ -13,6 +13,7 @@ import functools
 import logging
 import math
 import time
+from collections import defaultdict
 from typing import Final, final
 
 from msgspec.structs import replace
@@ -22,6 +23,7 @@ from quorate.app.cleanup.compaction import compact, may_be_compactable
 from quorate.app.cleanup.progress import Progress, read_progress, write_progress
 from quorate.app.core._core import Changes, slot_of
 from quorate.app.core.records.head import Head, decode_head
+from quorate.app.core.repeats import Repeats
 from quorate.app.model.clock import MonotonicClock
 from quorate.app.model.definition import Definition
 from quorate.app.placement.table import ERASING_FORMAT, Table
@@ -49,6 +51,8 @@ TRUSTED_SECONDS: Final = 12 * 3600.0
 """How long the round of a former owner counts. A worker without ``expire=`` may have written since."""
 TAKE_SECONDS: Final = 10.0
 """How long a round waits for the store to fence the former owner of a slot."""
+ROUNDS_MAX: Final = 16
+"""How many components have a round at a time. The first rounds of all components become due together."""
 VISITS_MAX: Final = 32
 """How many keys of one component are visited at a time."""
 REST_FACTOR: Final = 4.0
@@ -73,8 +77,10 @@ class ExpiryScan:
         self._pause_clock = MonotonicClock() if self._clock.can_jump else self._clock
         self._next_rounds: TimerHeap[Definition] = TimerHeap(self._pause_clock, self._begin)
         self._running = 0
-        self._visits: dict[SlotState, tuple[float, float]] = {}
-        """When the last round of each slot began, and when one of its keys needs the next."""
+        self._turns = asyncio.Semaphore(ROUNDS_MAX)
+        self._repeats = Repeats()
+        self._visits: dict[str, dict[SlotState, tuple[float, float]]] = defaultdict(dict)
+        """By component: when the last round of each slot began, and when one of its keys needs the next."""
 
     @property
     def is_idle(self) -> bool:
@@ -118,9 +124,11 @@ class ExpiryScan:
         shortest = FIRST_SECONDS if expire is None else lateness(expire)
         longest = COMPACT_SECONDS if expire is None else max(min(expire, LATENESS_SECONDS_MAX), shortest)
         try:
-            await self._round(definition)
+            async with self._turns:
+                await self._round(definition)
         except Exception as error:  # a custom store may raise anything
-            _log.warning("cannot remove what has expired in %s, and will try again: %s", definition.name, error)
+            if self._repeats.may_log():
+                _log.warning("cannot remove what has expired in %s, and will try again: %s", definition.name, error)
             longest = shortest
         finally:
             self._running -= 1
@@ -135,10 +143,10 @@ class ExpiryScan:
                 self._schedule(definition, due - now)
 
     def _slots(self, definition: Definition) -> list[OwnedSlot]:
-        return [owned for owned in self._host.owned.values() if owned.definition is definition and not owned.closing]
+        return [owned for owned in self._host.owned_by_component[definition.name].values() if not owned.closing]
 
     def _due(self, owned: OwnedSlot) -> float:
-        began, due = self._visits.get(owned.state, (0.0, 0.0))
+        began, due = self._visits[owned.slot_id[0]].get(owned.state, (0.0, 0.0))
         if began > self._clock.now():  # the clock was set back
             return 0.0
         interval = min(owned.definition.expire or math.inf, COMPACT_SECONDS)
@@ -148,8 +156,9 @@ class ExpiryScan:
         storage, now = self._storage, self._clock.now()
         if definition.expire is not None:
             await self._enable_expiry(definition)
-        owned_states = {owned.state for owned in self._host.owned.values()}
-        self._visits = {state: times for state, times in self._visits.items() if state in owned_states}
+        visits = self._visits[definition.name]
+        for state in visits.keys() - {owned.state for owned in self._slots(definition)}:
+            del visits[state]
         rounds = await self._plan(definition, await self._take_due_slots(definition, now), now)
         if rounds:
             await self._scan(definition, rounds)
@@ -159,26 +168,27 @@ class ExpiryScan:
     async def _take_due_slots(self, definition: Definition, now: float) -> list[OwnedSlot]:
         """Return the due slots whose former owners cannot commit. Another one stays due; the scheduler reports why."""
         slots = [owned for owned in self._slots(definition) if self._due(owned) <= now]
-        takes = (wait_for(owned.state.take(), TAKE_SECONDS) for owned in slots)
-        errors = await asyncio.gather(*takes, return_exceptions=True)
-        return [owned for owned, error in zip(slots, errors, strict=True) if error is None]
+        takes = (wait_for(owned.state.take(), TAKE_SECONDS) for owned in slots if not owned.state.is_taken)
+        await asyncio.gather(*takes, return_exceptions=True)
+        return [owned for owned in slots if owned.state.is_taken]
 
     async def _plan(self, definition: Definition, slots: list[OwnedSlot], now: float) -> dict[OwnedSlot, Progress]:
         """Return where the round begins in each slot that needs one. A new slot continues that of its former owner."""
-        is_any_new = any(owned.state not in self._visits for owned in slots)
+        visits = self._visits[definition.name]
+        is_any_new = any(owned.state not in visits for owned in slots)
         known, rounds = await read_progress(self._client, definition) if is_any_new else {}, {}
         for owned in slots:
-            last = None if self._visits.pop(owned.state, None) else known.get(owned.slot_id[1])
+            last = None if visits.pop(owned.state, None) else known.get(owned.slot_id[1])
             owned.state.is_compact = False
             if last is not None and self._table.imported_at <= last.began <= now:
                 last = replace(last, due=min(last.due, last.began + TRUSTED_SECONDS))
                 if last.next is not None:
                     rounds[owned] = last
                     continue
-                self._visits[owned.state] = (last.began, last.due)
+                visits[owned.state] = (last.began, last.due)
                 if self._due(owned) > now:
                     continue
-                del self._visits[owned.state]  # so that a round that fails is repeated
+                del visits[owned.state]  # so that a round that fails is repeated
             owned.state.is_compact = not owned.state.has_open_commits()  # they may arrive behind this round
             rounds[owned] = Progress(now)
         return rounds
@@ -216,7 +226,7 @@ class ExpiryScan:
                 await scan.rest(REST_FACTOR)
         if is_recorded:
             await save(None)
-        self._visits.update({owned.state: (rounds[owned].began, due) for owned, due in dues.items()})
+        self._visits[name].update({owned.state: (rounds[owned].began, due) for owned, due in dues.items()})
 
     # One key
 

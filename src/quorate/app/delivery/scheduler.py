@@ -11,16 +11,19 @@ import contextlib
 import itertools
 import logging
 import math
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from typing import Any, Final, Protocol, TypeAlias, final
 
 from quorate.app.core.records.runs import ERASURE, is_for_next_owner
+from quorate.app.core.records.slots import SlotId
+from quorate.app.core.repeats import Repeats
 from quorate.app.delivery.doubts import Doubts
 from quorate.app.delivery.work import EntryKind, ItemId, WorkItem, WorkKind
 from quorate.app.model.retry import backoff
 from quorate.app.runtime.environment import Environment
 from quorate.app.runtime.slot import OwnedSlot
 from quorate.app.runtime.timer_heap import TimerHeap
+from quorate.app.state.key import has_eager_loads
 from quorate.app.state.runs import ENDED_RUNS
 from quorate.app.state.store import Address, Entry
 
@@ -42,6 +45,8 @@ ALL_SLOTS_AT_ONCE: Final = 64
 
 Each component may still read at least one slot.
 """
+SURVEYED_SLOTS_MAX: Final = 1024
+"""How many new slots share one question to the store about when their first entries are due."""
 ENTRIES_PER_PASS: Final = 200
 """How many entries are read in one pass of the event loop."""
 
@@ -83,6 +88,9 @@ class Scheduler:
         )
         self._reading: dict[str, dict[OwnedSlot, dict[Part, float]]] = {}
         """For each component, the slots that wait to be read. Each has its parts, and the earliest due time to read."""
+        self._new_slots: list[OwnedSlot] = []
+        """The slots whose survey has not ended yet."""
+        self._repeats = Repeats()
 
     def register(self, *kinds: WorkKind) -> None:
         """Add kinds of work. This must precede the first slot."""
@@ -92,7 +100,7 @@ class Scheduler:
     def is_idle(self) -> bool:
         """Whether the scheduler is idle until its next timer."""
         return (
-            not self._reading
+            not self.is_reading
             and self._scheduled.is_idle
             and self._later_reads.is_idle
             and self._uncertain_commits.is_idle
@@ -101,12 +109,13 @@ class Scheduler:
     @property
     def is_reading(self) -> bool:
         """Whether a slot is being read."""
-        return bool(self._reading)
+        return bool(self._reading or self._new_slots)
 
     def own(self, owned: OwnedSlot) -> None:
         """Read the timed entries of a slot in the background."""
-        for kind in self.kinds.values():
-            self.read(owned, kind)
+        self._new_slots.append(owned)
+        if len(self._new_slots) == 1:
+            self._environment.tasks.start(self._survey_new_slots())
 
     def disown(self, owned: OwnedSlot) -> None:
         """Forget a closed slot. Its scheduled items are dropped when they are due."""
@@ -214,46 +223,45 @@ class Scheduler:
 
     # Reading
 
+    async def _survey_new_slots(self) -> None:
+        """Read the new slots that may have work soon. Most slots of a large app have none, and need no read now."""
+        await asyncio.sleep(0)  # an eager task would survey the first slot of a claim alone
+        while slots := self._new_slots[:SURVEYED_SLOTS_MAX]:
+            first_due: Mapping[SlotId, float] = {}
+            with contextlib.suppress(Exception):  # the read of each slot reports the error, and is retried
+                first_due = await _survey([owned for owned in slots if not owned.closing])
+            horizon = self._clock.now() + HORIZON_SECONDS
+            for owned in slots:
+                due = math.inf if owned.closing else first_due.get(owned.slot_id, 0.0)
+                if due <= horizon:
+                    for kind in self.kinds.values():
+                        self.read(owned, kind)
+                elif due < math.inf:
+                    self._later_reads.add((owned, None), due - EARLY_SECONDS)
+            del self._new_slots[: len(slots)]
+        self._dispatcher.wake()
+
     def read(self, owned: OwnedSlot, part: Part, since: float = 0.0) -> None:
         """Read a part of a slot in the background. Components do not wait for each other."""
         component = owned.slot_id[0]
         if component not in self._reading:
             self._reading[component] = {}
             self._environment.tasks.start(self._read_slots(component))
-        parts = self._reading[component].get(owned, {})
-        # Store a new dict instead of updating the old one. _skip_empty() compares identities to notice a new request.
-        self._reading[component][owned] = {**parts, part: min(parts.get(part, since), since)}
+        parts = self._reading[component].setdefault(owned, {})
+        parts[part] = min(parts.get(part, since), since)
 
     async def _read_slots(self, component: str) -> None:
-        slots, error, checked = self._reading[component], None, set[OwnedSlot]()
+        slots, error = self._reading[component], None
         while slots:
-            if not error and next(iter(slots)) not in checked:
-                checked = await self._skip_empty(slots)
             at_once = 1 if error else min(max(ALL_SLOTS_AT_ONCE // len(self._reading), 1), SLOTS_AT_ONCE)
             group = {owned: slots.pop(owned) for owned in list(itertools.islice(slots, at_once))}
             errors = await asyncio.gather(*itertools.starmap(self._read_or_requeue, group.items()))
             if error := next(filter(None, errors), None):
-                _log.warning("cannot read the reminders and messages of %s: %s", component, error)
+                if self._repeats.may_log():
+                    _log.warning("cannot read the reminders and messages of %s: %s", component, error)
                 await asyncio.sleep(RETRY_SECONDS)
         del self._reading[component]
         self._dispatcher.wake()  # so that it has its dropped items read again, if it has room by now
-
-    async def _skip_empty(self, slots: dict[OwnedSlot, dict[Part, float]]) -> set[OwnedSlot]:
-        """Remove waiting slots that have no stored work, if the store can check many at once. Returns those checked."""
-        checked = set(slots)
-        store: Any = next(iter(slots)).state.storage.store
-        # Look at the class: a wrapper may forward slots_without_due() to a store, and yet have its own due().
-        if len(slots) == 1 or not hasattr(type(store), "slots_without_due"):
-            return checked
-        requests = slots.copy()
-        with contextlib.suppress(Exception):  # the read of each slot reports the error, and is retried
-            for owned in requests:
-                await owned.state.take()
-            empty = await store.slots_without_due([owned.slot_id for owned in requests])
-            for owned, parts in requests.items():
-                if owned.slot_id in empty and slots[owned] is parts:  # a later request may be for a later commit
-                    del slots[owned]
-        return checked
 
     async def _read_or_requeue(self, owned: OwnedSlot, parts: dict[Part, float]) -> Exception | None:
         """Read parts of a slot. If that fails, let them wait for the reader again, and return the error."""
@@ -294,3 +302,19 @@ class Scheduler:
             previous, count = id, count + 1
             if count % ENTRIES_PER_PASS == 0:
                 await asyncio.sleep(0)
+
+
+async def _survey(slots: list[OwnedSlot]) -> Mapping[SlotId, float]:
+    """Take slots, and return for some of them a time before which nothing is due. Only our own stores can tell."""
+    if len(slots) < 2:
+        return {}
+    store: Any = slots[0].state.storage.store
+    # Look at the class: a wrapper may forward first_due() to a store, and yet have its own due().
+    if not hasattr(type(store), "first_due"):
+        return {}
+    taken = await store.take_many({owned.slot_id: owned.epoch for owned in slots})
+    slots, can_preload = [owned for owned in slots if owned.slot_id in taken], has_eager_loads(store)
+    for owned in slots:
+        owned.state.mark_taken(can_preload)
+    first_due: Mapping[SlotId, float] = await store.first_due([owned.slot_id for owned in slots])
+    return first_due

@@ -14,6 +14,7 @@ from typing import Final, final
 
 import msgspec
 
+from quorate.app.core.batches import read_each
 from quorate.app.core.records.messages import StoredMessage
 from quorate.app.core.records.runs import is_for_next_owner
 from quorate.app.core.records.slots import Slot
@@ -52,14 +53,14 @@ class BacklogCounter:
 
     async def count(self) -> dict[str, Backlog]:
         """Return the backlog by component. Errors of the store propagate."""
-        return {
-            component: Backlog(
-                await self._count_rows(component, "message", _sent_at),
-                await self._count_rows(component, "failed", _sent_at),
-                await self._count_overdue(component),
-            )
-            for component in sorted(self._table.declarations)
-        }
+        return await read_each(sorted(self._table.declarations), self._count_component)
+
+    async def _count_component(self, component: str) -> Backlog:
+        return Backlog(
+            await self._count_rows(component, "message", _sent_at),
+            await self._count_rows(component, "failed", _sent_at),
+            await self._count_overdue(component),
+        )
 
     async def _count_rows(self, component: str, kind: Listed, time_of: Callable[[Row], float]) -> WorkCount:
         """Count the rows of one kind. Reminders count only if they are due."""

@@ -21,6 +21,7 @@ __all__ = ["KeyChecks", "ReachabilityProbe", "warn_undeclared"]
 PAUSE_SECONDS: Final = 5.0
 PROBE_SECONDS: Final = 1.0
 HEALTH_SECONDS: Final = 5.0
+UNDECLARED_LINES_MAX: Final = 3
 BATCH_KEYS: Final = 100
 BATCH_SECONDS: Final = 0.1
 """Checks run in batches, because a worker may have a hundred thousand active keys, whose calls take priority."""
@@ -39,7 +40,9 @@ class KeyChecks:
         self._failing: dict[Activation, None] = {}
 
     def _activations_to_check(self) -> list[Activation]:
-        slots = [owned for owned in self._host.owned.values() if owned.definition.cls.health is not Component.health]
+        host = self._host
+        names = [name for name, definition in host.definitions.items() if definition.cls.health is not Component.health]
+        slots = [owned for name in names for owned in host.owned_by_component[name].values()]
         return [activation for owned in slots for activation in owned.activations.values()]
 
     async def ask_all(self) -> dict[str, str]:
@@ -116,17 +119,21 @@ class ReachabilityProbe:
 
 
 def warn_undeclared(app: str, table: Table, known: set[str]) -> float:
-    """Warn about each stored component that no worker declares, and add it to ``known``.
+    """Warn about the stored components that no worker declares, and add them to ``known``.
 
     Return the seconds until the next check. In a rolling upgrade, the warning comes only after the last old worker has
     left.
     """
-    for name in sorted(table.declarations.keys() - known):
-        if not any(name in worker.offers for worker in table.workers.values()):
-            known.add(name)
-            _log.warning(
-                "the app %s has a stored component %s that no worker declares, so its state and reminders are not "
-                "used; if its class was renamed, declare it with name=%r",
-                app, name, name,
-            )  # fmt: skip
+    workers = table.workers.values()
+    unknown = table.declarations.keys() - known
+    undeclared = sorted(name for name in unknown if not any(name in worker.offers for worker in workers))
+    known.update(undeclared)
+    for name in undeclared[:UNDECLARED_LINES_MAX]:
+        _log.warning(
+            "the app %s has a stored component %s that no worker declares, so its state and reminders are not "
+            "used; if its class was renamed, declare it with name=%r",
+            app, name, name,
+        )  # fmt: skip
+    if more := undeclared[UNDECLARED_LINES_MAX:]:
+        _log.warning("no worker declares %d more stored components; see `quorate app status %s`", len(more), app)
     return PAUSE_SECONDS

@@ -1,4 +1,4 @@
-"""Builds the indexes of one component. The owner of its slot 0 runs the build, and the keys' owners write the rows.
+"""Builds indexes. The owner of a component's slot 0 runs its build, and the keys' owners write the rows.
 
 Before the scan, every worker must write rows for all new values, and every slot must have been taken by one of them.
 Otherwise a key could appear behind the scan without its rows. The record is only ever replaced if it is unchanged, so a
@@ -10,20 +10,22 @@ from __future__ import annotations
 import asyncio
 import functools
 import logging
+import math
 import time
 from collections import defaultdict
-from collections.abc import Sequence
-from typing import Any, Final, cast, final
+from collections.abc import Iterable, Sequence
+from typing import Any, Final, TypeAlias, cast, final
 
 from msgspec.structs import replace
 
 from quorate.app.core.entropy import random_id
-from quorate.app.indexes.builds import Build, Builds, Misfit, plan, read_builds, write_builds
+from quorate.app.core.records.slots import SlotId
+from quorate.app.core.repeats import Repeats
+from quorate.app.indexes.builds import Build, Builds, Misfit, plan, read_builds, watched_builds, write_builds
 from quorate.app.indexes.client import IndexClient
 from quorate.app.indexes.requests import Prepare, Reindex, Reindexed
 from quorate.app.model.definition import Definition
 from quorate.app.placement.formats import FormatGuard
-from quorate.app.placement.watcher import read_workers
 from quorate.app.runtime.host import Host
 from quorate.app.state.scan import scan_keys
 from quorate.app.state.store import IndexStore
@@ -31,8 +33,10 @@ from quorate.app.stores.binding import Binding
 from quorate.app.transport.waiting import gather_all
 from quorate.errors import Moved, QuorateError, Unsupported
 
-__all__ = ["Builder"]
+__all__ = ["Builders"]
 
+BUILDS_AT_ONCE: Final = 8
+"""How many components a worker works on at a time. Each task has an index, so a new app begins with many builds."""
 PAGE_KEYS: Final = 200
 SAVE_SECONDS: Final = 1.0
 """How often the progress is recorded."""
@@ -42,93 +46,187 @@ REQUEST_SECONDS: Final = 30.0
 REST_FACTOR: Final = 2.0
 """While the component serves calls, the scan pauses for this multiple of the time that it has worked."""
 
+_Situation: TypeAlias = tuple[int, tuple[bytes, int] | None, int]
+"""``Table.worker_changes``, the record in the table, and the epoch of slot 0."""
+
 _log = logging.getLogger("quorate.app")
+
+
+@final
+class Builders:
+    """The builders of one worker, and what they share. A builder is woken only by changes that concern it."""
+
+    def __init__(self, host: Host, binding: Binding, index_client: IndexClient, guard: FormatGuard) -> None:
+        self.host: Final = host
+        self.binding: Final = binding
+        self.index_client: Final = index_client
+        self.guard: Final = guard
+        self.turns: Final = asyncio.Semaphore(BUILDS_AT_ONCE)
+        self.repeats: Final = Repeats()
+        self._table = index_client.watcher.table
+        self._builders: dict[str, Builder] = {}
+        self._worker_changes = self._component_changes = -1
+        index_client.watcher.listen(self._on_table_change)
+        host.listen(self._on_slot_change)
+
+    def add(self, components: Iterable[str]) -> None:
+        """Give each of these components a builder, unless it has one."""
+        for component in components:
+            if component not in self._builders:
+                self._builders[component] = Builder(self.host.definitions[component], self)
+
+    def close(self) -> None:
+        """Stop building."""
+        while self._builders:
+            self._builders.popitem()[1].close()
+
+    def work(self) -> str:
+        """Describe a build in progress, or return an empty string."""
+        return next((f"an index of {name}" for name, builder in self._builders.items() if builder.is_busy), "")
+
+    def _on_table_change(self) -> None:
+        table = self._table
+        concerns_all = self._worker_changes != table.worker_changes
+        changed = self._builders if concerns_all else table.changed_since(self._component_changes)
+        self._worker_changes, self._component_changes = table.worker_changes, table.component_changes
+        for component in changed:
+            if (builder := self._builders.get(component)) is not None:
+                builder.wake()
+
+    def _on_slot_change(self, slot_id: SlotId) -> None:
+        if slot_id[1] == 0 and (builder := self._builders.get(slot_id[0])) is not None:
+            builder.wake()
 
 
 @final
 class Builder:
     """Keeps the record of a component in line with what its workers declare."""
 
-    def __init__(
-        self, definition: Definition, host: Host, binding: Binding, index_client: IndexClient, guard: FormatGuard
-    ) -> None:
+    def __init__(self, definition: Definition, shared: Builders) -> None:
         self._definition = definition
         self._name = definition.name
-        self._client = binding.client
-        self._host = host
-        self._index_client = index_client
-        self._table = index_client.watcher.table
-        self._guard = guard
-        self._store = binding.store
-        self._generation = binding.record.generation
-        self._settled: tuple[int, int] | None = None
+        self._shared = shared
+        self._client = shared.binding.client
+        self._host = shared.host
+        self._index_client = shared.index_client
+        self._table = shared.index_client.watcher.table
+        self._store = shared.binding.store
+        self._generation = shared.binding.record.generation
+        self._settled: _Situation | None = None
         """The :meth:`_situation` in which the builder last found no work to do."""
         self._prepared = self._warning = ""
         self._should_retry = False
+        self._changed = asyncio.Event()
+        self._task: asyncio.Task[None] | None = None
 
-    def _situation(self) -> tuple[int, int] | None:
-        """Return None unless this worker is the builder. Each write of the record changes the result."""
+    def _situation(self) -> _Situation | None:
+        """Return None unless this worker is the builder."""
         owned = self._host.owned.get((self._name, 0))
-        return None if owned is None or owned.closing else (self._table.placement_changes, owned.epoch)
+        if owned is None or owned.closing:
+            return None
+        return self._table.worker_changes, self._table.index_rows.get(self._name), owned.epoch
 
     @property
     def is_busy(self) -> bool:
         """Whether there may be work that needs neither a repair nor other workers."""
         return self._situation() not in (None, self._settled)
 
-    async def advance(self) -> float:
-        """Take the next step of a build, if this worker owns slot 0. Returns when to repeat that."""
-        situation, pause = self._situation(), RETRY_SECONDS
-        if situation is None:
-            claim = self._table.claim(self._name, 0)
-            is_arriving = claim is not None and claim.worker == self._index_client.local_worker()
-            return MOVED_SECONDS if is_arriving else pause
-        if self._should_retry or situation != self._settled:
-            try:
-                is_done, self._should_retry = await self._step()
-                if not is_done:
-                    return 0.0
-                self._settled, self._warning = situation, ""
-            except Moved:
-                pause = MOVED_SECONDS
-            except Exception as error:  # a custom store may raise anything
-                self._settled, self._should_retry = situation, True
-                self._warn(f"the indexes of {self._name} cannot be built now: {error}", error)
-            if self._situation() != situation:
-                await asyncio.sleep(MOVED_SECONDS)
-                return 0.0
-        return pause
+    def wake(self) -> None:
+        """Look for work, if this worker is the builder."""
+        if self.is_busy:
+            self._task = self._task or self._host.environment.tasks.repeat(self._advance, wake=self._changed)
+            self._changed.set()
+
+    def close(self) -> None:
+        """Stop building."""
+        if self._task is not None:
+            self._task.cancel()
+
+    async def _advance(self) -> float:
+        """Take the next steps of a build, if this worker owns slot 0. Returns when to repeat that."""
+        situation = self._situation()
+        if situation is None or (situation == self._settled and not self._should_retry):
+            return math.inf
+        try:
+            if self._is_final(watched_builds(self._table, self._name) or Builds(self._generation)):
+                self._should_retry = False
+            elif self._awaits_owners():
+                return RETRY_SECONDS
+            else:
+                async with self._shared.turns:
+                    if self._situation() is None or not await self._take_steps():
+                        return 0.0
+        except Moved:
+            await asyncio.sleep(MOVED_SECONDS)
+            return 0.0
+        except Exception as error:  # a custom store may raise anything
+            self._settled, self._should_retry = situation, True
+            self._warn(f"the indexes of {self._name} cannot be built now: {error}", error)
+        else:
+            self._settled, self._warning = situation, ""
+        return RETRY_SECONDS if self._should_retry else math.inf
+
+    def _awaits_owners(self) -> bool:
+        is_placed = len(self._table.claims.get(self._name, ())) >= self._definition.declaration.slots
+        return not is_placed and bool(self._table.candidates(self._name))
 
     def _warn(self, text: str, error: Exception | None = None) -> None:
-        if text != self._warning:
+        if text != self._warning and self._shared.repeats.may_log():
             self._warning = text
             _log.warning("%s", text, exc_info=None if isinstance(error, QuorateError) else error)
 
-    async def _step(self) -> tuple[bool, bool]:
-        """Change the record once. Returns whether there was no change, and whether to check again after a pause."""
-        stored, revision = await read_builds(self._client, self._name)
-        builds = stored or Builds(self._generation)
+    def _plan(self, builds: Builds, scan: str) -> Builds:
         workers = self._table.workers.values()
         offers = [worker.offers[self._name].indexes for worker in workers if self._name in worker.offers]
         if not offers:
             raise Moved("this worker has lost its session")
-        new = plan(builds, offers, random_id(8))
-        if new != builds:
-            await self._guard.require("q.Index", 3)
-        elif builds.next is not None:
-            new = await self._scan(builds, builds.next)
-        else:
-            new = await self._finish(builds)
-        if new == builds:
-            return True, bool(builds.select("building"))
-        if await write_builds(self._client, self._name, new, revision):
+        return plan(builds, offers, scan)
+
+    def _is_final(self, builds: Builds) -> bool:
+        """Return whether a record needs no work until the workers change."""
+        is_under_way = builds.next is not None or builds.select("building") or builds.select("removing")
+        return not is_under_way and self._plan(builds, "") == builds
+
+    async def _take_steps(self) -> bool:
+        """Advance the record, and return whether that is done for now. A long scan returns, so others get a turn."""
+        stored, revision = await read_builds(self._client, self._name)
+        builds = stored or Builds(self._generation)
+        while (new := await self._step(builds, revision)) != builds:
+            if not (revision := await write_builds(self._client, self._name, new, revision)):
+                return False
             self._report(builds, new)
-        return False, False
+            if new.next or not new.indexes or self._situation() is None:
+                return False
+            builds = new
+        self._should_retry = bool(builds.select("building"))  # it has misfits, which may be repaired at any time
+        return True
+
+    async def _step(self, builds: Builds, revision: int) -> Builds:
+        """Do the work that precedes the next change of the record, and return the changed record."""
+        await self._wait_for_record(revision)
+        if (new := self._plan(builds, random_id(8))) != builds:
+            await self._shared.guard.require("q.Index", 3)
+            return new
+        return await (self._finish(builds) if builds.next is None else self._scan(builds, builds.next))
+
+    async def _wait_for_record(self, revision: int) -> None:
+        """Wait until the table has a revision of the record, and so every worker that joined before it was written.
+
+        Workers that join later read the record.
+        """
+        deadline = time.monotonic() + RETRY_SECONDS
+        while self._table.index_rows.get(self._name, (b"", 0))[1] < revision:
+            if time.monotonic() >= deadline:
+                raise Moved("the table is behind, or the record was deleted")
+            await self._index_client.watcher.change(RETRY_SECONDS)
 
     def _report(self, old: Builds, new: Builds) -> None:
+        """Log the builds of a program's own indexes that have keys to visit, and all misfits."""
+        is_notable = new.keys and not self._definition.is_workflow
         for name, build in new.indexes.items():
             before = old.indexes.get(name, Build(0, "waiting"))
-            if build.state != before.state:
+            has_begun = not old.keys and build.state in ("building", "removing")
+            if is_notable and (has_begun or build.state != before.state):
                 _log.info("the index %s.%s is %s", self._name, name, build.state)
             if build.misfits and not before.misfits:
                 misfit = build.misfits[0]
@@ -178,12 +276,8 @@ class Builder:
         return replace(builds, indexes=indexes)
 
     async def _prepare(self, building: dict[str, Build]) -> None:
-        # The table may lack a worker that joined before the record was written. Later ones read the record.
-        workers = await read_workers(self._client)
         request = Prepare(self._name, {name: build.version for name, build in building.items()})
-        names = [worker.name for worker in workers if self._name in worker.offers]
-        if any(name not in self._table.workers for name in names):
-            raise Moved("a worker is joining")
+        names = [worker.name for worker in self._table.workers.values() if self._name in worker.offers]
         answers = await self._ask_each(dict.fromkeys(names, request), list[int])
         if len({slot for slots in answers for slot in slots}) < self._definition.declaration.slots:
             if not self._table.candidates(self._name):

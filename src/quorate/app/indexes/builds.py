@@ -14,13 +14,12 @@ from msgspec.structs import replace
 
 from quorate.aio import Client
 from quorate.api import op
-from quorate.app.placement.table import Table
+from quorate.app.placement.table import INDEXES, Table
 from quorate.app.stores.reserve import commit_with_reserve
 from quorate.errors import Unsupported
 
-__all__ = ["INDEXES", "Build", "Builds", "Misfit", "lacking", "plan", "read_all", "read_builds", "write_builds"]
+__all__ = ["Build", "Builds", "Misfit", "lacking", "plan", "read_all", "read_builds", "watched_builds", "write_builds"]
 
-INDEXES: Final = "live/indexes/"
 MISFITS_MAX: Final = 10
 
 
@@ -99,6 +98,12 @@ def lacking(table: Table, component: str, index: str, version: int) -> list[str]
     return sorted(name for name, offer in offers.items() if offer is not None and offer.indexes.get(index) != version)
 
 
+def watched_builds(table: Table, component: str) -> Builds | None:
+    """Return the record of a component as the table has it, which may be behind."""
+    row = table.index_rows.get(component)
+    return None if row is None else _decode(component, row[0])
+
+
 async def read_builds(client: Client, component: str) -> tuple[Builds | None, int]:
     """Return the record of a component and its revision, or None and 0."""
     row = await client.get(INDEXES + component)
@@ -111,11 +116,12 @@ async def read_all(client: Client) -> dict[str, tuple[Builds, int]]:
     return {component: (_decode(component, row.value), row.mod_revision) for component, row in rows.items()}
 
 
-async def write_builds(client: Client, component: str, builds: Builds, revision: int) -> bool:
-    """Replace a record unless it has changed, and return whether it was replaced. An empty one is deleted."""
+async def write_builds(client: Client, component: str, builds: Builds, revision: int) -> int:
+    """Replace a record, or delete it if it is empty. Returns the new revision, or 0 if the record has changed."""
     key = INDEXES + component
     write = op.put(key, msgspec.json.encode(builds)) if builds.indexes else op.delete(key)
-    return bool(await commit_with_reserve(client.transaction().when(op.mod_revision(key) == revision).then(write)))
+    committed = await commit_with_reserve(client.transaction().when(op.mod_revision(key) == revision).then(write))
+    return committed.revision if committed else 0
 
 
 def _decode(component: str, data: bytes) -> Builds:

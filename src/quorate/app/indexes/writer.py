@@ -11,7 +11,7 @@ from typing import Final, final
 
 from msgspec.structs import replace
 
-from quorate.app.indexes.builder import Builder
+from quorate.app.indexes.builder import Builders
 from quorate.app.indexes.builds import Build, Builds, read_all, read_builds, write_builds
 from quorate.app.indexes.client import IndexClient
 from quorate.app.indexes.queries import QueryServer
@@ -43,9 +43,7 @@ class IndexWriter:
         self._binding = binding
         self._host = host
         self._index_client = index_client
-        self._guard = guard
-        self._builders: dict[str, Builder] = {}
-        self._tasks: list[asyncio.Task[None]] = []
+        self._builders = Builders(host, binding, index_client, guard)
         self._calls: dict[str, int] = {}
         self._scans: dict[str, tuple[str, float]] = {}
         """The last scan of each component in which this worker took part, and when."""
@@ -56,12 +54,11 @@ class IndexWriter:
     def close(self) -> None:
         """Stop building."""
         self._index_client.serve = None
-        for task in self._tasks:
-            task.cancel()
+        self._builders.close()
 
     def work(self) -> str:
         """Describe the build in progress, or return an empty string."""
-        return next((f"an index of {name}" for name, builder in self._builders.items() if builder.is_busy), "")
+        return self._builders.work()
 
     def went_back(self, rejoin: Callable[[], None]) -> None:
         """Note that the database has lost commits, and let the worker join again."""
@@ -93,11 +90,7 @@ class IndexWriter:
                     await store.seal(component, name, b"")
                 await write_builds(client, component, Builds(0), revision)
         self._went_back_at = -math.inf
-        for component in sorted(self._indexers.keys() - self._builders.keys()):
-            builder = Builder(self._definitions[component], self._host, self._binding, self._index_client, self._guard)
-            self._builders[component] = builder
-            self._index_client.watcher.listen((changed := asyncio.Event()).set)
-            self._tasks.append(self._host.environment.tasks.repeat(builder.advance, wake=changed))
+        self._builders.add(self._indexers)
 
     async def _record_unknown_indexes(self, store: IndexStore, recorded: Container[str]) -> bool:
         """Write a build record for each component that has index rows but no record. Return whether there was one.
@@ -117,7 +110,8 @@ class IndexWriter:
 
     async def _adopt(self, store: IndexStore, definition: Definition, builds: Builds | None, revision: int) -> None:
         component, client, generation = definition.name, self._binding.client, self._binding.record.generation
-        indexer = self._indexers.setdefault(component, Indexer(definition))
+        if (indexer := self._indexers.get(component)) is None:
+            indexer = self._indexers[component] = Indexer(definition)
         scan, scanned_at = self._scans.get(component, ("", 0.0))
         lost = scan if 0 <= self._went_back_at - scanned_at < RECENT_SECONDS else None
         while builds is not None:
@@ -154,8 +148,8 @@ class IndexWriter:
     async def prepare(self, request: Prepare) -> list[int]:
         """Write rows from now on. Returns the slots in which no commit without them can take effect any more."""
         self._start_writing(request.component, request.versions)
-        slots = [owned for (name, _), owned in self._host.owned.items() if name == request.component]
-        await asyncio.gather(*(owned.state.take() for owned in slots))
+        slots = list(self._host.owned_by_component[request.component].values())
+        await asyncio.gather(*(owned.state.take() for owned in slots if not owned.state.is_taken))
         states = [state for owned in slots for state in owned.state.keys.values()]
         await asyncio.gather(*(_settle(state) for state in states if state.queue or not state.is_loaded))
         return [int(owned.slot_id[1]) for owned in slots]

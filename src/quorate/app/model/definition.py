@@ -187,7 +187,11 @@ class Definition(BaseDefinition):
     def offer(self) -> Offer:
         """Return what a worker announces about this component."""
         indexes = {name: index.version for name, index in self.indexes.items()}
-        return Offer(tuple(self.methods), self.where, indexes=indexes)
+        methods = tuple(self.methods)
+        if self.is_workflow:  # a worker's row has this list for each task, and only the senders of messages need it
+            marks = {name: get_mark(self._functions[name]) for name in methods}
+            methods = tuple(name for name, mark in marks.items() if mark and mark.kind == "call" and mark.idempotent)
+        return Offer(methods, self.where, indexes=indexes)
 
     def encode_key(self, key: Any) -> bytes:
         """Return the bytes of a key. Raises InvalidArgument if the key does not have the declared type."""

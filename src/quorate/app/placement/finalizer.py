@@ -35,7 +35,7 @@ class Finalizer:
         self._guard = guard
         self._table = table = watcher.table
         self._binding = binding
-        self._seen_placement_changes = -1
+        self._seen_worker_changes = -1
         self._format_in_store = 0
         self._last_format = table.finalized_format if table.declarations else NEWEST_FORMAT
         """The app's format at the last update. A new app starts at the newest format, so no switch is logged for it."""
@@ -44,13 +44,13 @@ class Finalizer:
         watcher.listen(self._on_table_change)
 
     def _on_table_change(self) -> None:
-        if self._table.placement_changes != self._seen_placement_changes and self._table.requested_format:
+        if self._table.worker_changes != self._seen_worker_changes and self._table.requested_format:
             self.changed.set()
 
     async def update(self) -> float:
         """Finalize the app if that is requested and possible. Returns the seconds until the next attempt."""
         table, app = self._table, self._binding.app
-        self._seen_placement_changes = table.placement_changes
+        self._seen_worker_changes = table.worker_changes
         try:
             older = await self._guard.finish_finalizing(table.requested_format) if table.requested_format else []
             if (format := table.finalized_format) > self._format_in_store:

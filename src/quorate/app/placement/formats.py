@@ -56,10 +56,10 @@ class FormatGuard:
         self._watcher = watcher
         self._table = watcher.table
         self._checked_changes: dict[int, int] = {}
-        """For each enabled format, the value of ``Table.placement_changes`` at its last successful check."""
+        """For each enabled format, the value of ``Table.worker_changes`` at its last successful check."""
         self._write_lock = asyncio.Lock()
         self._finalized_format, self._cached_changes = 0, -1
-        """A copy of ``Table.finalized_format``, and the value of ``Table.placement_changes`` when it was made.
+        """A copy of ``Table.finalized_format``, and the value of ``Table.worker_changes`` when it was made.
 
         The format is cached because each new run needs it.
         """
@@ -77,19 +77,19 @@ class FormatGuard:
 
         An older worker can still join if it shares no component with the other workers. This is false while it runs.
         """
-        if self._cached_changes != self._table.placement_changes:
+        if self._cached_changes != self._table.worker_changes:
             self._read_finalized_format()
         return self._finalized_format >= RUNS_FORMAT
 
     @property
     def may_write_newest_format(self) -> bool:
         """Whether the app may store data in the format of Quorate 0.5. False again if an older worker joins."""
-        if self._cached_changes != self._table.placement_changes:
+        if self._cached_changes != self._table.worker_changes:
             self._read_finalized_format()
         return self._finalized_format >= NEWEST_FORMAT
 
     def _read_finalized_format(self) -> None:
-        self._finalized_format, self._cached_changes = self._table.finalized_format, self._table.placement_changes
+        self._finalized_format, self._cached_changes = self._table.finalized_format, self._table.worker_changes
 
     @property
     def releases_receipts(self) -> bool:
@@ -100,7 +100,7 @@ class FormatGuard:
     def is_ready_for_messages(self) -> bool:
         """Whether a message can be stored without :meth:`prepare_message` and :meth:`require`."""
         table = self._table
-        return table.receipts != NEW_APP and self._checked_changes.get(FORMAT) == table.placement_changes
+        return table.receipts != NEW_APP and self._checked_changes.get(FORMAT) == table.worker_changes
 
     def locate(self, address: Address) -> Address:
         """Return a stored address with its current slot, which a migration may have changed."""
@@ -112,7 +112,7 @@ class FormatGuard:
 
     async def require(self, feature: str, format: int = FORMAT) -> None:
         """Return when no worker of a lower format runs or can start. Raises Unsupported while one runs."""
-        while self._checked_changes.get(format) != self._table.placement_changes:
+        while self._checked_changes.get(format) != self._table.worker_changes:
             async with self._write_lock:
                 older, unmarked = self._find_blockers(format)
                 if older:
@@ -121,26 +121,29 @@ class FormatGuard:
                         f"{', '.join(older)}"
                     )
                 if unmarked:
-                    await self._add_marker(unmarked[0], format)
+                    await self._add_markers(unmarked, format)
 
     def _find_blockers(self, format: int) -> tuple[list[str], list[str]]:
         """Return the workers and the components that keep a format from being enabled."""
         table = self._table
         older, unmarked = table.older_workers(format), table.unmarked(format)
         if not (older or unmarked):
-            self._checked_changes[format] = table.placement_changes
+            self._checked_changes[format] = table.worker_changes
         return older, unmarked
 
-    async def _add_marker(self, component: str, format: int) -> None:
-        key, table = component_key(component), self._table
-        row = await self._client.get(key)
-        # The comparisons keep a worker whose table is behind from replacing a later marker.
-        if row is not None and row.mod_revision <= table.revision and table.marker_formats.get(component, 1) < format:
-            marked = put_declaration(component, table.declarations[component], format)
-            unchanged = op.mod_revision(key) == row.mod_revision
-            await commit_with_reserve(self._client.transaction().when(unchanged).then(marked))
-        # Wait for the marker to appear in the table. By then, the table also lists every worker that joined before it.
-        if table.marker_formats.get(component, 1) < format:
+    async def _add_markers(self, unmarked: list[str], format: int) -> None:
+        """Add the marker of a format to as many declarations as fit into one transaction."""
+        table = self._table
+        components = unmarked[: self._client.capabilities.transaction_operations]
+        revisions = {component: table.declaration_revisions[component] for component in components}
+        # The conditions keep a worker whose table is behind from replacing a later marker.
+        await commit_with_reserve(
+            self._client.transaction()
+            .when(*(op.mod_revision(component_key(name)) == revision for name, revision in revisions.items()))
+            .then(*(put_declaration(name, table.declarations[name], format) for name in components))
+        )
+        # Wait for the markers to appear in the table. By then, it also lists every worker that joined before them.
+        if revisions.items() <= table.declaration_revisions.items():
             await self._watcher.change(POLL_SECONDS)
 
     async def prepare_message(self) -> None:

@@ -12,18 +12,22 @@ import itertools
 import logging
 import sys
 import time
-from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping, Sequence, Sized
 from typing import Any, Final, Protocol, TypeAlias, final
 
 import msgspec
 
 from quorate.aio import Client, Session
 from quorate.api import op
-from quorate.app.core.records.slots import Claim, Declaration, Offer, SlotId, claim_key
+from quorate.app.core.batches import in_batches
+from quorate.app.core.records.slots import Claim, Declaration, Offer, SlotId
 from quorate.app.core.records.wire import HandOver, Reply, SendAnswer
+from quorate.app.core.repeats import Repeats
+from quorate.app.placement.claims import create_claims, delete_claims, read_claims
 from quorate.app.placement.plan import Placer, PlanWrite, has_successor
 from quorate.app.placement.table import (
     ERASING_FORMAT,
+    FINALIZE,
     FORMAT,
     NEW_APP,
     NEWEST_FORMAT,
@@ -60,6 +64,10 @@ FULL_SECONDS: Final = 1.0
 """How long a worker that cannot own more slots waits before it tries again."""
 SESSION_KEYS_MAX: Final = 100_000
 """The highest value that the store accepts for its ``session_keys`` limit."""
+SPARE_KEYS: Final = 100
+"""How many keys a session needs beside the claims of declared slots: the worker's row, its problems, adopted slots."""
+PLAN_BYTES_MAX: Final = 128 << 10
+"""The size up to which plans share a transaction."""
 NAMES_MAX: Final = 1000
 """The most workers on one node whose names are told apart by a number."""
 NEW_APP_FORMAT: Final = NEWEST_FORMAT
@@ -83,6 +91,8 @@ class SlotHost(Protocol):
 
     @property
     def owned(self) -> Mapping[SlotId, HostedSlot]: ...
+    @property
+    def owned_by_component(self) -> Mapping[str, Sized]: ...
     @property
     def orphans(self) -> dict[SlotId, bool]: ...
     def use_session(self, session: ClientSession | None) -> None: ...
@@ -132,6 +142,7 @@ class Membership:
         self._session: Session | None = None
         self._task: asyncio.Task[None] | None = None
         self._is_stopping = False
+        self._repeats = Repeats()
         self._session_keys_limit = 0
         """The limit of keys per session, as this worker last knew it."""
         self._tasks: dict[asyncio.Task[None], None] = {}
@@ -197,38 +208,55 @@ class Membership:
             await self._watcher.change(RETRY_SECONDS)
 
     async def _register(self, session: Session, worker: Worker) -> bool:
-        key = WORKERS + worker.name
+        """Store the declarations of new components, and the worker's row. Returns False if its name is taken.
+
+        Many declarations need several transactions. The row is in the last one, so no worker offers a component that is
+        not declared. If this worker dies before that, the next one stores the rest.
+        """
+        key, table = WORKERS + worker.name, self._watcher.table
+        room = self._client.capabilities.transaction_operations - 2 - len(FINALIZE)  # the row, and those of a new app
+        while True:
+            self._check_declarations()
+            undeclared = [name for name in self._declarations if name not in table.declarations]
+            batch, is_last = undeclared[:room], len(undeclared) <= room
+            writes = [op.put(key, msgspec.json.encode(worker), owned=True)] if is_last else []
+            writes += self._put_declarations(batch)
+            if_free = self._client.transaction().when(*map(op.missing, [key, *map(component_key, batch)]))
+            try:
+                committed = await commit_with_reserve(if_free.then(*writes).otherwise(op.get(key)), session=session)
+            except KeyReserved:
+                return False
+            if committed and is_last:
+                break
+            if not committed and committed.results[0] is not None:
+                return False
+            # If another worker was faster, it may have declared only some of them.
+            while batch and table.declarations.keys().isdisjoint(batch):
+                await self._wait_while_joining(session)
+        self.worker = worker
+        while worker.name not in table.workers:
+            await self._wait_while_joining(session)
+        return True
+
+    def _put_declarations(self, components: list[str]) -> list[op.Operation[Any]]:
+        """Return the writes that declare components. The first ones of an app also decide its format."""
         table = self._watcher.table
-        new = {name: declaration for name, declaration in self._declarations.items() if name not in table.declarations}
-        writes = [op.put(key, msgspec.json.encode(worker), owned=True)]
+        writes: list[op.Operation[Any]] = []
         format = max(table.format, table.finalized_format, FORMAT if self._excludes_older_workers else 1)
         if table.receipts == RELEASED:  # all marked components may have been removed
             format = max(format, ERASING_FORMAT)
-        if new and not (table.declarations or table.receipts):
+        if components and not (table.declarations or table.receipts):
             writes.append(op.put(RECEIPTS, NEW_APP))
             common_format = min([NEW_APP_FORMAT, *(other.format for other in table.workers.values())])
             if requests := put_finalize_requests(common_format):
                 writes += requests
                 format = max(format, common_format)
-        writes += [put_declaration(name, declaration, format) for name, declaration in new.items()]
-        if_free = self._client.transaction().when(op.missing(key), *(op.missing(component_key(name)) for name in new))
-        try:
-            committed = await commit_with_reserve(if_free.then(*writes).otherwise(op.get(key)), session=session)
-        except KeyReserved:
-            return False
-        if not committed:
-            if committed.results[0] is not None:
-                return False
-            while any(name not in table.declarations for name in new):  # another worker was faster
-                await self._watcher.change(self._ttl)
-            self._check_declarations()
-            return await self._register(session, worker)
-        self.worker = worker
-        while worker.name not in table.workers:
-            if not session.alive:  # the row was deleted with it, perhaps before this worker saw the row
-                raise SessionLost("the session was lost while the worker joined")
-            await self._watcher.change(self._ttl)
-        return True
+        return writes + [put_declaration(name, self._declarations[name], format) for name in components]
+
+    async def _wait_while_joining(self, session: Session) -> None:
+        if not session.alive:  # the worker's row was deleted with it, perhaps before this worker saw the row
+            raise SessionLost("the session was lost while the worker joined")
+        await self._watcher.change(self._ttl)
 
     async def _announce(self, session: Session, **changes: Any) -> int:
         """Change the row that other workers see. Returns the revision."""
@@ -287,8 +315,9 @@ class Membership:
 
     async def _apply_decisions(self, session: Session) -> None:
         """Carry out the decisions of the placement until the session is lost."""
-        host = self._host
-        placer = self._placer = Placer(self.worker.name, self._declarations, host.owned, host.runs_jobs, host.orphans)
+        host, at_once = self._host, self._client.capabilities.transaction_operations
+        placer = Placer(self.worker.name, self._declarations, host.owned, host.runs_jobs, host.orphans, at_once)
+        self._placer = placer
         while session.alive:
             self._changed.clear()
             pause_at = time.monotonic() + PLANNING_SECONDS
@@ -297,17 +326,15 @@ class Membership:
                     await asyncio.sleep(0)
                     pause_at = time.monotonic() + PLANNING_SECONDS
             decisions = placer.decide(self._watcher.table, time.monotonic())
-            at_once = self._client.capabilities.transaction_operations
             for slot_ids in decisions.claims:
                 placer.claiming.update(slot_ids)
-                for at in range(0, len(slot_ids), at_once):
-                    self._start(self._claim(session, placer, slot_ids[at : at + at_once]))
-            for plan in decisions.plans:  # after the claims, which do not wait for it
-                self._start(self._write_plan(plan))
+                self._start(self._claim(session, placer, slot_ids))
+            if decisions.plans:  # after the claims, which do not wait for them
+                placer.is_writing_plans = True
+                self._start(self._write_plans(placer, decisions.plans))
             placer.releasing.update(decisions.releases)
-            for at in range(0, len(decisions.releases), at_once):
-                # Keep only ids in a local variable. A reference to a released slot would keep its keys in memory.
-                slot_ids = decisions.releases[at : at + at_once]
+            # Keep only ids in a local variable. A reference to a released slot would keep its keys in memory.
+            for slot_ids in in_batches(decisions.releases, at_once):
                 self._start(self._release(session, placer, [host.owned[slot_id] for slot_id in slot_ids]))
             timeout = None if decisions.wake_at is None else max(decisions.wake_at - time.monotonic(), 0.001)
             with contextlib.suppress(asyncio.TimeoutError):
@@ -335,29 +362,33 @@ class Membership:
 
     # Decisions
 
-    async def _write_plan(self, write: PlanWrite) -> None:
-        key = PLANS + write.component
-        unchanged = self._client.transaction().when(op.mod_revision(key) == write.expected_revision)
+    async def _write_plans(self, placer: Placer, writes: list[PlanWrite]) -> None:
+        """Store plans in few transactions. Stop if another worker is faster; the placer then decides again."""
+        rows = [(PLANS + write.component, write.plan.to_bytes(), write.expected_revision) for write in writes]
+        fitting = max(PLAN_BYTES_MAX // max(len(plan) for _, plan, _ in rows), 1)
         try:
-            await commit_with_reserve(unchanged.then(op.put(key, write.plan.to_bytes())))
+            for batch in in_batches(rows, min(fitting, self._client.capabilities.transaction_operations)):
+                if not await commit_with_reserve(
+                    self._client.transaction()
+                    .when(*(op.mod_revision(key) == revision for key, _, revision in batch))
+                    .then(*(op.put(key, plan) for key, plan, _ in batch))
+                ):
+                    break
         except QuorateError as error:
-            _log.warning("cannot write the plan of %s: %s", write.component, error)
+            if self._repeats.may_log("plan"):
+                _log.warning("cannot write the plans of the app's slots, and will try again: %s", error)
+        finally:
+            placer.is_writing_plans = False
+            self._changed.set()
 
     async def _claim(self, session: Session, placer: Placer, slot_ids: list[SlotId]) -> None:
         """Claim free slots. Slots that turn out to have an owner stay with it."""
-        mine = self.worker.name.encode()
         owned_by_others: list[SlotId] = []
         while slot_ids:
-            keys = [claim_key(*slot_id) for slot_id in slot_ids]
             revision, known_limit = self._watcher.table.revision, self._session_keys_limit
             try:
-                committed = await commit_with_reserve(
-                    self._client.transaction()
-                    .when(*map(op.missing, keys))
-                    .then(*(op.put(key, mine, owned=True) for key in keys)),
-                    session=session,
-                )
-                rows = [] if committed else (await self._client.transaction().then(*map(op.get, keys)).commit()).results
+                epoch = await create_claims(self._client, session, slot_ids, self.worker.name)
+                rows = {} if epoch else await read_claims(self._client, slot_ids)
             except SessionLost:
                 break
             except LimitExceeded as error:
@@ -369,16 +400,17 @@ class Membership:
                 await asyncio.sleep(FULL_SECONDS)
                 break  # the plan may give them to others in the meantime
             except QuorateError as error:
-                _log.warning("cannot claim slots of %s: %s", slot_ids[0][0], error)
+                if self._repeats.may_log("claim"):
+                    _log.warning("cannot claim slots of %s: %s", slot_ids[0][0], error)
                 await asyncio.sleep(RETRY_SECONDS)
                 continue  # if the claim succeeded after all, the next attempt finds it
             if self._session is not session:
                 return  # the session was lost, and the claims with it
-            if committed:
+            if epoch:
                 for slot_id in slot_ids:
-                    self._host.own(slot_id, committed.revision)
+                    self._host.own(slot_id, epoch)
             unclaimed = []
-            for slot_id, row in zip(slot_ids, rows, strict=False):
+            for slot_id, row in rows.items():
                 if row is None:
                     unclaimed.append(slot_id)
                 elif row.session == session.id:
@@ -397,7 +429,7 @@ class Membership:
 
         Returns whether it is above the ``known_limit`` of a refused claim. Another claim or worker may have raised it.
         """
-        wanted = 1 + sum(declaration.slots for declaration in self._declarations.values())
+        wanted = SPARE_KEYS + sum(declaration.slots for declaration in self._declarations.values())
         try:
             self._session_keys_limit = limit = (await self._client.limits())["session_keys"]
             if limit < min(wanted, SESSION_KEYS_MAX):
@@ -408,10 +440,12 @@ class Membership:
             reason = str(exceeded)
         except QuorateError as error:
             reason = f"session_keys={wanted} cannot be set: {error}"
-        _log.warning(
-            "the worker %s owns %d slots and cannot take more, because %s. Start more workers, or declare fewer slots",
-            self.worker.name, len(self._host.owned), reason,
-        )  # fmt: skip
+        if self._repeats.may_log("full"):
+            _log.warning(
+                "the worker %s owns %d slots and cannot take more, because %s. Start more workers, or declare fewer "
+                "slots",
+                self.worker.name, len(self._host.owned), reason,
+            )  # fmt: skip
         return False
 
     async def _release(self, session: Session, placer: Placer, slots: list[HostedSlot]) -> None:
@@ -450,7 +484,8 @@ class Membership:
             try:
                 epochs = await self._ask_to_take_over(worker, message)
             except QuorateError as error:
-                _log.info("the worker %s does not take slots over directly: %s", worker, error)
+                if self._repeats.may_log("hand over"):
+                    _log.info("the worker %s does not take slots over directly: %s", worker, error)
         left = []
         for owned, epoch in zip(slots, itertools.chain(epochs, itertools.repeat(0)), strict=False):
             if epoch > owned.epoch:
@@ -466,31 +501,20 @@ class Membership:
         self._changed.set()
 
     async def _delete_claims(self, session: Session, slots: list[HostedSlot]) -> None:
-        epochs = {claim_key(*owned.slot_id): owned.epoch for owned in slots}
+        epochs = {owned.slot_id: owned.epoch for owned in slots}
         while epochs and session.alive:
             try:
-                epochs = await self._delete(epochs, session)
+                if await delete_claims(self._client, session, epochs):
+                    return
+                for slot_id, row in (await read_claims(self._client, list(epochs))).items():
+                    if row is None or row.create_revision != epochs[slot_id]:
+                        del epochs[slot_id]
             except SessionLost:  # noqa: PERF203
                 return
             except QuorateError as error:
-                _log.warning("cannot release slots of %s: %s", slots[0].slot_id[0], error)
+                if self._repeats.may_log("release"):
+                    _log.warning("cannot release slots of %s: %s", slots[0].slot_id[0], error)
                 await asyncio.sleep(RETRY_SECONDS)
-
-    async def _delete(self, epochs: Mapping[str, int], session: Session) -> dict[str, int]:
-        """Delete claims if all of them still have these epochs. Otherwise delete none, and return those that do."""
-        committed = await (
-            self._client.transaction()
-            .when(*(op.create_revision(claim) == epoch for claim, epoch in epochs.items()))
-            .then(*map(op.delete, epochs))
-            .otherwise(*map(op.get, epochs))
-            .commit(session=session)
-        )
-        rows = [] if committed else committed.results
-        return {
-            claim: epoch
-            for (claim, epoch), row in zip(epochs.items(), rows, strict=False)
-            if row is not None and row.create_revision == epoch
-        }
 
     # Taking over
 
@@ -513,7 +537,7 @@ class Membership:
                 placer.claiming.update(slot_ids)
                 # Both transactions are sent at once. The session keeps their order.
                 await asyncio.gather(
-                    self._delete({claim_key(*slot_id): epochs[slot_id] for slot_id in slot_ids}, session),
+                    delete_claims(self._client, session, {slot_id: epochs[slot_id] for slot_id in slot_ids}),
                     self._claim(session, placer, slot_ids),
                     return_exceptions=True,
                 )
@@ -543,7 +567,8 @@ class Membership:
             task.cancel()
         await self._host.deactivate_idle([*self._host.owned.values()], "stopped", max(deadline - time.monotonic(), 1.0))
         left = max(deadline - time.monotonic(), 1.0)
-        await asyncio.gather(*(self._host.close(owned, "stopped", left) for owned in self._host.owned.values()))
+        closing = (self._host.close(owned, "stopped", left) for owned in self._host.owned.values())
+        await asyncio.gather(*(future for future in closing if not future.done()))
         if session is not None:
             with contextlib.suppress(QuorateError):
                 await session.close()
@@ -551,11 +576,8 @@ class Membership:
     async def _leave(self, session: Session, deadline: float) -> None:
         """Wait until other workers have taken all slots over, or cannot take more."""
         since = await self._announce(session, leaving=True)
-        table, host, declarations = self._watcher.table, self._host, self._declarations
-        report_at = time.monotonic() + REPORT_SECONDS
-        while session.alive and any(
-            has_successor(declarations, table, self.worker, slot_id, since) for slot_id in host.owned
-        ):
+        host, report_at = self._host, time.monotonic() + REPORT_SECONDS
+        while session.alive and any(self._count_passable_slots(since)):
             now = time.monotonic()
             if now >= deadline:
                 break
@@ -565,13 +587,19 @@ class Membership:
                     "the worker %s waits until others have taken %d slots over", self.worker.name, len(host.owned)
                 )
             await self._watcher.change(min(deadline - now, 0.1))
-        left = sum(has_successor(declarations, table, self.worker, slot_id, sys.maxsize) for slot_id in host.owned)
+        left = sum(self._count_passable_slots(sys.maxsize))
         if left and session.alive:
             _log.warning(
                 "the worker %s leaves %d slots without an owner, because %s",
                 self.worker.name, left,
                 "the others were too slow" if time.monotonic() >= deadline else "the sessions of the others are full",
             )  # fmt: skip
+
+    def _count_passable_slots(self, since: int) -> Iterator[int]:
+        """Yield how many slots this worker owns of each component that has a successor; see ``has_successor``."""
+        for component, slots in self._host.owned_by_component.items():
+            if slots and has_successor(self._declarations, self._watcher.table, self.worker, component, since):
+                yield len(slots)
 
 
 def _describe(declaration: Declaration) -> str:

@@ -11,12 +11,14 @@ The simulation in the tests carries out the same decisions over a real store.
 from __future__ import annotations
 
 import functools
-import heapq
 import itertools
+import math
+from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Collection, Container, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Final, TypeAlias
 
+from quorate.app.core.batches import in_batches
 from quorate.app.core.records.slots import Declaration, Slot, SlotId
 from quorate.app.placement.jobs import place_jobs, without_outdated
 from quorate.app.placement.table import Table, Worker
@@ -26,6 +28,9 @@ __all__ = ["CLAIMS_MAX", "Decisions", "Placer", "PlanWrite", "has_successor", "n
 
 CLAIMS_MAX: Final = 128
 """Highest number of slots in one claiming transaction."""
+TRANSACTIONS_MAX: Final = 8
+"""A worker claims or hands over about as many slots at a time as fit into this many transactions. More would only wait
+for the store until they time out, and would delay the worker's other requests."""
 RELEASES_MAX: Final = 16
 RELEASED_SHARE: Final = 1 / 16
 """Highest number of slots that a worker hands over at a time: RELEASES_MAX, or if that is more, this share of the
@@ -37,6 +42,8 @@ BUSY_SECONDS: Final = 0.2
 """How often a worker checks whether the jobs in a slot that has to move have ended."""
 RANK_PAUSE_SECONDS: Final = 0.3
 """The oldest worker writes the plan. If it has not done so after this time, the second oldest writes it, and so on."""
+
+_PLANNED_KINDS: Final = ("sharded", "singleton")
 
 _Share: TypeAlias = tuple[str, float, str | None]
 """The name, weight and zone of a ring member."""
@@ -70,8 +77,8 @@ class Targets:
     """The slots that workers should own by the stored plan and the current workers. Valid for that plan and one
     value of ``Table.worker_changes``.
 
-    ``plan`` is the next plan, ``mine`` the slots that this worker should own, and ``others`` those that it has and
-    other workers should own, with the names of these workers, in the order in which they are handed over.
+    ``plan`` is the next plan, and ``mine`` the slots that this worker should own. ``others`` are those that it has and
+    other workers should own, with the names of these workers.
     """
 
     changes: int
@@ -157,16 +164,16 @@ def _planned_slots(stored: SlotMap, plan: SlotMap, candidates: Container[str | N
 
 
 def has_successor(
-    declarations: Mapping[str, Declaration], table: Table, worker: Worker, slot_id: SlotId, since: int
+    declarations: Mapping[str, Declaration], table: Table, worker: Worker, component: str, since: int
 ) -> bool:
-    """Return whether another worker will take over a slot when this one leaves. Workers that have been full at or after
-    the revision ``since`` will not."""
-    kind = declarations[slot_id[0]].kind
+    """Return whether another worker will take over a component's slots when this one leaves. Workers that have been
+    full at or after the revision ``since`` will not."""
+    kind = declarations[component].kind
     if kind == "daemon per worker":
         return False
     others = [
         candidate
-        for candidate in table.candidates(slot_id[0])
+        for candidate in table.candidates(component)
         if candidate.name != worker.name and candidate.full < since
     ]
     if kind == "daemon per node":
@@ -180,7 +187,10 @@ class Placer:
     ``held`` contains the slots that the worker owns. The caller adds slots to ``claiming`` and ``releasing`` while it
     carries out a decision, and removes them afterwards. ``is_busy`` says whether a job runs in a slot: the slot then
     stays until the job has ended. ``orphans`` are the slots of daemons that are gone, with whether this worker should
-    own them; the placer removes those that it has given up.
+    own them; the placer removes those that it has given up. ``batch_size`` is how many slots fit into a transaction.
+
+    A decision follows each transaction of any worker, so it visits only the components that have changed or that have
+    work left. It visits all of them only after a change of the workers.
     """
 
     def __init__(
@@ -190,7 +200,9 @@ class Placer:
         held: Collection[SlotId],
         is_busy: Callable[[SlotId], bool] = lambda slot_id: False,
         orphans: dict[SlotId, bool] | None = None,
+        batch_size: int = CLAIMS_MAX,
     ) -> None:
+        self._batch_size = min(batch_size, CLAIMS_MAX)
         self._orphans = {} if orphans is None else orphans
         self.name: Final = name
         self.declarations: Final = declarations
@@ -198,9 +210,21 @@ class Placer:
         self._is_busy = is_busy
         self.claiming: set[SlotId] = set()
         self.releasing: set[SlotId] = set()
+        self.is_writing_plans = False
+        """The caller sets this while it writes the plans of a decision."""
         self._cached_targets: dict[str, Targets] = {}
-        self._prepared_changes = -1
-        self._outdated: dict[str, _OutdatedPlan] = {}
+        self._worker_changes = self._component_changes = -1
+        """The counters of the table when this placer last looked at it."""
+        self._daemons: list[str] = []
+        self._outdated: dict[str, _OutdatedPlan | None] = {}
+        """The components that need a new plan. The value is None until a decision has seen that."""
+        self._last_plan_at = -math.inf
+        """When this worker last saw a new plan of any component."""
+        self._has_new_plan = False
+        self._unclaimed: dict[str, None] = {}
+        """The components in which this worker may have slots to claim."""
+        self._moves: dict[str, dict[str, deque[SlotId]]] = {}
+        """The ``others`` of all targets that are still to be handed over, by next owner and component."""
         self._held_before_moves = 0
 
     def decide(self, table: Table, now: float) -> Decisions:
@@ -209,56 +233,53 @@ class Placer:
         me = table.workers.get(self.name)
         if me is None:
             return decisions
+        for _ in self.prepare(table):
+            pass
+        self._write_plans(table, now, decisions)
         free: list[SlotId] = []
-        movable, claims_made = [], table.claims_made[self.name]
+        for component in self._daemons:
+            free += self._place_daemon(component, self.declarations[component], table, me, decisions)
+        free += self._free_slots(table)
         self._held_before_moves = max(self._held_before_moves, len(self.held))
-        room = max(RELEASES_MAX, int(self._held_before_moves * RELEASED_SHARE)) - len(self.releasing)
-        for component, declaration in self.declarations.items():
-            if declaration.kind not in ("sharded", "singleton"):
-                free += self._place_daemon(component, declaration, table, me, decisions)
-                continue
-            targets = self._targets(component, declaration, table)
-            if targets.plan is None or not targets.candidates:
-                continue
-            if targets.plan is targets.stored:
-                self._outdated.pop(component, None)
-            else:
-                self._write_plan(component, targets, table, now, decisions)
-            if targets.all_owned_at != claims_made or not targets.mine.isdisjoint(table.vacated.get(component, ())):
-                missing = self._missing(component, targets, table)
-                targets.all_owned_at = None if missing else claims_made
-                free += filter(self._is_idle, missing)
-            if not targets.others:
-                continue
-            unowned = declaration.slots - len(table.claims.get(component, ()))  # they are being handed over
-            if room > unowned:
-                movable.append(itertools.islice(self._movable(targets, decisions, now), room - unowned))
-        moves = itertools.islice(heapq.merge(*movable, key=self._turn), max(room - len(decisions.releases), 0))
-        decisions.releases += (slot_id for slot_id, _ in moves)
+        share = min(int(self._held_before_moves * RELEASED_SHARE), TRANSACTIONS_MAX * self._batch_size)
+        room = max(RELEASES_MAX, share) - len(self.releasing)
+        movable = self._movable(table, room, decisions, now)
+        decisions.releases += itertools.islice(movable, max(room - len(decisions.releases), 0))
         free += self._adopt(table, decisions)
-        decisions.claims = [free[at : at + CLAIMS_MAX] for at in range(0, len(free), CLAIMS_MAX)]
+        decisions.claims = in_batches(free, self._batch_size)
         del decisions.releases[max(room, 0) :]
         if not (decisions.releases or self.releasing):
             self._held_before_moves = 0
         return decisions
 
     def prepare(self, table: Table) -> Iterator[None]:
-        """Precompute the targets for the next decisions, and yield after each component.
+        """Bring the targets up to date with the table, and yield after each component.
 
         Planning 1,024 slots can take a millisecond, and other tasks can run between the parts.
         """
-        while self._prepared_changes != table.placement_changes:
-            self._prepared_changes = table.placement_changes
-            for component, declaration in list(self.declarations.items()):  # the worker may add one meanwhile
-                if declaration.kind == "sharded" and self._valid_targets(component, table) is None:
-                    self._targets(component, declaration, table)
+        while changed := self._take_changes(table):
+            for component in changed:
+                self._unclaimed[component] = None
+                if self._valid_targets(component, table) is None:
+                    self._targets(component, self.declarations[component], table)
                     yield
+
+    def _take_changes(self, table: Table) -> list[str]:
+        """Return the sharded components and singletons that are affected by changes since the last call."""
+        if self._worker_changes == table.worker_changes:
+            changed = [name for name in table.changed_since(self._component_changes) if name in self._cached_targets]
+        else:
+            kinds = {name: declaration.kind for name, declaration in self.declarations.items()}
+            changed = [name for name, kind in kinds.items() if kind in _PLANNED_KINDS]
+            self._daemons = [name for name, kind in kinds.items() if kind not in _PLANNED_KINDS]
+        self._worker_changes, self._component_changes = table.worker_changes, table.component_changes
+        return changed
 
     def is_expected(self, slot_id: SlotId, table: Table) -> bool:
         """Return whether this worker should own a sharded slot, and does not own or claim it yet."""
         component = slot_id[0]
         declaration = self.declarations.get(component)
-        if declaration is None or not self._is_idle(slot_id):
+        if declaration is None or declaration.kind not in _PLANNED_KINDS or not self._is_idle(slot_id):
             return False
         return slot_id[1] in self._targets(component, declaration, table).mine
 
@@ -266,6 +287,25 @@ class Placer:
         """Return the worker that should own a sharded slot of this worker, or "" if it is not known."""
         targets = self._cached_targets.get(slot_id[0])
         return "" if targets is None else targets.others.get(slot_id, "")
+
+    def _free_slots(self, table: Table) -> list[SlotId]:
+        """Return the slots to claim now: those of as many components as the claims in flight leave room for."""
+        free: list[SlotId] = []
+        complete: list[str] = []
+        room, claims_made = TRANSACTIONS_MAX * self._batch_size - len(self.claiming), table.claims_made[self.name]
+        for component in self._unclaimed:
+            if len(free) >= room:
+                break
+            targets = self._cached_targets[component]
+            if targets.all_owned_at != claims_made or not targets.mine.isdisjoint(table.vacated.get(component, ())):
+                missing = self._missing(component, targets, table)
+                targets.all_owned_at = None if missing else claims_made
+                free += filter(self._is_idle, missing)
+            if targets.all_owned_at is not None:
+                complete.append(component)
+        for component in complete:
+            del self._unclaimed[component]
+        return sorted(free)
 
     def _missing(self, component: str, targets: Targets, table: Table) -> list[SlotId]:
         """Return the planned slots with no claim, or with one of this worker whose outcome was never learned."""
@@ -276,17 +316,35 @@ class Placer:
             if (claim := claims.get(slot)) is None or (claim.worker == self.name and (component, slot) not in self.held)
         ])  # fmt: skip
 
-    def _movable(self, targets: Targets, decisions: Decisions, now: float) -> Iterator[tuple[SlotId, str]]:
-        """Yield the slots that can be handed over now, with their next owners."""
-        for slot_id in list(itertools.takewhile(self._is_idle, targets.others)):  # they have been handed over
-            del targets.others[slot_id]
-        for slot_id, owner in targets.others.items():
-            if slot_id in self.held and slot_id not in self.releasing and not self._stays(slot_id, decisions, now):
-                yield slot_id, owner
+    def _movable(self, table: Table, room: int, decisions: Decisions, now: float) -> Iterator[SlotId]:
+        """Yield the slots that can be handed over now, until ``room`` slots of a component would have no owner.
 
-    def _turn(self, move: tuple[SlotId, str]) -> tuple[bool, str]:
-        """Order slots by their next owner, so that many share a transaction. Workers begin with different owners."""
-        return move[1] < self.name, move[1]
+        They are ordered by their next owner, so that many share a transaction. Workers begin with different owners.
+        """
+        released = Counter[str]()
+        for owner in sorted(self._moves, key=lambda owner: (owner < self.name, owner)):
+            self._forget_finished_moves(owner)
+            for component, slot_ids in self._moves.get(owner, {}).items():
+                unowned = self.declarations[component].slots - len(table.claims.get(component, ()))
+                for slot_id in slot_ids:
+                    if unowned + released[component] >= room:
+                        break
+                    is_served = slot_id in self.held and slot_id not in self.releasing
+                    if is_served and not self._stays(slot_id, decisions, now):
+                        released[component] += 1
+                        yield slot_id
+
+    def _forget_finished_moves(self, owner: str) -> None:
+        """Remove the slots that have been handed over from the front of an owner's line."""
+        components = self._moves[owner]
+        while components:
+            component, slot_ids = next(iter(components.items()))
+            while slot_ids and self._is_idle(slot_ids[0]):
+                slot_ids.popleft()
+            if slot_ids:
+                return
+            del components[component]
+        del self._moves[owner]
 
     def _stays(self, slot_id: SlotId, decisions: Decisions, now: float) -> bool:
         """Return whether a slot waits for the end of its jobs. If the worker leaves, its scheduler ends them."""
@@ -311,32 +369,52 @@ class Placer:
         names = {worker.name for worker in candidates}
         mine: set[Slot] = set()
         others: dict[SlotId, str] = {}
-        if stored is not None and plan is not None:
+        if stored is not None and plan is not None and candidates:
             mine.update(_planned_slots(stored, plan, names, self.name))
             for slot in sorted(self._present_slots(component, declaration.slots) - mine):
                 if (owner := stored.owner(slot)) in names:
                     others[component, slot] = owner
                 elif self.name not in names:  # a plan that is not stored yet takes no slot from a worker that stays
                     others[component, slot] = plan.owner(slot) or ""
-        others = dict(sorted(others.items(), key=self._turn))
-        cached = Targets(table.worker_changes, stored, plan, candidates, mine, others)
-        self._cached_targets[component] = cached
-        return cached
+        targets = Targets(table.worker_changes, stored, plan, candidates, mine, others)
+        self._replace_targets(component, targets)
+        return targets
+
+    def _replace_targets(self, component: str, targets: Targets) -> None:
+        if (former := self._cached_targets.get(component)) is not None:
+            self._has_new_plan |= former.stored is not targets.stored
+            for owner in set(former.others.values()):
+                self._moves.get(owner, {}).pop(component, None)
+        for slot_id, owner in targets.others.items():
+            self._moves.setdefault(owner, defaultdict(deque))[component].append(slot_id)
+        if targets.plan is targets.stored or all(worker.name != self.name for worker in targets.candidates):
+            self._outdated.pop(component, None)
+        else:
+            self._outdated.setdefault(component, None)
+        self._cached_targets[component] = targets
 
     def _present_slots(self, component: str, slots: int) -> set[int]:
         """Return the slots of a component that this worker holds, claims or releases."""
         groups = filter(None, (self.held, self.claiming, self.releasing))
         return {slot for group in groups for slot in range(slots) if (component, slot) in group}
 
+    def _write_plans(self, table: Table, now: float, decisions: Decisions) -> None:
+        if self._has_new_plan:
+            self._has_new_plan, self._last_plan_at = False, now
+        if not self.is_writing_plans:
+            for component in self._outdated:
+                self._write_plan(component, self._cached_targets[component], table, now, decisions)
+
     def _write_plan(self, component: str, targets: Targets, table: Table, now: float, decisions: Decisions) -> None:
         """Add the next plan to the decisions if it is this worker's turn to write it."""
         revision, outdated = table.plan_revisions.get(component, 0), self._outdated.get(component)
-        if outdated is None or outdated.revision != revision:  # a new plan shows that its writer is at work
+        if outdated is None or outdated.revision != revision:
             outdated = self._outdated[component] = _OutdatedPlan(revision, now, now)
         names = [worker.name for worker in targets.candidates]
-        if self.name not in names or targets.plan is None:
-            return
-        at = outdated.since + names.index(self.name) * RANK_PAUSE_SECONDS
+        assert targets.plan is not None, "it differs from the stored plan, which is never replaced by none"
+        at = outdated.since
+        if rank := names.index(self.name):  # a new plan of any component shows that an older worker is at work
+            at = max(at, self._last_plan_at) + rank * RANK_PAUSE_SECONDS
         if targets.stored is not None and set(names).issuperset(targets.stored.names):
             at += JOIN_PAUSE_SECONDS
         at = max(at, outdated.retry_at)

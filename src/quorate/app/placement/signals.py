@@ -62,9 +62,8 @@ class DeclaredSignals:
             signal: left_at for signal, left_at in self._last_declared_at.items() if now < left_at + GRACE_SECONDS
         }
         self._last_declared_at = recent | dict.fromkeys(self._declared_now, now)
-        offers = (item for worker in self._table.workers.values() for item in worker.offers.items())
         self._declared_now = list(
-            dict.fromkeys((workflow, name) for workflow, offer in offers for name in offer.signals)
+            dict.fromkeys((workflow, name) for workflow, offer in self._table.offers() for name in offer.signals)
         )
 
     def must_wait(self, workflow: str, error: QuorateError, sent_at: float) -> bool:

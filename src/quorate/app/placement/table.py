@@ -6,6 +6,7 @@ Pure: the table is fed with rows and events. All its rows share one prefix, so t
     live/components/<component>         the first declaration of the component, with which every worker has to agree
     live/plans/<component>              which worker should own which slot
     live/claims/<component>/<slot>      which worker owns the slot; owned by the worker's session
+    live/indexes/<component>            the state of the component's indexes; see indexes/builds.py
     live/cordons/<node>                 a node whose workers get no more slots
     live/drains/<worker>                a worker that has to hand over all its slots
     live/certificates/<number>          a certificate for connections between workers, if they are encrypted
@@ -18,8 +19,9 @@ Pure: the table is fed with rows and events. All its rows share one prefix, so t
 from __future__ import annotations
 
 import functools
-from collections import Counter
-from collections.abc import Mapping
+import itertools
+from collections import Counter, OrderedDict
+from collections.abc import Iterator, Mapping
 from typing import Any, Final, TypeAlias
 
 import msgspec
@@ -64,6 +66,7 @@ WORKERS: Final = "live/workers/"
 COMPONENTS: Final = "live/components/"
 PLANS: Final = "live/plans/"
 _CLAIMS_PREFIX: Final = CLAIMS.encode()
+INDEXES: Final = "live/indexes/"
 CORDONS: Final = "live/cordons/"
 DRAINS: Final = "live/drains/"
 CERTIFICATES: Final = "live/certificates/"
@@ -134,13 +137,28 @@ class Worker(msgspec.Struct, frozen=True, omit_defaults=True):
         return msgspec.structs.replace(offer, where=NOT_DEDICATED, is_standby=is_internal)
 
 
-_ComponentClaims: TypeAlias = tuple[dict[Slot, Claim], set[Slot]]
-"""The values of ``Table.claims`` and ``Table.vacated`` for one component."""
+_ComponentClaims: TypeAlias = tuple[str, dict[Slot, Claim], set[Slot]]
+"""A component, and its values of ``Table.claims`` and ``Table.vacated``."""
 
+_fields_decoder: Final = msgspec.json.Decoder(dict[str, msgspec.Raw])
 _worker_decoder: Final = msgspec.json.Decoder(Worker)
+_offer_decoder: Final = msgspec.json.Decoder(Offer)
 _declaration_decoder: Final = msgspec.json.Decoder(Declaration)
 _decode_plan: Final = functools.lru_cache(maxsize=16)(SlotMap.from_bytes)
 """Components with the same number of slots usually have the same plan."""
+
+
+def decode_worker(row: bytes) -> Worker:
+    """Decode the row of a worker. Workers with the same code share their offers, which are nearly all of a row."""
+    fields = _fields_decoder.decode(row)
+    offers = _decode_offers(bytes(fields.pop("offers", b"{}")))
+    return msgspec.structs.replace(_worker_decoder.decode(msgspec.json.encode(fields)), offers=offers)
+
+
+@functools.lru_cache(maxsize=4)
+def _decode_offers(data: bytes) -> dict[str, Offer]:
+    decode = functools.cache(_offer_decoder.decode)  # most tasks have the same offer
+    return {component: decode(bytes(offer)) for component, offer in _fields_decoder.decode(data).items()}
 
 
 def component_key(component: str) -> str:
@@ -194,6 +212,7 @@ class Table:
         self.revision = 0
         self.workers: dict[str, Worker] = {}
         self.declarations: dict[str, Declaration] = {}
+        self.declaration_revisions: dict[str, int] = {}
         self.marker_formats: dict[str, int] = {}
         """For each component whose stored declaration has one of the ``MARKERS``, the format of that marker."""
         self.finalize_requests: set[str] = set()
@@ -212,8 +231,14 @@ class Table:
         self.cordons: set[str] = set()
         self.drains: set[str] = set()
         self.certificates: dict[int, bytes] = {}
+        self.index_rows: dict[str, tuple[bytes, int]] = {}
+        """The value and the revision of each component's row under ``INDEXES``."""
         self.placement_changes = 0
-        """Number of changes of anything but claims."""
+        """Number of changes of anything but claims and indexes."""
+        self.component_changes = 0
+        """Number of changes of claims, plans and indexes; see :meth:`changed_since`."""
+        self._last_changes = OrderedDict[str, int]()
+        """The number of each component's last such change, in ascending order."""
         self._plan_changes = 0
         self._claims_by_folder: dict[bytes, _ComponentClaims] = {}
         self._slot_numbers: dict[bytes, int] = {}
@@ -226,8 +251,21 @@ class Table:
 
     @property
     def worker_changes(self) -> int:
-        """Number of changes of anything but claims and plans. Only these can outdate the plans of all components."""
+        """Number of changes of anything but claims, plans and indexes. Only these can concern all components."""
         return self.placement_changes - self._plan_changes
+
+    def changed_since(self, count: int) -> list[str]:
+        """Return the components whose claims, plan or indexes have changed since ``component_changes`` was ``count``.
+
+        The cost does not depend on the number of other components. After :meth:`clear`, which changes
+        ``worker_changes``, earlier counts are meaningless.
+        """
+        changes = self._last_changes
+        return list(itertools.takewhile(lambda component: changes[component] > count, reversed(changes)))[::-1]
+
+    def _note_change(self, component: str) -> None:
+        self._last_changes[component] = self.component_changes = self.component_changes + 1
+        self._last_changes.move_to_end(component)
 
     @property
     def format(self) -> int:
@@ -290,7 +328,8 @@ class Table:
         """Add or update a row. ``created`` is its create revision, or None for an update of a known row."""
         place = self._locate_claim(key)
         if place is not None:
-            (claims, vacated), slot = place
+            (component, claims, vacated), slot = place
+            self._note_change(component)
             vacated.discard(slot)
             if created is None:
                 previous = claims.get(slot)
@@ -303,9 +342,13 @@ class Table:
             claims[slot] = claim
             return
         name = key.decode()
+        if name.startswith(INDEXES):
+            self.index_rows[name[len(INDEXES) :]] = value, revision
+            self._note_change(name[len(INDEXES) :])
+            return
         self.placement_changes += 1
         if name.startswith(WORKERS):
-            worker = _worker_decoder.decode(value)
+            worker = decode_worker(value)
             if created is None:
                 previous_worker = self.workers.get(worker.name)
                 created = previous_worker.joined if previous_worker is not None else revision
@@ -318,10 +361,12 @@ class Table:
                 self.plans.pop(component, None)
             self.plan_revisions[component] = revision
             self._plan_changes += 1
+            self._note_change(component)
         elif name.startswith(COMPONENTS):
             component = name[len(COMPONENTS) :]
             plain, format = without_markers({component: _declaration_decoder.decode(value)})
             self.declarations.update(plain)
+            self.declaration_revisions[component] = revision
             self.marker_formats.pop(component, None)
             if format in MARKERS:
                 self.marker_formats[component] = format
@@ -342,12 +387,17 @@ class Table:
         """Remove a row."""
         place = self._locate_claim(key)
         if place is not None:
-            (claims, vacated), slot = place
+            (component, claims, vacated), slot = place
+            self._note_change(component)
             if isinstance(slot, int):  # the names of daemons' slots may never come back
                 vacated.add(slot)
             claims.pop(slot, None)
             return
         name = key.decode()
+        if name.startswith(INDEXES):
+            self.index_rows.pop(name[len(INDEXES) :], None)
+            self._note_change(name[len(INDEXES) :])
+            return
         self.placement_changes += 1
         if name.startswith(WORKERS):
             self.workers.pop(name[len(WORKERS) :], None)
@@ -357,6 +407,7 @@ class Table:
             self.plan_revisions.pop(name[len(PLANS) :], None)
         elif name.startswith(COMPONENTS):
             self.declarations.pop(name[len(COMPONENTS) :], None)
+            self.declaration_revisions.pop(name[len(COMPONENTS) :], None)
             self.marker_formats.pop(name[len(COMPONENTS) :], None)
         elif name in FINALIZE.values():
             self.finalize_requests.discard(name)
@@ -379,7 +430,7 @@ class Table:
                 return None
         component, _, text = key[len(_CLAIMS_PREFIX) :].decode().partition("/")
         slot = int(text) if text[:1] != "@" else text[1:]
-        claims = self.claims.setdefault(component, {}), self.vacated.setdefault(component, set())
+        claims = component, self.claims.setdefault(component, {}), self.vacated.setdefault(component, set())
         if isinstance(slot, int):
             self._claims_by_folder[folder], self._slot_numbers[number] = claims, slot
         return claims, slot
@@ -403,3 +454,23 @@ class Table:
         # and find no candidate. That causes no conflicting plans, because only a candidate writes a plan.
         workers = workers or [worker for worker, offer in offers if offer.is_standby]
         return sorted(workers, key=lambda worker: (worker.joined, worker.name))
+
+    def explain_no_host(self, component: str) -> str:
+        """Return which worker to start if the labels of all workers rule out a component, or else an empty string."""
+        needs = [
+            (offer, worker.labels)
+            for worker in self.workers.values()
+            if (offer := worker.offers.get(component)) is not None
+        ]
+        if not needs or any(offer.is_standby or set(offer.where) <= set(labels) for offer, labels in needs):
+            return ""
+        where = next((offer.where for offer, _ in needs if offer.where != NOT_DEDICATED), None)
+        if where is None:
+            return "all workers are dedicated; start one without --dedicated"
+        options = " ".join(f"--label {label}" for label in where)
+        return f"no worker has the labels {', '.join(where)}; start one with `quorate app run {options}`"
+
+    def offers(self) -> Iterator[tuple[str, Offer]]:
+        """Yield the components and offers of all workers. Workers that share their offers count as one."""
+        for offers in {id(worker.offers): worker.offers for worker in self.workers.values()}.values():
+            yield from offers.items()

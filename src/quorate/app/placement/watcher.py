@@ -7,11 +7,9 @@ import logging
 from collections.abc import Callable, Iterable
 from typing import Final, final
 
-import msgspec
-
 from quorate.aio import Client
 from quorate.api.watch import POLL_SECONDS, WatchedHistory
-from quorate.app.placement.table import LIVE, WORKERS, Table, Worker
+from quorate.app.placement.table import LIVE, WORKERS, Table, Worker, decode_worker
 from quorate.errors import Compacted, InvalidArgument, QuorateError
 from quorate.store.views import EventKind, WatchEvent
 
@@ -133,4 +131,4 @@ class TableWatcher:
 
 async def read_workers(client: Client) -> list[Worker]:
     """Return the workers that have joined by now. A watched table may be behind."""
-    return [msgspec.json.decode(row.value, type=Worker) for row in await client.range(prefix=WORKERS)]
+    return [decode_worker(row.value) for row in await client.range(prefix=WORKERS)]

@@ -20,7 +20,7 @@ from typing import Any, Final, Protocol, final
 from quorate.app.calling.caller import Caller
 from quorate.app.core._core import FLOOD_SHARE, BaseHost, Line, set_collected
 from quorate.app.core.records.failures import MovedTo
-from quorate.app.core.records.slots import Claim, SlotId
+from quorate.app.core.records.slots import Claim, Slot, SlotId
 from quorate.app.core.records.wire import STEP, Call, SendAnswer
 from quorate.app.model.clock import MonotonicClock
 from quorate.app.model.component import Component
@@ -103,6 +103,8 @@ class Host(BaseHost):
     ) -> None:
         super().__init__({}, Incoming, inbox.message_class, environment.tasks.starter, inbox.poison)
         self._slot_listeners: list[Callable[[SlotId], None]] = []
+        self.owned_by_component: Final[dict[str, dict[Slot, OwnedSlot]]] = {}
+        """The same slots as in ``owned``."""
         self.active: Final[dict[str, int]] = {}
         """Number of active keys of each component."""
         self._lost: dict[SlotId, tuple[int, Claim | None]] = {}
@@ -133,14 +135,25 @@ class Host(BaseHost):
 
     def add_component(self, definition: Definition) -> None:
         """Serve the calls of a component, once this worker owns slots of it."""
-        name, environment = definition.name, self.environment
+        name = definition.name
         self.definitions[name], self.active[name] = definition, 0
+        self.owned_by_component[name] = {}
         self._activation_limits[name] = asyncio.Semaphore(ACTIVATING_MAX)
         check_idle = functools.partial(self._check_idle, definition)
         self._idle_checks[name] = TimerHeap(MonotonicClock(), check_idle, slack=IDLE_SLACK_SECONDS)
-        for method in definition.methods.values():
-            line = environment.capacity.line(name, method.name, "call", uses_thread=method.uses_thread)
-            self._methods[method.path] = method, line, environment.problems.outcomes[name]
+        if not definition.is_workflow:  # the many methods of a workflow are added when they are first called
+            for method in definition.methods:
+                self._add_method(f"{name}.{method}")
+
+    def _add_method(self, path: str) -> tuple[Method, Line, Any] | None:
+        component, _, name = path.partition(".")
+        definition, environment = self.definitions.get(component), self.environment
+        if definition is None or name not in definition.methods:
+            return None
+        method = definition.methods[name]
+        line = environment.capacity.line(component, method.name, "call", uses_thread=method.uses_thread)
+        served = self._methods[path] = method, line, environment.problems.outcomes[component]
+        return served
 
     # Calls
 
@@ -432,6 +445,7 @@ class Host(BaseHost):
         """Take over a slot that this worker has claimed."""
         definition, work = self.definitions[slot_id[0]], self._stored_work
         owned = self.owned[slot_id] = OwnedSlot(definition, slot_id[1], epoch, self.storage, work.written, work.doubted)
+        self.owned_by_component[slot_id[0]][slot_id[1]] = owned
         owned.is_adopted = slot_id in self.orphans
         self._announce(slot_id)
         definition.extensions.count("slot_taken", definition.name)
@@ -512,6 +526,7 @@ class Host(BaseHost):
         """Give up a slot whose claim is gone. Its callers get Moved, with the next claim if it is known."""
         if self.owned.get(owned.slot_id) is owned:
             del self.owned[owned.slot_id]
+            del self.owned_by_component[owned.slot_id[0]][owned.slot_id[1]]
             self._announce(owned.slot_id)
             self._lost[owned.slot_id] = (owned.epoch, successor)
             self.environment.problems.disown(owned.slot_id)

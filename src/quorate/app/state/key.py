@@ -37,7 +37,7 @@ from quorate.errors import (
     QuorateError,
 )
 
-__all__ = ["KeyState", "MapReader", "SlotState", "Storage"]
+__all__ = ["KeyState", "MapReader", "SlotState", "Storage", "has_eager_loads"]
 
 SETTLED_SECONDS: Final = 600.0
 """How long an otherwise empty head stays to refuse a late commit."""
@@ -126,6 +126,11 @@ class Storage:
             self.window.end(began)
 
 
+def has_eager_loads(store: StateStore) -> bool:
+    """Return whether a store begins a load at once and returns a future, so that the load needs no task."""
+    return not inspect.iscoroutinefunction(store.load)
+
+
 @final
 class SlotState:
     """The keys of one owned slot that are in use.
@@ -135,7 +140,7 @@ class SlotState:
     """
 
     __slots__ = (
-        "_is_taken", "can_preload", "doubted", "doubts", "epoch", "expire", "indexer", "is_compact", "keys", "since",
+        "can_preload", "doubted", "doubts", "epoch", "expire", "indexer", "is_compact", "is_taken", "keys", "since",
         "slot_id", "storage", "written",
     )  # fmt: skip
 
@@ -159,15 +164,18 @@ class SlotState:
         self.keys: dict[bytes, KeyState] = {}
         self.can_preload = False
         """Whether a key can be loaded without a task: the slot is taken, and the store returns futures."""
-        self._is_taken = False
+        self.is_taken = False
         storage.note_change(slot_id[0])
 
     async def take(self) -> None:
         """Fence the former owner. This must precede every read, or the read could miss that owner's last commit."""
-        if not self._is_taken:
+        if not self.is_taken:
             await self.storage.store.take(self.slot_id, self.epoch)
-            self._is_taken = True
-            self.can_preload = not inspect.iscoroutinefunction(self.storage.store.load)
+            self.mark_taken(has_eager_loads(self.storage.store))
+
+    def mark_taken(self, can_preload: bool) -> None:
+        """Note that the store has fenced the former owner."""
+        self.is_taken, self.can_preload = True, can_preload
 
     def has_open_commits(self) -> bool:
         """Return whether a commit is pending, or has an unknown outcome and may still take effect."""

@@ -15,9 +15,12 @@ All parts but the last are percent-encoded. Quorate 0.1 reads and writes the fir
 from __future__ import annotations
 
 import asyncio
+import bisect
 import copy
 import functools
+import itertools
 import logging
+import math
 import re
 import struct
 import time
@@ -67,6 +70,8 @@ __all__ = ["ClusterRows", "ClusterStore"]
 PAGE_ROWS: Final = 1000
 FIRST_PAGE_ROWS: Final = 16
 DUE_PAGE_ROWS: Final = 128
+SURVEYED_SLOTS_MIN: Final = 4
+"""If a page has the rows of fewer slots, it is faster to read each slot by itself, and many at a time."""
 SKIP_ROWS: Final = 64
 """The page size of a scan that jumps over most rows. It is small, because the rest of each page may be wasted."""
 PAGE_BYTES: Final = 4 << 20
@@ -108,6 +113,7 @@ class ClusterStore(BaseClusterStore):
         self._prefix, backend = client._core.prefix, client._core.backend
         self._native = backend if isinstance(backend, NativeBackend) else None
         self._cork = Cork()
+        self._large_components: set[str] = set()
         self._queued_loads: list[_Load] = []
         self._loads_in_flight = self._commits_in_flight = 0
         self._linger: asyncio.TimerHandle | None = None
@@ -117,6 +123,10 @@ class ClusterStore(BaseClusterStore):
 
     async def take(self, slot_id: SlotId, epoch: int) -> None:
         """Do nothing. Each commit checks that this worker still owns the slot, so former owners are already refused."""
+
+    async def take_many(self, epochs: Mapping[SlotId, int]) -> set[SlotId]:
+        """Like :meth:`take`, for many slots. Returns those that were taken."""
+        return set(epochs)
 
     # Reading
 
@@ -271,24 +281,50 @@ class ClusterStore(BaseClusterStore):
         if later is not None:
             yield later
 
-    async def slots_without_due(self, slot_ids: Sequence[SlotId]) -> set[SlotId]:
-        """Return slots of one component for which :meth:`due` would yield nothing, as far as two reads can tell."""
-        if self._client.capabilities.service == "consul":  # it sends the whole range, whatever the limit is
-            return set()
-        without_reminders, without_others = await asyncio.gather(
-            self._slots_without_rows("reminders", slot_ids, DUE_PAGE_ROWS),
-            self._slots_without_rows("timed", slot_ids, FIRST_PAGE_ROWS),  # their values may be large
-        )
-        return without_reminders & without_others
+    async def first_due(self, slot_ids: Sequence[SlotId]) -> dict[SlotId, float]:
+        """Return for each slot a time before which none of its entries is due, which is infinite if it has none.
 
-    async def _slots_without_rows(self, folder: str, slot_ids: Sequence[SlotId], limit: int) -> set[SlotId]:
+        This reads the rows of neighboring slots together. It leaves out the slots that have too many rows for that.
+        """
+        if self._client.capabilities.service != "consul":
+            return await self._survey(slot_ids)
+        # Consul sends all rows under the common prefix of a range, whatever the limit is. That pays only for a
+        # component with few rows.
+        first_due: dict[SlotId, float] = {}
+        for component, group in itertools.groupby(slot_ids, lambda slot_id: slot_id[0]):
+            if component not in self._large_components:
+                slots = list(group)
+                first_due |= (known := await self._survey(slots))
+                if len(known) < len(slots):
+                    self._large_components.add(component)
+        return first_due
+
+    async def _survey(self, slot_ids: Sequence[SlotId]) -> dict[SlotId, float]:
+        reminders, others = await asyncio.gather(
+            self._survey_folder("reminders", slot_ids, DUE_PAGE_ROWS),
+            self._survey_folder("timed", slot_ids, FIRST_PAGE_ROWS),  # their values may be large
+        )
+        return {slot_id: min(due, others[slot_id]) for slot_id, due in reminders.items() if slot_id in others}
+
+    async def _survey_folder(self, folder: str, slot_ids: Sequence[SlotId], limit: int) -> dict[SlotId, float]:
+        """Read pages of a folder, for as long as each page covers several of the slots."""
         slots = {_slot_prefix(folder, slot_id).encode(): slot_id for slot_id in slot_ids}
-        end = prefix_end(max(slots))
-        rows = await self._range(min(slots), end, limit)
-        if len(rows) == limit:
-            end = rows[-1].key
-        used = {b"/".join(row.key.split(b"/", 3)[:3]) + b"/" for row in rows}
-        return {slot_id for prefix, slot_id in slots.items() if prefix < end and prefix not in used}
+        unread = sorted(slots)
+        first_due: dict[SlotId, float] = {}
+        while unread:
+            rows = await self._range(unread[0], prefix_end(unread[-1]), limit)
+            # The slot of the last row in a full page may have more rows, so the next page begins with it.
+            covered = len(unread) if len(rows) < limit else bisect.bisect_left(unread, _slot_prefix_of(rows[-1]))
+            times = dict.fromkeys(unread[:covered], math.inf)
+            for row in rows:
+                if (prefix := _slot_prefix_of(row)) in times:
+                    times[prefix] = min(times[prefix], _decode_due(row).due)
+            first_due.update({slots[prefix]: due for prefix, due in times.items()})
+            if covered < SURVEYED_SLOTS_MIN:  # this component is dense, so skip the rest of it
+                dense = f"{folder}/{slots[unread[0]][0]}/".encode()
+                covered = max(covered, bisect.bisect_left(unread, prefix_end(dense)))
+            del unread[:covered]
+        return first_due
 
     def due_erasures(self, slot_id: SlotId, until: float) -> AsyncIterator[Due]:
         """Yield the reminders of ended runs that are due by ``until``, and some later ones with the earliest."""
@@ -498,6 +534,10 @@ def _slot_prefix(folder: str, slot_id: SlotId) -> str:
     """
     component, slot = slot_id
     return f"{folder}/{component}/{slot if isinstance(slot, int) else quote(slot, safe='')}/"
+
+
+def _slot_prefix_of(row: KeyValue) -> bytes:
+    return b"/".join(row.key.split(b"/", 3)[:3]) + b"/"
 
 
 def _decode_entry(kind: Kind, name: bytes, data: bytes) -> Entry:

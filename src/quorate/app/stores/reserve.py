@@ -5,13 +5,16 @@ from __future__ import annotations
 import logging
 import math
 import time
-from typing import Any, Final
+from collections.abc import Awaitable, Callable
+from typing import Any, Final, TypeVar
 
 from quorate.api.aio_client import Transaction
 from quorate.api.core import Committed
 from quorate.errors import LimitExceeded
 
-__all__ = ["commit_with_reserve", "warn_full"]
+__all__ = ["commit_with_reserve", "warn_full", "with_reserve"]
+
+T = TypeVar("T")
 
 WARN_SECONDS: Final = 10.0
 
@@ -21,12 +24,17 @@ _warned_at = -math.inf
 
 async def commit_with_reserve(transaction: Transaction, **options: Any) -> Committed:
     """Commit a transaction, in the cluster's reserve if there is no other room."""
+    return await with_reserve(lambda reserve: transaction.commit(reserve=reserve, **options))
+
+
+async def with_reserve(commit: Callable[[bool], Awaitable[T]]) -> T:
+    """Call ``commit(False)``. If the store is full, call ``commit(True)``, which has to use the reserve."""
     try:
-        return await transaction.commit(**options)
+        return await commit(False)
     except LimitExceeded as full:
         if not full._is_about_size:
             raise
-        committed = await transaction.commit(reserve=True, **options)
+        committed = await commit(True)
         warn_full(full)
         return committed
 

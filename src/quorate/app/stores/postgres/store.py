@@ -50,15 +50,15 @@ SELECT name, value, total FROM (
 
 This is cheap, because the server knows the length of a value without reading it.
 """
-_SLOTS_WITH_DUE: Final = """
+_FIRST_DUE: Final = """
 SELECT ARRAY(
-    SELECT r.n FROM unnest($3::text::text[], $4::text::text[]) WITH ORDINALITY r (component, slot, n), LATERAL (
-        SELECT FROM {schema}.quorate_entries e
+    SELECT coalesce((
+        SELECT e.due FROM {schema}.quorate_entries e
         WHERE (e.app, e.component, e.slot) = ($1, r.component, r.slot) AND e.due IS NOT NULL ORDER BY e.due LIMIT 1
-    ) e
+    ), 'infinity')
+    FROM unnest($3::text::text[], $4::text::text[]) WITH ORDINALITY r (component, slot, n) ORDER BY r.n
 ) FROM {schema}.quorate_check($1, {cluster})
 """
-"""Returns the positions of the slots that have timed entries. The order makes the planner use the index of times."""
 TAKE_BYTES: Final = 1024
 """What a slot counts for in a group of takes. This ends a group at about 1,024 slots, which it keeps locked."""
 DUE_PAGE_ROWS: Final = 250
@@ -216,14 +216,14 @@ class PostgresStore:
                 return
             last = rows[-1]
 
-    async def slots_without_due(self, slot_ids: Sequence[SlotId]) -> set[SlotId]:
-        """Return the slots for which :meth:`due` would yield nothing. They may belong to several components."""
+    async def first_due(self, slot_ids: Sequence[SlotId]) -> dict[SlotId, float]:
+        """Return when the first entry of each slot is due, or infinity. The slots may belong to several components."""
         if not slot_ids:
-            return set()
+            return {}
         components, slots = zip(*slot_ids, strict=True)
         arrays = text_array(components), text_array(map(_encode_slot, slots))
-        [(positions,)] = await self.continuity.read(_SLOTS_WITH_DUE, *arrays)
-        return set(slot_ids) - {slot_ids[position - 1] for position in positions}
+        [(times,)] = await self.continuity.read(_FIRST_DUE, *arrays)
+        return dict(zip(slot_ids, times, strict=True))
 
     # Indexes
 

@@ -146,13 +146,16 @@ class _WorkflowCheck:
 
     def on_slot_change(self, slot_id: SlotId) -> None:
         """Forget the findings for a slot that the worker has gained or lost. Queue a gained slot for a new check."""
-        self._findings = {address: finding for address, finding in self._findings.items() if address.slot != slot_id[1]}
+        if findings := self._findings:
+            self._findings = {address: finding for address, finding in findings.items() if address.slot != slot_id[1]}
         self.pending.pop(slot_id, None)
         if (owned := self._host.owned.get(slot_id)) is not None and not owned.closing:
             self.pending[slot_id] = owned
 
     def forecast(self) -> Forecast | None:
         """Return the findings grouped by source line, or None if there is nothing to report."""
+        if not (self._findings or self._skip_reason):
+            return None
         counts, reasons = Counter(line for line, _ in self._findings.values()), dict(self._findings.values())
         groups = tuple(StuckGroup(line, reasons[line], count) for line, count in counts.most_common())
         skip_reason = self._skip_reason if self.pending else ""
