@@ -15,17 +15,19 @@ import msgspec
 from quorate.app.admin.connection import Admin, listed
 from quorate.app.admin.indexes import Search, count_matches, find_matches
 from quorate.app.admin.requests import ParseSignal
+from quorate.app.core.batches import read_each
 from quorate.app.core.records.runs import Status
 from quorate.app.limits.records import check_group
+from quorate.app.model.search import IndexNotReady
 from quorate.app.placement.table import RUNS_FORMAT
 from quorate.app.values.json import from_json, parse_word
 from quorate.app.workflows.journal.records import WorkflowStatus, describe_queue, to_datetime
-from quorate.app.workflows.operations.control import RunControl, StepReport, workflows_of
+from quorate.app.workflows.operations.control import RunControl, StepReport, hosts_workflow, workflows_of
 from quorate.errors import Indeterminate, InvalidArgument, NotHappened, QuorateError, Unsupported
 
 __all__ = [
-    "RESUMABLE", "STATUSES", "Effects", "Resumption", "RunFilter", "control_runs", "count_by_status", "count_runs",
-    "describe_status", "find_runs", "list_runs", "read_effects", "read_signal", "resume_runs",
+    "RESUMABLE", "STATUSES", "Effects", "Resumption", "RunFilter", "control_runs", "count_all_runs", "count_by_status",
+    "count_runs", "describe_status", "find_runs", "list_runs", "read_effects", "read_signal", "resume_runs",
     "scan_runs", "to_document",
 ]  # fmt: skip
 
@@ -113,7 +115,8 @@ async def read_signal(admin: Admin, workflow: str, name: str, word: bytes) -> ms
 
 def _search(admin: Admin, workflow: str, status: str | None, reverse: bool = False, group: str = "") -> Search:
     """Return the search for runs. It ignores the group if the workflow uses no limit, and so has no index of groups."""
-    if workflow not in (known := workflows_of(admin.table)):
+    if not hosts_workflow(admin.table, workflow):
+        known = workflows_of(admin.table)
         raise InvalidArgument(f"no worker hosts a workflow {workflow!r}: expected one of {listed(known)}")
     if status is not None and status not in get_args(Status):
         raise InvalidArgument(f"invalid status {status!r}: expected one of {', '.join(get_args(Status))}")
@@ -132,6 +135,18 @@ async def count_runs(admin: Admin, workflow: str, status: str | None = None) -> 
 async def count_by_status(admin: Admin, workflow: str, statuses: Sequence[str] = STATUSES) -> dict[str, int]:
     """Return the number of runs of a workflow for each status."""
     return {status: await count_runs(admin, workflow, status) for status in statuses}
+
+
+async def count_all_runs(admin: Admin, statuses: Sequence[str]) -> dict[str, dict[str, int] | str]:
+    """Return the counts by status of each workflow, or why its runs cannot be counted yet."""
+
+    async def count(workflow: str) -> dict[str, int] | str:
+        try:
+            return await count_by_status(admin, workflow, statuses)
+        except IndexNotReady:
+            return admin.table.explain_no_host(workflow) or "their indexes are not complete yet; try again"
+
+    return await read_each(workflows_of(admin.table), count)
 
 
 async def list_runs(

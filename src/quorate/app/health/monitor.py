@@ -252,7 +252,8 @@ class HealthMonitor:
         else:
             # The index of a new workflow is ready in a moment, and waiting for it does not count as the cost of
             # counting.
-            is_whole = not any(isinstance(pile, str) for pile in stuck.values())
+            unknown = (workflow for workflow, pile in stuck.items() if isinstance(pile, str))
+            is_whole = all(self.table.explain_no_host(workflow) for workflow in unknown)  # nothing waits for those
             self._count_seconds = time.monotonic() - start if is_whole else self._count_seconds
 
 

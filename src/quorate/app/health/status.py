@@ -174,6 +174,8 @@ def _describe_unowned(table: Table, component: str, slots: int) -> str:
     worker of an earlier release looks for undeclared limits only when it starts.
     """
     text = f"{component} has {_count(slots, 'slot')} without an owner"
+    if reason := table.explain_no_host(component):
+        return f"{text}: {reason}"
     is_orphan = component.startswith("limit:") and table.workers and not table.candidates(component)
     return f"{text}; restart one worker, which then lets the queued runs of that limit go on" if is_orphan else text
 

@@ -137,6 +137,8 @@ class QueryServer:
             builds, revision = await read_builds(self._client, query.component)
             build = None if builds is None else builds.select("complete").get(query.index)
             if builds is None or build is None or build.version != query.version:
+                if reason := self._table.explain_no_host(query.component):
+                    raise IndexNotReady(f"{query.component} cannot be searched yet: {reason}")
                 progress = describe_progress(self._table, query.component, query.index, query.version, builds)
                 raise IndexNotReady(f"the index {query.component}.{query.index} is not complete: {progress}")
             if build.id != unsealed:
@@ -267,6 +269,8 @@ def describe_progress(table: Table, component: str, index: str, version: int, bu
         return f"its build waits until all workers declare version {version}; upgrade or stop {', '.join(names)}"
     if names := sorted(name for name, worker in table.workers.items() if worker.format < 3):
         return f"its build needs Quorate 0.3 in all workers of the app; upgrade or stop {', '.join(names)}"
+    if reason := table.explain_no_host(component):
+        return reason
     if builds is None or build is None:
         return "its build is about to start; try again"
     text = f"its build has visited {builds.keys:,} keys"

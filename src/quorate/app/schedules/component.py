@@ -34,7 +34,7 @@ from quorate.app.runtime.invocation import Refused
 from quorate.app.schedules.records import SCHEDULES, StoredSchedule, Terms
 from quorate.app.schedules.when import rule_of
 from quorate.app.workflows.journal.records import Parent
-from quorate.app.workflows.operations.control import workflows_of
+from quorate.app.workflows.operations.control import hosts_workflow
 from quorate.app.workflows.operations.deadlock import record_method
 from quorate.errors import InvalidArgument, NoSuchRun, QuorateError
 
@@ -190,7 +190,7 @@ class ScheduleKey(Component[str]):
             return
         workflow_by_run = dict(itertools.islice(schedule.started.items(), RUNS_PER_UPDATE_MAX))
         for id, name in workflow_by_run.items():
-            is_declared = name in self.definitions or name in workflows_of(self.table)
+            is_declared = name in self.definitions or hosts_workflow(self.table, name)
             # Count a run as ended if no worker declares its workflow, with one exception: the schedule still targets
             # that workflow, and the outbox is not empty. A start message for that workflow stays in the outbox, where
             # the health check reports it. Ending the run would let the schedule add another one at each due time.

@@ -12,7 +12,7 @@ import msgspec
 from quorate.app.calling.caller import Caller
 from quorate.app.core.durations import FOREVER_SECONDS, to_seconds
 from quorate.app.core.records.runs import END, INPUT, JournalEntry, Kind, Status
-from quorate.app.core.records.slots import Declaration
+from quorate.app.core.records.slots import Declaration, Offer
 from quorate.app.model.definition import Declarer, Definition
 from quorate.app.model.extensions import Extensions
 from quorate.app.placement.table import Table
@@ -24,7 +24,16 @@ from quorate.app.workflows.operations.family import RepairPreview
 from quorate.app.workflows.outputs import Retried
 from quorate.errors import InvalidArgument, Unsupported
 
-__all__ = ["AttemptReport", "RunControl", "RunReport", "StepReport", "export_journal", "read_journal", "workflows_of"]
+__all__ = [
+    "AttemptReport",
+    "RunControl",
+    "RunReport",
+    "StepReport",
+    "export_journal",
+    "hosts_workflow",
+    "read_journal",
+    "workflows_of",
+]
 
 _LATEST_TIMESTAMP: Final = 253_402_214_400.0
 """The last day that a datetime can hold, in seconds since 1970. Reports have None in place of any later time."""
@@ -97,8 +106,16 @@ class RunReport(msgspec.Struct, frozen=True):
 
 def workflows_of(table: Table) -> list[str]:
     """Return the names of the workflows that some worker hosts."""
-    offers = (item for worker in table.workers.values() for item in worker.offers.items())
-    return sorted({name for name, offer in offers if {"child_ended", "terminate"} <= set(offer.methods)})
+    return sorted({name for name, offer in table.offers() if _is_of_workflow(offer)})
+
+
+def hosts_workflow(table: Table, name: str) -> bool:
+    """Return whether some worker hosts a workflow of this name."""
+    return any(_is_of_workflow(worker.offers[name]) for worker in table.workers.values() if name in worker.offers)
+
+
+def _is_of_workflow(offer: Offer) -> bool:
+    return "child_ended" in offer.methods and "terminate" in offer.methods
 
 
 async def read_journal(reference: Any) -> tuple[Journal, dict[str, JournalEntry]]:
@@ -136,7 +153,8 @@ class RunControl:
         self._timeout: Final = timeout
 
     def _reference(self, workflow: str, id: str, idempotency_key: str | None = None) -> Any:
-        if workflow not in (known := workflows_of(self._table)):
+        if not hosts_workflow(self._table, workflow):
+            known = workflows_of(self._table)
             raise InvalidArgument(
                 f"no worker hosts a workflow {workflow!r}: expected one of {', '.join(known) or 'none'}"
             )

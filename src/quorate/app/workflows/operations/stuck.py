@@ -2,9 +2,14 @@
 
 from __future__ import annotations
 
+import time
+
 import msgspec
 
+from quorate.app.core.batches import read_each
 from quorate.app.health.status import WorkCount
+from quorate.app.indexes.builds import watched_builds
+from quorate.app.indexes.client import READY_SECONDS
 from quorate.app.model.context import Runtime
 from quorate.app.model.search import Count, Find, Page, Query
 from quorate.app.placement.table import Table
@@ -26,7 +31,17 @@ async def count_stuck_runs(table: Table, runtime: Runtime) -> dict[str, WorkCoun
 
     If the search for a workflow's runs fails, its value is the text of the error.
     """
-    return {workflow: await _count(workflow, runtime) for workflow in workflows_of(table)}
+    began = time.monotonic()
+
+    async def count(workflow: str) -> WorkCount | str:
+        # A search waits for an index that is not complete. Those waits must not add up over a thousand tasks.
+        if time.monotonic() - began >= READY_SECONDS or table.explain_no_host(workflow):
+            builds = watched_builds(table, workflow)
+            if builds is None or "by_status" not in builds.select("complete"):
+                return table.explain_no_host(workflow) or "the index of its runs is not complete yet"
+        return await _count(workflow, runtime)
+
+    return await read_each(workflows_of(table), count)
 
 
 async def _count(workflow: str, runtime: Runtime) -> WorkCount | str:

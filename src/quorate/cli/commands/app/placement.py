@@ -23,6 +23,7 @@ __all__ = ["PLACEMENT_COMMANDS"]
 
 REPORT_SECONDS: Final = 3.0
 """How long ``status`` waits for a worker."""
+REASONS_MAX: Final = 10
 BACKLOG_KINDS: Final = {
     "waiting": "waiting messages",
     "set_aside": "set-aside messages",
@@ -79,11 +80,22 @@ def _finalized(document: dict[str, Any]) -> str:
     return f"{state}; `quorate app finalize {document['name']}` gives up the rollback to Quorate {release}"
 
 
+def _reason_lines(reasons: list[dict[str, str]]) -> list[str]:
+    """Return the first reasons of each kind. Without workers, each of a thousand tasks has the same one."""
+    lines = []
+    for kind in dict.fromkeys(reason["kind"] for reason in reasons):
+        texts = [reason["text"] for reason in reasons if reason["kind"] == kind]
+        lines += texts[:REASONS_MAX]
+        if more := texts[REASONS_MAX:]:
+            lines.append(f"and {len(more):,} more of this kind, which --json lists")
+    return lines
+
+
 def _show_status(document: dict[str, Any]) -> None:
     out = console()
     out.print(f"app {visible(document['name'])}: {document['health']['status']}")
-    for reason in document["health"]["reasons"]:
-        out.print(f"  {visible(reason['text'])}")
+    for text in _reason_lines(document["health"]["reasons"]):
+        out.print(f"  {visible(text)}")
     out.print(f"store: {visible(document['store']['name'])} ({document['store']['state']})")
     out.print(f"finalized: {visible(_finalized(document))}")
     rows = [

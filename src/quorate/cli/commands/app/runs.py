@@ -59,25 +59,37 @@ async def list_command(
 ) -> None:  # fmt: skip
     """List the runs of WORKFLOW by status and start time.
 
-    Without WORKFLOW, the command counts the runs of all workflows by status.
+    Without WORKFLOW, the command counts the runs of all workflows by status. It names those that it cannot count yet,
+    such as a task whose labels no worker has ever had.
     """
-    from quorate.app.admin.runs import STATUSES, count_by_status, describe_status, list_runs, to_document
-    from quorate.app.workflows.operations.control import workflows_of
+    from quorate.app.admin.runs import STATUSES, count_all_runs, describe_status, list_runs, to_document
 
     if workflow is None and (reverse or after is not None or group is not None):
         raise InvalidArgument("these options belong to a list of runs: add the name of a workflow")
     async with connect_admin(**target) as admin:
         if workflow is None:
             statuses = list(STATUSES) if status is None else [status]
-            names = workflows_of(admin.table)
-            counts = [{"workflow": name, **await count_by_status(admin, name, statuses)} for name in names]
-            rows = [list(row.values()) for row in counts]
-            print_page({"workflows": counts, "next": None}, as_json, "workflows", ["workflow", *statuses], rows)
+            _print_counts(await count_all_runs(admin, statuses), statuses, as_json)
             return
         page, cursor = await list_runs(admin, workflow, status, after=after, limit=limit, reverse=reverse, group=group)
     rows = [[run.id, run.status, _time(run.started), _time(run.ended), describe_status(run)] for run in page]
     columns = ["id", "status", "started", "ended", "detail"]
     print_page({"runs": to_document(page), "next": cursor}, as_json, "runs", columns, rows, wrapped="detail")
+
+
+def _print_counts(results: dict[str, dict[str, int] | str], statuses: list[str], as_json: bool) -> None:
+    from quorate.app.admin.connection import listed
+
+    counts = [{"workflow": name, **result} for name, result in results.items() if isinstance(result, dict)]
+    uncounted = {name: result for name, result in results.items() if isinstance(result, str)}
+    page: dict[str, Any] = {"workflows": counts, "next": None}
+    if uncounted:
+        page["uncounted"] = [{"workflow": name, "reason": reason} for name, reason in uncounted.items()]
+    if counts or as_json or not uncounted:
+        print_page(page, as_json, "workflows", ["workflow", *statuses], [list(row.values()) for row in counts])
+    for reason in dict.fromkeys(uncounted.values()):
+        names = listed(name for name in uncounted if uncounted[name] == reason)
+        click.echo(visible(f"the runs of {names} are not counted: {reason}"), err=True)
 
 
 @runs.command()
