@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from quorate.app.core.records.slots import Declaration, Offer, claim_key
-from quorate.app.placement.plan import RELEASES_MAX, Placer, next_plan
+from quorate.app.placement.plan import CLAIMS_MAX, RELEASES_MAX, TRANSACTIONS_MAX, Placer, next_plan
 from quorate.app.placement.table import Table, Worker
 from quorate.ring import SlotMap
 
@@ -294,3 +294,40 @@ def test_components_with_the_same_plan_share_the_next_one() -> None:
     plans = [next_plan("Cart", SLOTS, SlotMap(["w1"], slots=SLOTS, epoch=epoch), workers(2)) for epoch in (1, 1, 5)]
     assert plans[0] is plans[1]
     assert [plan.epoch for plan in plans] == [2, 2, 6]
+
+
+def test_claims_in_flight_are_bounded_and_a_decision_visits_only_the_next_components(monkeypatch) -> None:
+    (table, declarations), held = before_hand_over(160), set()
+    table.delete(b"live/workers/w1")
+    for name in declarations:
+        for slot in range(SLOTS):
+            table.delete(claim_key(name, slot).encode())
+    placer = Placer("w2", declarations, held)
+    monkeypatch.setattr(placer, "_missing", missing := Mock(wraps=placer._missing))
+    while claims := placer.decide(table, 0.0).claims:
+        placer.claiming.update(*claims)
+        assert len(placer.claiming) <= TRANSACTIONS_MAX * CLAIMS_MAX
+        assert placer.decide(table, 0.0).claims == []
+        for slot_id in placer.claiming:
+            table.put(claim_key(*slot_id).encode(), b"w2", 20 + len(held), 20 + len(held), 8)
+        held.update(placer.claiming)
+        placer.claiming.clear()
+    assert len(held) == 160 * SLOTS
+    assert missing.call_count == 2 * 160
+
+
+def test_younger_worker_waits_while_an_older_one_writes_the_plans_of_other_components() -> None:
+    table, declarations = before_hand_over(2)
+    plan = table.plans["Part0"].to_bytes()
+    for name in declarations:
+        table.delete(f"live/plans/{name}".encode())
+    placer = Placer("w2", declarations, set())
+    placer.decide(table, 0.0)
+    table.put(b"live/plans/Part0", plan, 12, 12, 0)
+    assert [len(placer.decide(table, now).plans) for now in (0.2, 0.4, 0.6)] == [0, 0, 1]
+
+
+def test_workers_with_the_same_code_share_their_offers() -> None:
+    table, _ = before_hand_over(3)
+    assert len(offers := list(table.offers())) == 3
+    assert len({id(offer) for _, offer in offers}) == 1

@@ -66,6 +66,8 @@ SESSION_KEYS_MAX: Final = 100_000
 """The highest value that the store accepts for its ``session_keys`` limit."""
 SPARE_KEYS: Final = 100
 """How many keys a session needs beside the claims of declared slots: the worker's row, its problems, adopted slots."""
+DECLARATIONS_MAX: Final = 100
+"""How many new components are declared in one transaction, if the service allows that many."""
 PLAN_BYTES_MAX: Final = 128 << 10
 """The size up to which plans share a transaction."""
 NAMES_MAX: Final = 1000
@@ -214,7 +216,8 @@ class Membership:
         not declared. If this worker dies before that, the next one stores the rest.
         """
         key, table = WORKERS + worker.name, self._watcher.table
-        room = self._client.capabilities.transaction_operations - 2 - len(FINALIZE)  # the row, and those of a new app
+        other_rows = 2 + len(FINALIZE)  # the worker's, and those of a new app
+        room = min(DECLARATIONS_MAX, self._client.capabilities.transaction_operations - other_rows)
         while True:
             self._check_declarations()
             undeclared = [name for name in self._declarations if name not in table.declarations]

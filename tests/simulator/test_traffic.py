@@ -1,0 +1,21 @@
+"""The requests of a large app, counted in simulated time."""
+
+from simulator import seam
+from simulator.traffic import count_traffic
+
+TASKS, SLOTS, WORKERS = 130, 16, 4
+
+
+def test_requests_are_shared_by_many_slots_and_an_idle_app_costs_the_same_at_any_size():
+    small, large = (seam.isolated(count_traffic, tasks, SLOTS, WORKERS) for tasks in (2, TASKS))
+    extra = {part: large[part] - small[part] for part in large}
+    # Only the first start has requests for each task, because it builds their indexes.
+    assert extra["start"]["writes"] <= 5 * TASKS
+    assert extra["start"]["reads"] <= 4 * TASKS
+    share = TASKS * SLOTS // WORKERS
+    for part, moved_slots in (("replace", 2 * share), ("kill", share)):
+        assert 0 < extra[part]["writes"] <= moved_slots / 10
+        assert extra[part]["reads"] <= moved_slots / 10
+        assert large[part]["events"] <= 2 * moved_slots + 2 * TASKS + 10
+    assert (large["idle"]["writes"], large["idle"]["events"]) == (0, 0)
+    assert extra["idle"]["reads"] <= WORKERS
