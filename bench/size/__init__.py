@@ -1,0 +1,1 @@
+"""`python -m bench size`: what an app costs as it gets more declarations and workers."""
