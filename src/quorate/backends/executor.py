@@ -9,7 +9,7 @@ from collections.abc import Iterable
 from typing import Final, final
 
 from quorate.backends.command import Command, Operation, Part
-from quorate.backends.interpreter import decide, deletions, needs_of
+from quorate.backends.interpreter import creates_many_keys, decide, deletions, needs_of
 from quorate.backends.layout import Layout
 from quorate.backends.permits import OPERATIONS, Permits
 from quorate.backends.service import DELETE_ROWS, Committed, Found, KeyRow, Write
@@ -51,7 +51,10 @@ class Executor:
         needs = needs_of(command)
         for attempt in itertools.count():
             # First use a cheaper local read. If a row has changed elsewhere, the commit is refused.
-            fetched = yield from self.transactions.get(needs.keys, until, fresh=attempt > 0)
+            if attempt or not creates_many_keys(command):
+                fetched = yield from self.transactions.get(needs.keys, until, fresh=attempt > 0)
+            else:  # guessing is cheaper still, because ZooKeeper and Consul need a request for each key
+                fetched = Found([KeyRow(key) for key in needs.keys], 0)
             ranges: dict[Part, Found] = {}
             for part in needs.ranges:
                 ranges[part] = yield from self._rows_of(part, until)

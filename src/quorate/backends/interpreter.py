@@ -11,10 +11,10 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from quorate.backends.command import Command, Compare, Operation, Part, body_of
-from quorate.backends.service import Committed, Found, KeyRow, Write
+from quorate.backends.service import MANY_KEYS, Committed, Found, KeyRow, Write
 from quorate.store.views import Result, ResultFlag, Status
 
-__all__ = ["Needs", "Plan", "decide", "deletions", "needs_of"]
+__all__ = ["Needs", "Plan", "creates_many_keys", "decide", "deletions", "needs_of"]
 
 INT64_END = 1 << 63
 
@@ -63,6 +63,16 @@ def needs_of(command: Command) -> Needs:
         elif part.operation is not Operation.PUT:
             keys[part.key] = None
     return Needs(tuple(keys), tuple(ranges))
+
+
+def creates_many_keys(command: Command) -> bool:
+    """Return whether a command only puts keys, and its conditions are that many keys are missing."""
+    return (
+        len(command.compares) >= MANY_KEYS
+        and command.fence is None
+        and all(compare[1:] == ("version", "==", 0) for compare in command.compares)
+        and all(part.operation is Operation.PUT for part in command.then)
+    )
 
 
 def decide(command: Command, rows: Mapping[bytes, KeyRow], ranges: Mapping[Part, Found]) -> Plan:

@@ -31,6 +31,8 @@ __all__ = [
     "KeyReserved", "KeyRow", "MarkingSession", "NoSpace", "Service", "Session", "Use", "Write",
 ]  # fmt: skip
 
+MANY_KEYS: Final = 8
+"""From this number of keys on, a transaction tries a shortcut for its reads, which costs a request if it fails."""
 DELETE_ROWS: Final = 10_000
 """The maximum number of keys that one command deletes, as in a Quorate cluster."""
 RETRY_SECONDS: Final = 0.02

@@ -116,6 +116,8 @@ class Builder:
         """The :meth:`_situation` in which the builder last found no work to do."""
         self._prepared = self._warning = ""
         self._should_retry = False
+        self._awaited_revision, self._awaited_until = 0, 0.0
+        """A scan waits for the table to reach this revision. It never will if the service was restored meanwhile."""
         self._changed = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
 
@@ -147,6 +149,8 @@ class Builder:
         situation = self._situation()
         if situation is None or (situation == self._settled and not self._should_retry):
             return math.inf
+        if self._is_table_behind(self._awaited_revision) and time.monotonic() < self._awaited_until:
+            return RETRY_SECONDS
         try:
             if self._is_final(watched_builds(self._table, self._name) or Builds(self._generation)):
                 self._should_retry = False
@@ -191,34 +195,32 @@ class Builder:
         """Advance the record, and return whether that is done for now. A long scan returns, so others get a turn."""
         stored, revision = await read_builds(self._client, self._name)
         builds = stored or Builds(self._generation)
-        while (new := await self._step(builds, revision)) != builds:
+        while not (builds.next is not None and self._is_table_behind(revision)):
+            if (new := await self._step(builds)) == builds:
+                self._should_retry = bool(builds.select("building"))  # it has misfits, which may be repaired any time
+                return True
             if not (revision := await write_builds(self._client, self._name, new, revision)):
                 return False
             self._report(builds, new)
             if new.next or not new.indexes or self._situation() is None:
                 return False
             builds = new
-        self._should_retry = bool(builds.select("building"))  # it has misfits, which may be repaired at any time
-        return True
+        self._awaited_revision, self._awaited_until = revision, time.monotonic() + REQUEST_SECONDS
+        return False
 
-    async def _step(self, builds: Builds, revision: int) -> Builds:
+    def _is_table_behind(self, revision: int) -> bool:
+        """Return whether the table may lack a worker that joined before this revision of the record was written.
+
+        A scan has to prepare those workers. Later ones read the record.
+        """
+        return self._table.revision < revision
+
+    async def _step(self, builds: Builds) -> Builds:
         """Do the work that precedes the next change of the record, and return the changed record."""
-        await self._wait_for_record(revision)
         if (new := self._plan(builds, random_id(8))) != builds:
             await self._shared.guard.require("q.Index", 3)
             return new
         return await (self._finish(builds) if builds.next is None else self._scan(builds, builds.next))
-
-    async def _wait_for_record(self, revision: int) -> None:
-        """Wait until the table has a revision of the record, and so every worker that joined before it was written.
-
-        Workers that join later read the record.
-        """
-        deadline = time.monotonic() + RETRY_SECONDS
-        while self._table.index_rows.get(self._name, (b"", 0))[1] < revision:
-            if time.monotonic() >= deadline:
-                raise Moved("the table is behind, or the record was deleted")
-            await self._index_client.watcher.change(RETRY_SECONDS)
 
     def _report(self, old: Builds, new: Builds) -> None:
         """Log the builds of a program's own indexes that have keys to visit, and all misfits."""

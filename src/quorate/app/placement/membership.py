@@ -24,7 +24,7 @@ from quorate.app.core.records.slots import Claim, Declaration, Offer, SlotId
 from quorate.app.core.records.wire import HandOver, Reply, SendAnswer
 from quorate.app.core.repeats import Repeats
 from quorate.app.placement.claims import create_claims, delete_claims, read_claims
-from quorate.app.placement.plan import Placer, PlanWrite, has_successor
+from quorate.app.placement.plan import CLAIMS_MAX, Placer, PlanWrite, has_successor
 from quorate.app.placement.table import (
     ERASING_FORMAT,
     FINALIZE,
@@ -318,8 +318,8 @@ class Membership:
 
     async def _apply_decisions(self, session: Session) -> None:
         """Carry out the decisions of the placement until the session is lost."""
-        host, at_once = self._host, self._client.capabilities.transaction_operations
-        placer = Placer(self.worker.name, self._declarations, host.owned, host.runs_jobs, host.orphans, at_once)
+        host, service = self._host, self._client.capabilities
+        placer = Placer(self.worker.name, self._declarations, host.owned, host.runs_jobs, host.orphans, service)
         self._placer = placer
         while session.alive:
             self._changed.clear()
@@ -337,7 +337,7 @@ class Membership:
                 self._start(self._write_plans(placer, decisions.plans))
             placer.releasing.update(decisions.releases)
             # Keep only ids in a local variable. A reference to a released slot would keep its keys in memory.
-            for slot_ids in in_batches(decisions.releases, at_once):
+            for slot_ids in in_batches(decisions.releases, min(service.transaction_operations, CLAIMS_MAX)):
                 self._start(self._release(session, placer, [host.owned[slot_id] for slot_id in slot_ids]))
             timeout = None if decisions.wake_at is None else max(decisions.wake_at - time.monotonic(), 0.001)
             with contextlib.suppress(asyncio.TimeoutError):

@@ -22,6 +22,7 @@ from quorate.app.core.batches import in_batches
 from quorate.app.core.records.slots import Declaration, Slot, SlotId
 from quorate.app.placement.jobs import place_jobs, without_outdated
 from quorate.app.placement.table import Table, Worker
+from quorate.client.capabilities import QUORATE, Capabilities
 from quorate.ring import Member, Rendezvous, SlotMap
 
 __all__ = ["CLAIMS_MAX", "Decisions", "Placer", "PlanWrite", "has_successor", "next_plan"]
@@ -31,6 +32,8 @@ CLAIMS_MAX: Final = 128
 TRANSACTIONS_MAX: Final = 8
 """A worker claims or hands over about as many slots at a time as fit into this many transactions. More would only wait
 for the store until they time out, and would delay the worker's other requests."""
+SERIAL_TRANSACTIONS_MAX: Final = 2
+"""The same for other services, in which a session commits one transaction at a time."""
 RELEASES_MAX: Final = 16
 RELEASED_SHARE: Final = 1 / 16
 """Highest number of slots that a worker hands over at a time: RELEASES_MAX, or if that is more, this share of the
@@ -187,7 +190,7 @@ class Placer:
     ``held`` contains the slots that the worker owns. The caller adds slots to ``claiming`` and ``releasing`` while it
     carries out a decision, and removes them afterwards. ``is_busy`` says whether a job runs in a slot: the slot then
     stays until the job has ended. ``orphans`` are the slots of daemons that are gone, with whether this worker should
-    own them; the placer removes those that it has given up. ``batch_size`` is how many slots fit into a transaction.
+    own them; the placer removes those that it has given up.
 
     A decision follows each transaction of any worker, so it visits only the components that have changed or that have
     work left. It visits all of them only after a change of the workers.
@@ -200,9 +203,11 @@ class Placer:
         held: Collection[SlotId],
         is_busy: Callable[[SlotId], bool] = lambda slot_id: False,
         orphans: dict[SlotId, bool] | None = None,
-        batch_size: int = CLAIMS_MAX,
+        service: Capabilities = QUORATE,
     ) -> None:
-        self._batch_size = min(batch_size, CLAIMS_MAX)
+        self._batch_size = min(service.transaction_operations, CLAIMS_MAX)
+        transactions = TRANSACTIONS_MAX if service.service == QUORATE.service else SERIAL_TRANSACTIONS_MAX
+        self._slots_at_once = transactions * self._batch_size
         self._orphans = {} if orphans is None else orphans
         self.name: Final = name
         self.declarations: Final = declarations
@@ -241,7 +246,7 @@ class Placer:
             free += self._place_daemon(component, self.declarations[component], table, me, decisions)
         free += self._free_slots(table)
         self._held_before_moves = max(self._held_before_moves, len(self.held))
-        share = min(int(self._held_before_moves * RELEASED_SHARE), TRANSACTIONS_MAX * self._batch_size)
+        share = min(int(self._held_before_moves * RELEASED_SHARE), self._slots_at_once)
         room = max(RELEASES_MAX, share) - len(self.releasing)
         movable = self._movable(table, room, decisions, now)
         decisions.releases += itertools.islice(movable, max(room - len(decisions.releases), 0))
@@ -292,7 +297,7 @@ class Placer:
         """Return the slots to claim now: those of as many components as the claims in flight leave room for."""
         free: list[SlotId] = []
         complete: list[str] = []
-        room, claims_made = TRANSACTIONS_MAX * self._batch_size - len(self.claiming), table.claims_made[self.name]
+        room, claims_made = self._slots_at_once - len(self.claiming), table.claims_made[self.name]
         for component in self._unclaimed:
             if len(free) >= room:
                 break

@@ -23,16 +23,14 @@ from typing import Any, Final, final
 from quorate.backends.consul.leases import Lease, SessionRenewer, create_session
 from quorate.backends.consul.names import name_of
 from quorate.backends.consul.reader import KeyReader
-from quorate.backends.consul.wire import Agents
+from quorate.backends.consul.wire import OPERATIONS_MAX, Agents
 from quorate.backends.entries import MARKER
 from quorate.backends.layout import Layout
 from quorate.backends.service import KeyRow, Write
 from quorate.client.flow import Flow
 
-__all__ = ["OPERATIONS_MAX", "Guard", "lock_delay"]
+__all__ = ["Guard", "lock_delay"]
 
-OPERATIONS_MAX: Final = 64
-"""The maximum number of operations in a transaction."""
 DELAY_SECONDS_MAX: Final = 60.0
 """The longest lock delay of Consul."""
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import Any, final
 
-from quorate.backends.consul.names import key_of, names_of, path_of, request_of, rows_of
-from quorate.backends.consul.wire import Agents, Answer
+from quorate.backends.consul.names import key_of, name_of, names_of, path_of, request_of, rows_of
+from quorate.backends.consul.wire import OPERATIONS_MAX, Agents, Answer
 from quorate.backends.reply import carry, no_pause
-from quorate.backends.service import Found, KeyRow
+from quorate.backends.service import MANY_KEYS, Found, KeyRow
 from quorate.client.flow import Flow
 from quorate.errors import ConfigError, Rejected
 
@@ -35,6 +35,19 @@ class KeyReader:
         items, revision = yield from self._items(keys or [self._absent], fresh)
         rows = {row.key: row for row in rows_of(items.values(), b"", b"")}
         return Found([rows.get(key) or KeyRow(key) for key in keys], revision)
+
+    def get_existing(self, keys: Sequence[bytes]) -> Flow[Found]:
+        """Like a local :meth:`get`, but needs only two requests for many keys if they all exist."""
+        if MANY_KEYS <= len(keys) <= OPERATIONS_MAX:
+            revision = (yield from self.get([], False)).revision  # the answer to a transaction has none
+            reads = [{"KV": {"Verb": "get", "Key": name_of(key)}} for key in keys]
+            answer: Answer = yield self._agents.ask("PUT", "/v1/txn", reads)
+            if answer.status == 200:
+                items = (result["KV"] for result in answer.body["Results"] or ())
+                rows = {row.key: row for row in rows_of(items, b"", b"")}
+                if rows.keys() == set(keys):  # Consul leaves out the keys that a token may not read
+                    return Found([rows[key] for key in keys], revision)
+        return (yield from self.get(keys, False))
 
     def range(self, start: bytes, end: bytes, limit: int, fresh: bool, keys_only: bool) -> Flow[Found]:
         """See :meth:`quorate.backends.service.Session.range`."""

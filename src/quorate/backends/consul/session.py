@@ -12,12 +12,12 @@ import random
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final, TypeVar, final
 
-from quorate.backends.consul.guard import OPERATIONS_MAX, Guard
+from quorate.backends.consul.guard import Guard
 from quorate.backends.consul.leases import Lease
 from quorate.backends.consul.names import name_of, names_of, row_of, rows_of
 from quorate.backends.consul.reader import KeyReader
 from quorate.backends.consul.watch import ConsulWatch
-from quorate.backends.consul.wire import Agents
+from quorate.backends.consul.wire import OPERATIONS_MAX, Agents
 from quorate.backends.reply import Reply, carry, failed, no_pause
 from quorate.backends.service import Committed, Feed, Found, KeyReserved, KeyRow, Write
 from quorate.client.flow import Flow
@@ -68,7 +68,7 @@ class ConsulSession:
     # Reading
 
     def get(self, keys: Sequence[bytes], *, fresh: bool, stamped: bool = False) -> Reply[Found]:
-        return self._run(self._reader.get(keys, fresh))
+        return self._run(self._reader.get(keys, True) if fresh else self._reader.get_existing(keys))
 
     def range(self, start: bytes, end: bytes, *, limit: int, fresh: bool, keys_only: bool = False) -> Reply[Found]:
         return self._run(self._reader.range(start, end, limit, fresh, keys_only))

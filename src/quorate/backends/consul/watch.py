@@ -21,6 +21,11 @@ WATCH_SECONDS: Final = 60
 """The timeout of a blocking query. Consul adds up to a sixteenth."""
 PAUSE_SECONDS: Final = 0.1
 """Seconds between attempts while no agent answers."""
+LARGE_ROWS: Final = 1000
+REST_FACTOR: Final = 4.0
+REST_SECONDS_MAX: Final = 2.0
+"""Each answer has the whole range. After one with ``LARGE_ROWS``, the watch rests for a multiple of the processor time
+that it took. A burst of changes would otherwise keep this thread busy, and the GIL from the threads that write."""
 
 
 @final
@@ -48,6 +53,7 @@ class ConsulWatch:
             is_strict = self._agents.is_strict
             path = f"{path_of(name, query, is_strict)}wait={WATCH_SECONDS}s&index={index}"
             timeout_at = time.monotonic() + WATCH_SECONDS
+            began = time.thread_time()
             try:
                 answer = self._connection.ask("GET", path, timeout=WATCH_SECONDS * 1.2)
             except (NoQuorum, Indeterminate):
@@ -65,6 +71,8 @@ class ConsulWatch:
             is_cut_short = answer.revision == index and time.monotonic() < timeout_at
             reported = answer.revision
             index = 0 if is_cut_short else reported
+            if self._alive and len(answer.body or ()) >= LARGE_ROWS:
+                time.sleep(min(REST_FACTOR * (time.thread_time() - began), REST_SECONDS_MAX))
         self._connection.close()
 
     def interrupt(self) -> None:

@@ -31,12 +31,14 @@ from quorate.errors import (
     Rejected,
 )
 
-__all__ = ["AgentConnection", "Agents", "Answer"]
+__all__ = ["OPERATIONS_MAX", "AgentConnection", "Agents", "Answer"]
 
 THREADS_MAX: Final = 32
 """The maximum number of concurrent requests, not counting watches."""
 IDLE_SECONDS: Final = 20.0
 """Seconds after which an idle thread ends."""
+OPERATIONS_MAX: Final = 64
+"""The maximum number of operations in a transaction."""
 CONNECT_SECONDS: Final = 2.0
 
 INDEX: Final = "X-Consul-Index"
