@@ -70,6 +70,8 @@ DECLARATIONS_MAX: Final = 100
 """How many new components are declared in one transaction, if the service allows that many."""
 PLAN_BYTES_MAX: Final = 128 << 10
 """The size up to which plans share a transaction."""
+ZOOKEEPER_PLANS_MAX: Final = 8
+"""In ZooKeeper, a transaction with many conditions conflicts with nearly every claim; see ``zookeeper/writer.py``."""
 NAMES_MAX: Final = 1000
 """The most workers on one node whose names are told apart by a number."""
 NEW_APP_FORMAT: Final = NEWEST_FORMAT
@@ -369,6 +371,8 @@ class Membership:
         """Store plans in few transactions. Stop if another worker is faster; the placer then decides again."""
         rows = [(PLANS + write.component, write.plan.to_bytes(), write.expected_revision) for write in writes]
         fitting = max(PLAN_BYTES_MAX // max(len(plan) for _, plan, _ in rows), 1)
+        if self._client.capabilities.service == "zookeeper":
+            fitting = min(fitting, ZOOKEEPER_PLANS_MAX)
         try:
             for batch in in_batches(rows, min(fitting, self._client.capabilities.transaction_operations)):
                 if not await commit_with_reserve(
