@@ -51,8 +51,8 @@ TRUSTED_SECONDS: Final = 12 * 3600.0
 """How long the round of a former owner counts. A worker without ``expire=`` may have written since."""
 TAKE_SECONDS: Final = 10.0
 """How long a round waits for the store to fence the former owner of a slot."""
-ROUNDS_MAX: Final = 16
-"""How many components have a round at a time. The first rounds of all components become due together."""
+PAGES_MAX: Final = 16
+"""How many components work on a page at a time. The first rounds of all components become due together."""
 VISITS_MAX: Final = 32
 """How many keys of one component are visited at a time."""
 REST_FACTOR: Final = 4.0
@@ -77,7 +77,7 @@ class ExpiryScan:
         self._pause_clock = MonotonicClock() if self._clock.can_jump else self._clock
         self._next_rounds: TimerHeap[Definition] = TimerHeap(self._pause_clock, self._begin)
         self._running = 0
-        self._turns = asyncio.Semaphore(ROUNDS_MAX)
+        self._turns = asyncio.Semaphore(PAGES_MAX)
         self._repeats = Repeats()
         self._visits: dict[str, dict[SlotState, tuple[float, float]]] = defaultdict(dict)
         """By component: when the last round of each slot began, and when one of its keys needs the next."""
@@ -124,8 +124,7 @@ class ExpiryScan:
         shortest = FIRST_SECONDS if expire is None else lateness(expire)
         longest = COMPACT_SECONDS if expire is None else max(min(expire, LATENESS_SECONDS_MAX), shortest)
         try:
-            async with self._turns:
-                await self._round(definition)
+            await self._round(definition)
         except Exception as error:  # a custom store may raise anything
             if self._repeats.may_log():
                 _log.warning("cannot remove what has expired in %s, and will try again: %s", definition.name, error)
@@ -159,7 +158,9 @@ class ExpiryScan:
         visits = self._visits[definition.name]
         for state in visits.keys() - {owned.state for owned in self._slots(definition)}:
             del visits[state]
-        rounds = await self._plan(definition, await self._take_due_slots(definition, now), now)
+        slots = await self._take_due_slots(definition, now)
+        async with self._turns:
+            rounds = await self._plan(definition, slots, now)
         if rounds:
             await self._scan(definition, rounds)
         if (purge := getattr(storage.store, "purge", None)) is not None and self._slots(definition):
@@ -212,13 +213,17 @@ class ExpiryScan:
             }
             await write_progress(self._client, definition, changes)
 
-        read = functools.partial(storage.store.keys, name)
-        scan = scan_keys(lambda start, count: storage.read(read(start, count)), min(starts.values()), PAGE_KEYS)
+        async def read(start: bytes, count: int) -> list[bytes]:
+            async with self._turns:
+                return await storage.read(storage.store.keys(name, start, count))
+
+        scan = scan_keys(read, min(starts.values()), PAGE_KEYS)
         unsaved, is_recorded = 0, any(starts.values())
         async for keys in scan:
             calls = problems.calls
             owners = ((slots.get(slot_of(key, definition.declaration.slots)), key) for key in keys)
-            await asyncio.gather(*(visit(owned, key) for owned, key in owners if owned and key >= starts[owned]))
+            async with self._turns:
+                await asyncio.gather(*(visit(owned, key) for owned, key in owners if owned and key >= starts[owned]))
             if (unsaved := unsaved + len(keys)) >= SAVE_KEYS:
                 await save(keys[-1] + b"\0")
                 unsaved, is_recorded = 0, True

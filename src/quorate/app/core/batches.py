@@ -6,11 +6,23 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import Final, TypeVar
 
-__all__ = ["in_batches", "read_each"]
+from quorate.client.capabilities import Capabilities
+
+__all__ = ["guarded_rows_max", "in_batches", "read_each"]
 
 T = TypeVar("T")
 
 READS_AT_ONCE: Final = 8
+ZOOKEEPER_GUARDED_ROWS_MAX: Final = 16
+
+
+def guarded_rows_max(service: Capabilities) -> int:
+    """Return how many existing rows a transaction should replace or delete, if it has a condition for each.
+
+    In ZooKeeper, each such condition conflicts with one in 256 of the keys that others create meanwhile; see
+    ``backends/zookeeper/writer.py``. So a busy app would refuse a full transaction again and again.
+    """
+    return ZOOKEEPER_GUARDED_ROWS_MAX if service.service == "zookeeper" else service.transaction_operations
 
 
 def in_batches(items: Sequence[T], size: int) -> list[list[T]]:

@@ -25,6 +25,7 @@ from quorate.app.indexes.builds import Build, Builds, Misfit, plan, read_builds,
 from quorate.app.indexes.client import IndexClient
 from quorate.app.indexes.requests import Prepare, Reindex, Reindexed
 from quorate.app.model.definition import Definition
+from quorate.app.model.retry import backoff
 from quorate.app.placement.formats import FormatGuard
 from quorate.app.runtime.host import Host
 from quorate.app.state.scan import scan_keys
@@ -116,6 +117,8 @@ class Builder:
         """The :meth:`_situation` in which the builder last found no work to do."""
         self._prepared = self._warning = ""
         self._should_retry = False
+        self._moves = 0
+        """How often moving slots have interrupted the present work."""
         self._awaited_revision, self._awaited_until = 0, 0.0
         """A scan waits for the table to reach this revision. It never will if the service was restored meanwhile."""
         self._changed = asyncio.Event()
@@ -161,13 +164,14 @@ class Builder:
                     if self._situation() is None or not await self._take_steps():
                         return 0.0
         except Moved:
-            await asyncio.sleep(MOVED_SECONDS)
+            self._moves += 1
+            await asyncio.sleep(backoff(self._moves, MOVED_SECONDS, RETRY_SECONDS))
             return 0.0
         except Exception as error:  # a custom store may raise anything
             self._settled, self._should_retry = situation, True
             self._warn(f"the indexes of {self._name} cannot be built now: {error}", error)
         else:
-            self._settled, self._warning = situation, ""
+            self._settled, self._warning, self._moves = situation, "", 0
         return RETRY_SECONDS if self._should_retry else math.inf
 
     def _awaits_owners(self) -> bool:
@@ -202,7 +206,8 @@ class Builder:
             if not (revision := await write_builds(self._client, self._name, new, revision)):
                 return False
             self._report(builds, new)
-            if new.next or not new.indexes or self._situation() is None:
+            is_in_mid_scan = new.next not in (None, b"")
+            if is_in_mid_scan or not new.indexes or self._situation() is None:
                 return False
             builds = new
         self._awaited_revision, self._awaited_until = revision, time.monotonic() + REQUEST_SECONDS

@@ -21,6 +21,7 @@ from typing import Final, final
 from quorate.aio import Client
 from quorate.api import op
 from quorate.app.core._core import slot_of
+from quorate.app.core.batches import guarded_rows_max
 from quorate.app.core.records.slots import Slot
 from quorate.app.placement.table import (
     ERASING_FORMAT,
@@ -134,7 +135,7 @@ class FormatGuard:
     async def _add_markers(self, unmarked: list[str], format: int) -> None:
         """Add the marker of a format to as many declarations as fit into one transaction."""
         table = self._table
-        components = unmarked[: self._client.capabilities.transaction_operations]
+        components = unmarked[: guarded_rows_max(self._client.capabilities)]
         revisions = {component: table.declaration_revisions[component] for component in components}
         # The conditions keep a worker whose table is behind from replacing a later marker.
         await commit_with_reserve(

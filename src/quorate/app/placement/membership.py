@@ -19,12 +19,12 @@ import msgspec
 
 from quorate.aio import Client, Session
 from quorate.api import op
-from quorate.app.core.batches import in_batches
+from quorate.app.core.batches import guarded_rows_max, in_batches
 from quorate.app.core.records.slots import Claim, Declaration, Offer, SlotId
 from quorate.app.core.records.wire import HandOver, Reply, SendAnswer
 from quorate.app.core.repeats import Repeats
 from quorate.app.placement.claims import create_claims, delete_claims, read_claims
-from quorate.app.placement.plan import CLAIMS_MAX, Placer, PlanWrite, has_successor
+from quorate.app.placement.plan import Placer, PlanWrite, has_successor
 from quorate.app.placement.table import (
     ERASING_FORMAT,
     FINALIZE,
@@ -70,8 +70,6 @@ DECLARATIONS_MAX: Final = 100
 """How many new components are declared in one transaction, if the service allows that many."""
 PLAN_BYTES_MAX: Final = 128 << 10
 """The size up to which plans share a transaction."""
-ZOOKEEPER_PLANS_MAX: Final = 8
-"""In ZooKeeper, a transaction with many conditions conflicts with nearly every claim; see ``zookeeper/writer.py``."""
 NAMES_MAX: Final = 1000
 """The most workers on one node whose names are told apart by a number."""
 NEW_APP_FORMAT: Final = NEWEST_FORMAT
@@ -339,7 +337,7 @@ class Membership:
                 self._start(self._write_plans(placer, decisions.plans))
             placer.releasing.update(decisions.releases)
             # Keep only ids in a local variable. A reference to a released slot would keep its keys in memory.
-            for slot_ids in in_batches(decisions.releases, min(service.transaction_operations, CLAIMS_MAX)):
+            for slot_ids in in_batches(decisions.releases, guarded_rows_max(service)):
                 self._start(self._release(session, placer, [host.owned[slot_id] for slot_id in slot_ids]))
             timeout = None if decisions.wake_at is None else max(decisions.wake_at - time.monotonic(), 0.001)
             with contextlib.suppress(asyncio.TimeoutError):
@@ -371,10 +369,8 @@ class Membership:
         """Store plans in few transactions. Stop if another worker is faster; the placer then decides again."""
         rows = [(PLANS + write.component, write.plan.to_bytes(), write.expected_revision) for write in writes]
         fitting = max(PLAN_BYTES_MAX // max(len(plan) for _, plan, _ in rows), 1)
-        if self._client.capabilities.service == "zookeeper":
-            fitting = min(fitting, ZOOKEEPER_PLANS_MAX)
         try:
-            for batch in in_batches(rows, min(fitting, self._client.capabilities.transaction_operations)):
+            for batch in in_batches(rows, min(fitting, guarded_rows_max(self._client.capabilities))):
                 if not await commit_with_reserve(
                     self._client.transaction()
                     .when(*(op.mod_revision(key) == revision for key, _, revision in batch))

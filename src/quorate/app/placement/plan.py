@@ -18,7 +18,7 @@ from collections.abc import Callable, Collection, Container, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Final, TypeAlias
 
-from quorate.app.core.batches import in_batches
+from quorate.app.core.batches import guarded_rows_max, in_batches
 from quorate.app.core.records.slots import Declaration, Slot, SlotId
 from quorate.app.placement.jobs import place_jobs, without_outdated
 from quorate.app.placement.table import Table, Worker
@@ -87,7 +87,10 @@ class Targets:
     changes: int
     stored: SlotMap | None
     plan: SlotMap | None
-    candidates: list[Worker]
+    rank: int | None
+    """How many older workers may write the plan, or None if this worker may not."""
+    is_growing: bool
+    """Whether all workers of the stored plan are still there."""
     mine: set[Slot]
     others: dict[SlotId, str]
     all_owned_at: int | None = None
@@ -207,7 +210,8 @@ class Placer:
     ) -> None:
         self._batch_size = min(service.transaction_operations, CLAIMS_MAX)
         transactions = TRANSACTIONS_MAX if service.service == QUORATE.service else SERIAL_TRANSACTIONS_MAX
-        self._slots_at_once = transactions * self._batch_size
+        self._claims_at_once = transactions * self._batch_size
+        self._releases_at_once = transactions * guarded_rows_max(service)
         self._orphans = {} if orphans is None else orphans
         self.name: Final = name
         self.declarations: Final = declarations
@@ -246,7 +250,7 @@ class Placer:
             free += self._place_daemon(component, self.declarations[component], table, me, decisions)
         free += self._free_slots(table)
         self._held_before_moves = max(self._held_before_moves, len(self.held))
-        share = min(int(self._held_before_moves * RELEASED_SHARE), self._slots_at_once)
+        share = min(int(self._held_before_moves * RELEASED_SHARE), self._releases_at_once)
         room = max(RELEASES_MAX, share) - len(self.releasing)
         movable = self._movable(table, room, decisions, now)
         decisions.releases += itertools.islice(movable, max(room - len(decisions.releases), 0))
@@ -297,7 +301,7 @@ class Placer:
         """Return the slots to claim now: those of as many components as the claims in flight leave room for."""
         free: list[SlotId] = []
         complete: list[str] = []
-        room, claims_made = self._slots_at_once - len(self.claiming), table.claims_made[self.name]
+        room, claims_made = self._claims_at_once - len(self.claiming), table.claims_made[self.name]
         for component in self._unclaimed:
             if len(free) >= room:
                 break
@@ -371,7 +375,8 @@ class Placer:
         stored = table.plans.get(component)
         candidates = table.candidates(component)
         plan = next_plan(component, declaration.slots, stored, candidates, table.cordons)
-        names = {worker.name for worker in candidates}
+        ranks = {worker.name: rank for rank, worker in enumerate(candidates)}
+        names = ranks.keys()
         mine: set[Slot] = set()
         others: dict[SlotId, str] = {}
         if stored is not None and plan is not None and candidates:
@@ -381,7 +386,8 @@ class Placer:
                     others[component, slot] = owner
                 elif self.name not in names:  # a plan that is not stored yet takes no slot from a worker that stays
                     others[component, slot] = plan.owner(slot) or ""
-        targets = Targets(table.worker_changes, stored, plan, candidates, mine, others)
+        is_growing = stored is not None and names >= set(stored.names)
+        targets = Targets(table.worker_changes, stored, plan, ranks.get(self.name), is_growing, mine, others)
         self._replace_targets(component, targets)
         return targets
 
@@ -392,7 +398,7 @@ class Placer:
                 self._moves.get(owner, {}).pop(component, None)
         for slot_id, owner in targets.others.items():
             self._moves.setdefault(owner, defaultdict(deque))[component].append(slot_id)
-        if targets.plan is targets.stored or all(worker.name != self.name for worker in targets.candidates):
+        if targets.plan is targets.stored or targets.rank is None:
             self._outdated.pop(component, None)
         else:
             self._outdated.setdefault(component, None)
@@ -415,12 +421,11 @@ class Placer:
         revision, outdated = table.plan_revisions.get(component, 0), self._outdated.get(component)
         if outdated is None or outdated.revision != revision:
             outdated = self._outdated[component] = _OutdatedPlan(revision, now, now)
-        names = [worker.name for worker in targets.candidates]
         assert targets.plan is not None, "it differs from the stored plan, which is never replaced by none"
         at = outdated.since
-        if rank := names.index(self.name):  # a new plan of any component shows that an older worker is at work
-            at = max(at, self._last_plan_at) + rank * RANK_PAUSE_SECONDS
-        if targets.stored is not None and set(names).issuperset(targets.stored.names):
+        if targets.rank:  # a new plan of any component shows that an older worker is at work
+            at = max(at, self._last_plan_at) + targets.rank * RANK_PAUSE_SECONDS
+        if targets.is_growing:
             at += JOIN_PAUSE_SECONDS
         at = max(at, outdated.retry_at)
         if now >= at:

@@ -18,7 +18,6 @@ import asyncio
 import bisect
 import copy
 import functools
-import itertools
 import logging
 import math
 import re
@@ -31,6 +30,7 @@ from urllib.parse import quote, unquote, unquote_to_bytes
 from quorate.aio import Client
 from quorate.api import op
 from quorate.app.core._core import FULL_COMMITS, GROUP_BYTES_MAX, BaseClusterStore, encode_entry, entry_row
+from quorate.app.core.batches import read_each
 from quorate.app.core.records.runs import ERASURE, erasure_name
 from quorate.app.core.records.slots import Declaration, Slot, SlotId, claim_key
 from quorate.app.state.store import (
@@ -290,14 +290,13 @@ class ClusterStore(BaseClusterStore):
             return await self._survey(slot_ids)
         # Consul sends all rows under the common prefix of a range, whatever the limit is. That pays only for a
         # component with few rows.
-        first_due: dict[SlotId, float] = {}
-        for component, group in itertools.groupby(slot_ids, lambda slot_id: slot_id[0]):
-            if component not in self._large_components:
-                slots = list(group)
-                first_due |= (known := await self._survey(slots))
-                if len(known) < len(slots):
-                    self._large_components.add(component)
-        return first_due
+        groups: dict[str, list[SlotId]] = {}
+        for slot_id in slot_ids:
+            if slot_id[0] not in self._large_components:
+                groups.setdefault(slot_id[0], []).append(slot_id)
+        surveys = await read_each(groups, lambda component: self._survey(groups[component]))
+        self._large_components.update(name for name, known in surveys.items() if len(known) < len(groups[name]))
+        return {slot_id: due for known in surveys.values() for slot_id, due in known.items()}
 
     async def _survey(self, slot_ids: Sequence[SlotId]) -> dict[SlotId, float]:
         reminders, others = await asyncio.gather(
