@@ -101,6 +101,9 @@ class Command(NamedTuple):
 
 _HEAD: Final = struct.Struct("<BBHIQQ")  # version, operation, flags, and fields that only a Quorate cluster needs
 _ACQUIRE: Final = struct.Struct("<QQIIB")
+_TWO_BYTES: Final = struct.Struct("<BB")
+_NUMBERS: Final = {2: struct.Struct("<H"), 4: struct.Struct("<I"), 8: struct.Struct("<Q")}  # by their size
+_OPERATIONS: Final = {operation.value: operation for operation in Operation}  # faster than calling the class
 
 
 class _Reader:
@@ -116,14 +119,15 @@ class _Reader:
         return numbers
 
     def number(self, size: int) -> int:
+        number: int = _NUMBERS[size].unpack_from(self._data, self._at)[0]
         self._at += size
-        return int.from_bytes(self._data[self._at - size : self._at], "little")
+        return number
 
     def bytes(self, size: int = 2) -> bytes:
         """Read a length of ``size`` bytes, and then as many bytes."""
-        length = self.number(size)
-        self._at += length
-        return self._data[self._at - length : self._at]
+        start = self._at + size
+        self._at = start + _NUMBERS[size].unpack_from(self._data, self._at)[0]
+        return self._data[start : self._at]
 
 
 def decode(data: bytes) -> Command:
@@ -170,13 +174,22 @@ def _transaction(reader: _Reader, fence: tuple[bytes, int] | None) -> Command:
         Operation.TRANSACTION,
         fence,
         compares=tuple(_compare(reader) for _ in range(compares)),
-        then=tuple(_part(reader, Operation(reader.number(1)), bool(reader.number(1))) for _ in range(then)),
-        otherwise=tuple(_part(reader, Operation(reader.number(1)), bool(reader.number(1))) for _ in range(otherwise)),
+        then=_branch(reader, then),
+        otherwise=_branch(reader, otherwise),
     )
 
 
+def _branch(reader: _Reader, count: int) -> tuple[Part, ...]:
+    parts = []
+    for _ in range(count):
+        code, owned = reader.numbers(_TWO_BYTES)
+        parts.append(_part(reader, _OPERATIONS[code], bool(owned)))
+    return tuple(parts)
+
+
 def _compare(reader: _Reader) -> Compare:
-    target, relation = _TARGETS[reader.number(1)], _RELATIONS[reader.number(1)]
+    target_code, relation_code = reader.numbers(_TWO_BYTES)
+    target, relation = _TARGETS[target_code], _RELATIONS[relation_code]
     return Compare(reader.bytes(), target, relation, reader.bytes(4) if target == "value" else reader.number(8))
 
 

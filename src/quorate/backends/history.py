@@ -11,10 +11,10 @@ reports only the latest state.
 from __future__ import annotations
 
 import itertools
+import operator
 import time
 from collections import deque
 from collections.abc import Callable, Sequence
-from dataclasses import replace
 from typing import Final, final
 
 from quorate.backends.entries import entries_of, events_between
@@ -28,7 +28,11 @@ from quorate.store.views import EventKind, WatchEvent
 __all__ = ["Change", "Floor", "Mirror", "key_events", "permit_events"]
 
 EVENTS_MAX: Final = 10_000
-"""The maximum number of events that a mirror keeps."""
+"""How many events a mirror keeps.
+
+Until a request has passed them, it keeps one more for each key of its range. Otherwise each burst of changes would make
+a watcher of a large range read all of it again.
+"""
 
 MakeEvents = Callable[[dict[bytes, KeyRow], dict[bytes, KeyRow], int], list[WatchEvent]]
 """Returns the events between two states. The last argument is the revision of the second state."""
@@ -46,13 +50,10 @@ def key_events(before: dict[bytes, KeyRow], after: dict[bytes, KeyRow], revision
         old = before.get(key)
         if old is None or old.mod_revision != row.mod_revision:
             events.append(_event(EventKind.PUT, row, row.mod_revision))
-    events.sort(key=lambda event: event.revision)
-    return [
-        event
-        if at + 1 == len(events) or events[at + 1].revision != event.revision
-        else replace(event, last_of_revision=False)
-        for at, event in enumerate(events)
-    ]
+    events.sort(key=operator.attrgetter("revision"))
+    for event, following in itertools.pairwise(events):
+        event.last_of_revision = event.revision != following.revision
+    return events
 
 
 def _event(kind: EventKind, row: KeyRow, revision: int) -> WatchEvent:
@@ -120,6 +121,7 @@ class Mirror:
         with self._turn.taken():
             self.asked_at = time.monotonic()
             self._highest_after = max(self._highest_after, after)
+            self._drop_old_events()
             events = self._events_after(after)
             if events is not None:
                 reply.set(events)
@@ -214,10 +216,14 @@ class Mirror:
 
     def _record(self, before: dict[bytes, KeyRow], after: dict[bytes, KeyRow], revision: int) -> None:
         self._events += self._make_events(before, after, max(revision, self._revision))
-        while len(self._events) > EVENTS_MAX:
-            self._since = max(self._since, self._events.popleft().revision)
+
+    def _drop_old_events(self) -> None:
+        events, unread_max = self._events, EVENTS_MAX + len(self._rows)
+        while len(events) > EVENTS_MAX and (len(events) > unread_max or events[0].revision <= self._highest_after):
+            self._since = max(self._since, events.popleft().revision)
 
     def _answer(self) -> None:
+        self._drop_old_events()
         waiting, self._waiting = self._waiting, []
         for after, reply in waiting:
             events = self._events_after(after)

@@ -30,7 +30,7 @@ TABLES: Final = ("quorate_kv_head", "quorate_kv_rows", "quorate_kv_history", "qu
 HISTORY_BYTES: Final = 16 << 20
 """The size limit of the history. Each change counts with its key, its old value, its new value and 200 more bytes."""
 
-ROUTINES_VERSION: Final = 2
+ROUTINES_VERSION: Final = 3
 """The version of the SQL routines. Each version keeps the signatures and results of the earlier ones.
 
 A database that reports no version has version 1.
@@ -107,7 +107,7 @@ _CHECK_HEAD: Final = """SELECT * INTO _head FROM {schema}.quorate_kv_head h WHER
         RAISE 'it was restarted or replaced' USING ERRCODE = 'QR003';
     END IF;"""
 
-# Commits, and then sends the notification that `quorate_kv_apply` has prepared. The lock timeout is switched off for
+# Commits, and then sends the notification that `_FINISH_REVISION` has prepared. The lock timeout is switched off for
 # that, because an error after the commit would look like a rollback.
 _COMMIT_AND_NOTIFY: Final = """_news := current_setting('quorate.news', true);
     COMMIT;
@@ -115,6 +115,28 @@ _COMMIT_AND_NOTIFY: Final = """_news := current_setting('quorate.news', true);
         PERFORM set_config('lock_timeout', '0', true), set_config('synchronous_commit', 'off', true),
             pg_notify(split_part(_news, '/', 1), split_part(_news, '/', 2));
         COMMIT;
+    END IF;"""
+
+# Follows the changes of `_revision`, which have taken the history from `_before` to `_total` bytes. It cuts the
+# history, and prepares the notification with `_hint`.
+_FINISH_REVISION: Final = """IF _total = _before THEN
+        INSERT INTO {schema}.quorate_kv_history VALUES (_revision, _total);
+    ELSIF _total * 64 / _head.history_bytes > _before * 64 / _head.history_bytes THEN
+        -- The lower bounds skip the rows that vacuum has not removed yet.
+        SELECT revision - 1 INTO _oldest FROM {schema}.quorate_kv_history
+        WHERE revision > _head.oldest AND total_bytes > _total - _head.history_bytes ORDER BY revision LIMIT 1;
+        IF _oldest > _head.oldest THEN
+            DELETE FROM {schema}.quorate_kv_history WHERE revision BETWEEN _head.oldest AND _oldest;
+            UPDATE {schema}.quorate_kv_head SET oldest = _oldest WHERE version = 1;
+        END IF;
+    END IF;
+    -- A listener that stops reading lets the queue grow, and a full queue would refuse commits. Watches also poll.
+    IF _hint IS NOT NULL AND pg_notification_queue_usage() < 0.1 THEN
+        IF current_setting('synchronous_standby_names') = '' THEN
+            PERFORM pg_notify(_head.channel, _revision || ' ' || _hint);
+        ELSE
+            PERFORM set_config('quorate.news', _head.channel || '/' || _revision || ' ' || _hint, true);
+        END IF;
     END IF;"""
 
 _ERAS: Final = """
@@ -242,40 +264,33 @@ BEGIN
     RETURN NEXT;
 END $$;
 
--- Returns about a megabyte of the changes of ranges after a revision, in whole revisions. In the last row, `created` is
--- the oldest revision after which the history is complete, and `version` the current revision.
+-- Returns the changes of ranges in about a megabyte of the history after a revision, in whole revisions. In the last
+-- row, `created` is the oldest revision after which the history is complete, and `version` the current revision.
 CREATE FUNCTION {schema}.quorate_kv_changes(_run text, _seen bigint, _after bigint, _starts bytea[], _ends bytea[])
 {reads}
-    _change {schema}.quorate_kv_history;
-    _bytes bigint := 0;
+    _page_end bigint;
     _complete bigint;
 BEGIN
     {check}
-    FOR _change IN
-        SELECT * FROM {schema}.quorate_kv_history l WHERE l.revision > greatest(_after, _head.oldest)
-            AND EXISTS (SELECT FROM unnest(_starts, _ends) s (low, high) WHERE l.key >= low AND l.key < high OFFSET 0)
-        ORDER BY l.revision, l.total_bytes
-    LOOP
-        IF _bytes > 1000000 AND _change.revision > modified THEN
-            _complete := modified;
-            EXIT;
-        END IF;
-        modified := _change.revision;
-        key := _change.key;
-        IF _change.value IS NOT NULL THEN
-            value := _change.value;
-            created := _change.created;
-            version := _change.version;
-            session := _change.session;
-        ELSE
-            value := _change.old_value;
-            created := 0;
-            version := 0;
-            session := _change.old_session;
-        END IF;
-        _bytes := _bytes + 50 + length(key) + length(value);
-        RETURN NEXT;
-    END LOOP;
+    _after := greatest(_after, _head.oldest);
+    IF _revision - 1 > _after THEN
+        SELECT l.total_bytes + 1000000 INTO _page_end FROM {schema}.quorate_kv_history l WHERE l.revision > _after
+        ORDER BY l.revision, l.total_bytes LIMIT 1;
+    END IF;
+    IF _total > _page_end THEN
+        SELECT l.revision INTO _complete FROM {schema}.quorate_kv_history l
+        WHERE l.revision > _after AND l.total_bytes > _page_end ORDER BY l.revision LIMIT 1;
+    END IF;
+    RETURN QUERY SELECT l.revision, l.key, coalesce(l.value, l.old_value),
+        CASE WHEN l.value IS NULL THEN 0 ELSE l.created END, CASE WHEN l.value IS NULL THEN 0 ELSE l.version END,
+        CASE WHEN l.value IS NULL THEN l.old_session ELSE l.session END
+    FROM {schema}.quorate_kv_history l
+    WHERE l.revision > _after AND l.revision <= coalesce(_complete, _revision)
+        AND l.key >= ANY (_starts) AND l.key < ANY (_ends) AND (
+            cardinality(_starts) = 1
+            OR EXISTS (SELECT FROM unnest(_starts, _ends) s (low, high) WHERE l.key >= low AND l.key < high OFFSET 0)
+        )
+    ORDER BY l.revision, l.total_bytes;
     RETURN QUERY SELECT coalesce(_complete, _revision), NULL::bytea, NULL::bytea, _head.oldest, _revision, 0::bigint;
 END $$;
 """
@@ -295,48 +310,62 @@ DECLARE
     _numbers bigint[] := '{}';
     _before bigint := _total;
     _oldest bigint;
+    _is_bulk boolean := cardinality(_keys) > 8;  -- one statement for all keys takes longer to start
 BEGIN
-    FOR _at IN 1 .. cardinality(_keys) LOOP
-        _value := _values[_at];
-        SELECT r.ctid AS place, r.* INTO _old FROM {schema}.quorate_kv_rows r WHERE r.key = _keys[_at];
-        _created := coalesce(_old.created, _revision);
-        _version := coalesce(_old.version, 0) + 1;
-        _numbers := _numbers || _created || _version;
-        IF NOT FOUND THEN
-            CONTINUE WHEN _value IS NULL;
-            INSERT INTO {schema}.quorate_kv_rows VALUES (_keys[_at], _value, _revision, _revision, 1, _owners[_at]);
-        ELSIF _value IS NULL THEN
-            DELETE FROM {schema}.quorate_kv_rows WHERE ctid = _old.place;
-        ELSE
-            UPDATE {schema}.quorate_kv_rows
-            SET value = _value, modified = _revision, version = _version, session = _owners[_at]
-            WHERE ctid = _old.place;
-        END IF;
-        _total := _total + 200 + length(_keys[_at]) + coalesce(length(_value), 0) + coalesce(length(_old.value), 0);
-        INSERT INTO {schema}.quorate_kv_history VALUES (
-            _revision, _total, _keys[_at], _value, _created, _version, _owners[_at], _old.value, _old.modified,
-            _old.session
-        );
-    END LOOP;
-    IF _total = _before THEN
-        INSERT INTO {schema}.quorate_kv_history VALUES (_revision, _total);
-    ELSIF _total * 64 / _head.history_bytes > _before * 64 / _head.history_bytes THEN
-        -- The lower bounds skip the rows that vacuum has not removed yet.
-        SELECT revision - 1 INTO _oldest FROM {schema}.quorate_kv_history
-        WHERE revision > _head.oldest AND total_bytes > _total - _head.history_bytes ORDER BY revision LIMIT 1;
-        IF _oldest > _head.oldest THEN
-            DELETE FROM {schema}.quorate_kv_history WHERE revision BETWEEN _head.oldest AND _oldest;
-            UPDATE {schema}.quorate_kv_head SET oldest = _oldest WHERE version = 1;
-        END IF;
+    IF _is_bulk THEN  -- and it can change a row only once
+        _is_bulk := cardinality(_keys) = (SELECT count(DISTINCT key) FROM unnest(_keys) key);
     END IF;
-    -- A listener that stops reading lets the queue grow, and a full queue would refuse commits. Watches also poll.
-    IF _hint IS NOT NULL AND pg_notification_queue_usage() < 0.1 THEN
-        IF current_setting('synchronous_standby_names') = '' THEN
-            PERFORM pg_notify(_head.channel, _revision || ' ' || _hint);
-        ELSE
-            PERFORM set_config('quorate.news', _head.channel || '/' || _revision || ' ' || _hint, true);
-        END IF;
+    IF _is_bulk THEN
+        WITH writes AS MATERIALIZED (
+            SELECT w.*, r.place, r.value AS old_value, r.modified AS old_modified, r.session AS old_session,
+                coalesce(r.created, _revision) AS created, coalesce(r.version, 0) + 1 AS version
+            FROM unnest(_keys, _values, _owners) WITH ORDINALITY w (key, value, session, n) LEFT JOIN LATERAL (
+                SELECT r.ctid AS place, r.* FROM {schema}.quorate_kv_rows r WHERE r.key = w.key LIMIT 1
+            ) r ON true
+        ), inserted AS (
+            INSERT INTO {schema}.quorate_kv_rows SELECT key, value, created, _revision, version, session FROM writes
+            WHERE place IS NULL AND value IS NOT NULL
+        ), updated AS (  -- a join might be planned as a scan of the table
+            INSERT INTO {schema}.quorate_kv_rows SELECT key, value, created, _revision, version, session FROM writes
+            WHERE place IS NOT NULL AND value IS NOT NULL ON CONFLICT (key) DO UPDATE
+            SET value = excluded.value, modified = _revision, version = excluded.version, session = excluded.session
+        ), deleted AS (
+            DELETE FROM {schema}.quorate_kv_rows WHERE ctid = ANY (ARRAY(SELECT place FROM writes WHERE value IS NULL))
+        ), recorded AS (
+            INSERT INTO {schema}.quorate_kv_history SELECT _revision, _before + sum(
+                200 + length(key) + coalesce(length(value), 0) + coalesce(length(old_value), 0)
+            ) OVER (ORDER BY n), key, value, created, version, session, old_value, old_modified, old_session
+            FROM writes WHERE place IS NOT NULL OR value IS NOT NULL RETURNING total_bytes
+        )
+        SELECT coalesce(max(total_bytes), _before), ARRAY(
+            SELECT unnest(ARRAY(SELECT ARRAY[created, version] FROM writes ORDER BY n))
+        ) INTO _total, _numbers FROM recorded;
+    ELSE
+        FOR _at IN 1 .. cardinality(_keys) LOOP
+            _value := _values[_at];
+            SELECT r.ctid AS place, r.* INTO _old FROM {schema}.quorate_kv_rows r WHERE r.key = _keys[_at];
+            _created := coalesce(_old.created, _revision);
+            _version := coalesce(_old.version, 0) + 1;
+            _numbers[2 * _at - 1] := _created;
+            _numbers[2 * _at] := _version;
+            IF NOT FOUND THEN
+                CONTINUE WHEN _value IS NULL;
+                INSERT INTO {schema}.quorate_kv_rows VALUES (_keys[_at], _value, _revision, _revision, 1, _owners[_at]);
+            ELSIF _value IS NULL THEN
+                DELETE FROM {schema}.quorate_kv_rows WHERE ctid = _old.place;
+            ELSE
+                UPDATE {schema}.quorate_kv_rows
+                SET value = _value, modified = _revision, version = _version, session = _owners[_at]
+                WHERE ctid = _old.place;
+            END IF;
+            _total := _total + 200 + length(_keys[_at]) + coalesce(length(_value), 0) + coalesce(length(_old.value), 0);
+            INSERT INTO {schema}.quorate_kv_history VALUES (
+                _revision, _total, _keys[_at], _value, _created, _version, _owners[_at], _old.value, _old.modified,
+                _old.session
+            );
+        END LOOP;
     END IF;
+    {finish_revision}
     RETURN _numbers;
 END $$;
 
@@ -441,7 +470,7 @@ BEGIN
         WHERE session = ANY (_own);
     END IF;
     _sessions := ARRAY(
-        SELECT ARRAY[session, renewals, ttl_ms, (abs(extract(epoch FROM now() - renewed_at)) * 1000 > ttl_ms)::integer]
+        SELECT ARRAY[session, renewals, ttl_ms, (abs(date_part('epoch', now() - renewed_at)) * 1000 > ttl_ms)::integer]
         FROM {schema}.quorate_kv_sessions ORDER BY session
     );
     COMMIT;
@@ -453,14 +482,24 @@ CREATE FUNCTION {schema}.quorate_kv_remove(
 DECLARE
     _head {schema}.quorate_kv_head;
     _total bigint;
-    _keys bytea[];
+    _before bigint;
+    _oldest bigint;
+    _hint text := '';
 BEGIN
     {check_locked}
     DELETE FROM {schema}.quorate_kv_sessions WHERE session = _session AND renewals = coalesce(_renewals, renewals);
     IF FOUND THEN
-        _keys := ARRAY(SELECT key FROM {schema}.quorate_kv_rows WHERE session = _session AND session <> 0);
         _revision := _revision + 1;
-        PERFORM {schema}.quorate_kv_apply(_head, _revision, _total, _keys, NULL, NULL, '');
+        _before := _total;
+        WITH deleted AS (
+            DELETE FROM {schema}.quorate_kv_rows WHERE session = _session AND session <> 0 RETURNING *
+        ), recorded AS (
+            INSERT INTO {schema}.quorate_kv_history
+            SELECT _revision, _before + sum(200 + length(key) + length(value)) OVER (ROWS UNBOUNDED PRECEDING), key,
+                NULL, created, version + 1, NULL, value, modified, session
+            FROM deleted RETURNING total_bytes
+        ) SELECT coalesce(max(total_bytes), _before) INTO _total FROM recorded;
+        {finish_revision}
     END IF;
 END $$;
 
@@ -522,6 +561,7 @@ def create_statement(max_lease: float) -> str:
         ("{check}", _CHECK_HEAD.replace("{lock}", "")),
         ("{check_locked}", _CHECK_HEAD.replace("{lock}", "FOR UPDATE OF h")),
         ("{commit_and_notify}", _COMMIT_AND_NOTIFY),
+        ("{finish_revision}", _FINISH_REVISION),
         ("{routines_version}", str(ROUTINES_VERSION)),
         ("{run}", _RUN),
         ("{database}", _DATABASE),
