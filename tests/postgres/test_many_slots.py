@@ -2,6 +2,7 @@
 
 import asyncio
 import math
+import time
 
 import pytest
 
@@ -51,5 +52,20 @@ def test_first_due_times_are_found_across_components(postgres):
             postgres.sql("UPDATE many_checks.quorate_apps SET cluster = 'other'")
             with pytest.raises(ConfigError, match="another cluster"):
                 await store.first_due(SLOT_IDS)
+
+    asyncio.run(main())
+
+
+def test_purges_of_many_components_share_one_statement(postgres):
+    writes, tomorrow = "SELECT max(number) - 1 FROM many_purges.quorate_writers", time.time() + 86_400
+
+    async def main():
+        async with bare_store(postgres.store_url("many_purges")) as store:
+            await asyncio.gather(*(store.purge(tomorrow + number / 100) for number in range(100)))
+            assert postgres.sql(writes) == "1"
+            await store.take(("task", 1), 1)
+            await store.commit(Commit(Address("task", 1, b"key"), 1, 0, b""))
+            await store.purge(tomorrow + 1)
+            assert postgres.sql("SELECT count(*) FROM many_purges.quorate_heads") == "0"
 
     asyncio.run(main())

@@ -63,6 +63,8 @@ TAKE_BYTES: Final = 1024
 """What a slot counts for in a group of takes. This ends a group at about 1,024 slots, which it keeps locked."""
 DUE_PAGE_ROWS: Final = 250
 PURGE_ROWS: Final = 1000
+PURGE_SECONDS: Final = 60.0
+"""Each component asks for a purge, but one covers the whole app. So it is not repeated within this time."""
 _NO_EPOCH: Final = -1
 """A value below every stored epoch."""
 _HEAD_ARRAYS: Final = ("text", "text", "bytea", "bigint", "bigint", "bigint", "")
@@ -86,6 +88,8 @@ class PostgresStore:
         self._database = database
         self._upkeep_lock = asyncio.Lock()
         """Serializes seals and purges, which share a lane."""
+        self._purged_at = -math.inf
+        """The ``now`` of the last purge, unless this store has left a tombstone since."""
         self._takes: Batcher[Mapping[SlotId, int], set[SlotId]] = Batcher(self._take_group)
         self._loads: Batcher[_Columns, tuple[int, bytes]] = Batcher(self._load_group)
         self._gets: Batcher[_Columns, Entry | None] = Batcher(self._get_group)
@@ -248,10 +252,16 @@ class PostgresStore:
     async def purge(self, now: float) -> None:
         """Delete the tombstones that are an hour old at ``now``. Each still names its key, and may never see a
         commit."""
-        deleted = PURGE_ROWS
-        while deleted == PURGE_ROWS:
-            async with self._upkeep_lock:
-                deleted = await self.continuity.write("purge", "upkeep", lambda: (now, PURGE_ROWS))
+        if 0 <= now - self._purged_at < PURGE_SECONDS:
+            return
+        self._purged_at, deleted = now, PURGE_ROWS
+        try:
+            while deleted == PURGE_ROWS:
+                async with self._upkeep_lock:
+                    deleted = await self.continuity.write("purge", "upkeep", lambda: (now, PURGE_ROWS))
+        except BaseException:
+            self._purged_at = -math.inf
+            raise
 
     def commit(self, commit: Commit) -> asyncio.Future[int]:
         """See :class:`StateStore`."""
@@ -308,6 +318,8 @@ class PostgresStore:
             return text_array(components), text_array(slots), bytea_array(keys), *numbers, values, *entry_columns
 
         accepted = await self.continuity.write("commit", lane, arguments, _HEAD_ARRAYS + entry_arrays)
+        if b"" in values:
+            self._purged_at = -math.inf  # a test's clock may be hours ahead of the time of this tombstone
         for index, is_accepted in zip(indexes, accepted, strict=True):
             if not is_accepted:
                 results[index] = Moved("the slot has another owner, or the key has another version")
