@@ -290,7 +290,7 @@ async def idle(server: PostgresServer, options: argparse.Namespace) -> None:
             for _ in range(min(4, options.workers - started)):
                 stack.enter_context(worker(url))
             await placed(url, min(started + 4, options.workers))
-        await asyncio.sleep(35)  # spare connections are closed after 30 seconds
+        await asyncio.sleep(10)  # spare connections are closed within four seconds
         count, before, since = int(server.sql(transactions)), processor_seconds(server), time.monotonic()
         await asyncio.sleep(20)
         share = (processor_seconds(server) - before) / (seconds := time.monotonic() - since)

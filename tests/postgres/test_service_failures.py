@@ -62,7 +62,8 @@ def test_outage_longer_than_every_lease_ends_them_and_heals(postgres, alone):
 
 def test_sighting_from_before_a_restart_ends_no_session(postgres, alone):
     with connect(alone) as dead, connect(alone) as observer:
-        dead.put("owned", b"", session=dead.session(ttl=2))
+        session = dead.session(ttl=2)  # it would end if nothing referred to it
+        dead.put("owned", b"", session=session)
         vanish(dead)
         assert observer.get("owned")
         until(lambda: observer._core.backend.service._supervisor._sightings)

@@ -10,6 +10,7 @@ from postgres.ledger import KEYS, PATIENCE, command, deposit, eventually, make_a
 from postgres.proxy import Firewall
 from postgres.setups import limited_role, role_of, silent_host
 from postgres.test_conformance import bare_store
+from postgres.test_shared_server import locked, wait
 from quorate.app.state.store import Address
 from quorate.errors import AccessDenied, Unreachable
 
@@ -71,20 +72,29 @@ def test_plain_calls_succeed_after_a_firewall_has_dropped_idle_connections(postg
     asyncio.run(main())
 
 
-def test_plain_calls_share_the_connections_that_the_role_may_have(url, request, caplog):
+def test_plain_calls_share_the_connections_that_the_role_may_have(postgres, url, request, caplog):
     async def use(key):
         return [await account(f"{key} {number}").add(1) for number in range(10)]
 
     async def main():
-        async with limited_role(request.getfixturevalue) as (store, _), app.run(url, store=store, ttl=PATIENCE):
-            assert await asyncio.gather(*map(use, range(40))) == [[1] * 10] * 40
+        async with (
+            limited_role(request.getfixturevalue) as (store, _),
+            app.run(url, store=store, ttl=PATIENCE) as running,
+        ):
+            async with locked(postgres, f"{role_of(store)}.quorate_version"):  # the pool grows only if statements wait
+                calls = asyncio.gather(*map(use, range(40)))
+                reads = asyncio.gather(*(running.store.keys("Account", b"", 1) for _ in range(3)))
+                await wait(lambda: "allows fewer" in caplog.text)
+            await reads
+            assert await calls == [[1] * 10] * 40
 
     asyncio.run(main())
     [warning] = [record.message for record in caplog.records if record.levelno >= logging.WARNING]
     assert "allows fewer than 4 connections" in warning
 
 
-def test_role_without_any_connection_is_an_outage(postgres, url):
+def test_role_without_any_connection_is_an_outage(postgres, url, monkeypatch):
+    monkeypatch.setattr("quorate.postgres.pool.SERVER_FULL_PAUSES", (0.01,))
     store = postgres.limited_url()
     postgres.sql(f"ALTER ROLE {role_of(store)} CONNECTION LIMIT 0")
     with pytest.raises(Unreachable, match="too many connections for role"):

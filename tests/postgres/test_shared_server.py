@@ -44,15 +44,24 @@ async def wait(condition):
     return await asyncio.to_thread(until, condition)
 
 
+async def backends_of_two_connections(database):
+    connections = [await database.pool.acquire() for _ in range(2)]
+    for connection in connections:
+        database.pool.release(connection, is_reusable=True)
+    return {connection.driver.get_server_pid() for connection in connections}
+
+
 # A full server
 
 
 @pytest.mark.parametrize("refusal", ["CONNECTION LIMIT 0", "PASSWORD 'rotated'"])
 @pytest.mark.parametrize("how", ["canceled", "refused", "hung up"])
-def test_failed_statement_costs_no_connection_that_cannot_be_replaced(postgres, alone, refusal, how):
+def test_failed_statement_costs_no_connection_that_cannot_be_replaced(postgres, alone, refusal, how, monkeypatch):
+    monkeypatch.setattr("quorate.postgres.pool.SHRINK_SECONDS", 600.0)
+
     async def main():
         with contextlib.closing(Database(parse_url(alone))) as database:
-            before = {rows[0][0] for rows in await asyncio.gather(*(database.fetch(BACKEND) for _ in range(2)))}
+            before = await backends_of_two_connections(database)
             postgres.sql(f"ALTER ROLE {role_of(alone)} {refusal}")
             query = "DO $$ BEGIN RAISE lock_not_available; END $$" if how == "refused" else "SELECT pg_sleep(5)"
             await database.fetch("SELECT")
@@ -67,10 +76,10 @@ def test_failed_statement_costs_no_connection_that_cannot_be_replaced(postgres, 
 def test_connections_are_replaced_after_a_failure_if_the_server_has_room(alone):
     async def main():
         with contextlib.closing(Database(parse_url(alone))) as database:
-            before = {rows[0][0] for rows in await asyncio.gather(*(database.fetch(BACKEND) for _ in range(2)))}
+            before = await backends_of_two_connections(database)
             with pytest.raises(Unreachable):
                 await database.fetch("SELECT pg_sleep(5)", timeout=0.1)
-            after = {rows[0][0] for rows in await asyncio.gather(*(database.fetch(BACKEND) for _ in range(2)))}
+            after = await backends_of_two_connections(database)
             assert before.isdisjoint(after)
 
     asyncio.run(main())
@@ -167,6 +176,7 @@ async def use_store(url, key):
         assert await store.keys("Cart", b"", 5)
         assert await store.entries("Cart", "reminder", None, None, 5)
         assert [due async for due in store.due(("Cart", 1), 2.0)]
+        assert await store.slots_without_due([("Cart", 1), ("Cart", 2)]) == {("Cart", 2)}
         assert await store.search(everything, 5, False)
         assert await store.count(everything)
         assert [page async for page in store.dump()]
@@ -185,7 +195,8 @@ def use_service(url):
 def test_no_statement_reads_the_empty_pages_that_a_long_transaction_has_left(postgres, alone):
     schema = role_of(alone)
     with connect(alone) as dead:
-        dead.put("owned", b"", session=dead.session(ttl=60))
+        session = dead.session(ttl=60)  # it would end if nothing referred to it
+        dead.put("owned", b"", session=session)
         vanish(dead)
     asyncio.run(use_store(alone, b"before"))
     postgres.sql(f"UPDATE {schema}.quorate_kv_head SET history_bytes = 64000")

@@ -71,12 +71,11 @@ class Database:
     def __init__(self, url: DatabaseUrl, role: str = "store") -> None:
         self.url: Final = url
         self._subject = f"the {role} {url.shown}"
-        self._pool = Pool(url)
-        self.close_idle: Final = self._pool.close_idle
+        self.pool: Final = Pool(url)
 
     def close(self) -> None:
         """Close idle connections now, and the others when their statements end."""
-        self._pool.close()
+        self.pool.close()
 
     def expand(self, query: str) -> str:
         """Return a statement as the server gets it."""
@@ -103,7 +102,7 @@ class Database:
         If the pool has more than one connection, it reserves one for statements with ``is_urgent``.
         """
         try:
-            connection = await self._pool.acquire(is_urgent=is_urgent)
+            connection = await self.pool.acquire(is_urgent=is_urgent)
         except Exception as error:
             raise self._translate_connect_error(error) from None
         deadline = time.monotonic() + min(self.url.timeout, timeout or self.url.timeout)
@@ -135,11 +134,11 @@ class Database:
                 return rows
         finally:
             connection.is_unconfirmed = False
-            self._pool.release(connection, is_reusable=is_reusable)
+            self.pool.release(connection, is_reusable=is_reusable)
             if is_read_only:
-                self._pool.close_idle()  # the idle connections go to the same read-only server
+                self.pool.close_idle()  # the idle connections go to the same read-only server
             elif is_suspect:
-                self._pool.suspect_idle()
+                self.pool.suspect_idle()
         raise self._outage_error("its synchronous standby does not confirm commits", is_commit)
 
     async def _prepare(self, connection: PooledConnection, query: str, deadline: float) -> Any:

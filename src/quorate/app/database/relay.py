@@ -154,6 +154,8 @@ class Databases:
             else:
                 waiting.count, waiting.age = waiting.count + table_backlog.count, max(waiting.age, table_backlog.age)
                 waiting.is_partial |= table_backlog.is_partial
+            if name in self._threads and name not in self.relays:
+                self._threads[name].submit(pool.release)  # or else Django would keep a connection in every worker
 
     async def needs_mark(self, mark: StepMark) -> bool:
         """Ask a run whether it still needs a step's row in ``quorate_marks``.

@@ -29,7 +29,7 @@ from quorate.postgres.url import DatabaseUrl
 __all__ = ["Head", "StatementChannel"]
 
 CONNECTIONS: Final = 3
-"""The most connections that a client uses for statements. One of them is kept free for renewing sessions."""
+"""The most connections that a client has. If it has several, one is kept free for renewing sessions."""
 STATEMENT_SECONDS: Final = 6.0
 """The minimum timeout of a statement. It applies if the URL's ``timeout``, which also limits calls, is shorter.
 
@@ -106,11 +106,13 @@ class StatementChannel:
         *,
         is_commit: bool = False,
         urgent_seconds: float | None = None,
+        is_renewal: bool = False,
     ) -> list[Any]:
         """Return the rows of a routine. ``arguments`` is called when the run is known, and may raise.
 
-        With ``urgent_seconds`` as its time limit, the statement does not wait for its turn. A commit is never canceled,
-        because other clients would then see it before a synchronous standby has it.
+        With ``urgent_seconds`` as its time limit, the statement does not wait behind the queue of requests. With
+        ``is_renewal``, it also gets a connection of its own if necessary. A commit is never canceled, because other
+        clients would then see it before a synchronous standby has it.
         """
         for _ in range(SERVER_CHANGES_MAX):
             if not self._is_attached:
@@ -122,7 +124,7 @@ class StatementChannel:
                 try:
                     rows = await self.database.fetch(
                         query, *values, is_commit=is_commit, timeout=urgent_seconds, may_cancel=not is_commit,
-                        is_urgent=urgent_seconds is not None,
+                        is_urgent=is_renewal,
                     )  # fmt: skip
                 except (Unreachable, Indeterminate, ConfigError) as error:
                     if head is self.head:

@@ -50,8 +50,6 @@ POLLS_PER_SECOND: Final = 50
 PAUSE_SECONDS: Final = 0.1
 REFUSAL_SECONDS: Final = 1.0
 """The pause after an error that is not an outage, such as a wrong password."""
-IDLE_SECONDS: Final = 30.0
-"""How long a connection stays open without a statement."""
 
 _OPEN: Final = "CALL {schema}.quorate_kv_open($1, $2, $3, $4, $5, NULL, NULL)"
 _RENEW: Final = "CALL {schema}.quorate_kv_renew($1, $2, $3, NULL, NULL)"
@@ -232,7 +230,10 @@ class LeaseSupervisor:
             return ([lease.id for lease in renewed],)
 
         shortest = min((lease.ttl for lease in self._leases), default=math.inf)
-        [(_, rows)] = await self._channel.fetch(_RENEW, arguments, urgent_seconds=max(shortest * SILENCE_SHARE, 1.0))
+        has_session = any(lease.id for lease in self._leases)
+        [(_, rows)] = await self._channel.fetch(
+            _RENEW, arguments, urgent_seconds=max(shortest * SILENCE_SHARE, 1.0), is_renewal=has_session
+        )
         now, answered = time.monotonic(), lease_clock()
         sessions = {session: (renewals, ttl_ms) for session, renewals, ttl_ms, _ in rows}
         self._overdue = {session for session, _, _, is_overdue in rows if is_overdue}
@@ -245,7 +246,6 @@ class LeaseSupervisor:
                 self._lose(lease)
         self._report(is_connected=True)
         self._on_contact()
-        self._channel.database.close_idle(IDLE_SECONDS)
         self._abandoned.intersection_update(sessions)
         self._update_sightings(sessions, now)
         expiries = [sighting.expires for sighting in self._sightings.values()] if self._may_tidy else []

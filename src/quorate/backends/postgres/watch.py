@@ -1,7 +1,8 @@
 """The watches of a client. One task reads the history for all of them, so they miss nothing.
 
-A notification only says when to read. It has a revision, and the lowest and the highest key that changed. Until one
-has arrived, as behind PgBouncer, the task polls. The supervisor's rounds wake it too, in case notifications stop.
+A notification only says when to read. It has a revision, and the lowest and the highest key that changed. The client
+listens on one of the connections that run its statements. If it cannot listen, as behind PgBouncer, the task polls. The
+supervisor's rounds wake it too, in case notifications stop, or wait behind a slow statement.
 
 Only the thread of the client's loop uses this file.
 """
@@ -23,7 +24,8 @@ from quorate.backends.service import Feed, KeyRow
 from quorate.client.waiting import wait_for
 from quorate.errors import Indeterminate, QuorateError, Unreachable
 from quorate.limits import KEY_BYTES_MAX
-from quorate.postgres.pool import Pool
+from quorate.postgres.driver import asyncpg
+from quorate.postgres.pool import PooledConnection
 
 __all__ = ["NO_END", "Watch", "Watcher", "hint_of", "row_of"]
 
@@ -32,7 +34,7 @@ NO_END: Final = b"\xff" * (KEY_BYTES_MAX + 1)
 POLL_SECONDS: Final = (0.005, 0.25)
 """Without notifications: the pause after a change, and the longest one, to which it grows while nothing changes."""
 LISTENER_SECONDS: Final = 5.0
-"""How often the listening connection is tested."""
+"""The time limit of an attempt to listen, and the pause after one has failed."""
 HINT_BYTES: Final = 1000
 """The length of a key in a notification, which may have 8,000 bytes."""
 
@@ -45,7 +47,7 @@ _log = logging.getLogger("quorate.backends")
 def row_of(record: Any) -> KeyRow:
     """Convert a row of the routines that read."""
     modified, key, value, created, version, session = record
-    return KeyRow(key, value, created, modified, version, session)
+    return tuple.__new__(KeyRow, (key, value, created, modified, version, session, None))  # twice as fast as KeyRow()
 
 
 def hint_of(keys: Sequence[bytes]) -> str | None:
@@ -79,6 +81,7 @@ class Watcher:
         self._wake = asyncio.Event()
         self._listen_again = asyncio.Event()
         self._is_started = False
+        self._listener: PooledConnection | None = None
         self._is_notified = False
         """Whether notifications are known to arrive."""
 
@@ -134,7 +137,9 @@ class Watcher:
         shortest, longest = POLL_SECONDS
         pause = shortest
         while True:
-            await wait_until_set(self._wake, None if self._is_notified or not self._watches else pause)
+            # A listener that has had no notification yet polls only shortly after a change.
+            can_wait = self._is_notified or (self._listener is not None and pause == longest)
+            await wait_until_set(self._wake, None if can_wait or not self._watches else pause)
             try:
                 has_news = any([await self._read_state(watch) for watch in list(self._watches) if not watch.has_state])
                 has_news |= await self._read_changes()
@@ -194,40 +199,47 @@ class Watcher:
     # Listening
 
     async def _listen(self) -> None:
-        pool = Pool(dataclasses.replace(self._channel.url, connections=1))
         while True:
             self._listen_again.clear()
             seconds: float | None = LISTENER_SECONDS
             try:
-                seconds = POLL_SECONDS[1] if await self._listen_once(pool) else None
+                seconds = POLL_SECONDS[1] if await self._listen_once() else None
             except Exception as error:
                 _log.debug("watches poll, because the client cannot listen: %r", error)
-            self._is_notified = False
+            self._listener, self._is_notified = None, False
             self._wake.set()
             await wait_until_set(self._listen_again, seconds)
 
-    async def _listen_once(self, pool: Pool) -> bool:
-        """Listen until the connection fails or the server changes. Return False if listening is of no use."""
-        head = await self._channel.attached()
-        connection = await pool.acquire()
+    async def _listen_once(self) -> bool:
+        """Listen until the connection is closed or the server changes. Return False if listening is of no use."""
+        head, pool = await self._channel.attached(), self._channel.database.pool
+        connection, is_reusable = await pool.acquire(), False
         driver = connection.driver
         try:
-            # A pooler invents the id of the process. It would pass our notifications to other clients, or drop them.
-            is_direct = f"SELECT WHERE pg_backend_pid() = {driver.get_server_pid():d}"
-            if await driver.execute(is_direct, timeout=LISTENER_SECONDS) != "SELECT 1":
-                return False
-            driver.add_termination_listener(lambda _: self._listen_again.set())
-            await wait_for(driver.add_listener(head.channel, self._handle_notification), LISTENER_SECONDS)
-            while head is self._channel.head and await connection.is_answering():
-                await wait_until_set(self._listen_again, LISTENER_SECONDS)
-            return True
+            # A pooler would pass our notifications to other clients, or drop them.
+            if is_direct := await connection.is_direct(LISTENER_SECONDS):
+                driver.add_termination_listener(self._handle_termination)
+                await wait_for(driver.add_listener(head.channel, self._handle_notification), LISTENER_SECONDS)
+            is_reusable = True
+        except asyncpg.PostgresError as error:
+            is_reusable = error.severity_en == "ERROR"
+            raise
         finally:
-            pool.release(connection, is_reusable=False)
+            pool.release(connection, is_reusable=is_reusable)
+        if not is_direct:
+            return False
+        self._listener, connection.is_listening = connection, True
+        self._wake.set()  # for the changes from before the client listened
+        while head is self._channel.head and not driver.is_closed():
+            await wait_until_set(self._listen_again, None)
+        connection.is_listening = False
+        return True
+
+    def _handle_termination(self, driver: Any) -> None:
+        self._listen_again.set()
 
     def _handle_notification(self, driver: Any, process: int, channel: str, payload: str) -> None:
-        if not self._is_notified:
-            self._is_notified = True
-            self._wake.set()  # for the changes from before the client listened
+        self._is_notified = self._listener is not None
         revision, _, hint = payload.partition(" ")
         with contextlib.suppress(ValueError):  # another program has sent it
             self.announce(int(revision), hint)
