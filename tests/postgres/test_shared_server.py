@@ -231,6 +231,13 @@ def test_client_replaces_earlier_routines_if_it_may_and_works_either_way(postgre
     assert (marker in source) == may_replace
 
 
+def test_clients_that_start_together_write_the_routines_once(postgres, alone):
+    schema = role_of(alone)
+    create = create_statement(60).replace("{schema}", f'"{schema}"')
+    writers = f"SELECT DISTINCT xmin::text FROM pg_proc WHERE pronamespace = '{schema}'::regnamespace"
+    assert postgres.sql(create, writers) == postgres.sql(create, writers) != ""
+
+
 # NOTIFY
 
 

@@ -44,16 +44,32 @@ _DURABLY: Final = """PERFORM set_config('lock_timeout', '5s', true), set_config(
         PERFORM set_config('synchronous_commit', 'on', true);
     END IF;"""
 
+_LOCK_KEY: Final = "hashtext('quorate'), hashtext('{schema}')"
 
-def exclusively(body: str) -> str:
+# Takes the lock, or else waits for its holder without queuing behind other waiters. The error releases the shared lock.
+_LOCK_OR_AWAIT_HOLDER: Final = f"""IF NOT pg_try_advisory_xact_lock({_LOCK_KEY}) THEN
+        BEGIN
+            PERFORM pg_advisory_xact_lock_shared({_LOCK_KEY});
+            RAISE raise_exception;
+        EXCEPTION WHEN raise_exception THEN
+            NULL;
+        END;
+    END IF;"""
+
+
+def exclusively(body: str, *, unless: str = "") -> str:
     """Return one statement that runs ``body`` under a lock, so that only one client at a time changes the schema.
 
     Routines in ``body`` replace existing ones, and may use ``{settings}``, ``{by_index}``, ``{read_committed}`` and
     ``{durably}``.
+
+    ``unless`` is the condition that the work is done. With it, clients that start together wait only for the first one.
     """
-    statement = (
-        f"DO $do$ BEGIN PERFORM pg_advisory_xact_lock(hashtext('quorate'), hashtext('{{schema}}')); {body} END $do$"
-    )
+    lock = f"PERFORM pg_advisory_xact_lock({_LOCK_KEY});"
+    if unless:
+        return_if_done = f"IF {unless} THEN RETURN; END IF;"
+        lock = f"{_LOCK_OR_AWAIT_HOLDER} {return_if_done} {lock} {return_if_done}"
+    statement = f"DO $do$ BEGIN {lock} {body} END $do$"
     for placeholder, text in (
         ("{settings}", _SETTINGS),
         ("{by_index}", BY_INDEX),

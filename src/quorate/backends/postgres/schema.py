@@ -537,6 +537,14 @@ UPDATE {schema}.quorate_kv_head SET place = {schema}.quorate_kv_place()
 WHERE version = 1 AND {schema}.quorate_kv_place() = place || '/' || current_setting('neon.timeline_id', true);
 """
 
+_IS_CURRENT: Final = f"""{has_table("quorate_kv_head")} AND 2 = (
+    SELECT count(*) FROM pg_proc p JOIN pg_namespace n ON n.oid = pronamespace
+    WHERE '"' || nspname || '"' = '{{schema}}' AND proname IN ('quorate_kv_attach', 'quorate_kv_place')
+        AND strpos(prosrc, '{{schema}}.quorate_kv_head') > 0
+        AND (proname = 'quorate_kv_place' OR strpos(prosrc, quote_literal('routines') || ', {ROUTINES_VERSION},') > 0)
+)"""
+"""The condition that the routines for attaching exist, are those of this release, and name their own schema."""
+
 _READ_HEADER: Final = """
 RETURNS TABLE (modified bigint, key bytea, value bytea, created bigint, version bigint, session bigint)
 STABLE {settings} AS $$
@@ -569,4 +577,4 @@ def create_statement(max_lease: float) -> str:
         ("{history_bytes}", str(HISTORY_BYTES)),
     ):
         body = body.replace(placeholder, text)
-    return exclusively(body)
+    return exclusively(body, unless=_IS_CURRENT)

@@ -444,12 +444,10 @@ INSERT INTO {{schema}}.quorate_upgrades VALUES (2);
 """
 
 
-CREATE: Final = exclusively(f"""
-    IF {has_table("quorate_version")} THEN
-        RETURN;
-    END IF;
-    {CREATE_SCHEMA}{without_public_rights(_TABLES + _CHECK + _READS + _WRITES + _UPGRADE_1 + _UPGRADE_2, TABLES)}
-""")
+CREATE: Final = exclusively(
+    CREATE_SCHEMA + without_public_rights(_TABLES + _CHECK + _READS + _WRITES + _UPGRADE_1 + _UPGRADE_2, TABLES),
+    unless=has_table("quorate_version"),
+)
 """One statement that creates everything, unless it exists."""
 
 _UPGRADE_ONCE: Final = f"""
