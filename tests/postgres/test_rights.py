@@ -50,10 +50,9 @@ class Project:
 @pytest.fixture(scope="module")
 def roles(postgres):
     login = f"LOGIN PASSWORD '{postgres.password}'"
-    postgres.sql(
-        'CREATE ROLE anon; CREATE ROLE authenticated; CREATE ROLE stranger; CREATE ROLE "Reports"; CREATE ROLE workers',
-        f'CREATE ROLE team {login} IN ROLE anon, authenticated, "Reports"; CREATE ROLE second {login} IN ROLE workers',
-    )
+    roles = ["anon", "authenticated", "stranger", '"Reports"', "workers"]
+    roles += [f'team {login} IN ROLE anon, authenticated, "Reports"', f"second {login} IN ROLE workers"]
+    postgres.sql(*(f"DO $$ BEGIN CREATE ROLE {role}; EXCEPTION WHEN duplicate_object THEN END $$" for role in roles))
 
 
 @pytest.fixture
