@@ -162,3 +162,22 @@ def test_busy_pool_grows_and_makes_room_when_the_server_gets_crowded(monkeypatch
 
     with installed(PostgresServer, {"fsync": "off", "max_connections": 16, "autovacuum": "off"}) as server:
         asyncio.run(main(server, server.limited_url()))
+
+
+def test_failed_attempt_to_grow_fails_no_request_that_waits_for_a_working_connection(alone):
+    async def main():
+        with contextlib.closing(Database(parse_url(f"{alone}&timeout=600"))) as database:
+            connection, has_failed = await database.pool.acquire(), asyncio.Event()
+
+            async def refuse():
+                has_failed.set()
+                raise OSError("too many open files")
+
+            database.pool._connect = refuse
+            waiting = asyncio.create_task(database.pool.acquire())
+            await has_failed.wait()
+            database.pool.release(connection, is_reusable=True)
+            assert await waiting is connection
+            database.pool.release(connection, is_reusable=True)
+
+    asyncio.run(main())

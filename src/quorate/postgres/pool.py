@@ -303,11 +303,11 @@ class Pool:
             await self._add(await self._connect_when_room())
         except Exception as error:
             is_refusal = _is_server_full(error) or isinstance(error, asyncpg.InvalidAuthorizationSpecificationError)
-            can_go_on = bool(self._suspects or (is_refusal and self._size))
+            had_suspects = bool(self._suspects)
             self._idle[:0], self._suspects = self._suspects, []
-            if not can_go_on:
+            if not self._size:
                 self._fail_waiters(error, started_at)
-            elif is_refusal:
+            elif is_refusal or not had_suspects:
                 self._note_refusal()
         finally:
             self._opening, self._busy_ticks = None, 0
