@@ -1,6 +1,6 @@
 """Takes an app through its life, and measures each part: start, join, deployment, kill, rest, stop and restart.
 
-Processor times are those of all workers together. During the deployment and the kill, a caller starts 20 tasks a
+Processor times are those of all workers together. During the deployment and the kill, a caller starts 10 tasks a
 second. The exit code is 1 if a start fails, or if a task or workflow does not return its result.
 """
 
@@ -28,7 +28,7 @@ from quorate.testing.postgres import PostgresServer
 from size.fleet import PATIENCE_SECONDS, Fleet, seconds_of_ended_children
 from size.program import SIZES, TASKS_PER_MODEL, Size, parse_size, source, timed_declarations
 
-STARTS_PER_SECOND: Final = 20
+STARTS_PER_SECOND: Final = 10
 REPLACED_WORKERS: Final = 3
 SCHEDULES: Final = 10
 CONNECTIONS: Final = "SELECT count(*) - 1 FROM pg_stat_activity WHERE backend_type = 'client backend'"

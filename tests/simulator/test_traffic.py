@@ -10,8 +10,8 @@ def test_requests_are_shared_by_many_slots_and_an_idle_app_costs_the_same_at_any
     small, large = (seam.isolated(count_traffic, tasks, SLOTS, WORKERS) for tasks in (2, TASKS))
     extra = {part: large[part] - small[part] for part in large}
     # Only the first start has requests for each task, because it builds their indexes.
-    assert extra["start"]["writes"] <= 5 * TASKS
-    assert extra["start"]["reads"] <= 4 * TASKS
+    assert extra["start"]["writes"] <= 2 * TASKS
+    assert extra["start"]["reads"] <= 3 * TASKS
     share = TASKS * SLOTS // WORKERS
     for part, moved_slots in (("replace", 2 * share), ("kill", share)):
         assert 0 < extra[part]["writes"] <= moved_slots / 10

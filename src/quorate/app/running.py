@@ -319,7 +319,7 @@ class Running:
             self.deployment = DeploymentCheck(host, self.engine, self.client, table, options.worker.version)
             monitor.forecasts = self.deployment.forecasts
         self.indexes = indexes = IndexWriter(host, binding, self._index_client, guard)
-        stack.callback(indexes.close)
+        stack.push_async_callback(indexes.close)
         handler = RequestHandler(host, dispatcher, monitor, indexes, self.engine)
         stack.callback(handler.close)
         for subscription in self.app.subscriptions:

@@ -21,7 +21,7 @@ from msgspec.structs import replace
 from quorate.app.core.entropy import random_id
 from quorate.app.core.records.slots import SlotId
 from quorate.app.core.repeats import Repeats
-from quorate.app.indexes.builds import Build, Builds, Misfit, plan, read_builds, watched_builds, write_builds
+from quorate.app.indexes.builds import Build, Builds, Misfit, RecordWrite, plan, read_builds, watched_builds, write_each
 from quorate.app.indexes.client import IndexClient
 from quorate.app.indexes.requests import Prepare, Reindex, Reindexed
 from quorate.app.model.definition import Definition
@@ -30,14 +30,16 @@ from quorate.app.placement.formats import FormatGuard
 from quorate.app.runtime.host import Host
 from quorate.app.state.scan import scan_keys
 from quorate.app.state.store import IndexStore
+from quorate.app.stores.batcher import Batcher
 from quorate.app.stores.binding import Binding
 from quorate.app.transport.waiting import gather_all
 from quorate.errors import Moved, QuorateError, Unsupported
 
 __all__ = ["Builders"]
 
-BUILDS_AT_ONCE: Final = 8
-"""How many components a worker works on at a time. Each task has an index, so a new app begins with many builds."""
+BUILDS_AT_ONCE: Final = 16
+"""How many components a worker works on at a time. Each task has an index, so a new app begins with many builds.
+Their records fit into one transaction of any service."""
 PAGE_KEYS: Final = 200
 SAVE_SECONDS: Final = 1.0
 """How often the progress is recorded."""
@@ -63,6 +65,7 @@ class Builders:
         self.index_client: Final = index_client
         self.guard: Final = guard
         self.turns: Final = asyncio.Semaphore(BUILDS_AT_ONCE)
+        self.writes: Final = Batcher[RecordWrite, int](functools.partial(write_each, binding.client))
         self.repeats: Final = Repeats()
         self._table = index_client.watcher.table
         self._builders: dict[str, Builder] = {}
@@ -76,10 +79,11 @@ class Builders:
             if component not in self._builders:
                 self._builders[component] = Builder(self.host.definitions[component], self)
 
-    def close(self) -> None:
+    async def close(self) -> None:
         """Stop building."""
         while self._builders:
             self._builders.popitem()[1].close()
+        await self.writes.close()
 
     def work(self) -> str:
         """Describe a build in progress, or return an empty string."""
@@ -116,7 +120,7 @@ class Builder:
         self._settled: _Situation | None = None
         """The :meth:`_situation` in which the builder last found no work to do."""
         self._prepared = self._warning = ""
-        self._should_retry = False
+        self._should_retry = self._has_tried = False
         self._moves = 0
         """How often moving slots have interrupted the present work."""
         self._awaited_revision, self._awaited_until = 0, 0.0
@@ -197,13 +201,12 @@ class Builder:
 
     async def _take_steps(self) -> bool:
         """Advance the record, and return whether that is done for now. A long scan returns, so others get a turn."""
-        stored, revision = await read_builds(self._client, self._name)
-        builds = stored or Builds(self._generation)
+        builds, revision = await self._read_record()
         while not (builds.next is not None and self._is_table_behind(revision)):
             if (new := await self._step(builds)) == builds:
                 self._should_retry = bool(builds.select("building"))  # it has misfits, which may be repaired any time
                 return True
-            if not (revision := await write_builds(self._client, self._name, new, revision)):
+            if not (revision := await self._shared.writes.submit((self._name, new, revision))):
                 return False
             self._report(builds, new)
             is_in_mid_scan = new.next not in (None, b"")
@@ -212,6 +215,12 @@ class Builder:
             builds = new
         self._awaited_revision, self._awaited_until = revision, time.monotonic() + REQUEST_SECONDS
         return False
+
+    async def _read_record(self) -> tuple[Builds, int]:
+        # The first write is refused if the table is wrong about a missing record, and the next attempt then reads it.
+        is_new, self._has_tried = not self._has_tried and self._name not in self._table.index_rows, True
+        stored, revision = (None, 0) if is_new else await read_builds(self._client, self._name)
+        return stored or Builds(self._generation), revision
 
     def _is_table_behind(self, revision: int) -> bool:
         """Return whether the table may lack a worker that joined before this revision of the record was written.

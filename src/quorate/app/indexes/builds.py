@@ -7,7 +7,7 @@ all new indexes of a component, and removes the rows of those that no worker dec
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Final, Literal
+from typing import Final, Literal, TypeAlias
 
 import msgspec
 from msgspec.structs import replace
@@ -18,7 +18,19 @@ from quorate.app.placement.table import INDEXES, Table
 from quorate.app.stores.reserve import commit_with_reserve
 from quorate.errors import Unsupported
 
-__all__ = ["Build", "Builds", "Misfit", "lacking", "plan", "read_all", "read_builds", "watched_builds", "write_builds"]
+__all__ = [
+    "Build",
+    "Builds",
+    "Misfit",
+    "RecordWrite",
+    "lacking",
+    "plan",
+    "read_all",
+    "read_builds",
+    "watched_builds",
+    "write_builds",
+    "write_each",
+]
 
 MISFITS_MAX: Final = 10
 
@@ -67,6 +79,10 @@ class Builds(msgspec.Struct, frozen=True, omit_defaults=True):
         """Return the record in which these indexes are neither complete nor being built."""
         broken = {name: Build(self.indexes[name].version, "waiting") for name in names}
         return replace(self, indexes=self.indexes | broken)
+
+
+RecordWrite: TypeAlias = tuple[str, Builds, int]
+"""A component, its new record, and the revision of the record that this replaces."""
 
 
 def plan(builds: Builds, offers: Sequence[Mapping[str, int]], scan: str) -> Builds:
@@ -118,9 +134,23 @@ async def read_all(client: Client) -> dict[str, tuple[Builds, int]]:
 
 async def write_builds(client: Client, component: str, builds: Builds, revision: int) -> int:
     """Replace a record, or delete it if it is empty. Returns the new revision, or 0 if the record has changed."""
-    key = INDEXES + component
-    write = op.put(key, msgspec.json.encode(builds)) if builds.indexes else op.delete(key)
-    committed = await commit_with_reserve(client.transaction().when(op.mod_revision(key) == revision).then(write))
+    return await _write_all(client, [(component, builds, revision)])
+
+
+async def write_each(client: Client, writes: Sequence[RecordWrite]) -> list[int]:
+    """Like :func:`write_builds`, for several components. They share a transaction unless a record has changed."""
+    if len(writes) > 1 and (revision := await _write_all(client, writes)):
+        return [revision] * len(writes)
+    return [await _write_all(client, [write]) for write in writes]
+
+
+async def _write_all(client: Client, writes: Sequence[RecordWrite]) -> int:
+    transaction = client.transaction()
+    for component, builds, revision in writes:
+        key = INDEXES + component
+        transaction.when(op.mod_revision(key) == revision)
+        transaction.then(op.put(key, msgspec.json.encode(builds)) if builds.indexes else op.delete(key))
+    committed = await commit_with_reserve(transaction)
     return committed.revision if committed else 0
 
 

@@ -51,10 +51,10 @@ class IndexWriter:
         indexers.update({name: Indexer(definition) for name, definition in definitions.items() if definition.indexes})
         index_client.serve = self.queries.serve
 
-    def close(self) -> None:
+    async def close(self) -> None:
         """Stop building."""
         self._index_client.serve = None
-        self._builders.close()
+        await self._builders.close()
 
     def work(self) -> str:
         """Describe the build in progress, or return an empty string."""

@@ -5,7 +5,6 @@
     schema.py      the tables, the functions that use them, and their upgrade
     catalog.py     creates and upgrades the tables; the apps of a schema, and the cluster of each
     continuity.py  notices a new server, and whether it has lost commits
-    batcher.py     turns requests that arrive together into one statement
     store.py       the StateStore
 """
 

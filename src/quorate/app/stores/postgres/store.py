@@ -29,8 +29,8 @@ from quorate.app.state.store import (
     Match,
     Row,
 )
+from quorate.app.stores.batcher import Batcher
 from quorate.app.stores.postgres.arrays import bigint_array, bytea_array, empty_bytea_array, text_array
-from quorate.app.stores.postgres.batcher import Batcher
 from quorate.app.stores.postgres.continuity import Continuity
 from quorate.errors import LimitExceeded, Moved
 from quorate.postgres.database import Database
