@@ -18,14 +18,16 @@ import msgspec
 
 from quorate.app.calling import refusals
 from quorate.app.calling.observed import ObservedCalls
+from quorate.app.calling.pacing import START_OF_EXECUTE, Pacer
 from quorate.app.calling.reference import Calls, Reference, add_reference, reference_class
 from quorate.app.core._core import BaseCaller, Outgoing
-from quorate.app.core.durations import DefaultTimeout
+from quorate.app.core.durations import CALL_TIMEOUT, DefaultTimeout
 from quorate.app.core.entropy import random_id
 from quorate.app.core.records.call_id import CallId, fingerprint
 from quorate.app.core.records.failures import MovedTo, decode_error
 from quorate.app.core.records.slots import Claim, place_of
 from quorate.app.core.records.wire import CREDITS, Call, End, Extra, Failure, HandOver, Message, Publish, Reply
+from quorate.app.core.transient import is_transient
 from quorate.app.model.context import MAYBE_WAITING, Context, current, read_only_refusal
 from quorate.app.model.definition import Definition
 from quorate.app.model.extensions import Extensions
@@ -78,6 +80,7 @@ class Caller(BaseCaller):
         self._loop = asyncio.get_running_loop()
         self._watcher = watcher
         self._peers = peers
+        self._pacer = Pacer()
         self._checked_changes = 0
         watcher.listen(self._check_peers)
         _callers.add(self)
@@ -107,7 +110,42 @@ class Caller(BaseCaller):
         self, reference: Reference, method: Method, arguments: tuple[Any, ...], named: dict[str, Any]
     ) -> Any:
         """Call a method and return its result. For a cast, return None once it is sent."""
-        return await self._start(reference, method, arguments, named)
+        outgoing = self._start(reference, method, arguments, named)
+        if reference.definition.is_paced and reference.timeout is CALL_TIMEOUT and type(outgoing) is Outgoing:
+            return await self._call_paced(outgoing)
+        return await outgoing
+
+    async def _call_paced(self, outgoing: Outgoing) -> Any:
+        """Make a request to a run or a schedule when it has its turn; see ``pacing.py``."""
+        reference, method, lane = outgoing.reference, outgoing.method, None
+        if (start := START_OF_EXECUTE.get(method.function.__name__)) is None:
+            claim = self._table.claim(method.component, reference.slot)
+            lane, outgoing.turn = self._pacer.enter(method.component, "" if claim is None else claim.worker)
+        elif not self._pacer.enter_execute():  # a start returns None, as `execute` does for a run that goes on
+            return await self.call(reference, reference.definition.methods[start], outgoing.arguments, outgoing.named)
+        is_answered = False
+        try:
+            result = await outgoing
+            is_answered = True
+            return result
+        except Exception as error:
+            is_answered = not is_transient(error)
+            raise
+        finally:
+            self._pacer.leave(lane, outgoing.turn, is_answered)
+
+    async def _wait_for_turn(self, outgoing: Outgoing, turn: asyncio.Future[float]) -> None:
+        outgoing.call.seconds = _within_invocation(await turn) - time.monotonic()
+        if outgoing.call.seconds <= 0:
+            outgoing.refusal = Unreachable(
+                f"{outgoing.method.shown} was not sent, because its worker did not answer the requests before it in "
+                f"time; see `quorate app status {outgoing.reference.definition.app.name}`"
+            )
+
+    def _is_in_burst(self, outgoing: Outgoing) -> bool:
+        reference = outgoing.reference
+        is_paced = reference.definition.is_paced and reference.timeout is CALL_TIMEOUT and outgoing.first_deadline > 0
+        return bool(is_paced and self._pacer.burst_deadline)
 
     async def _call_from_elsewhere(
         self, reference: Reference, method: Method, arguments: tuple[Any, ...], named: dict[str, Any]
@@ -119,7 +157,7 @@ class Caller(BaseCaller):
         return await asyncio.wrap_future(elsewhere)
 
     async def _inherit(self, outgoing: Outgoing, context: Context | None) -> None:
-        """Complete a call that is nested or has an ``idempotency_key``."""
+        """Complete a call that is nested or has an ``idempotency_key``, and wait for its turn if it has one."""
         reference, method, call = outgoing.reference, outgoing.method, outgoing.call
         call_id = _call_id(context, reference, method) if method.is_exactly_once else None
         if context is not None:
@@ -136,12 +174,18 @@ class Caller(BaseCaller):
             outgoing.outer = context
         elif reference.idempotency_key is not None and not method.is_read:
             raise InvalidArgument(f"{method.shown} takes no idempotency_key: declare it with @call(idempotent=True)")
+        if outgoing.turn is not None:  # only now, so that pacing cannot change the ids of nested calls
+            await self._wait_for_turn(outgoing, outgoing.turn)
 
     async def _retry(self, outgoing: Outgoing, error: QuorateError) -> None:
         """Return when a call whose attempt has failed may be routed again. Otherwise raise its error."""
         if isinstance(error, CallFailed) and error._has_run:
             raise error
-        if not (outgoing.refusal and isinstance(error, Overloaded) and outgoing.call.seconds < 2 * MOVED_SECONDS):
+        # Other requests than starts may be refused for a lasting reason, such as too many unread signals.
+        is_crowded_out = isinstance(error, Overloaded) and (error._is_too_late or outgoing.method.name == "start")
+        if is_crowded_out and self._is_in_burst(outgoing):
+            outgoing.refusal = outgoing.refusal if isinstance(outgoing.refusal, Indeterminate) else error
+        elif not (outgoing.refusal and isinstance(error, Overloaded) and outgoing.call.seconds < 2 * MOVED_SECONDS):
             # If a retry was refused as Overloaded with almost no time left, keep the earlier error: it names the cause.
             outgoing.refusal = self._check_retry(outgoing.method, error, outgoing.refusal)
         outgoing.call = copy.copy(outgoing.call)  # a worker in this process may still be using the original
@@ -152,6 +196,8 @@ class Caller(BaseCaller):
             await self._wait_for_owner(outgoing)
 
     async def _wait_for_owner(self, outgoing: Outgoing) -> None:
+        if outgoing.claim is not None and self._is_in_burst(outgoing):
+            outgoing.deadline = self._extend(outgoing.deadline, self._pacer.burst_deadline, outgoing.first_deadline)
         outgoing.deadline = await self._wait_for_claim(
             outgoing.reference, outgoing.claim, outgoing.refusal, outgoing.deadline, outgoing.first_deadline
         )
@@ -274,15 +320,16 @@ class Caller(BaseCaller):
             await self._watcher.change(until - now)
             now = time.monotonic()
         if restarts_timeout:
-            latest, context = first_deadline + self._watcher.replacement_seconds, current.get()
-            if context is not None and context.deadline is not None:
-                latest = min(latest, context.deadline)
-            deadline = max(deadline, min(now + reference.timeout, latest))
+            deadline = self._extend(deadline, now + reference.timeout, first_deadline)
         if now >= deadline:
             raise refusal if isinstance(refusal, Indeterminate) else self._explain(reference, refusal)
         if self._ended:
             raise refusal or ConfigError(f"{reference!r}: {self._ended}")
         return deadline
+
+    def _extend(self, deadline: float, wanted: float, first_deadline: float) -> float:
+        """Move the deadline of a call with a default timeout toward ``wanted``, as far as such a timeout may grow."""
+        return max(deadline, _within_invocation(min(wanted, first_deadline + self._watcher.replacement_seconds)))
 
     def _awaits_owner(self, reference: Reference, claim: Claim | None) -> bool:
         """Return whether a slot awaits an owner: its owner is unreachable, or it has none but a worker can claim it."""
@@ -460,6 +507,12 @@ class Caller(BaseCaller):
         if isinstance(answer, QuorateError):
             raise answer
         return answer
+
+
+def _within_invocation(deadline: float) -> float:
+    """Return ``deadline``, or that of the running invocation if it is earlier."""
+    context = current.get()
+    return deadline if context is None or context.deadline is None else min(deadline, context.deadline)
 
 
 async def _prepare_effect(context: Context, *, changes_state: bool) -> None:

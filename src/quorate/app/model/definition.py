@@ -82,6 +82,7 @@ class Definition(BaseDefinition):
         pipeline: bool = False,
         expire: Duration | None = None,
         is_internal: bool = False,
+        is_paced: bool = False,
     ) -> None:
         if not (isinstance(cls, type) and issubclass(cls, Component)):
             raise ConfigError(f"{cls!r} is not a component: derive the class from Component[str] or another key type")
@@ -105,6 +106,8 @@ class Definition(BaseDefinition):
         self.pipeline: Final = pipeline
         self.expire: Final = None if expire is None else to_seconds(expire, "expire")
         self.is_internal: Final = is_internal
+        self.is_paced: Final = is_paced or self.is_workflow
+        """Whether callers hold back a burst of requests that have the default timeout; see ``calling/pacing.py``."""
         self.extensions: Extensions = Extensions() if is_internal else app.extensions
         """Middleware and observers do not see the calls of Quorate's own components."""
         if state not in get_args(StateMode):

@@ -40,6 +40,7 @@ from quorate.errors import (
     ConnectionLost,
     InvalidArgument,
     NoSuchRun,
+    Overloaded,
     QuorateError,
     RequestTimeout,
     Unsupported,
@@ -63,6 +64,8 @@ run, and must arrive before the run is erased and a new run reuses the id.
 """
 MISSING_RUN_PAUSE_SECONDS: Final = (0.005, 0.5)
 """The first and the longest pause between requests for a run that has not been started yet."""
+OVERLOAD_PAUSE_SECONDS_MAX: Final = 5.0
+"""The longest pause between requests for a result that a busy worker refuses. Thousands of callers may be asking."""
 STANDING_CLOCK_HINT: Final = "; if it sleeps or waits for a retry, advance the test's clock, which stands still"
 
 
@@ -418,13 +421,15 @@ class WorkflowHandle(_Reference, Generic[In, Out]):
         if context is not None and context.deadline is not None:
             deadline = min(deadline, context.deadline)
         identity: str | None = None
-        miss_count = 0
+        miss_count = refusal_count = 0
         while True:
             # The first answer tells this run from later runs with the same id. Keep the first wait short, so that the
             # answer arrives before the run can be erased and its id reused.
             needs_identity = started_with is not None and identity is None
             wait = min(max(deadline - time.monotonic(), 0.0), PAUSE_SECONDS if needs_identity else POLL_SECONDS)
-            middleware_seconds = float(min(self.timeout, deadline - time.monotonic()))
+            # A worker that has refused this request is busy. Allow the next request to wait in its queue.
+            timeout = max(self.timeout, 2 * POLL_SECONDS) if refusal_count else self.timeout
+            middleware_seconds = float(min(timeout, deadline - time.monotonic()))
             try:
                 entry: JournalEntry = await self.caller.call(
                     self._with(max(wait + REPLY_MARGIN_SECONDS, middleware_seconds), None), method, (wait,), {}
@@ -449,9 +454,11 @@ class WorkflowHandle(_Reference, Generic[In, Out]):
                         # resent to the run's next owner, and have timed out there.
                         raise RequestTimeout(f"{self!r} has no result within the timeout: {error}") from error
                     raise
-                await asyncio.sleep(PAUSE_SECONDS)
+                refusal_count = refusal_count + 1 if isinstance(error, Overloaded) else 0
+                pause = backoff(refusal_count or 1, PAUSE_SECONDS, OVERLOAD_PAUSE_SECONDS_MAX)
+                await asyncio.sleep(min(pause, max(deadline - time.monotonic(), PAUSE_SECONDS)))
                 continue
-            may_be_missing = False
+            may_be_missing, refusal_count = False, 0
             if entry.error is not None:
                 raise restore_error(entry.error, self._program.extensions.exceptions)
             if entry.ended is not None:
