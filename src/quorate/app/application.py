@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, Literal, ParamSpec, Typ
 from quorate.app.calling.detached import DetachedCaller
 from quorate.app.core._core import RuntimeFinder
 from quorate.app.core.durations import Duration
+from quorate.app.core.names import list_names
 from quorate.app.core.records.runs import Status
 from quorate.app.core.records.slots import Declaration
 from quorate.app.database.database import Database
@@ -584,7 +585,7 @@ class App:
 
     def _control(self, job: str) -> JobControl:
         if job not in self.jobs:
-            raise InvalidArgument(f"unknown job {job!r}: the app {self.name} has {', '.join(self.jobs) or 'none'}")
+            raise InvalidArgument(f"unknown job {job!r}: the app {self.name} has {list_names(self.jobs, like=job)}")
         return JobControl(self.name, self.running.caller, self.running.watcher.table)
 
     # Observing
@@ -740,4 +741,4 @@ class App:
         return self._running[-1]
 
     def __repr__(self) -> str:
-        return f"<App {self.name}: {', '.join(self.definitions) or 'no components'}>"
+        return f"<App {self.name}: {list_names(self.definitions) if self.definitions else 'no components'}>"

@@ -8,7 +8,7 @@ import pytest
 
 import quorate.app as q
 from app.support.event_loop import in_event_loop
-from quorate import ConfigError
+from quorate import ConfigError, InvalidArgument
 from quorate.app.core.records.runs import JournalEntry
 from quorate.app.model.methods import Method
 from quorate.app.values import annotations
@@ -113,3 +113,14 @@ async def test_worker_warns_once_of_each_type_of_a_task_that_cannot_be_encoded(c
         assert caplog.text.count("the parameter 'share': Fraction cannot be encoded") == 1
         assert caplog.text.count("the result: Path cannot be encoded") == 1
         assert caplog.text.count("cannot be encoded") == 2
+
+
+@in_event_loop
+async def test_messages_show_only_some_of_many_names_and_the_similar_ones_first():
+    app = q.App("shop")
+    for name in [*(f"job{number}" for number in range(99)), "invoices"]:
+        app.every(60, name=name)(lambda: None)
+        app.task(charge, name=name)
+    assert repr(app).endswith(" and 71 more>")
+    with pytest.raises(InvalidArgument, match=r"has invoices, job0, .*, job28 and 70 more$"):
+        await app.trigger("invoice")

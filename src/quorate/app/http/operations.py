@@ -6,6 +6,7 @@ import inspect
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from datetime import datetime
+from types import FunctionType
 from typing import Annotated, Any, Final, Literal, TypeAlias, final, get_args, get_type_hints
 
 import msgspec
@@ -14,6 +15,7 @@ from quorate.app.application import App
 from quorate.app.core.records.runs import Status
 from quorate.app.model.allow import RunRequest
 from quorate.app.model.definition import Definition
+from quorate.app.model.members import members_of
 from quorate.app.model.methods import Kind
 from quorate.app.values.annotations import Field
 from quorate.app.values.codec import Codec
@@ -132,7 +134,7 @@ def find_operations(app: App, expose: Iterable[object]) -> list[Operation]:
     """Return the operations for the items of ``expose``. Raises ConfigError."""
     if isinstance(expose, str) or not isinstance(expose, Iterable):
         raise ConfigError(f"invalid expose={expose!r}: expected a list such as [Cart.add, Checkout]")
-    definitions = [definition for definition in app.definitions.values() if definition.extensions is app.extensions]
+    definitions = _definitions_by_member(app)
     operations: dict[tuple[str, str], Operation] = {}
     for item in expose:
         owner, member = item if isinstance(item, tuple) and len(item) == 2 else (None, item)
@@ -142,7 +144,7 @@ def find_operations(app: App, expose: Iterable[object]) -> list[Operation]:
         shown = getattr(member, "__qualname__", None) or getattr(member, "name", None) or repr(member)
         matches = [
             operation
-            for definition in definitions
+            for definition in definitions.get(id(workflow_of(member)), ())
             if owner is None or getattr(owner, "__quorate__", None) is definition
             for operation in _operations_of(definition, member)
             if operation.program is None or operation.member is not None or operation.name in requests
@@ -164,6 +166,22 @@ def find_operations(app: App, expose: Iterable[object]) -> list[Operation]:
             raise ConfigError(f"cannot expose {shown}, because it belongs to a daemon: call it from another component")
         operations.update({(operation.definition.name, operation.name): operation for operation in matches})
     return list(operations.values())
+
+
+def _definitions_by_member(app: App) -> dict[int, list[Definition]]:
+    """Return the components that have each method, workflow class, signal and output, by its ``id()``."""
+    definitions: dict[int, list[Definition]] = {}
+    for definition in app.definitions.values():
+        if definition.is_internal:
+            continue
+        members: list[object]
+        if (program := _program_of(definition)) is None:
+            members = list(members_of(definition.cls, FunctionType).values())
+        else:
+            members = [program.cls, *(getattr(program.cls, name, None) for name in program.signals | program.outputs)]
+        for member_id in set(map(id, members)):
+            definitions.setdefault(member_id, []).append(definition)
+    return definitions
 
 
 def _program_of(definition: Definition) -> Program | None:

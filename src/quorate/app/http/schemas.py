@@ -50,9 +50,18 @@ class Schemas:
         self._prefix = re.sub(r"[^A-Za-z0-9]", "", app.name.title()) + "_"
         self._contents = _schema_contents_by_app.setdefault(app, {})
         self._named_schemas: dict[str, Schema] = {}
+        self._known: dict[tuple[int, Mode], tuple[Any, Schema]] = {}
+        """The results of :meth:`of`, by the ``id()`` of the annotation. Holding the annotation keeps that id unique."""
+        self._informed_generators: weakref.WeakSet[object] = weakref.WeakSet()
+        """The schema generators of pydantic that have visited the named schemas. Each document has its own."""
 
     def of(self, annotation: Any, mode: Mode) -> Schema:
         """Return the schema of a type in requests ("validation") or in responses. Raises ConfigError."""
+        if (key := (id(annotation), mode)) not in self._known:
+            self._known[key] = annotation, self._generate(annotation, mode)
+        return copy.deepcopy(self._known[key][1])
+
+    def _generate(self, annotation: Any, mode: Mode) -> Schema:
         try:
             if (adapter := adapter_for(annotation, self._codec, is_response=mode == "serialization")) is not None:
                 top_schemas, rest = adapter.json_schemas([(0, mode, adapter)], by_alias=False)
@@ -115,6 +124,10 @@ class Schemas:
         """
 
         def describe(_: object, handler: pydantic.GetJsonSchemaHandler) -> Schema:
+            generator = getattr(handler, "generate_json_schema", handler)
+            if generator in self._informed_generators:  # every route has this type, and one visit is enough
+                return dict(schema)
+            self._informed_generators.add(generator)
             for name, named in self._named_schemas.items():
                 metadata = {"pydantic_js_functions": [lambda *_, named=named: copy.deepcopy(named)]}
                 handler(core_schema.list_schema(core_schema.any_schema(ref=name, metadata=metadata)))

@@ -11,6 +11,7 @@ import msgspec
 
 from quorate.app.calling.caller import Caller
 from quorate.app.core.durations import FOREVER_SECONDS, to_seconds
+from quorate.app.core.names import list_names
 from quorate.app.core.records.runs import END, INPUT, JournalEntry, Kind, Status
 from quorate.app.core.records.slots import Declaration, Offer
 from quorate.app.model.definition import Declarer, Definition
@@ -156,7 +157,7 @@ class RunControl:
         if not hosts_workflow(self._table, workflow):
             known = workflows_of(self._table)
             raise InvalidArgument(
-                f"no worker hosts a workflow {workflow!r}: expected one of {', '.join(known) or 'none'}"
+                f"no worker hosts a workflow {workflow!r}: expected one of {list_names(known, like=workflow)}"
             )
         definition = _stand_in_definition(self._app, workflow, self._table.declarations[workflow])
         key = definition.encode_key(id)
