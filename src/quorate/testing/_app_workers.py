@@ -6,14 +6,16 @@ import asyncio
 import contextlib
 import secrets
 import time
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Iterator, Sequence
 from typing import Final
 
 from quorate.app import Running
 from quorate.app.core.records.wire import PING, Call
 from quorate.app.jobs.scheduler import JobScheduler
 from quorate.app.model.context import Context
+from quorate.app.model.definition import Definition
 from quorate.app.placement.plan import next_plan
+from quorate.app.placement.table import Table
 from quorate.app.runtime.activation import Activation
 from quorate.app.runtime.host import Host
 from quorate.app.state.store import StateStore
@@ -26,6 +28,7 @@ from quorate.errors import QuorateError, RequestTimeout
 
 __all__ = [
     "crash_instance", "drain_outboxes", "empty_store", "find_work", "flush_connections", "is_placed", "kill_worker",
+    "unplaced_components",
 ]  # fmt: skip
 
 PING_SECONDS: Final = 30.0
@@ -122,24 +125,35 @@ async def flush_connections(callers: Sequence[Running]) -> None:
 
 def is_placed(workers: Sequence[Running], caller: Running) -> bool:
     """Return whether each slot is with its planned worker, and all callers know that."""
-    table, hosts = caller.watcher.table, {worker.name: worker.host for worker in workers if worker.host is not None}
-    if table.workers.keys() != hosts.keys() or any(other.watcher.table.claims != table.claims for other in workers):
+    table, names = caller.watcher.table, {worker.name for worker in workers if worker.host is not None}
+    if table.workers.keys() != names or any(other.watcher.table.claims != table.claims for other in workers):
         return False
-    for name, definition in caller.app.definitions.items() if workers else ():
-        declaration, claims, candidates = definition.declaration, table.claims.get(name, {}), table.candidates(name)
-        plan = table.plans.get(name)
-        if declaration.kind not in ("sharded", "singleton"):
-            if {claim.worker for claim in claims.values()} != {worker.name for worker in candidates}:
-                return False
-        elif len(claims) < declaration.slots or next_plan(name, declaration.slots, plan, candidates) is not plan:
+    return not any(unplaced_components(workers, caller))
+
+
+def unplaced_components(workers: Sequence[Running], caller: Running) -> Iterator[str]:
+    """Yield the name of each component in turn, again and again until its slots are with their planned workers."""
+    for definition in list(caller.app.definitions.values()):
+        while workers and not _is_component_placed(definition, workers, caller.watcher.table):
+            yield definition.name
+
+
+def _is_component_placed(definition: Definition, workers: Sequence[Running], table: Table) -> bool:
+    name, hosts = definition.name, {worker.name: worker.host for worker in workers if worker.host is not None}
+    declaration, claims, candidates = definition.declaration, table.claims.get(name, {}), table.candidates(name)
+    plan = table.plans.get(name)
+    if declaration.kind not in ("sharded", "singleton"):
+        if {claim.worker for claim in claims.values()} != {worker.name for worker in candidates}:
             return False
-        for slot, claim in claims.items():
-            owned = hosts[claim.worker].owned.get((name, slot)) if claim.worker in hosts else None
-            if owned is None or owned.closing or owned.epoch != claim.epoch:
-                return False
-            is_misplaced = plan is not None and isinstance(slot, int) and plan.owner(slot) != claim.worker
-            if is_misplaced and not owned.running_jobs:  # a slot stays until its jobs have ended
-                return False
+    elif len(claims) < declaration.slots or next_plan(name, declaration.slots, plan, candidates) is not plan:
+        return False
+    for slot, claim in claims.items():
+        owned = hosts[claim.worker].owned.get((name, slot)) if claim.worker in hosts else None
+        if owned is None or owned.closing or owned.epoch != claim.epoch:
+            return False
+        is_misplaced = plan is not None and isinstance(slot, int) and plan.owner(slot) != claim.worker
+        if is_misplaced and not owned.running_jobs:  # a slot stays until its jobs have ended
+            return False
     return True
 
 

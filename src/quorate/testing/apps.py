@@ -40,6 +40,7 @@ from quorate.testing._app_workers import (
     flush_connections,
     is_placed,
     kill_worker,
+    unplaced_components,
 )
 
 __all__ = ["AppRig", "ManualClock", "run_app"]
@@ -47,6 +48,8 @@ __all__ = ["AppRig", "ManualClock", "run_app"]
 AnyHandle: TypeAlias = WorkflowHandle[Any, Any] | TaskHandle[Any, Any]
 
 SETTLE_SECONDS: Final = 30.0
+COMPONENT_SECONDS: Final = 0.2
+"""The extra time that each component allows for the start of a worker."""
 QUIET_TURNS: Final = 4
 """Work passes from one part of a worker to the next through callbacks, so one idle turn of the loop proves nothing."""
 BUSY_TURNS: Final = 20
@@ -153,6 +156,11 @@ class AppRig:
     @property
     def _callers(self) -> list[Running]:
         return self.workers if self._test_connection is None else [self._test_connection, *self.workers]
+
+    @property
+    def _start_seconds(self) -> float:
+        """How long the placement of all slots may take, and then the first build of all indexes."""
+        return SETTLE_SECONDS + COMPONENT_SECONDS * len(self._app.definitions)
 
     # Waiting
 
@@ -332,11 +340,18 @@ class AppRig:
         await self._wait_for_placement()
 
     async def _wait_for_placement(self) -> None:
-        deadline = time.monotonic() + SETTLE_SECONDS
-        while not is_placed(self.workers, self._callers[0]):
+        deadline = time.monotonic() + self._start_seconds
+
+        async def wait_for_change() -> None:
             if time.monotonic() > deadline:
                 raise _unsettled("the placement of slots")
             await self._callers[0].watcher.change(0.005)
+
+        while not is_placed(self.workers, self._callers[0]):
+            await wait_for_change()
+            # Follow one component at a time. Checking all slots after each change would take quadratic time.
+            for _ in unplaced_components(self.workers, self._callers[0]):
+                await wait_for_change()
 
     async def _stop_workers(self) -> None:
         async with contextlib.AsyncExitStack() as stack:
@@ -421,7 +436,7 @@ async def run_app(
                 for _ in range(workers or 1):
                     await rig._start_worker()
                 await rig._wait_for_placement()
-                await rig.settle()
+                await rig.settle(rig._start_seconds)
                 yield rig
             finally:
                 await rig._stop_workers()
