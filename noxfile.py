@@ -31,6 +31,10 @@ RELEASES = {
     "fb1f381": ["msgspec", "cronsim", "pydantic", "prometheus-client", "asyncpg", "pytest"],
     "735118fa": ["msgspec", "cronsim", "pydantic", "prometheus-client", "asyncpg", "pytest"],
     "825cc110": ["msgspec", "cronsim", "pydantic", "prometheus-client", "asyncpg", "pytest", "fastapi", "httpx"],
+    "d0edf7ed": [
+        *("msgspec", "cronsim", "asyncpg", "pytest", "fastapi", "httpx"),
+        *("sqlalchemy[asyncio]", "psycopg[binary,pool]", "django", "django-tasks"),
+    ],
 }
 """The releases whose programs, data and clusters must keep working, with the libraries that their workers need."""
 SERVERS = ["zookeeper-3.8", "etcd-3.5", "etcd-3.4", "consul-1.8"]
@@ -130,7 +134,7 @@ def releases(session: nox.Session) -> None:
 @stage
 def upgrades(session: nox.Session) -> None:
     """Replace the running nodes and workers of the last release, one at a time."""
-    upgrade_from(session, "825cc110", "check_mixed.py", [], ["--postgres"])
+    upgrade_from(session, "d0edf7ed", "check_mixed.py", [], ["--postgres"])
 
 
 @stage
@@ -184,6 +188,7 @@ def history(session: nox.Session) -> None:
     upgrade_from(session, "0f045d3", "check_mixed.py", [])
     upgrade_from(session, "fb1f381", "check_mixed.py", [], ["--postgres"])
     upgrade_from(session, "735118fa", "check_mixed.py", [], ["--postgres"])
+    upgrade_from(session, "825cc110", "check_mixed.py", [], ["--postgres"])
 
 
 @stage
