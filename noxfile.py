@@ -13,6 +13,7 @@ import shutil
 import subprocess
 import tempfile
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import nox
@@ -23,6 +24,7 @@ nox.options.error_on_missing_interpreters = True
 
 TREE = Path(__file__).parent
 PROJECT = nox.project.load_toml(TREE / "pyproject.toml")
+CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "quorate")
 PYTHONS = ["3.10", "3.11", "3.12", "3.13", "3.14"]
 FREE_THREADED = f"{PYTHONS[-1]}t"
 RELEASES = {
@@ -37,6 +39,7 @@ RELEASES = {
     ],
 }
 """The releases whose programs, data and clusters must keep working, with the libraries that their workers need."""
+LAST_RELEASE = list(RELEASES)[-1]
 SERVERS = ["zookeeper-3.8", "etcd-3.5", "etcd-3.4", "consul-1.8"]
 """The servers of tests/backends. The client must refuse etcd 3.4."""
 SANITIZED = {
@@ -52,6 +55,9 @@ SANITIZED = {
 }
 """Tests in which compiled code gets bytes from outside, threads meet, or memory changes its owner. The other tests call
 the same code in the same ways."""
+ALL_TIERS = "not (slow or long)"
+IN_GATE = "not (repetition or slow or long)"
+"""Expressions for ``pytest -m``. tests/tiers.py explains the tiers."""
 
 stage = nox.session(venv_backend="none")
 
@@ -61,12 +67,14 @@ stage = nox.session(venv_backend="none")
 
 @stage
 def tools(session: nox.Session) -> None:
-    """Install what the stages need into the active environment, except Quorate itself."""
+    """Install what the stages need into the active environment, except Quorate. With `-- lint`, only the linters."""
     extras = PROJECT["project"]["optional-dependencies"]
     requirements = [*PROJECT["build-system"]["requires"], *PROJECT["project"]["dependencies"]]
     requirements += [*extras["test"], *extras["docs"], *extras["lint"], "build", "coverage"]
     requirements.append("uvloop")  # not in the extra `test`, so that the default tests cover asyncio's own loop
     requirements.append("playwright")  # mypy checks tools/console_screenshots.py against it
+    if session.posargs == ["lint"]:
+        requirements = extras["lint"]
     session.run("python", "-m", "pip", "install", "--no-compile", *requirements)
 
 
@@ -81,7 +89,7 @@ def lint(session: nox.Session) -> None:
 @stage
 def types(session: nox.Session) -> None:
     """Run mypy, and compare the stubs with the installed compiled modules."""
-    session.run("mypy", "--strict")
+    session.run("mypy", "--strict", "--cache-dir", CACHE / "mypy")
     sources = sorted(path.relative_to(TREE / "src") for path in (TREE / "src").rglob("*.pyx"))
     options = ["--mypy-config-file", TREE / "pyproject.toml", "--allowlist", TREE / ".ci/stubtest-allowlist"]
     with tempfile.TemporaryDirectory() as folder, session.chdir(folder):
@@ -91,9 +99,14 @@ def types(session: nox.Session) -> None:
 
 @stage
 def docs(session: nox.Session) -> None:
-    """Build the manual without a warning, and run the examples that the default tests leave out."""
+    """Build the manual without a warning."""
     with tempfile.TemporaryDirectory() as folder:
         session.run("python", "-m", "sphinx", "-W", "--keep-going", "-n", "-q", "-b", "html", "docs", folder)
+
+
+@stage
+def examples(session: nox.Session) -> None:
+    """Run the examples of the manual that the default tests leave out."""
     run_tests(session, "-m", "slow", "tests/package/test_manual.py")
 
 
@@ -134,38 +147,46 @@ def releases(session: nox.Session) -> None:
 @stage
 def upgrades(session: nox.Session) -> None:
     """Replace the running nodes and workers of the last release, one at a time."""
-    upgrade_from(session, "d0edf7ed", "check_mixed.py", [], ["--postgres"])
+    upgrade_from(session, LAST_RELEASE, "check_mixed.py", [], ["--postgres"])
 
 
 @stage
 def apps(session: nox.Session) -> None:
-    """Run the tests of calls, messages and workflows again: on uvloop, and with their state in PostgreSQL."""
-    for variant in ("--loop=uvloop", "--store=postgres"):
-        run_tests(session, "tests/app", "-m", "portable and not slow and not long", variant)
-    run_tests(session, "tests/app", "-k", "uvloop", "-n", "0")  # `quorate app run` chooses it
+    """Run the quick tests of calls, messages and workflows again: on uvloop, and with their state in PostgreSQL."""
+    run_variants(session, f"not costly and {IN_GATE}", *app_tests_that_mention("portable"))
+    run_tests(session, *app_tests_that_mention("uvloop"), "-k", "uvloop", "-n", "0")  # `quorate app run` chooses it
 
 
 @stage
 def backends(session: nox.Session) -> None:
     """Run the tests with real ZooKeeper, etcd, Consul and PostgreSQL servers."""
     session.run("python", "tests/backends/servers.py", "prepare", *SERVERS)
-    run_tests(session, *(session.posargs or ["tests/backends", "tests/postgres"]))
+    run_tests(session, *(session.posargs or ["tests/backends", "tests/postgres", "-m", IN_GATE]))
+
+
+@stage
+def instrument(session: nox.Session) -> None:
+    """Compile with the sanitizers ahead of the stage `sanitize`, which finds the results in ccache."""
+    with special_build(session, "sanitize", is_quick=True):
+        pass
 
 
 @stage
 def sanitize(session: nox.Session) -> None:
     """Run tests of the compiled code under AddressSanitizer and UndefinedBehaviorSanitizer."""
-    # The runtimes must be the first libraries of the process, and libstdc++ with them: they intercept C++ exceptions.
-    libraries = [output_of("g++", f"-print-file-name=lib{name}.so") for name in ("asan", "ubsan", "stdc++")]
-    environment = {"LD_PRELOAD": " ".join(libraries), "PYTHONMALLOC": "malloc", "QUORATE_HYPOTHESIS": "short"}
-    environment |= {"ASAN_OPTIONS": "detect_leaks=0", "UBSAN_OPTIONS": "print_stacktrace=1"}
-    files = [os.path.join("tests", folder, name) for folder, names in SANITIZED.items() for name in names.split()]
-    with special_build(session, "sanitize"):
-        session.run("python", "-c", "import quorate.testing._session_rig", env=environment)  # or its tests would skip
-        run_tests(session, *(session.posargs or files), "--durations=8", **environment)
+    with special_build(session, "sanitize", is_quick=True):
+        run_sanitized(session, IN_GATE)
 
 
 # The stages of .ci/nightly
+
+
+@stage
+def repetitions(session: nox.Session) -> None:
+    """Run all cases where the gate runs a sample, and all portable tests on uvloop and on PostgreSQL."""
+    session.run("python", "tests/backends/servers.py", "prepare", *SERVERS)
+    run_tests(session, "-m", ALL_TIERS)
+    run_variants(session, ALL_TIERS, "tests/app")
 
 
 @stage
@@ -189,6 +210,13 @@ def history(session: nox.Session) -> None:
     upgrade_from(session, "fb1f381", "check_mixed.py", [], ["--postgres"])
     upgrade_from(session, "735118fa", "check_mixed.py", [], ["--postgres"])
     upgrade_from(session, "825cc110", "check_mixed.py", [], ["--postgres"])
+
+
+@stage
+def sanitize_all(session: nox.Session) -> None:
+    """Like `sanitize`, but with the repetitions, the compiled Python modules, and Cython's lines in the reports."""
+    with special_build(session, "sanitize"):
+        run_sanitized(session, ALL_TIERS)
 
 
 @stage
@@ -234,11 +262,11 @@ def run_and_report(session: nox.Session, *command: str) -> str:
 
 
 def upgrade_from(session: nox.Session, release: str, script: str, *variants: list[str]) -> None:
-    """Run the upgrade script of a release once with each list of options."""
-    with installed_release(session, release) as old_python:
-        path = str(TREE / "tests/releases" / release / script)
-        for options in variants:
-            run_and_report(session, "python", path, old_python, active_python(), *options)
+    """Run the upgrade script of a release with each list of options. The runs mostly wait, so they overlap."""
+    with installed_release(session, release) as old_python, ThreadPoolExecutor() as pool:
+        command = ["python", str(TREE / "tests/releases" / release / script), old_python, active_python()]
+        for run in [pool.submit(run_and_report, session, *command, *options) for options in variants]:
+            run.result()
 
 
 def run_tests(session: nox.Session, *arguments: str, **environment: str) -> None:
@@ -247,14 +275,41 @@ def run_tests(session: nox.Session, *arguments: str, **environment: str) -> None
     session.run("python", "-m", "pytest", *options, *arguments, env=environment)
 
 
+def app_tests_that_mention(word: str) -> list[str]:
+    """Return the files to collect for a marker or a name. Each process of pytest would otherwise import all files."""
+    return [str(path) for path in sorted(Path("tests/app").rglob("test_*.py")) if word in path.read_text("utf-8")]
+
+
+def run_variants(session: nox.Session, markers: str, *paths: str) -> None:
+    for variant in ("--loop=uvloop", "--store=postgres"):
+        run_tests(session, *paths, "-m", f"portable and {markers}", variant)
+
+
+def run_sanitized(session: nox.Session, markers: str) -> None:
+    # The runtimes must be the first libraries of the process, and libstdc++ with them: they intercept C++ exceptions.
+    libraries = [output_of("g++", f"-print-file-name=lib{name}.so") for name in ("asan", "ubsan", "stdc++")]
+    environment = {"LD_PRELOAD": " ".join(libraries), "PYTHONMALLOC": "malloc", "QUORATE_HYPOTHESIS": "short"}
+    environment |= {"ASAN_OPTIONS": "detect_leaks=0", "UBSAN_OPTIONS": "print_stacktrace=1"}
+    files = [os.path.join("tests", folder, name) for folder, names in SANITIZED.items() for name in names.split()]
+    session.run("python", "-c", "import quorate.testing._session_rig", env=environment)  # or its tests would skip
+    run_tests(session, "-m", markers, *(session.posargs or files), **environment)
+
+
 @contextlib.contextmanager
-def special_build(session: nox.Session, build: str, only: str = "") -> Iterator[None]:
-    """Work in a copy of the tree that is compiled with other flags. ``only`` limits the build to one package."""
+def special_build(session: nox.Session, build: str, only: str = "", is_quick: bool = False) -> Iterator[None]:
+    """Work in a copy of the tree that is compiled with other flags. ``only`` limits the build to one package.
+
+    A quick build interprets the modules that are written in Python, which handle no memory themselves. It also reuses
+    the C++ of the release build, so reports name the lines of that and not those of the Cython source.
+    """
     with tempfile.TemporaryDirectory() as folder, session.chdir(folder):
-        generated = shutil.ignore_patterns(".git", ".venv", ".nox", ".*_cache", "build", "*.so", "__pycache__")
-        shutil.copytree(TREE, folder, ignore=generated, dirs_exist_ok=True)
+        generated = [".git", ".venv", ".nox", ".*_cache", "build", "*.so", "__pycache__"]
+        generated += [".hypothesis", "*.egg-info", "quorate-[0-9]*"]  # other stages may be writing these
+        shutil.copytree(TREE, folder, ignore=shutil.ignore_patterns(*generated), dirs_exist_ok=True)
+        if is_quick and (TREE / "build/cython-release").exists():
+            shutil.copytree(TREE / "build/cython-release", f"build/cython-{build}")
         for source in [*Path("src").rglob("*.pyx"), *Path("src/quorate/app").rglob("*.pxd")]:
-            if only and only not in source.parts:
+            if (only and only not in source.parts) or (is_quick and source.with_suffix(".py").exists()):
                 source.unlink()
         session.run("python", "setup.py", "-q", "build_ext", "--inplace", env={"QUORATE_BUILD": build})
         session.env["PYTHONPATH"] = "src"
@@ -265,14 +320,16 @@ def special_build(session: nox.Session, build: str, only: str = "") -> Iterator[
 def installed_release(session: nox.Session, release: str) -> Iterator[str]:
     """Yield a Python with an earlier release, which is built once for each machine, without optimization."""
     interface = output_of("python", "-c", "import sysconfig; print(sysconfig.get_config_var('SOABI'))")
-    wheels = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "quorate", f"{release}-{interface}")
+    wheels = CACHE / f"{release}-{interface}"
     with tempfile.TemporaryDirectory() as folder:
         if not list(wheels.glob("*.whl")):
             repository = os.environ.get("CI_REPOSITORY", TREE)
             session.run("git", "-C", repository, "archive", "--prefix=source/", "-o", f"{folder}/source.tar", release)
             session.run("tar", "-xf", f"{folder}/source.tar", "-C", folder)
             setup = Path(folder, "source/setup.py")
-            setup.write_text(re.sub(r'"-O3", "-g[01]"', '"-O0", "-g0"', setup.read_text()))
+            setup.write_text(re.sub(r'"-O[23]"', '"-O0"', setup.read_text()).replace('"-g1"', '"-g0"'))
+            if release == LAST_RELEASE:
+                session.run("python", TREE / ".ci/reuse_build.py", TREE, setup.parent)
             options = ["--no-deps", "--no-build-isolation", "--wheel-dir", wheels]
             session.run("python", "-m", "pip", "wheel", *options, setup.parent)
         session.run("python", "-m", "venv", "--without-pip", f"{folder}/env")
@@ -285,7 +342,7 @@ def installed_release(session: nox.Session, release: str) -> Iterator[str]:
 
 
 def pytest_command(session: nox.Session) -> list[str]:
-    return ["pytest", *(session.posargs or ["-n", "auto"])]
+    return ["pytest", "-m", ALL_TIERS, *(session.posargs or ["-n", "auto"])]
 
 
 def run_main_job(session: nox.Session, url: str) -> None:

@@ -69,7 +69,7 @@ BUILDS = {
     "release": (["-O3", "-g0", "-Wno-all"], []),  # warnings take time, and the other builds show them
     "dev": (["-O0", "-g1"], []),
     "debug": (["-O1", "-g"], []),
-    "sanitize": (["-O1", "-g", "-fno-omit-frame-pointer", "-fno-sanitize-recover=undefined", *SANITIZE], SANITIZE),
+    "sanitize": (["-Og", "-g1", "-fno-omit-frame-pointer", "-fno-sanitize-recover=undefined", *SANITIZE], SANITIZE),
     "thread": (["-O1", "-g", "-fno-omit-frame-pointer", *THREAD], THREAD),
     "coverage": (["-O0", "-g"], []),
     "gcov": (["-O0", "-g", "--coverage", "-fprofile-update=atomic"], ["--coverage"]),

@@ -13,9 +13,10 @@ from typing import NamedTuple
 import pytest
 
 PYTHONS = ("py310", "py312", "py313", "py314", "py314t", "py315")
-DEFAULT = ("test", *PYTHONS, "portable")
-"""The stages that run the README's command, in an environment with nothing but the extra ``test``."""
-RING = (*DEFAULT, "sanitize", "coverage", "platforms")
+DEFAULT = ("test", "costly", "repetitions", *PYTHONS, "portable")
+"""The stages that run tests of all folders on a release build, mostly with nothing but the extra ``test``."""
+SANITIZED = ("sanitize", "sanitize_all")
+RING = (*DEFAULT, *SANITIZED, "coverage", "platforms")
 """The stages that run tests/ring."""
 ANY = ()
 
@@ -37,7 +38,7 @@ ALLOWED = [
     Allowed("could not import 'uvloop'", DEFAULT, "`apps` runs it; the default tests stay on asyncio"),
     Allowed("not in release builds", (*DEFAULT, "slow"), "`sanitize` runs them"),
     Allowed("a release build cannot put bugs back", DEFAULT, "`debug` runs them"),
-    Allowed("the sanitizer has an allocator of its own", ("sanitize",), "`test` runs them"),
+    Allowed("the sanitizer has an allocator of its own", SANITIZED, "`test` runs them"),
     Allowed("Python code can export a buffer since 3.12", ANY, "`py312` runs it"),
     Allowed("needs Python 3.11|(TaskGroup|asyncio.timeout) is new in Python 3.11", ANY, "only Python 3.10 skips them"),
     Allowed("could not import '_testcapi'", PYTHONS, "`test` runs them; some builds of Python lack it"),

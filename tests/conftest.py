@@ -18,8 +18,9 @@ import pytest
 from hypothesis import HealthCheck, settings
 
 from effort import effort
+from tiers import mark_tiers, markers_to_leave_out
 
-pytest_plugins = ["allowed_skips", "app_variants", "lag", "leaked_patches"]
+pytest_plugins = ["allowed_skips", "app_variants", "costs", "lag", "leaked_patches"]
 
 # Importing gevent turns the GIL back on, and Sentry imports it if it can. Our tests use it only in child processes.
 if sysconfig.get_config_var("Py_GIL_DISABLED"):
@@ -101,16 +102,17 @@ def pytest_collect_directory(path: Path, parent: pytest.Collector) -> pytest.Col
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Leave out slow and long tests unless the caller gives ``-m``."""
+    """Leave out the tests of later tiers, and those that do not apply to the service that ``--over`` names."""
+    mark_tiers(items)
+    markers = markers_to_leave_out(config)
     if "PYTEST_XDIST_WORKER" in os.environ:
         # Workers need the same order. This one mixes the folders, so that some tests compute while others wait.
         items.sort(key=lambda item: hashlib.sha256(item.nodeid.partition("::")[0].encode()).digest())
     kept, left_out = [], []
     for item in items:
-        slow = not config.option.markexpr and (item.get_closest_marker("slow") or item.get_closest_marker("long"))
-        (left_out if slow or (config.option.over and not _is_for_service(item, config.option.over)) else kept).append(
-            item
-        )
+        is_for_later = any(marker.name in markers for marker in item.iter_markers())
+        applies = not config.option.over or _is_for_service(item, config.option.over)
+        (kept if applies and not is_for_later else left_out).append(item)
     if left_out:
         config.hook.pytest_deselected(items=left_out)
         items[:] = kept

@@ -9,6 +9,7 @@ from pathlib import Path
 import httpx
 import pytest
 
+from app.support.type_checks import run_mypy
 from cli.running import PATIENCE, until
 
 EXAMPLE = Path(__file__).parents[2] / "examples" / "orders"
@@ -63,7 +64,5 @@ def test_accepted_order_is_fulfilled_once_after_a_kill(tmp_path):
 
 @pytest.mark.slow
 def test_example_passes_strict_type_checks(tmp_path):
-    pytest.importorskip("mypy")
-    command = [sys.executable, "-m", "mypy", "--strict", "--config-file=", f"--cache-dir={tmp_path}", "."]
-    result = subprocess.run(command, cwd=EXAMPLE, capture_output=True, text=True)
+    result = run_mypy(tmp_path, EXAMPLE, "--config-file=", ".")
     assert result.returncode == 0, result.stdout + result.stderr

@@ -10,6 +10,7 @@ from pathlib import Path
 import httpx
 import pytest
 
+from app.support.type_checks import run_mypy
 from cli.running import PATIENCE, Command, until
 from console.test_browser import page
 from package.pages import blocks, reserved_ports
@@ -55,8 +56,8 @@ def test_example_passes_its_own_tests():
 
 @pytest.mark.slow
 def test_example_passes_strict_type_checks(tmp_path):
-    pytest.importorskip("mypy")
-    run("mypy", "--strict", "--config-file=", f"--cache-dir={tmp_path}", ".")
+    result = run_mypy(tmp_path, EXAMPLE, "--config-file=", ".")
+    assert result.returncode == 0, result.stdout + result.stderr
 
 
 @pytest.mark.slow

@@ -6,12 +6,12 @@ import json
 import re
 import shutil
 import subprocess
-import sys
 from pathlib import Path
 
 import pytest
 
 from app.support.paths import TYPED
+from app.support.type_checks import run_mypy
 
 SOURCES = Path(__file__).parents[2] / "src"
 PYRIGHT = shutil.which("pyright") or shutil.which("basedpyright")
@@ -24,11 +24,7 @@ WRONG = {
 
 @pytest.mark.slow
 def test_mypy_accepts_right_programs_and_reports_wrong_calls(tmp_path: Path) -> None:
-    pytest.importorskip("mypy")
-    result = subprocess.run(
-        [sys.executable, "-m", "mypy", "--strict", f"--cache-dir={tmp_path}", "good.py", "bad.py"],
-        cwd=TYPED, env={"MYPYPATH": str(SOURCES), "PATH": ""}, capture_output=True, text=True, check=False,
-    )  # fmt: skip
+    result = run_mypy(tmp_path, TYPED, "good.py", "bad.py", env={"MYPYPATH": str(SOURCES), "PATH": ""})
     reported = re.findall(r"^(\w+)\.py:(\d+): error", result.stdout, re.MULTILINE)
     assert {int(line) for _, line in reported} == WRONG, result.stdout + result.stderr
     assert {file for file, _ in reported} == {"bad"}, result.stdout

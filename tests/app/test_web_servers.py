@@ -13,6 +13,7 @@ import httpx
 import pytest
 
 from app.support.paths import APPS
+from app.support.type_checks import run_mypy
 from cli.running import PATIENCE, Command
 
 pytestmark = pytest.mark.slow
@@ -93,7 +94,5 @@ def test_auction_takes_bids_and_sends_events(url, tmp_path):
 
 
 def test_auction_passes_strict_type_checks(tmp_path):
-    pytest.importorskip("mypy")
-    options = ["--strict", "--config-file=", f"--cache-dir={tmp_path}"]
-    result = subprocess.run([sys.executable, "-m", "mypy", *options, "."], cwd=AUCTION, capture_output=True, text=True)
+    result = run_mypy(tmp_path, AUCTION, "--config-file=", ".")
     assert "Success: no issues found in 3 source files" in result.stdout, result.stdout + result.stderr

@@ -9,7 +9,7 @@ from simulator.program import Program
 from simulator.shrinking import shrink
 
 DEFAULT_SEEDS = range(400)
-"""The seeds that the default test run plays."""
+"""The seeds that the tests play. ``selection.py`` divides them between the gate and the nightly stages."""
 COMMAND = "tests/nightly/app_stories"
 """The script that replays a seed. The report of a failing seed shows how to call it."""
 TRANSCRIPT_LINES_MAX = 80

@@ -3,18 +3,12 @@
 import pytest
 
 from quorate.app.database import relay, rows
-from simulator import outbox, search
+from simulator import outbox
 from simulator.play import judge
 from simulator.story import Event, Node, Story
 
 RELAY_KEY_PREFIX = f"{outbox.RELAY}/"
 _oldest, _round = rows.OutboxTable.oldest, relay.Relay._relay_one_round  # the originals, before any patch
-
-
-@pytest.mark.timeout(1800)  # shrinking a failure plays hundreds of stories
-def test_stories_with_an_outbox_keep_the_laws():
-    if failure := search.first_failure(outbox.SEEDS):
-        pytest.fail(search.describe_failure(*failure), pytrace=False)
 
 
 def delete_by_number(table, relayed):

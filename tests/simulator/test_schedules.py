@@ -2,7 +2,6 @@
 
 import pytest
 
-from simulator import schedules, search
 from simulator.mutations import Edit, Mutation, applied
 from simulator.play import judge
 from simulator.story import Event, Node, Story
@@ -31,12 +30,6 @@ BUGS = {
     ),
 }  # fmt: skip
 """For each rule: an edit of Quorate's source that breaks the rule, and the events that expose the bug."""
-
-
-@pytest.mark.timeout(1800)  # shrinking a failure plays hundreds of stories
-def test_stories_with_schedules_keep_the_laws():
-    if failure := search.first_failure(schedules.SEEDS):
-        pytest.fail(search.describe_failure(*failure), pytrace=False)
 
 
 @pytest.mark.parametrize("rule", BUGS)

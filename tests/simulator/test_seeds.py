@@ -8,19 +8,33 @@ from pathlib import Path
 
 import pytest
 
-from simulator import search
+from simulator import search, selection
 from simulator.generator import generate
+from simulator.old_bugs import OLD_BUGS
 from simulator.play import judge
 
-SEEDS_PER_TEST = 20
+PARTS = 10
+"""The number of tests among which the seeds are divided."""
 TESTS = Path(__file__).parents[1]
 
 
 @pytest.mark.timeout(1800)  # shrinking a failure plays hundreds of stories
-@pytest.mark.parametrize("first", search.DEFAULT_SEEDS[::SEEDS_PER_TEST])
-def test_stories_keep_the_laws(first):
-    if failure := search.first_failure(range(first, first + SEEDS_PER_TEST)):
+@pytest.mark.parametrize("part", range(PARTS))
+@pytest.mark.parametrize(
+    "seeds", [selection.gate_seeds, pytest.param(selection.nightly_seeds, marks=pytest.mark.repetition)]
+)
+def test_stories_keep_the_laws(seeds, part):
+    if failure := search.first_failure(seeds()[part::PARTS]):
         pytest.fail(search.describe_failure(*failure), pytrace=False)
+
+
+def test_each_seed_is_played_once_and_the_gate_has_every_feature():
+    def features(seeds):
+        return set().union(*(selection.features_of(generate(seed)) for seed in seeds))
+
+    assert sorted(selection.gate_seeds() + selection.nightly_seeds()) == selection.ALL_SEEDS
+    assert features(selection.nightly_seeds()) <= features(selection.gate_seeds())
+    assert selection.read_catching_seeds().keys() <= {bug.name for bug in OLD_BUGS}
 
 
 def test_stories_include_completed_failed_and_canceled_runs():

@@ -2,7 +2,6 @@
 
 import pytest
 
-from simulator import search, tasks
 from simulator.mutations import Edit, Mutation, applied
 from simulator.play import judge
 from simulator.story import Event, Node, Story
@@ -112,12 +111,6 @@ FOUND_FAULTS = {
 
 def mutation_of(name):
     return Mutation(name, name, "", BUGS[name][:1])
-
-
-@pytest.mark.timeout(1800)  # shrinking a failure plays hundreds of stories
-def test_stories_with_tasks_keep_the_laws():
-    if failure := search.first_failure(tasks.SEEDS):
-        pytest.fail(search.describe_failure(*failure), pytrace=False)
 
 
 @pytest.mark.parametrize("name", BUGS)

@@ -4,13 +4,13 @@ import json
 import re
 import shutil
 import subprocess
-import sys
 from pathlib import Path
 
 import msgspec
 import pytest
 
 from app.support.paths import TYPED
+from app.support.type_checks import run_mypy
 from app.test_typing import PYRIGHT, SOURCES
 
 PROGRAMS = ("workflow.py", "database.py", "schedules.py")
@@ -25,13 +25,10 @@ pytestmark = pytest.mark.slow
 
 
 def test_mypy_reports_exactly_the_wrong_lines(tmp_path):
-    pytest.importorskip("mypy")
     for name in PROGRAMS:
         shutil.copy(TYPED / name, tmp_path)
-    result = subprocess.run(
-        [sys.executable, "-m", "mypy", "--strict", "--follow-imports=silent", *PROGRAMS],
-        cwd=tmp_path, env={"MYPYPATH": str(SOURCES), "PATH": ""}, capture_output=True, text=True, check=False,
-    )  # fmt: skip
+    environment = {"MYPYPATH": str(SOURCES), "PATH": ""}
+    result = run_mypy(tmp_path, tmp_path, "--follow-imports=silent", *PROGRAMS, env=environment)
     reported = re.findall(r"^(\w+\.py):(\d+): error", result.stdout, re.MULTILINE)
     assert {(name, int(line)) for name, line in reported} == WRONG, result.stdout
 

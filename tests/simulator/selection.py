@@ -1,0 +1,55 @@
+"""Chooses the seeds that the gate plays: those that catch an old bug, and as many more as cover every feature.
+
+The features come from the stories alone, so that choice follows the generator by itself. The seeds that catch bugs also
+depend on the timing of the workers. ``tests/nightly/app_stories choose`` checks them, and replaces those that no longer
+catch their bug. An outdated seed fails no test.
+"""
+
+import functools
+import json
+from pathlib import Path
+
+from simulator import outbox, schedules, search, tasks
+from simulator.generator import generate
+
+ALL_SEEDS = sorted({*search.DEFAULT_SEEDS, *schedules.SEEDS, *outbox.SEEDS, *tasks.SEEDS})
+CATCHING_SEEDS = Path(__file__).with_name("catching_seeds.json")
+"""For bugs of ``old_bugs.py``, a seed that catches each."""
+OPTIONS_WITH_KINDS = ("cue", "dialect", "fate", "how", "method", "on_exhausted", "store")
+"""The options of which each value is a feature of its own."""
+
+
+def read_catching_seeds():
+    return json.loads(CATCHING_SEEDS.read_text(encoding="utf-8"))
+
+
+def write_catching_seeds(seeds):
+    CATCHING_SEEDS.write_text(json.dumps(seeds, indent=2, sort_keys=True) + "\n", encoding="utf-8")
+
+
+def features_of(story):
+    """Return the kinds of statements, events and settings in a story, alone and with each of their options."""
+    parts = [(("node", node.kind), node.options) for node in story.nodes()]
+    parts += [(("event", event.action), event.options) for event in story.events]
+    parts += [("settings", story.settings), *(item for item in story.settings.items() if isinstance(item[1], dict))]
+    features = set()
+    for kind, options in parts:
+        features |= {kind, *((kind, name) for name in options)}
+        features |= {(name, options[name]) for name in OPTIONS_WITH_KINDS if name in options}
+        features |= {("plan", word) for word in options.get("plan", ())}
+    return features
+
+
+@functools.cache
+def gate_seeds():
+    features = {seed: features_of(generate(seed)) for seed in ALL_SEEDS}
+    chosen = sorted(set(read_catching_seeds().values()))
+    missing = set().union(*features.values()).difference(*(features[seed] for seed in chosen))
+    while missing:
+        chosen.append(max(features, key=lambda seed: len(features[seed] & missing)))
+        missing -= features[chosen[-1]]
+    return chosen
+
+
+def nightly_seeds():
+    return [seed for seed in ALL_SEEDS if seed not in gate_seeds()]
