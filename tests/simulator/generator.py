@@ -28,6 +28,14 @@ KNOBS = {
     "delivery.receipts.RELEASE_SECONDS": 2.0,
 }
 """Constants of ``quorate.app`` that a story may override. These low values let a small story reach rare code paths."""
+LARGE_APP_KNOBS = {
+    "placement.membership.DECLARATIONS_MAX": 2,
+    "placement.plan.CLAIMS_MAX": 4,
+    "placement.plan.TRANSACTIONS_MAX": 2,
+    "delivery.scheduler.SURVEYED_SLOTS_MAX": 3,
+    "indexes.builder.BUILDS_AT_ONCE": 1,
+}
+"""With these, a small app registers, claims and builds in several parts, as a large one does."""
 IDIOM_SHARE = 0.75
 """The fraction of workflows built around a pattern of ``idioms.py``. The others have only random statements."""
 
@@ -44,6 +52,8 @@ def _draw_story(seed):
     features = Features(seed, {theme: len(idioms) for theme, idioms in sorted(IDIOMS.items())})
     plot = Plot(features, features.one_of(8.0, 10.0, 15.0))
     settings = {"seed": seed, "seconds": plot.seconds} | _draw_settings(features)
+    if seed % 7 == 3:
+        settings["knobs"] |= LARGE_APP_KNOBS
     names, workflows, events = "ABC", {}, []
     for name in names:
         runs = [f"{name}/r{len(plot.runs) + number + 1}" for number in range(features.one_of(2, 3, 4))]

@@ -60,6 +60,8 @@ async def test_burst_is_sent_a_window_at_a_time_and_holds_up_no_other_task(shop,
         starts = burst(shop.slow.start)
         await until(lambda: len(shop.arrived) >= WINDOW)
         await asyncio.gather(*burst(shop.quick.start))
+        with pytest.raises(q.NoSuchRun):  # other requests do not wait behind the starts
+            await shop.slow.at("other").status()
         assert len(shop.arrived) == WINDOW
         shop.gate.set()
         assert [await run.result() for run in await asyncio.gather(*starts)] == list(range(0, 2 * BURST, 2))

@@ -154,14 +154,16 @@ async def test_key_expires_if_its_commit_arrives_behind_a_round(store, outcome, 
 
 @in_event_loop
 async def test_round_lists_no_keys_while_a_former_owner_can_commit(url, run_round, monkeypatch):
-    gate, events, take, keys = Gate(), [], ClusterStore.take, ClusterStore.keys
+    gate, events, take, keys = Gate(), [], ClusterStore.take_many, ClusterStore.keys
 
-    async def take_late(*arguments):
+    async def take_late(store, epochs):
         await gate.wait()
-        await take(*arguments)
-        events.append("taken")
+        taken = await take(store, epochs)
+        events.extend(taken)
+        return taken
 
-    monkeypatch.setattr(ClusterStore, "take", take_late)
+    monkeypatch.setattr(ClusterStore, "take_many", take_late)
+    monkeypatch.setattr(ClusterStore, "take", lambda store, slot_id, epoch: take_late(store, {slot_id: epoch}))
     monkeypatch.setattr(ClusterStore, "keys", lambda *arguments: events.append("listed") or keys(*arguments))
     async with declare(expire=WEEK)[0].run(url, ttl=PATIENCE):
         await gate.reached()
@@ -169,7 +171,7 @@ async def test_round_lists_no_keys_while_a_former_owner_can_commit(url, run_roun
         await asyncio.wait([visit], timeout=0.05)
         gate.open()
         await visit
-    assert events.index("listed") >= 4
+    assert len(set(events[: events.index("listed")])) == 4
 
 
 @pytest.mark.parametrize("hangs", [False, True])
@@ -194,6 +196,7 @@ async def test_slot_that_cannot_be_taken_does_not_keep_others_from_expiring(monk
 
         with monkeypatch.context() as patch:
             patch.setattr(SlotState, "take", take_or_fail)
+            patch.setattr(broken, "is_taken", False)
             await rig.clock.advance(600)
             assert await stored_keys(rig) == {"anna"}
         await rig.clock.advance(300)

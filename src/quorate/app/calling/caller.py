@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import copy
+import math
 import os
 import time
 import weakref
@@ -120,7 +121,8 @@ class Caller(BaseCaller):
         reference, method, lane = outgoing.reference, outgoing.method, None
         if (start := START_OF_EXECUTE.get(method.function.__name__)) is None:
             claim = self._table.claim(method.component, reference.slot)
-            lane, outgoing.turn = self._pacer.enter(method.component, "" if claim is None else claim.worker)
+            worker = "" if claim is None else claim.worker
+            lane, outgoing.turn = self._pacer.enter(method.component, worker, method.name == "start")
         elif not self._pacer.enter_execute():  # a start returns None, as `execute` does for a run that goes on
             return await self.call(reference, reference.definition.methods[start], outgoing.arguments, outgoing.named)
         is_answered = False
@@ -135,7 +137,11 @@ class Caller(BaseCaller):
             self._pacer.leave(lane, outgoing.turn, is_answered)
 
     async def _wait_for_turn(self, outgoing: Outgoing, turn: asyncio.Future[float]) -> None:
-        outgoing.call.seconds = _within_invocation(await turn) - time.monotonic()
+        if (deadline := _within_invocation(math.inf)) < math.inf:
+            await asyncio.wait([turn], timeout=deadline - time.monotonic())
+        if turn.done() or deadline == math.inf:
+            deadline = min(deadline, await turn)
+        outgoing.call.seconds = deadline - time.monotonic() if turn.done() else 0.0
         if outgoing.call.seconds <= 0:
             outgoing.refusal = Unreachable(
                 f"{outgoing.method.shown} was not sent, because its worker did not answer the requests before it in "

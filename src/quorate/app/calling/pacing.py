@@ -4,9 +4,10 @@ A worker refuses calls that it cannot finish in time. That suits a call whose an
 that starts many runs wants them all stored. So the caller sends only some at a time, and the others wait for their
 turn. This applies only to requests with the default timeout.
 
-Each component has a *lane* for each worker, and the lanes in use share ``IN_FLIGHT`` equally. A lane never waits for
-another one, so a slow or absent receiver holds up only its own requests. Each waiting request belongs to a coroutine of
-the program, which bounds their number.
+Each component has two *lanes* for each worker: one for starts, and one for other requests. The lanes in use share
+``IN_FLIGHT`` equally. A lane never waits for another one, so a slow or absent receiver holds up only its own requests,
+and a cancel does not wait behind a burst of starts. Each waiting request belongs to a coroutine of the program, which
+bounds their number.
 
 Waiting needs no timer. The timeout of a request counts from the last answer in its lane. If answers stop, the requests
 in flight time out, and those behind them get their turn with no time left.
@@ -37,11 +38,11 @@ START_OF_EXECUTE: Final = {"execute": "start", "execute_with": "start_with"}
 
 @final
 class Lane:
-    """The open requests for one component at one worker."""
+    """The open starts, or the other open requests, for one component at one worker."""
 
     __slots__ = ("answered_at", "in_flight", "target", "waiting")
 
-    def __init__(self, target: tuple[str, str]) -> None:
+    def __init__(self, target: tuple[str, str, bool]) -> None:
         self.target: Final = target
         self.in_flight = 0
         self.answered_at = -math.inf
@@ -57,14 +58,14 @@ class Pacer:
         self.burst_deadline = 0.0
         """One timeout after the burst's last answer, or 0 outside of a burst. Until then, requests are sent again."""
         self._loop = asyncio.get_running_loop()
-        self._lanes: dict[tuple[str, str], Lane] = {}
+        self._lanes: dict[tuple[str, str, bool], Lane] = {}
         self._open_count = 0
         self._execute_count = 0
 
-    def enter(self, component: str, worker: str) -> tuple[Lane, asyncio.Future[float] | None]:
+    def enter(self, component: str, worker: str, is_start: bool) -> tuple[Lane, asyncio.Future[float] | None]:
         """Add a request to its lane. If it has to wait, also return its turn, whose result will be its deadline."""
         self._count_request()
-        lane = self._lanes.get(target := (component, worker))
+        lane = self._lanes.get(target := (component, worker, is_start))
         if lane is None:
             lane = self._lanes[target] = Lane(target)
         elif lane.waiting or not self._has_room(lane):
