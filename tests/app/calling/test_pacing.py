@@ -51,6 +51,7 @@ def waiting(running):
 def assert_nothing_is_left(running):
     pacer = running.caller._pacer
     assert (pacer._lanes, pacer._open_count, pacer._execute_count, pacer.burst_deadline) == ({}, 0, 0, 0)
+    assert not pacer._last_turns
 
 
 @pytest.mark.parametrize("workers", [None, 1])
@@ -66,6 +67,14 @@ async def test_burst_is_sent_a_window_at_a_time_and_holds_up_no_other_task(shop,
         shop.gate.set()
         assert [await run.result() for run in await asyncio.gather(*starts)] == list(range(0, 2 * BURST, 2))
         assert_nothing_is_left(rig._callers[0])
+
+
+@in_event_loop
+async def test_request_does_not_pass_the_waiting_start_of_its_run(shop):
+    async with run_app(shop.app) as rig:
+        last = shop.quick.at("last")
+        await asyncio.gather(*burst(shop.quick.start), last.start(1), last.cancel())
+        assert_nothing_is_left(rig.running)
 
 
 @in_event_loop

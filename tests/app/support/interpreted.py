@@ -9,6 +9,7 @@ from pathlib import Path
 from unittest import mock
 
 import quorate.app  # noqa: F401  # loads them
+from quorate.app.model import resources
 
 PACKAGE = "quorate.app.workflows."
 
@@ -73,7 +74,9 @@ def interpreted():
     try:
         for namespace, name, copy in _swaps():
             namespace[name] = copy
+        resources._attributes_of_base.cache_clear()  # it names the class of the engine
         yield
     finally:
         for namespace, name, original in before:
             namespace[name] = original
+        resources._attributes_of_base.cache_clear()

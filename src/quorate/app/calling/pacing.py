@@ -6,8 +6,8 @@ turn. This applies only to requests with the default timeout.
 
 Each component has two *lanes* for each worker: one for starts, and one for other requests. The lanes in use share
 ``IN_FLIGHT`` equally. A lane never waits for another one, so a slow or absent receiver holds up only its own requests,
-and a cancel does not wait behind a burst of starts. Each waiting request belongs to a coroutine of the program, which
-bounds their number.
+and a cancel does not wait behind the starts of other runs. Each waiting request belongs to a coroutine of the program,
+which bounds their number.
 
 Waiting needs no timer. The timeout of a request counts from the last answer in its lane. If answers stop, the requests
 in flight time out, and those behind them get their turn with no time left.
@@ -59,18 +59,24 @@ class Pacer:
         """One timeout after the burst's last answer, or 0 outside of a burst. Until then, requests are sent again."""
         self._loop = asyncio.get_running_loop()
         self._lanes: dict[tuple[str, str, bool], Lane] = {}
+        self._last_turns: dict[tuple[str, bytes], tuple[Lane, asyncio.Future[float]]] = {}
+        """By component and key, the newest open request that had to wait. The key's next request must not pass it."""
         self._open_count = 0
         self._execute_count = 0
 
-    def enter(self, component: str, worker: str, is_start: bool) -> tuple[Lane, asyncio.Future[float] | None]:
+    def enter(
+        self, component: str, key: bytes, worker: str, is_start: bool
+    ) -> tuple[Lane, asyncio.Future[float] | None]:
         """Add a request to its lane. If it has to wait, also return its turn, whose result will be its deadline."""
         self._count_request()
-        lane = self._lanes.get(target := (component, worker, is_start))
+        last = self._last_turns.get((component, key))
+        lane = self._lanes.get(target := (component, worker, is_start) if last is None else last[0].target)
         if lane is None:
             lane = self._lanes[target] = Lane(target)
         elif lane.waiting or not self._has_room(lane):
             turn = self._loop.create_future()
             lane.waiting[turn] = time.monotonic()
+            self._last_turns[component, key] = lane, turn
             return lane, turn
         lane.in_flight += 1
         return lane, None
@@ -83,7 +89,7 @@ class Pacer:
         self._count_request()
         return True
 
-    def leave(self, lane: Lane | None, turn: asyncio.Future[float] | None, is_answered: bool) -> None:
+    def leave(self, lane: Lane | None, key: bytes, turn: asyncio.Future[float] | None, is_answered: bool) -> None:
         """Remove a request that has ended in any way, and let the next ones go."""
         self._open_count -= 1
         if not self._open_count:
@@ -93,6 +99,8 @@ class Pacer:
         if lane is None:
             self._execute_count -= 1
             return
+        if turn is not None and self._last_turns.get((lane.target[0], key)) == (lane, turn):
+            del self._last_turns[lane.target[0], key]
         if turn is not None and turn in lane.waiting:
             del lane.waiting[turn]
             return
