@@ -16,8 +16,6 @@ SELECT name FROM unnest(ARRAY['anon', 'authenticated', 'stranger']) role, LATERA
     SELECT relname FROM pg_class WHERE relnamespace = 'public'::regnamespace AND CASE relkind
         WHEN 'r' THEN has_table_privilege(role, oid, 'SELECT, INSERT, UPDATE, DELETE, TRUNCATE, REFERENCES, TRIGGER')
         WHEN 'S' THEN has_sequence_privilege(role, oid, 'USAGE, SELECT, UPDATE') END
-    UNION SELECT proname FROM pg_proc
-    WHERE pronamespace = 'public'::regnamespace AND has_function_privilege(role, oid, 'EXECUTE')
 ) objects (name) GROUP BY name
 """
 
@@ -79,7 +77,7 @@ def test_only_the_new_objects_lose_their_default_rights(project):
                 exclusively(without_public_rights(create("quorate_new") + replace, ["quorate_new", "quorate_old"]))
             )
             await database.fetch("INSERT INTO {schema}.quorate_new VALUES ({schema}.quorate_new_count())")
-            assert len(before) == 8
+            assert len(before) == 6
             assert project.open_objects() == before
 
     asyncio.run(main())
@@ -114,8 +112,32 @@ def test_role_with_default_rights_on_tables_may_call_the_routines(project, caplo
     assert warnings(caplog) == [], "a worker is not told to revoke its own rights"
 
 
-def test_role_that_gets_rights_on_tables_later_is_told_about_the_routines(project):
+def test_rights_on_the_tables_suffice_for_a_further_role(project):
+    url = project.url().replace("=public", "=quorate")
+    assert deposit(url, "cluster") == 1
+    project.sql(
+        "GRANT USAGE ON SCHEMA quorate TO second",
+        "GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA quorate TO second",
+    )
+    assert deposit(url.replace("//team:", "//second:"), "cluster") == 2
+
+
+def test_routines_lend_no_rights_to_a_role_without_rights_on_the_tables(project):
     deposit(project.url(), "cluster")
+    with pytest.raises(AccessDenied, match="permission denied for table"):
+        deposit(project.url("second"), "cluster")
+    definers = project.sql("SELECT proname FROM pg_proc WHERE prosecdef AND pronamespace = 'public'::regnamespace")
+    assert definers.split() == ["quorate_kv_place"]
+    project.sql(
+        "SET ROLE anon",
+        "DO $$ BEGIN PERFORM quorate_kv_place(); RAISE 'it has answered'; "
+        "EXCEPTION WHEN insufficient_privilege THEN END $$",
+    )
+
+
+def test_role_is_told_about_routines_that_are_closed_to_it(project):
+    deposit(project.url(), "cluster")
+    project.sql("REVOKE ALL ON ALL ROUTINES IN SCHEMA public FROM PUBLIC")  # as in a schema of Quorate 0.5
     project.sql("GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA public TO second")
     with pytest.raises(AccessDenied, match="run: GRANT EXECUTE") as caught:
         deposit(project.url("second"), "cluster")

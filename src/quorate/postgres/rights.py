@@ -20,7 +20,8 @@ _GRANTEE: Final = "CASE grantee WHEN 0 THEN 'PUBLIC' ELSE grantee::regrole::text
 _IS_PUBLIC: Final = f"{_GRANTEE} IN ('PUBLIC', 'anon', 'authenticated')"
 
 # Existing tables and replaced routines keep their rights, because running workers may depend on them. PostgreSQL lets
-# PUBLIC execute a new routine. That right is revoked, and granted to the roles that may use the tables instead.
+# PUBLIC execute a new routine. That stays, because the routines need their caller's rights on the tables, and so those
+# rights suffice for a further role. In case the default privileges differ, the tables' roles get that right too.
 _WITHOUT_PUBLIC_RIGHTS: Final = f"""
 DECLARE
     _former oid[] := ARRAY(SELECT oid FROM pg_proc WHERE pronamespace = to_regnamespace('{{schema}}'));
@@ -39,8 +40,6 @@ BEGIN
             UNION ALL SELECT 'SEQUENCE ' || s.oid::regclass, s.relowner, s.relacl FROM tables t
             JOIN pg_depend d ON (d.refclassid, d.refobjid, d.classid) = ('pg_class'::regclass, t.oid, d.refclassid)
             JOIN pg_class s ON s.oid = d.objid AND s.relkind = 'S' AND s.oid <> ALL (_former_tables)
-            UNION ALL SELECT 'ROUTINE ' || oid::regprocedure, proowner, coalesce(proacl, acldefault('f', proowner))
-            FROM routines
         )
         SELECT format('REVOKE ALL ON %s FROM %s', name, {_GRANTEE}) FROM objects, aclexplode(rights)
         WHERE grantee <> owner AND {_IS_PUBLIC}
@@ -69,8 +68,8 @@ _log = logging.getLogger("quorate.postgres")
 def without_public_rights(statements: str, tables: Sequence[str]) -> str:
     """Return a block of PL/pgSQL that runs ``statements``, which create or upgrade ``tables`` in ``{schema}``.
 
-    PUBLIC, ``anon`` and ``authenticated`` get no rights on the new ones, on their sequences, or on new routines whose
-    names begin with ``quorate_``. The block is for the body of :func:`~quorate.postgres.sql.exclusively`.
+    PUBLIC, ``anon`` and ``authenticated`` get no rights on the new ones, or on their sequences. The block is for the
+    body of :func:`~quorate.postgres.sql.exclusively`.
     """
     names = ", ".join(f"'{table}'" for table in tables)
     return _WITHOUT_PUBLIC_RIGHTS.replace("{names}", names).replace("{statements}", statements)

@@ -143,17 +143,24 @@ _ERAS: Final = """
 -- Changes with a promotion, a point-in-time recovery and a restored dump, but not with a restart. All roles must get
 -- the same answer, whatever their rights are. If the server hides its timeline, each restart counts as a new one.
 -- Neon keeps the timeline, and restores into a new branch, whose id is a setting.
+-- Only this routine runs with the rights of its owner, so it checks those of its caller.
 CREATE FUNCTION {schema}.quorate_kv_place() RETURNS text
 LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
 DECLARE
     _tables text := concat_ws('/', {database}, '{schema}.quorate_kv_head'::regclass::oid);
+    _caller name := coalesce(nullif(current_setting('role'), 'none'), session_user);
 BEGIN
-    RETURN concat_ws(
-        '/', _tables, (SELECT system_identifier FROM pg_control_system()),
-        left(pg_walfile_name(pg_current_wal_lsn()), 8), current_setting('neon.timeline_id', true)
-    );
-EXCEPTION WHEN insufficient_privilege OR feature_not_supported OR object_not_in_prerequisite_state THEN
-    RETURN concat_ws('/', _tables, extract(epoch FROM pg_postmaster_start_time()));
+    IF NOT has_table_privilege(_caller, '{schema}.quorate_kv_head', 'SELECT') THEN
+        RAISE insufficient_privilege USING MESSAGE = 'permission denied for table quorate_kv_head';
+    END IF;
+    BEGIN
+        RETURN concat_ws(
+            '/', _tables, (SELECT system_identifier FROM pg_control_system()),
+            left(pg_walfile_name(pg_current_wal_lsn()), 8), current_setting('neon.timeline_id', true)
+        );
+    EXCEPTION WHEN insufficient_privilege OR feature_not_supported OR object_not_in_prerequisite_state THEN
+        RETURN concat_ws('/', _tables, extract(epoch FROM pg_postmaster_start_time()));
+    END;
 END $$;
 
 -- Begins an era above all revisions that may have been lost. Operators call it after a restore that the place misses.
