@@ -217,3 +217,11 @@ def test_last_option_of_a_store_keeps_its_quotation_mark(name, value):
 
     [dsn] = parse_url(f"postgresql://anna@127.0.0.1/shop?{name}={value}").dsns
     assert dict(parse_qsl(urlsplit(dsn).query))[name] == value
+
+
+def test_host_option_may_be_an_ipv6_address_without_brackets():
+    from quorate.postgres.url import parse_url
+
+    url = parse_url("postgresql://?host=%3A%3A1&port=6")  # this is what Django's HOST becomes
+    assert (url.hosts, "host=%5B%3A%3A1%5D" in url.dsns[0]) == ((("::1", 6),), True)
+    assert parse_url("postgresql://?host=::1,fe80::2&port=6").hosts == (("::1", 6), ("fe80::2", 6))

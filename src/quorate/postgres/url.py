@@ -63,6 +63,7 @@ _UNSUPPORTED_OPTIONS: Final[dict[str, tuple[str, ...]]] = {
 
 For example, asyncpg's SCRAM never uses channel binding.
 """
+_BARE_IPV6: Final = re.compile(r"(?i)([0-9a-f]*:){2,}[0-9a-f.]*(%\w+)?")
 _SECURITY_OPTION: Final = re.compile(r"(?i)(ssl|tls|gss|krb|require|channel|auth|oauth|scram|socketFactory)\w*")
 _ENFORCED_OPTIONS: Final = (
     "gsslib", "krbsrvname", "ssl_max_protocol_version", "ssl_min_protocol_version", "sslcert", "sslcrl", "sslkey",
@@ -181,7 +182,7 @@ def _split_port(address: str) -> tuple[str, str]:
 
 def _tcp_address(address: str, options: dict[str, str]) -> tuple[str, int] | None:
     host, port = _split_port(address)
-    host = unquote(host) or options.get("host") or os.environ.get("PGHOST", "")
+    host = unquote(host) or options.get("host", "").strip("[]") or os.environ.get("PGHOST", "")
     port = port or options.get("port") or os.environ.get("PGPORT", "")
     return (host, int(port) if port.isdecimal() else 5432) if host and not host.startswith("/") else None
 
@@ -293,7 +294,11 @@ def _pop_hosts(options: dict[str, str], authority: str) -> list[str]:
     hosts = authority.split(",")
     if not authority:
         listed = options.get("host") or ("" if "service" in options else os.environ.get("PGHOST", ""))
-        hosts = [quote(host, safe="[]:") for host in listed.split(",")]
+        # libpq takes an IPv6 address without brackets here, but asyncpg would take its last part for the port.
+        names = [f"[{host}]" if _BARE_IPV6.fullmatch(host) else host for host in listed.split(",")]
+        if names == [f"[{listed}]"]:
+            options["host"] = names[0]
+        hosts = [quote(host, safe="[]:") for host in names]
     if len(hosts) == 1:
         return [authority]
     options.pop("host", None)
