@@ -63,7 +63,8 @@ async def responses():
                 texts[path, number] = (await web.get(f"/Safe{number}/a/{path}")).text
             for path in "completed/result", "failed/result", "completed/outputs/progress":
                 texts[path, number] = (await web.get(f"/Trip{number}/{path}")).text
-        for body in f'{{"given": {{"password": "{WORD}", }}', f'{{"given": {{"password": "{WORD}", "name": 1}}}}':
+        for fields in f'"{WORD}", ', f'"{WORD}", "name": 1}}', f'"{MASK}", "name": "a", "note": "b"}}':
+            body = f'{{"given": {{"password": {fields}}}'
             refusal = await web.post("/Safe0/a/keep", content=body, headers={"Content-Type": "application/json"})
             assert (refusal.status_code, leaks(refusal.text)) == (422, [])
     return texts
@@ -147,3 +148,14 @@ def test_call_reveals_on_request(shell, running):
     user = {"name": VISIBLE, "password": WORD, "note": WORD}
     assert shell.json(f"call {TARGET} Safe0 a show --reveal")["result"] == user
     assert shell.json(f"call {TARGET} Safe0 a untyped --reveal")["result"] == {"user": user, "token": WORD}
+
+
+def test_masked_output_is_announced_and_refused_as_input(shell, running):
+    for command in f"call {TARGET} Safe0 a show", "state get vault Safe0 a":
+        running.call(components[0].at("a", timeout=60).keep(cases[0][1]))
+        masked, revealed = shell.run(command), shell.run(f"{command} --reveal")
+        assert (masked.stderr.count("masked or left out"), "masked" in revealed.stderr) == (1, False)
+        refusal = shell.run(f"call {TARGET} Safe0 a keep -", input=masked.stdout, code=2)
+        assert "in place of a secret" in refusal.stderr
+        shell.run(f"call {TARGET} Safe0 a keep -", input=revealed.stdout)
+    assert "kept the stored secrets of password, note" in shell.run("state set vault Safe0 a", masked.stdout).stdout

@@ -13,7 +13,7 @@ from quorate.app.values import marks
 from quorate.app.values.hidden import MASK, conceal
 from quorate.errors import InvalidArgument
 
-__all__ = ["has_masks", "restore_hidden_parts"]
+__all__ = ["find_kept_parts", "has_masks", "restore_hidden_parts"]
 
 _MASK: Final = msgspec.msgpack.encode(MASK)
 
@@ -34,6 +34,21 @@ def restore_hidden_parts(new: bytes, stored: bytes | None) -> bytes:
         return _restore_hidden(new, stored)
     except (msgspec.DecodeError, UnicodeError, RecursionError):  # the operator is replacing a damaged value
         return _refuse_masks(new)
+
+
+def find_kept_parts(edited: bytes, restored: bytes, path: str = "") -> list[str]:
+    """Return the paths, such as ``cards[0].number``, at which :func:`restore_hidden_parts` has replaced a mask."""
+    if edited == restored or not has_masks(edited):
+        return []
+    if marks.is_map(edited):
+        pairs = zip(marks.pairs_of(edited), marks.pairs_of(restored), strict=True)
+        parts = [(old, new, f"{path}.{msgspec.msgpack.decode(key)}") for (key, old), (_, new) in pairs]
+    elif marks.is_array(edited):
+        items = enumerate(zip(marks.items_of(edited), marks.items_of(restored), strict=True))
+        parts = [(old, new, f"{path}[{index}]") for index, (old, new) in items]
+    else:
+        return [path.removeprefix(".") or "the whole value"]
+    return [kept for part in parts for kept in find_kept_parts(*part)]
 
 
 def _restore_hidden(new: bytes, stored: bytes | None) -> bytes:

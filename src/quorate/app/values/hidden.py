@@ -26,7 +26,7 @@ from quorate.app.values.annotations import (
     parts,
     sends_other_keys,
 )
-from quorate.app.values.fidelity import SCALARS, item_kinds
+from quorate.app.values.fidelity import SCALARS, contents, item_kinds
 from quorate.mapping import models
 
 __all__ = [
@@ -35,6 +35,7 @@ __all__ = [
     "conceal",
     "conceal_encoded",
     "create_marking_function",
+    "has_masked_secret",
     "is_open",
     "mark",
     "mark_dump",
@@ -48,6 +49,7 @@ UNKNOWN: Final[Any] = object()
 _UNTYPED: Final = (Any, object, dict, list, tuple, set, frozenset)
 _CONTAINERS: Final = (dict, list, tuple, deque, set, frozenset)
 _MASK: Final = msgspec.msgpack.encode(MASK)
+_MASKED_VALUES: Final = (MASK, MASK.encode(), [MASK], {MASK: MASK})
 _NONE: Final = msgspec.msgpack.encode(None)
 
 _is_record: Final[Callable[[Any], bool]] = functools.lru_cache(maxsize=4096)(is_record)
@@ -415,6 +417,12 @@ def conceal(data: bytes | msgspec.Raw, annotation: Any = Any, *, shows_names: bo
         return _conceal(bytes(data), _node_of(annotation), shows_names, False)
     except (msgspec.DecodeError, UnicodeError, RecursionError):  # invalid or too deeply nested: mask all of it
         return _MASK
+
+
+def has_masked_secret(value: Any, annotation: Any) -> bool:
+    """Return whether a secret in a decoded value holds the mask, as when concealed output is used as input."""
+    parts = contents(value, into_records=True) if _any_class_hides_parts(annotation) else ()
+    return any(_is_secret(type(part)) and part.get_secret_value() in _MASKED_VALUES for part in parts)
 
 
 def conceal_encoded(data: bytes) -> bytes:

@@ -35,7 +35,7 @@ from quorate.app.core.entropy import random_id
 from quorate.app.values.annotations import NO_DEFAULT, Field, class_of, fields_of, is_record, members
 from quorate.app.values.codec import Codec
 from quorate.app.values.fidelity import item_kinds
-from quorate.app.values.hidden import conceal, conceal_encoded
+from quorate.app.values.hidden import MASK, conceal, conceal_encoded, has_masked_secret
 from quorate.errors import InvalidArgument
 from quorate.mapping import models
 
@@ -263,6 +263,14 @@ def read_value(value: Any, annotation: Any, codec: Codec, *, name: str = "", is_
     """
     if _has_declared_type(value, annotation):
         return value
+    result = _convert(value, annotation, codec, name, is_shell)
+    if has_masked_secret(result, annotation):
+        advice = "pass the secret itself" + ", which --reveal prints" * is_shell
+        raise _invalid(name, f'{name or "the value"} has the mask "{MASK}" in place of a secret: {advice}')
+    return result
+
+
+def _convert(value: Any, annotation: Any, codec: Codec, name: str, is_shell: bool) -> Any:
     try:
         if _fast_path_check(annotation)(value):
             return codec.decode(_encode_directly(value), annotation)

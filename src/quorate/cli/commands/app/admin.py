@@ -21,7 +21,16 @@ from quorate.errors import InvalidArgument
 if TYPE_CHECKING:  # the framework has optional dependencies
     from quorate.app.admin.connection import Admin
 
-__all__ = ["app_argument", "asynchronous", "connect_admin", "print_value", "read_json", "store_option"]
+__all__ = [
+    "app_argument",
+    "asynchronous",
+    "connect_admin",
+    "print_value",
+    "read_json",
+    "report_hidden_parts",
+    "report_masks",
+    "store_option",
+]
 
 P = ParamSpec("P")
 
@@ -70,3 +79,21 @@ def print_value(value: Any, *, indent: int | None = 2) -> None:
     """Print a user's value as JSON that cannot control a terminal."""
     text = json.dumps(value, ensure_ascii=False, indent=indent)
     click.echo(text if text.replace("\n", "").isprintable() else json.dumps(value, indent=indent))
+    report_masks(text)
+
+
+def report_masks(shown: object) -> None:
+    """Call :func:`report_hidden_parts` if something that the command prints contains the mask."""
+    from quorate.app.values.hidden import MASK
+
+    if MASK in str(shown):
+        report_hidden_parts()
+
+
+def report_hidden_parts() -> None:
+    """Say once on standard error that the output is not the whole value, because it may be used as input."""
+    context = click.get_current_context()
+    if not (context.params.get("reveal") or context.meta.get("quorate.has_masked")):
+        context.meta["quorate.has_masked"] = True
+        advice = "; --reveal prints them" * ("reveal" in context.params)
+        click.echo(f"secrets or excluded fields are masked or left out in this output{advice}", err=True)

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from quorate import aio
-from quorate.cli.commands.app.admin import print_value, read_json
+from quorate.cli.commands.app.admin import print_value, read_json, report_hidden_parts
 from quorate.cli.inputs.connection import client_options
 from quorate.cli.inputs.options import KEY
 from quorate.cli.output.formats import readable, report_done
@@ -68,6 +68,8 @@ def call(
     def show(result: Any) -> None:
         data = method.encode_result(result)
         value = to_json(data if reveal else conceal(data))
+        if value != to_json(data):
+            report_hidden_parts()
         print_value({"result": value} if as_json else value, indent=None if method.is_stream else 2)
 
     async def run() -> None:

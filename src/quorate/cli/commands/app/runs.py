@@ -12,7 +12,14 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from quorate.cli import visible
-from quorate.cli.commands.app.admin import app_argument, asynchronous, connect_admin, print_value, read_json
+from quorate.cli.commands.app.admin import (
+    app_argument,
+    asynchronous,
+    connect_admin,
+    print_value,
+    read_json,
+    report_masks,
+)
 from quorate.cli.commands.app.erase import yes_option
 from quorate.cli.commands.app.run_check import check
 from quorate.cli.commands.app.run_repair import resume
@@ -163,6 +170,7 @@ def _seconds(started: datetime, ended: datetime | None) -> str:
 
 def _value(value: Any) -> str:
     text = json.dumps(value, ensure_ascii=False)
+    report_masks(text)
     return text if len(text) <= VALUE_CHARACTERS_MAX else f"{text[:VALUE_CHARACTERS_MAX]}… (see --json)"
 
 

@@ -18,6 +18,7 @@ from quorate.cli.commands.app.admin import (
     connect_admin,
     print_value,
     read_json,
+    report_masks,
     store_option,
 )
 from quorate.cli.inputs.connection import client_options
@@ -77,6 +78,7 @@ def print_page(
     page: Document, as_json: bool, noun: str, columns: list[str], rows: list[list[Any]], *, wrapped: str = "error"
 ) -> None:
     """Print a page as JSON, or its rows as a table."""
+    report_masks(page if as_json else rows)
     if as_json:
         print_json(page)
     elif rows:
@@ -222,7 +224,7 @@ async def _write(
     key: bytes | None, value: bytes | None, schema: int | None, map_name: str | None, item: str | None, component: str,
     if_value: bytes | None, if_missing: bool, as_json: bool, **target: Any,
 ) -> None:  # fmt: skip
-    from quorate.app.admin.edits import has_masks, restore_hidden_parts
+    from quorate.app.admin.edits import find_kept_parts, has_masks, restore_hidden_parts
     from quorate.app.admin.requests import Write, WriteIf, digest_of
     from quorate.app.admin.state import find_address
 
@@ -246,8 +248,10 @@ async def _write(
             before = None  # it is needed only for the report, and the owner may still be able to write
         if before is not None and has_condition:
             _check_expected(subject, before.value, expected)
+        kept = []
         if before is not None and value is not None:
-            value = restore_hidden_parts(value, before.value)
+            edited, value = value, restore_hidden_parts(value, before.value)
+            kept = find_kept_parts(edited, value)
         if before is None or not is_conditional:
             await admin.change(Write(address, value, schema, map_name, item))
         else:
@@ -255,7 +259,7 @@ async def _write(
                 await admin.change(WriteIf(address, value, schema, map_name, item, digest=digest_of(before.value)))
             except Unsupported as error:
                 raise Unsupported(f"nothing was written, because a condition needs Quorate 0.3: {error}") from None
-    _report_write(as_json, subject, before, is_deletion=value is None)
+    _report_write(as_json, subject, before, kept, is_deletion=value is None)
 
 
 async def _find(admin: Admin, address: Address, map_name: str | None, item: str | None) -> Stored:
@@ -287,7 +291,7 @@ def _check_expected(subject: str, stored: bytes | None, expected: bytes | None) 
         raise Rejected(f"{subject} {problem}, so nothing was written: read it again with `quorate app state get`")
 
 
-def _report_write(as_json: bool, subject: str, before: Stored | None, *, is_deletion: bool) -> None:
+def _report_write(as_json: bool, subject: str, before: Stored | None, kept: list[str], *, is_deletion: bool) -> None:
     """Confirm a change, and say if its target did not exist, because a name may have been mistyped."""
     missing = before and before.missing
     text = f"{'deleted' if is_deletion else 'stored'} {subject}"
@@ -297,8 +301,10 @@ def _report_write(as_json: bool, subject: str, before: Stored | None, *, is_dele
         text = f"nothing to delete: {subject} does not exist"
     elif missing:
         text += f"; this created a new {missing}"
-    created = {} if is_deletion else {"created": missing}
-    report_done(as_json, text, existed=None if before is None else not missing, **created)
+    fields: dict[str, Any] = {} if is_deletion else {"created": missing}
+    if kept:
+        text, fields["kept"] = f"{text}; kept the stored secrets of {', '.join(kept)}", kept
+    report_done(as_json, text, existed=None if before is None else not missing, **fields)
 
 
 @click.command()
