@@ -6,6 +6,7 @@ import asyncio
 import functools
 import inspect
 from datetime import datetime, timedelta, timezone
+from zoneinfo import ZoneInfo
 
 import pytest
 
@@ -357,3 +358,40 @@ def test_declaring_schedules_finalizes_the_app_and_must_precede_its_start(monkey
         pass
 
     asyncio.run(main())
+
+
+@pytest.mark.parametrize(
+    ("written", "usual"),
+    [
+        ("0 7 * * ? *", "0 7 * * *"), ("0 7 ? * MON-FRI *", "0 7 * * 1-5"), ("0/15 * ? * 1,7 *", "0/15 * * * 0,6"),
+        ("0 7 ? * 6L *", "0 7 * * 5L"), ("0 7 ? * 2#3 *", "0 7 * * 1#3"), ("0 0 7 * * ?", "0 7 * * *"),
+        ("0 30 ? * * *", "30 * * * *"),
+    ],
+)  # fmt: skip
+def test_expressions_of_aws_keep_their_meaning(written, usual):
+    assert str(q.Cron(written)) == str(q.Cron(usual))
+
+
+def test_time_zone_may_be_an_object_or_in_any_letter_case():
+    for zone in ZoneInfo("America/New_York"), " america/new york ":
+        assert q.Cron("0 7 * * *", tz=zone) == q.Cron("0 7 * * *", tz="America/New_York")
+    assert {q.Cron("0 7 * * *", tz=zone).tz.upper() for zone in ("utc", timezone.utc)} == {"UTC"}
+    with pytest.raises(InvalidArgument, match="A year is not supported"):
+        q.Cron("0 7 * * ? 2031")
+
+
+@in_world
+async def test_names_and_groups_may_have_any_space(world, schedules):
+    for name in "Acme\u00a0Inc", "山田\u3000太郎", "نامه\u200cها":
+        await schedules.set(name, q.Every(60, group=name), world.Digest, "x")
+    await world.advance(60)
+    assert len(world.begun) == 3
+
+
+@in_world
+async def test_pause_during_the_jitter_skips_the_run(world, schedules):
+    await schedules.set("a", q.Every(60, jitter=50), world.Digest, "x")
+    await world.advance(60)
+    await schedules.pause("a")
+    await world.advance(120)
+    assert (world.begun, await outcomes(schedules)) == ([], ["skipped"])

@@ -73,7 +73,7 @@ class Jobs(Component[str]):
             await self._activation.state.prepare("pausing a job")
         except QuorateError as error:
             raise Refused(error) from None
-        record.paused, record.after = paused, max(record.after, self._now())
+        record.set_paused(paused, self._now())
         await self._store(runner, record)
 
     def _now(self) -> float:

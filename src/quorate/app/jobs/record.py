@@ -110,6 +110,13 @@ class Record(msgspec.Struct):
         ended = Ended(run.id, run.due, outcome, run.attempts, now, error, seconds)
         self.history = [*self.history, ended][-HISTORY_MAX:]
 
+    def set_paused(self, paused: bool, now: float) -> None:
+        """Pause or resume. A pause also skips the runs that are due, but still wait for the end of their jitter."""
+        self.paused, self.after = paused, max(self.after, now)
+        for run in self.active if paused else ():
+            if not run.attempts and run.starts > max(run.due, now):
+                self.end(run, "skipped", now, "it was paused during its jitter")
+
     def ids(self) -> set[str]:
         """Return the ids of all runs in the record."""
         return {run.id for run in self.active + self.waiting} | {run.id for run in self.history}

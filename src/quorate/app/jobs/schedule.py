@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import bisect
+import contextlib
+import functools
 import itertools
 import math
 import re
 from collections.abc import Iterator
-from datetime import datetime, timedelta, timezone
+from datetime import datetime, timedelta, timezone, tzinfo
 from typing import Final, Protocol, final
-from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
+from zoneinfo import ZoneInfo, ZoneInfoNotFoundError, available_timezones
 
 from cronsim import CronSim, CronSimError
 
@@ -98,14 +100,8 @@ class CronRule:
     2.0
     """
 
-    def __init__(self, expression: str, tz: str) -> None:
-        try:
-            self._zone = ZoneInfo(tz)
-        except (ZoneInfoNotFoundError, ValueError, TypeError, OSError):
-            raise ConfigError(
-                f"unknown time zone {tz!r}: write a name such as 'Europe/Berlin', and install the package tzdata if "
-                "the system has no time zones"
-            ) from None
+    def __init__(self, expression: str, tz: str | tzinfo) -> None:
+        self._zone = _find_zone(tz)
         try:
             fields = _split(expression)
             self._parsed = CronSim(" ".join(fields), datetime(2000, 1, 1, tzinfo=timezone.utc))
@@ -115,8 +111,8 @@ class CronRule:
                 f"in '0 3 * * *' for every day at 3, or one of {', '.join(NICKNAMES)}"
             ) from None
         self.expression: Final = expression
-        self.tz: Final = tz
-        self.timing = Timing(cron=expression, tz=tz)
+        self.tz: Final = self._zone.key
+        self.timing = Timing(cron=expression, tz=self.tz)
         # cronsim applies the rules for summer time only to five fields, so this class adds the seconds.
         self._minutes, self._seconds = " ".join(fields[1:]), sorted(self._parsed.seconds)
 
@@ -152,6 +148,46 @@ def schedule_of(timing: Timing) -> Schedule:
     return CronRule(timing.cron, timing.tz) if timing.cron else IntervalRule(timing.seconds)
 
 
+def _find_zone(tz: object) -> ZoneInfo:
+    """Return a time zone, given its name in any letter case, or an object that prints as its name."""
+    name = (str(tz) if isinstance(tz, tzinfo) else tz if isinstance(tz, str) else "").strip()
+    with contextlib.suppress(ZoneInfoNotFoundError, ValueError, OSError):
+        return ZoneInfo(name)
+    if known_name := _zone_names().get(name.lower().replace(" ", "_")):
+        return ZoneInfo(known_name)
+    raise ConfigError(
+        f"unknown time zone {tz!r}: write a name such as 'Europe/Berlin', and install the package tzdata if "
+        "the system has no time zones"
+    )
+
+
+@functools.cache
+def _zone_names() -> dict[str, str]:
+    return {name.lower(): name for name in available_timezones()}
+
+
+def _from_aws(fields: list[str]) -> list[str] | None:
+    """Return the five usual fields of an expression in the dialect of AWS, or None if it is not one.
+
+    AWS has no seconds, but a year at the end, and counts weekdays from 1 for Sunday. Its day or its weekday must be
+    ``?``. In six fields that begin with seconds, that would be the hour or the month, where no dialect allows it.
+
+    >>> _from_aws("0 7 ? * 2-6 *".split())
+    ['0', '7', '?', '*', '1-5']
+    """
+    if len(fields) != 6 or "?" not in (fields[2], fields[4]):
+        return None
+    if re.match(r"\d{4}", fields[5]):
+        raise CronSimError("A year is not supported: write * for it")
+    weekdays = re.sub(r"(?<![/#\d])\d+", lambda number: str(int(number[0]) - 1), fields[4])
+    usual = [*fields[:4], weekdays]
+    try:
+        CronSim(" ".join(_split(" ".join(usual))), datetime(2000, 1, 1))
+    except CronSimError:
+        return None
+    return usual if fields[5] == "*" else None
+
+
 def _split(expression: str) -> list[str]:
     """Return the six fields of an expression in the dialect of cronsim.
 
@@ -160,6 +196,7 @@ def _split(expression: str) -> list[str]:
     """
     expression = expression.strip().lower()
     fields = NICKNAMES.get(expression, expression).split()
+    fields = _from_aws(fields) or fields
     if len(fields) not in (5, 6):
         raise CronSimError("Wrong number of fields")
     return [

@@ -10,6 +10,7 @@ from typing import Final
 
 import msgspec
 
+from quorate.app.core.names import is_printable
 from quorate.errors import InvalidArgument
 
 __all__ = [
@@ -51,7 +52,7 @@ def check_group(group: str | None) -> str:
     """Validate a group, and return its stored form, which is "" for None. Raises InvalidArgument."""
     if group is None:
         return ""
-    if not (isinstance(group, str) and group.isprintable() and 0 < len(group.encode()) <= GROUP_BYTES_MAX):
+    if not (isinstance(group, str) and is_printable(group) and 0 < len(group.encode()) <= GROUP_BYTES_MAX):
         shown = f"{group[:40]!r}…" if isinstance(group, str) and len(group) > 40 else repr(group)
         raise InvalidArgument(f"invalid group={shown}: expected printable text of 1 to {GROUP_BYTES_MAX} bytes")
     return group

@@ -6,6 +6,7 @@ from collections.abc import AsyncIterator
 from typing import Any, Final, ParamSpec, TypeVar, final, overload
 
 from quorate.app.core.durations import CALL_TIMEOUT
+from quorate.app.core.names import is_printable
 from quorate.app.model.definition import Definition
 from quorate.app.model.listing import Listing
 from quorate.app.schedules.records import ScheduleStatus, Terms, status_of
@@ -120,7 +121,7 @@ class Schedules:
         return existed
 
     def _reference(self, name: str) -> Any:
-        if not (isinstance(name, str) and name.isprintable() and 0 < len(name.encode()) <= NAME_BYTES_MAX):
+        if not (isinstance(name, str) and is_printable(name) and 0 < len(name.encode()) <= NAME_BYTES_MAX):
             raise InvalidArgument(
                 f"invalid name of a schedule {name!r:.60}: expected printable text of 1 to {NAME_BYTES_MAX} bytes"
             )

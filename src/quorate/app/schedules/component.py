@@ -99,7 +99,7 @@ class ScheduleKey(Component[str]):
         with _passing_errors_to_caller():
             record = (schedule := await self._load_existing()).record
             if paused != record.paused:
-                record.paused, record.after = paused, max(record.after, self._now())
+                record.set_paused(paused, self._now())
                 await self._start_due_runs(schedule)
 
     @call(idempotent=True)

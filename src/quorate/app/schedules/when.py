@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 from dataclasses import dataclass, field
+from datetime import tzinfo
 from typing import Final, final
 
 from quorate.app.core.durations import Duration
@@ -59,10 +60,12 @@ class Cron(_ScheduleOptions):
     """
 
     expression: str
-    tz: str = field(default="UTC", kw_only=True)
+    tz: str | tzinfo = field(default="UTC", kw_only=True)
 
     def _rule(self) -> Schedule:
-        return CronRule(self.expression, self.tz)
+        rule = CronRule(self.expression, self.tz)
+        vars(self)["tz"] = rule.tz
+        return rule
 
 
 @final
