@@ -54,24 +54,35 @@ class Team:
 
     def transaction(self):
         """Begin a transaction as the team's code does."""
-        return self._enter(self._begin, lambda connection: connection)
+        return self._enter(self._begin)
 
     def borrow(self, *arguments, **named):
         """Begin a transaction as a worker does."""
-        return self._enter(lambda: self._sql.transaction(*arguments, **named), lambda connection: connection.raw)
+
+        @contextlib.contextmanager
+        def lend():
+            with self._sql.transaction(*arguments, **named) as connection, connection.lend() as lent:
+                yield lent
+
+        @contextlib.asynccontextmanager
+        async def lend_async():
+            async with self._sql.transaction(*arguments, **named) as connection, connection.lend() as lent:
+                yield lent
+
+        return self._enter(lend_async if self.is_async else lend)
 
     @contextlib.asynccontextmanager
-    async def _enter(self, begin, unwrap):
+    async def _enter(self, begin):
         if self.is_async:
             async with begin() as connection:
-                yield Transaction(unwrap(connection), _await)
+                yield Transaction(connection, _await)
             return
         with ThreadPoolExecutor(1) as thread:
             stack, context = contextlib.ExitStack(), contextvars.copy_context()
             call = functools.partial(asyncio.get_running_loop().run_in_executor, thread, context.run)
             stack.callback(self._sql.release)
             try:
-                yield Transaction(unwrap(await call(lambda: stack.enter_context(begin()))), call)
+                yield Transaction(await call(lambda: stack.enter_context(begin())), call)
             except BaseException as error:
                 await call(functools.partial(stack.__exit__, type(error), error, error.__traceback__))
                 raise

@@ -170,7 +170,7 @@ class Transaction(SqlConnection):
 
     async def execute(self, text, *parameters):
         await self._reach_server()
-        inserts_mark = text.startswith("INSERT INTO quorate_marks")
+        inserts_mark = text.startswith("INSERT INTO quorate_marks") and "DO NOTHING" in text
         for sql_by_dialect in (rows._IN_LIST, marks._IS_STEP_IN_LIST):
             text = text.replace(sql_by_dialect["postgresql"], sql_by_dialect["sqlite"])
         if text.startswith(("SAVEPOINT", "RELEASE")) or "pg_roles" in text:

@@ -58,7 +58,7 @@ class Operation:
     is_compensation: bool = False
     is_transaction: bool = False
     delays_cancel: bool = False
-    """Whether the run's cancel is delayed until this transactional step has an outcome."""
+    """Whether a cancel is delayed until this transactional step has an outcome."""
     start: "Operation | None" = None
     """If this operation waits for a child's result: the operation that started the child, if this journal has it."""
     options: dict = dataclasses.field(default_factory=dict)
@@ -431,7 +431,7 @@ class Model:
             entry = await future
         except asyncio.CancelledError as cancel:
             self.abandon(operation)
-            if operation.is_transaction and isinstance(cancel, Canceled) and operation in self.waiting:
+            if operation.is_transaction and operation in self.waiting:
                 return await self._delay_cancel(operation, cancel)
             raise
         if entry.error is not None:
@@ -450,15 +450,33 @@ class Model:
         """
         future, task = self._loop.create_future(), asyncio.current_task()
         operation.delays_cancel, operation.resolve = True, lambda entry: future.done() or future.set_result(entry)
-        if (entry := await future).error is not None:
+        entry, cancels = None, task.cancels
+        while entry is None:
+            try:
+                entry = await future
+            except asyncio.CancelledError as later:  # noqa: PERF203
+                cancel, future = later if isinstance(later, Canceled) else cancel, self._loop.create_future()
+        if entry.error is not None:
             raise cancel
-        if not self._is_app_task:
+        if not isinstance(cancel, Canceled):
+            self._loop.call_soon(self._repeat_plain_cancel, task, cancels)
+        elif not self._is_app_task:
             self._tasks_with_delayed_cancel.add(task)
             task.has_pending_run_cancel = True
             if hasattr(asyncio.Task, "uncancel"):
                 task.uncancel()
             task.cancel()
         return entry.value
+
+    def _repeat_plain_cancel(self, task, cancels):
+        """Cancel a task where it waits now, unless the cancel was taken back. If it has ended, cancel its waiters."""
+        if task.done():
+            for waiter in [other for other in self._loop.tasks if other._fut_waiter is task]:
+                self._repeat_plain_cancel(waiter, 1)
+        elif task.cancels >= cancels and not (task._must_cancel or (task is self._main and self.is_ending)):
+            if hasattr(asyncio.Task, "uncancel"):
+                task.uncancel()
+            task.cancel()
 
     def _is_cancel_due(self):
         """Return whether the current asyncio task has yet to receive a cancel that ``_delay_cancel`` postponed."""

@@ -65,8 +65,16 @@ BUGS = {
         "a retry starts no task twice",
         story([Node("step", starts=1, plan=("fail",), attempts=2)]),
     ),
+    "the failure of a sibling overtakes the result of a committed step": (
+        Edit("quorate.app.workflows.replay.replay", "Canceled) or self._record.format >= QUEUES_FORMAT", "Canceled)"),
+        "the run follows the model",
+        story(
+            [Node("gather", [BOOK, Node("undo", transaction=True)], [Node("step", seconds=0.5, plan=("decline",))])],
+            Event(0, "spoil_commit", cue="sql commit", seconds=2.0),
+        ),
+    ),
     "a cancel overtakes the result of a committed step": (
-        Edit("quorate.app.workflows.replay.replay", "if is_transaction and isinstance", "if False and isinstance"),
+        Edit("quorate.app.workflows.replay.replay", "if is_transaction and must_wait", "if False and must_wait"),
         "the run follows the model",
         story([BOOK, Node("undo", transaction=True)], LOST_ANSWER, CANCEL),
     ),

@@ -56,7 +56,15 @@ from quorate.app.placement.finalizer import Finalizer
 from quorate.app.placement.formats import FormatGuard
 from quorate.app.placement.membership import Membership
 from quorate.app.placement.signals import DeclaredSignals
-from quorate.app.placement.table import NEWEST_FORMAT, RUNS_FORMAT, SECRET, Table, Worker, declarations_for_catalog
+from quorate.app.placement.table import (
+    NEWEST_FORMAT,
+    RUNS_FORMAT,
+    SECRET,
+    TASKS_FORMAT,
+    Table,
+    Worker,
+    declarations_for_catalog,
+)
 from quorate.app.placement.watcher import TableWatcher
 from quorate.app.runtime.endpoint import Endpoint, Recipients, RemoteEndpoint
 from quorate.app.runtime.environment import Environment
@@ -408,7 +416,7 @@ class Running:
             self.deployment.start(self.name)
             stack.push_async_callback(self.deployment.stop)
         if self.app.databases:  # shut out workers of Quorate 0.4, which would repeat a committed step
-            await guard.finalize()
+            await guard.finalize(TASKS_FORMAT)
         elif self.app.limits or self.app._schedules or any(program.outputs for program in programs):
             await guard.finalize(RUNS_FORMAT)
         stack.callback(tasks.repeat(finalizer.update, after=await finalizer.update(), wake=finalizer.changed).cancel)

@@ -64,7 +64,7 @@ def test_new_app_starts_finalized_without_a_word(worker, shell, caplog):
 @on_every_store
 def test_command_asks_first_and_can_be_repeated(not_finalized, worker, shell, store, caplog):
     guard = guard_of(worker._reconnect())
-    assert "cannot go back to Quorate 0.4" in shell.run("finalize bank", input="n\n", code=1).stderr
+    assert "cannot go back to Quorate 0.5" in shell.run("finalize bank", input="n\n", code=1).stderr
     if store != "cluster":
         assert "--store" in shell.run("finalize bank -y", code=2).stderr
     assert "finalized: no; `quorate app finalize bank`" in shell.run("status bank", code=None).stdout

@@ -21,27 +21,27 @@ def standing(shell):
 
 def test_new_app_has_the_newest_format(worker, shell):
     guard = guard_of(worker._reconnect())
-    assert guard.may_write_newest_format
-    worker.call(guard.require_newest_format("a deadline"))
+    assert guard.format == 6
+    worker.call(guard.require_format("a deadline", 5))
     assert standing(shell) == (True, None, None)
 
 
 @on_every_store
 def test_finalized_app_keeps_its_features_and_needs_one_more_command(finalized_once, worker, shell, store, caplog):
     guard = guard_of(worker._reconnect())
-    assert (guard.is_finalized, guard.may_write_newest_format) == (True, False)
+    assert (guard.is_finalized, guard.format) == (True, 4)
     worker.call(guard.require_finalized("a repair"))
     with pytest.raises(Unsupported, match=r"a deadline needs .* Quorate 0\.5: run `quorate app finalize bank`"):
-        worker.call(guard.require_newest_format("a deadline"))
+        worker.call(guard.require_format("a deadline", 5))
     assert standing(shell) == (True, None, "0.4")
     assert "finalized: yes, for Quorate 0.4; `quorate app finalize bank`" in shell.run("status bank", code=None).stdout
     assert "finalized" not in caplog.text
 
     assert shell.json(f"finalize bank -y --store {store}") == FINALIZED
-    worker.call(guard.require_newest_format("a deadline"))
-    assert (guard.is_finalized, guard.may_write_newest_format) == (True, True)
+    worker.call(guard.require_format("a deadline", 5))
+    assert (guard.is_finalized, guard.format) == (True, 6)
     assert standing(shell) == (True, None, None)
-    worker.call(until(lambda: caplog.text.count("now finalized: workers of Quorate 0.4 and earlier cannot start"), 1))
+    worker.call(until(lambda: caplog.text.count("now finalized: workers of Quorate 0.5 and earlier cannot start"), 1))
 
 
 def test_workers_of_the_last_release_hold_back_only_the_newest_format(not_finalized, worker, shell, old, caplog):
@@ -55,22 +55,32 @@ def test_workers_of_the_last_release_hold_back_only_the_newest_format(not_finali
     assert "yes, for Quorate 0.4; waiting for old" in shell.run("status bank --timeout 2", code=None).stdout
     worker.call(guard.require_finalized("a repair"))
     with pytest.raises(Unsupported, match="bank still waits for its older workers: upgrade or stop old"):
-        worker.call(guard.require_newest_format("a deadline"))
-    assert not guard.may_write_newest_format
+        worker.call(guard.require_format("a deadline", 5))
+    assert guard.format == 4
 
     old.leave()
-    worker.call(until(lambda: "workers of Quorate 0.4 and earlier cannot start" in caplog.text))
-    assert guard.may_write_newest_format
+    worker.call(until(lambda: "workers of Quorate 0.5 and earlier cannot start" in caplog.text))
+    assert guard.format == 6
     assert standing(shell) == (True, None, None)
 
 
 def test_newest_format_pauses_beside_an_old_worker_with_other_components(worker, old):
     guard = guard_of(worker._reconnect())
     old.join(4)
-    worker.call(until(lambda: guard.may_write_newest_format, False))
+    worker.call(until(lambda: guard.format, 4))
     assert guard.is_finalized
     old.leave()
-    worker.call(until(lambda: guard.may_write_newest_format))
+    worker.call(until(lambda: guard.format == 6))
+
+
+def test_worker_of_format_5_holds_back_only_format_6(not_finalized, worker, shell, old):
+    guard = guard_of(worker._reconnect())
+    old.join(5)
+    shell.run("finalize bank -y")
+    worker.call(until(lambda: guard.format, 5))
+    assert standing(shell) == (True, ["old"], "0.5")
+    old.leave()
+    worker.call(until(lambda: guard.format, 6))
 
 
 def test_declaring_a_limit_keeps_the_way_back_to_the_last_release(not_finalized, shell, url):
@@ -88,7 +98,7 @@ def test_new_app_beside_a_worker_of_the_last_release_can_go_back_to_it(shell, ur
 
 
 @on_every_store
-@pytest.mark.parametrize(("release", "version"), [("0.4", 3), (None, 4)])
+@pytest.mark.parametrize(("release", "version"), [("0.4", 3), (None, 5)])
 def test_copies_keep_the_way_back(finalized_once, shell, url, store, tmp_path, release, version):
     run_once(url, store)
     if release is None:

@@ -84,7 +84,7 @@ async def test_app_rolls_back_until_it_is_finalized(release, url, store, shell):
             answer = await asyncio.to_thread(shell.json, f"finalize votes -y --store {store}")
             assert (answer["finalized"], answer["waiting_for"]) == (False, ["old"])
             assert running.watcher.table.rolls_back_to == release.name
-        await until(lambda: running.watcher.table.finalized_format, 5)
+        await until(lambda: running.watcher.table.finalized_format, 6)
         assert REFUSAL in await start_of_old_worker(release, url, store)
 
         run = Vote.at("1", timeout=PATIENCE)
@@ -146,6 +146,6 @@ async def test_postgres_alone_rolls_back_until_it_is_finalized_and_old_commands_
         assert "is finalized" in await old_command(release, url, "finalize", "--yes")
         assert REFUSAL in await start_of_old_worker(release, url, "cluster")
         async with app.run(url, ttl=PATIENCE, store="cluster") as running:
-            assert running.watcher.table.finalized_format == 5
+            assert running.watcher.table.finalized_format == 6
             assert await old_signal(release, url, "1", "no", "anna", "a") == "sent"
             assert await Vote.at("1", timeout=PATIENCE).result(timeout=PATIENCE) == ["ANNA"]

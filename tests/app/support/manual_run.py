@@ -23,7 +23,8 @@ class ManualRun:
         self.world = world or World()
         self.program = self.world.Flow.__quorate__.cls.__quorate_program__
         self.record = RunRecord("0" * 24, version=1, status="running", started=START, digest=b"", epoch=1)
-        self.record = msgspec.structs.replace(self.record, waits_for_clean_up=waits_for_clean_up)
+        format = 6 if waits_for_clean_up else 0
+        self.record = msgspec.structs.replace(self.record, waits_for_clean_up=waits_for_clean_up, format=format)
         self.entries = {INPUT: JournalEntry("input", INPUT, START, value=NONE)}
         self.now = START
         self._create(script).begin(self.entries[INPUT])

@@ -86,7 +86,7 @@ async def test_old_run_keeps_its_clean_up_until_it_restarts(world, monkeypatch):
             self.restart(2)
 
     with monkeypatch.context() as patch:
-        patch.setattr(FormatGuard, "may_write_newest_format", False)
+        patch.setattr(FormatGuard, "format", 4)
         run = await world.run(script, input=1)
     await run.signal(world.Flow.go, None)
     await world.rig.clock.advance(60)

@@ -176,7 +176,7 @@ async def test_clean_up_of_many_items_is_repaired_before_the_app_has_the_newest_
     async def script(self, input):
         return await q.map(with_release(self), range(30), window=30)
 
-    monkeypatch.setattr(FormatGuard, "may_write_newest_format", False)
+    monkeypatch.setattr(FormatGuard, "format", 4)
     assert await resume(world, await fail(world, script, work=10_000)) == ["WORK"] * 30
 
 
@@ -241,11 +241,11 @@ async def test_stuck_run_is_resumed_after_its_deadline_and_gets_its_cancel(world
 
 @in_world
 async def test_new_deadline_needs_the_newest_format(world, monkeypatch):
-    async def refuse(self, feature):
+    async def refuse(self, feature, format):
         raise Unsupported(f"{feature} needs `quorate app finalize`")
 
     run = await fail_before_deadline(world)
-    monkeypatch.setattr(FormatGuard, "require_newest_format", refuse)
+    monkeypatch.setattr(FormatGuard, "require_format", refuse)
     with pytest.raises(Unsupported, match=r"resume\(deadline=\) needs"):
         await run.resume(deadline=DAY)
     assert await world.status_of(run) == "failed"

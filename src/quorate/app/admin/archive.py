@@ -19,14 +19,21 @@ import xxhash
 from quorate.app.admin.removal import REMOVING
 from quorate.app.core._core import slot_of
 from quorate.app.core.records.slots import Declaration
-from quorate.app.placement.table import ERASING_FORMAT, FORMAT, NEWEST_FORMAT, RUNS_FORMAT, without_markers
+from quorate.app.placement.table import (
+    ERASING_FORMAT,
+    FORMAT,
+    QUEUES_FORMAT,
+    RUNS_FORMAT,
+    TASKS_FORMAT,
+    without_markers,
+)
 from quorate.app.state.store import Row
 from quorate.errors import InvalidArgument, Unsupported
 from quorate.limits import SLOTS_MAX
 
 __all__ = ["Archive", "Checksum", "write_archive"]
 
-VERSIONS: Final = {FORMAT: 1, ERASING_FORMAT: 2, RUNS_FORMAT: 3, NEWEST_FORMAT: 4}
+VERSIONS: Final = {FORMAT: 1, ERASING_FORMAT: 2, RUNS_FORMAT: 3, TASKS_FORMAT: 4, QUEUES_FORMAT: 5}
 """The archive's file version for each storage format of an app. A release refuses a version that it does not know."""
 VERSION: Final = max(VERSIONS.values())
 _FORMATS: Final = {version: format for format, version in VERSIONS.items()}

@@ -13,18 +13,20 @@ from __future__ import annotations
 import abc
 import asyncio
 import contextlib
+import contextvars
 import functools
 import itertools
 import re
-from collections.abc import AsyncIterator, Callable, Generator, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Generator, Iterator, Mapping, Sequence
 from concurrent.futures import Executor
 from typing import Any, ClassVar, Final, Literal, TypeAlias, TypeVar, cast
 
+from quorate.app.database.breaker import watch
 from quorate.errors import ConfigError, InvalidArgument
 
 __all__ = [
     "ISOLATION_LEVELS", "MISSING_TABLE", "NO_SAVEPOINT", "Dialect", "Script", "SqlConnection", "SqlPool",
-    "check_dialect", "connection_of", "pool_of", "sqlstate",
+    "TransactionEnded", "check_dialect", "connection_of", "pool_of", "sqlstate",
 ]  # fmt: skip
 
 T = TypeVar("T")
@@ -47,6 +49,10 @@ _SQLSTATES_BY_SQLITE_TEXT: Final = {
     "database is locked": "busy",
     "is locked": "locked",
 }
+
+
+class TransactionEnded(Exception):
+    """Raised instead of running a statement of SQLAlchemy, if a step has committed or rolled back its connection."""
 
 
 def sqlstate(error: BaseException) -> str:
@@ -108,6 +114,10 @@ class SqlConnection(abc.ABC):
     def execute(self, text: str, *parameters: Any) -> Any:
         """Run a statement, and return its rows. On an async connection, return an awaitable of the rows."""
 
+    def lend(self) -> Any:
+        """Return a context manager, async or not, that yields the connection or the session for a step's code."""
+        return contextlib.nullcontext(self.raw)
+
     async def run(self, script: Script[T]) -> T:
         """Run a script on an async connection, and return its result."""
         rows: Any = None
@@ -166,18 +176,32 @@ class _AsyncPsycopg(SqlConnection):
 
 
 class _Alchemy(SqlConnection):
-    """A connection or a session of SQLAlchemy."""
+    """A connection or a session of SQLAlchemy. With ``new_session``, a step gets a session on this connection."""
+
+    def __init__(self, raw: Any, new_session: Callable[[Any], Any] | None = None) -> None:
+        super().__init__(raw)
+        self._new_session = new_session
 
     @property
     def dialect(self) -> Dialect:
-        return check_dialect((self.raw.get_bind() if hasattr(self.raw, "get_bind") else self.raw).dialect.name)
+        return check_dialect((_bind_of(self.raw) if hasattr(self.raw, "get_bind") else self.raw).dialect.name)
+
+    @contextlib.contextmanager
+    def lend(self) -> Any:
+        _confine_to_transaction(self.raw)
+        if self._new_session is None:
+            yield self.raw
+        else:
+            with self._new_session(self.raw) as session:
+                yield session
+                session.commit()
 
     def execute(self, text: str, *parameters: Any) -> Any:
         return self._execute(self.raw, text, parameters)
 
     @staticmethod
     def _execute(raw: Any, text: str, parameters: tuple[Any, ...]) -> Any:
-        connection = raw.connection() if hasattr(raw, "get_bind") else raw
+        connection = raw.connection(bind_arguments={"bind": _bind_of(raw)}) if hasattr(raw, "get_bind") else raw
         result = connection.exec_driver_sql(_with_placeholders(text, connection.dialect.paramstyle), parameters)
         return result.all() if result.returns_rows else []
 
@@ -187,6 +211,51 @@ class _AsyncAlchemy(_Alchemy):
 
     def execute(self, text: str, *parameters: Any) -> Any:
         return self.raw.run_sync(self._execute, text, parameters)
+
+    @contextlib.asynccontextmanager
+    async def lend(self) -> Any:  # type: ignore[override]
+        _confine_to_transaction(self.raw.sync_connection)
+        if self._new_session is None:
+            yield self.raw
+        else:
+            async with self._new_session(self.raw) as session:
+                yield session
+                await session.commit()
+
+
+def _confine_to_transaction(connection: Any) -> None:
+    """Refuse all statements after the end of a connection's transaction. SQLAlchemy would begin a new one for them."""
+    import sqlalchemy
+
+    transaction = connection.get_transaction()
+
+    def check(connection: Any, *_: object) -> None:
+        if connection.get_transaction() is not transaction:
+            raise TransactionEnded("the step has ended its transaction: use begin_nested() to undo a part of it")
+
+    sqlalchemy.event.listen(connection, "before_cursor_execute", check)
+
+
+def _bind_of(session: Any) -> Any:
+    """Return the engine or the connection of a session. Raises InvalidArgument if that is ambiguous."""
+    from sqlalchemy.exc import UnboundExecutionError
+
+    session = getattr(session, "sync_session", session)
+    with contextlib.suppress(UnboundExecutionError):
+        return session.get_bind()
+    binds = session.binds if hasattr(session, "binds") else session._Session__binds  # private before SQLAlchemy 2.1
+    if (bind := _only_bind(binds)) is None:
+        raise InvalidArgument(
+            "it is not clear which engine of the session has Quorate's tables: create the session with bind=engine, or "
+            'pass session.connection(bind_arguments={"bind": engine})'
+        )
+    return bind
+
+
+def _only_bind(binds: Mapping[Any, Any] | None) -> Any:
+    """Return the engine of SQLAlchemy's option ``binds``, or None unless it has exactly one."""
+    engines = set((binds or {}).values())
+    return engines.pop() if len(engines) == 1 else None
 
 
 class _Django(SqlConnection):
@@ -245,7 +314,7 @@ class SqlPool(abc.ABC):
                 return cast(T, connection.run_sync(script))
 
         if not self.is_async:
-            return await asyncio.get_running_loop().run_in_executor(thread, run_sync)
+            return await asyncio.get_running_loop().run_in_executor(thread, contextvars.copy_context().run, run_sync)
         async with context as connection:
             return cast(T, await connection.run(script))
 
@@ -258,6 +327,14 @@ class SqlPool(abc.ABC):
         The check runs on entry and on exit, as it does around a web request. For other drivers, nothing happens.
         """
         return contextlib.nullcontext()
+
+    async def discard_connections(self) -> None:
+        """Replace the pool's connections, because one has stopped answering. The others may have too.
+
+        Only psycopg needs this. asyncpg lends its newest connection first, and SQLAlchemy replaces all by itself.
+        """
+        if drain := getattr(self.raw, "drain", None):
+            await (drain() if self.is_async else asyncio.to_thread(drain))
 
     def release(self) -> None:  # noqa: B027
         """Close the connection of the current thread, if the driver keeps one."""
@@ -288,19 +365,20 @@ class _AsyncpgPool(SqlPool):
 
     @contextlib.asynccontextmanager
     async def transaction(self, isolation: str | None = None, *, writes: bool = True) -> AsyncIterator[SqlConnection]:
-        async with self.raw.acquire() as raw, raw.transaction(isolation=isolation and isolation.replace(" ", "_")):
-            yield _Asyncpg(raw)
+        level = isolation and isolation.replace(" ", "_")
+        async with self.reading() as connection, connection.raw.transaction(isolation=level):
+            yield connection
 
     @contextlib.asynccontextmanager
     async def reading(self) -> AsyncIterator[SqlConnection]:
         async with self.raw.acquire() as raw:
-            yield _Asyncpg(raw)
+            yield _Asyncpg(watch(raw))
 
 
 class _PsycopgPool(SqlPool):
     @contextlib.contextmanager
     def transaction(self, isolation: str | None = None, *, writes: bool = True) -> Iterator[SqlConnection]:
-        with self.raw.connection() as raw, raw.transaction():
+        with self.raw.connection() as raw, watch(raw).transaction():
             (connection := _Psycopg(raw)).run_sync(self._apply_options(isolation, writes))
             yield connection
 
@@ -310,7 +388,7 @@ class _AsyncPsycopgPool(SqlPool):
 
     @contextlib.asynccontextmanager
     async def transaction(self, isolation: str | None = None, *, writes: bool = True) -> AsyncIterator[SqlConnection]:
-        async with self.raw.connection() as raw, raw.transaction():
+        async with self.raw.connection() as raw, watch(raw).transaction():
             await (connection := _AsyncPsycopg(raw)).run(self._apply_options(isolation, writes))
             yield connection
 
@@ -320,9 +398,10 @@ class _AlchemyPool(SqlPool):
 
     def __init__(self, raw: Any) -> None:
         super().__init__(raw)
-        self._engine = raw.kw.get("bind") if callable(raw) else raw
+        self._engine = raw.kw.get("bind") or _only_bind(raw.kw.get("binds")) if callable(raw) else raw
         if not hasattr(self._engine, "connect"):
-            raise InvalidArgument(f"{raw!r} has no engine: create it with bind=engine")
+            raise InvalidArgument(f"{raw!r} has no engine, or several: create it with bind=engine")
+        self._new_session = self._session_on if callable(raw) else None
         self.dialect = check_dialect(self._engine.dialect.name)
 
     @property
@@ -339,6 +418,7 @@ class _AlchemyPool(SqlPool):
 
     def _begin_transaction(self, raw: Any, isolation: str | None, writes: bool) -> None:
         """Begin a transaction on a sync connection. Closing the connection rolls the transaction back."""
+        watch(raw.connection.driver_connection)
         if self.dialect == "postgresql" and getattr(raw.connection.dbapi_connection, "autocommit", False):
             raw.execution_options(isolation_level="READ COMMITTED")
         raw.begin()
@@ -349,21 +429,16 @@ class _AlchemyPool(SqlPool):
     def _session_on(self, raw: Any) -> Any:
         """Return a session that is bound to the connection ``raw`` instead of the engine.
 
-        Committing the session only flushes it, so the caller must also commit ``raw``.
+        The session's transactions are savepoints, so neither its commit nor its rollback ends that of ``raw``.
         """
         binds = {key: raw if bind is self._engine else bind for key, bind in (self.raw.kw.get("binds") or {}).items()}
-        return self.raw(bind=raw, binds=binds, join_transaction_mode="rollback_only")
+        return self.raw(bind=raw, binds=binds, join_transaction_mode="create_savepoint")
 
     @contextlib.contextmanager
     def transaction(self, isolation: str | None = None, *, writes: bool = True) -> Any:
         with self._engine.connect() as raw:
             self._begin_transaction(raw, isolation, writes)
-            if self.raw is self._engine:
-                yield _Alchemy(raw)
-            else:
-                with self._session_on(raw) as session:
-                    yield _Alchemy(session)
-                    session.commit()  # this only flushes; raw.commit() commits
+            yield _Alchemy(raw, self._new_session)
             raw.commit()
 
 
@@ -374,12 +449,7 @@ class _AsyncAlchemyPool(_AlchemyPool):
     async def transaction(self, isolation: str | None = None, *, writes: bool = True) -> Any:  # type: ignore[override]
         async with self._engine.connect() as raw:
             await raw.run_sync(self._begin_transaction, isolation, writes)
-            if self.raw is self._engine:
-                yield _AsyncAlchemy(raw)
-            else:
-                async with self._session_on(raw) as session:
-                    yield _AsyncAlchemy(session)
-                    await session.commit()
+            yield _AsyncAlchemy(raw, self._new_session)
             await raw.commit()
 
 
@@ -399,6 +469,18 @@ class _DjangoPool(SqlPool):
             ) from None
         self.dialect, self._connections = check_dialect(vendor), connections
 
+    @property
+    def _pool(self) -> Any:
+        """The pool of psycopg that ``OPTIONS["pool"]`` asks for, or None."""
+        return getattr(self._connections[self.raw], "pool", None)
+
+    @property
+    def size(self) -> int | None:
+        return getattr(self._pool, "max_size", None)
+
+    async def discard_connections(self) -> None:
+        await _PsycopgPool(self._pool).discard_connections()
+
     @contextlib.contextmanager
     def transaction(self, isolation: str | None = None, *, writes: bool = True) -> Iterator[SqlConnection]:
         from django.db.transaction import atomic
@@ -413,9 +495,13 @@ class _DjangoPool(SqlPool):
     def reading(self) -> Iterator[SqlConnection]:
         raw = self._connections[self.raw]
         try:
+            raw.ensure_connection()
+            watch(raw.connection)
             yield _Django(raw)
         finally:
-            if raw.errors_occurred and not raw.in_atomic_block:  # the server may have ended the connection
+            if self._pool is not None and not raw.in_atomic_block:
+                raw.close()  # returns the connection to the pool, where tasks may be waiting for it
+            elif raw.errors_occurred and not raw.in_atomic_block:  # the server may have ended the connection
                 raw.close_if_unusable_or_obsolete()
 
     @contextlib.contextmanager

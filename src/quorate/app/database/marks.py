@@ -17,7 +17,8 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Itera
 from typing import Any, Final, NamedTuple, TypeVar, final
 
 from quorate.app.core.entropy import random_fraction
-from quorate.app.database.drivers import NO_SAVEPOINT, Dialect, Script, SqlPool, sqlstate
+from quorate.app.database.breaker import Breaker
+from quorate.app.database.drivers import NO_SAVEPOINT, Dialect, Script, SqlPool, TransactionEnded, sqlstate
 from quorate.app.database.tables import explaining_missing_tables
 from quorate.app.model.context import current
 from quorate.app.model.functions import call_function, resolve
@@ -36,6 +37,8 @@ LOCK_WAIT_MS: Final = 200
 INTERNAL_TIMEOUT_SECONDS: Final = 30.0
 """The time limit of a transaction that runs no user code. It also limits how long a step's thread waits for the
 event loop to write to the run's journal or output."""
+CUT_SECONDS = 3.0
+"""How long after a step's time limit its connection is cut, if the transaction has not ended by then."""
 WARN_SECONDS = 30.0
 """A warning is logged if a step's transaction keeps failing with one of ``_CONFLICTS`` for this long."""
 REMOVAL_DELAY_SECONDS: Final = 0.05
@@ -45,12 +48,17 @@ BATCH_MAX: Final = 1000
 _CONFLICTS: Final = ("40001", "40P01", "busy", "locked")
 """The errors that are retried: a serialization failure, a deadlock, and SQLite's errors for a second writer."""
 _LOCK_TIMEOUT: Final = "55P03"
+_NO_TRANSACTION: Final = "25P01"
 
 _INSERT: Final = (
     "INSERT INTO quorate_marks (app, step, workflow, run, entry) VALUES (?, ?, ?, ?, ?) ON CONFLICT DO NOTHING"
 )
 _UPDATE: Final = "UPDATE quorate_marks SET result = ? WHERE app = ? AND step = ?"
-_UPDATE_IN_TRANSACTION: Final = f"{_UPDATE} AND txid_current() = ? RETURNING 1"
+# An UPDATE would search for the row. At the level "serializable", that search locks an index page or the whole table,
+# and so conflicts with the marks of all other steps. The check for a duplicate key takes no such lock.
+_UPDATE_IN_TRANSACTION: Final = _INSERT.replace(
+    "DO NOTHING", "(app, step) DO UPDATE SET result = ? WHERE txid_current() = ? RETURNING txid_current()"
+)
 _SELECT_PAGE: Final = (
     "SELECT step, workflow, run, entry FROM quorate_marks WHERE app = ? AND step > ? ORDER BY step LIMIT ?"
 )
@@ -75,6 +83,16 @@ class _Claim(NamedTuple):
 
     transaction: int = 0
     result: bytes | None = None
+
+
+@contextlib.contextmanager
+def _noting_end(transaction: StepTransaction) -> Iterator[None]:
+    """Note that the step's code has ended its transaction, if a statement in the block misses its savepoint."""
+    try:
+        yield
+    except Exception as error:
+        transaction.was_ended_by_code |= sqlstate(error) == NO_SAVEPOINT
+        raise
 
 
 @final
@@ -125,12 +143,7 @@ class DatabaseMarks:
         conflicts, warn_at = 0, math.inf
         while True:
             try:
-                if self._pool.is_async:
-                    async with self._pool_limit:
-                        return await self._run_async(transaction, code)
-                async with self._hold_pool_limit_for_thread():
-                    loop = asyncio.get_running_loop()
-                    return bytes(await call_function(self._run_sync, transaction, code, loop))
+                return await self._run_once(transaction, code)
             except Exception as error:
                 if sqlstate(error) not in _CONFLICTS:
                     raise
@@ -146,6 +159,36 @@ class DatabaseMarks:
                     )  # fmt: skip
             conflicts += 1
             await asyncio.sleep(backoff(conflicts, 0.005, 0.5) * (0.5 + random_fraction()))
+
+    async def _run_once(self, transaction: StepTransaction, code: Callable[[Any], Any]) -> bytes:
+        try:
+            with Breaker(transaction.seconds + CUT_SECONDS):
+                if self._pool.is_async:
+                    async with self._pool_limit:
+                        return await self._run_async(transaction, code)
+                async with self._hold_pool_limit_for_thread():
+                    loop = asyncio.get_running_loop()
+                    return bytes(await call_function(self._run_sync, transaction, code, loop))
+        except (Exception, asyncio.CancelledError) as error:
+            if not (transaction.was_ended_by_code or isinstance(error, TransactionEnded)):
+                raise
+            await self._store_mark_without_result(transaction.mark)
+            raise self._transaction_ended_error() from error
+
+    async def _store_mark_without_result(self, mark: StepMark) -> None:
+        """Keep all later attempts from running the step's code. A rollback by that code has removed its mark."""
+
+        def insert() -> Script[None]:
+            yield from self._set_internal_timeouts()
+            yield _INSERT, self._app, *mark
+
+        try:
+            await self._write(insert())
+        except Exception as error:
+            _log.warning(
+                "a step of %s has ended its transaction by itself, and may be repeated, because that cannot be "
+                "recorded in %s: %r", mark.workflow, self._database, error,
+            )  # fmt: skip
 
     @contextlib.asynccontextmanager
     async def _hold_pool_limit_for_thread(self) -> AsyncIterator[None]:
@@ -169,12 +212,18 @@ class DatabaseMarks:
             if claim.result is not None:
                 return claim.result
             await transaction.confirm()
-            value = await resolve(code(connection.raw))
-            if transaction.emitter is not None:
-                await transaction.emitter.flush()
-            result = transaction.encode(value)
-            with self._explaining_errors():
-                await connection.run(self._store_result(transaction.mark, claim, result))
+            try:
+                async with connection.lend() as lent:
+                    value = await resolve(code(lent))
+                    if transaction.emitter is not None:
+                        await transaction.emitter.flush()
+                    result = transaction.encode(value)
+            except (Exception, asyncio.CancelledError) as error:
+                with contextlib.suppress(Exception), _noting_end(transaction):  # see _check_transaction()
+                    await connection.run(self._check_transaction(transaction, claim, error))
+                raise
+            with self._explaining_errors(), _noting_end(transaction):
+                await connection.run(self._store_result(transaction, claim, result))
             return result
         raise self._transaction_ended_error()  # reached if the code raised psycopg.Rollback, which psycopg swallows
 
@@ -187,12 +236,18 @@ class DatabaseMarks:
             if claim.result is not None:
                 return claim.result
             asyncio.run_coroutine_threadsafe(transaction.confirm(), loop).result(INTERNAL_TIMEOUT_SECONDS)
-            value = code(connection.raw)
-            if transaction.emitter is not None:
-                asyncio.run_coroutine_threadsafe(transaction.emitter.flush(), loop).result(INTERNAL_TIMEOUT_SECONDS)
-            result = transaction.encode(value)
-            with self._explaining_errors():
-                connection.run_sync(self._store_result(transaction.mark, claim, result))
+            try:
+                with connection.lend() as lent:
+                    value = code(lent)
+                    if (emitter := transaction.emitter) is not None:
+                        asyncio.run_coroutine_threadsafe(emitter.flush(), loop).result(INTERNAL_TIMEOUT_SECONDS)
+                    result = transaction.encode(value)
+            except BaseException as error:
+                with contextlib.suppress(Exception), _noting_end(transaction):
+                    connection.run_sync(self._check_transaction(transaction, claim, error))
+                raise
+            with self._explaining_errors(), _noting_end(transaction):
+                connection.run_sync(self._store_result(transaction, claim, result))
             return result
         raise self._transaction_ended_error()
 
@@ -218,13 +273,30 @@ class DatabaseMarks:
         yield ("SAVEPOINT quorate_step",)  # releasing it fails if the step's code has ended the transaction
         return _Claim()
 
-    def _store_result(self, mark: StepMark, claim: _Claim, result: bytes) -> Script[None]:
-        """Store the result in the step's row. Raises StepMistake if the step's code has committed or rolled back."""
+    def _store_result(self, transaction: StepTransaction, claim: _Claim, result: bytes) -> Script[None]:
+        """Store the result in the step's row. Raises if the step's code has committed or rolled back."""
         if self._pool.dialect == "sqlite":
             yield ("RELEASE quorate_step",)
-            yield _UPDATE, result, self._app, mark.step
-        elif not (yield _UPDATE_IN_TRANSACTION, result, self._app, mark.step, claim.transaction):
+            yield _UPDATE, result, self._app, transaction.mark.step
+            return
+        rows = yield _UPDATE_IN_TRANSACTION, self._app, *transaction.mark, result, claim.transaction
+        if not rows or rows[0][0] != claim.transaction:
+            transaction.was_ended_by_code = True
             raise self._transaction_ended_error()
+
+    def _check_transaction(self, transaction: StepTransaction, claim: _Claim, error: BaseException) -> Script[None]:
+        """Find out whether the code that has raised ``error`` has ended its transaction before.
+
+        A failed statement or a lost connection makes this check fail too. The transaction then just rolls back.
+        """
+        if sqlstate(error) in (NO_SAVEPOINT, _NO_TRANSACTION):  # a session of SQLAlchemy has missed its savepoint
+            transaction.was_ended_by_code = True
+        elif sqlstate(error) in _CONFLICTS:
+            return  # the database may have rolled back by itself
+        elif self._pool.dialect == "sqlite":
+            yield ("RELEASE quorate_step",)
+        else:
+            transaction.was_ended_by_code = (yield ("SELECT txid_current()",))[0][0] != claim.transaction
 
     def _transaction_ended_error(self) -> StepMistake:
         return StepMistake(
@@ -241,8 +313,6 @@ class DatabaseMarks:
         except Exception as error:
             if sqlstate(error) == _LOCK_TIMEOUT:
                 raise Obstacle(f"another attempt has an open transaction in {self._database}") from None
-            if sqlstate(error) == NO_SAVEPOINT:
-                raise self._transaction_ended_error() from None
             raise
 
     # Checking whether a step has committed, before it is canceled or fails for good
@@ -273,7 +343,13 @@ class DatabaseMarks:
 
     # Deleting rows of quorate_marks
 
+    def _set_internal_timeouts(self) -> Script[None]:
+        """Let the server end this transaction if the connection is lost. Its locks would hold up later ones."""
+        if self._pool.dialect == "postgresql":
+            yield _SET_TIMEOUTS, *2 * [str(round(INTERNAL_TIMEOUT_SECONDS * 1000))]
+
     def _delete(self, step_ids: Sequence[str]) -> Script[None]:
+        yield from self._set_internal_timeouts()
         text = f"DELETE FROM quorate_marks WHERE app = ? AND {_IS_STEP_IN_LIST[self._pool.dialect]}"
         yield text, self._app, json.dumps(step_ids)
 

@@ -17,7 +17,7 @@ import logging
 import math
 import time
 from collections.abc import Mapping
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any, Final, TypeVar, final
 
 import msgspec
@@ -26,6 +26,7 @@ from quorate.app.core._core import Changes, new_message_id
 from quorate.app.core.records.messages import StoredMessage, pair_name
 from quorate.app.core.records.slots import Declaration
 from quorate.app.database import tables
+from quorate.app.database.breaker import Breaker
 from quorate.app.database.drivers import Script, SqlPool
 from quorate.app.database.lanes import PAGE_ROWS, InFlight, RowSelection
 from quorate.app.database.marks import DatabaseMarks
@@ -62,6 +63,10 @@ RETRY_SECONDS: Final = 0.1
 RETRY_SECONDS_MAX: Final = 5.0
 TIMEOUT_SECONDS: Final = 30.0
 """The time limit for the SQL statements of one call of :meth:`Databases.run`."""
+SILENCE_SECONDS = 5.0
+"""A connection is cut if it needs this long for them. The database may only be slow, so for ``PATIENT_SECONDS`` after
+that, the statements get almost all of ``TIMEOUT_SECONDS``."""
+PATIENT_SECONDS = 60.0
 SWEEP_SECONDS = 30.0
 """The interval between two searches for rows of ``quorate_marks`` that are no longer needed."""
 NEEDS_MARK_TIMEOUT_SECONDS: Final = 5.0
@@ -115,6 +120,7 @@ class Databases:
             name: DatabaseMarks(app, name, pool, functools.partial(self.run, name), host.environment.tasks.start)
             for name, pool in pools.items()
         }
+        self._patient_until = dict.fromkeys(pools, -math.inf)
         self._runtime = host.environment.runtime
 
     async def close(self) -> None:
@@ -124,10 +130,8 @@ class Databases:
         """
         for marks in self.marks.values():
             await marks.finish(STOP_SECONDS)
-        for name, thread in self._threads.items():
-            released = asyncio.wrap_future(thread.submit(self.pools[name].release))
-            thread.shutdown(wait=False)
-            await asyncio.wait([released], timeout=STOP_SECONDS)
+        for name in self._threads:
+            await asyncio.wait([asyncio.wrap_future(self._end_thread(name))], timeout=STOP_SECONDS)
 
     async def run(self, name: str, script: Script[T], context: Any = None) -> T:
         """Run a script in the database ``name``, with a time limit.
@@ -136,11 +140,29 @@ class Databases:
         """
         pool = self.pools[name]
         context = context or pool.transaction("read committed", writes=False)
+        thread = self._threads.get(name)
+        seconds = 0.9 * TIMEOUT_SECONDS if time.monotonic() < self._patient_until[name] else SILENCE_SECONDS
         try:
-            with tables.explaining_missing_tables(name):
-                return await wait_for(pool.run(script, context, self._threads.get(name)), TIMEOUT_SECONDS)
-        except asyncio.TimeoutError:
-            raise Unreachable(f"the database {name} has not answered within {TIMEOUT_SECONDS:g} s") from None
+            with Breaker(seconds) as breaker, tables.explaining_missing_tables(name):
+                return await wait_for(pool.run(script, context, thread), TIMEOUT_SECONDS)
+        except Exception as error:
+            if breaker.has_cut:
+                self._patient_until[name] = time.monotonic() + PATIENT_SECONDS
+                await pool.discard_connections()
+            elif isinstance(error, asyncio.TimeoutError):
+                seconds = TIMEOUT_SECONDS
+                if thread is not None and thread is self._threads[name] and pool.dialect == "postgresql":
+                    # The thread hangs in the pool, as in the check of a connection. It ends when the system gives up.
+                    self._end_thread(name)
+                    self._threads[name] = ThreadPoolExecutor(1, f"{self.app}-{name}")
+            else:
+                raise
+            raise Unreachable(f"the database {name} has not answered within {seconds:g} s") from None
+
+    def _end_thread(self, name: str) -> Future[None]:
+        released = self._threads[name].submit(self.pools[name].release)
+        self._threads[name].shutdown(wait=False)
+        return released
 
     async def add_rows_to_backlog(self, backlog: dict[str, Backlog]) -> None:
         """Count the rows of each outbox table, and add that number to its relay's waiting messages in ``backlog``."""

@@ -7,10 +7,10 @@ Releasing the receipts of messages is such a feature, because older workers do n
 app enables it with its first message. In an app that has had older workers, an operator must enable it, so that it can
 roll back.
 
-Using a feature never enables format 4 or 5. An app gets such a format when it is *finalized* for it. A new app is
-finalized from its start. Any other app is finalized once that has been requested and the last older worker has left;
-``finalizer.py`` waits for that. An operator requests format 5. A declaration that needs format 4 requests only format
-4, so the app can still roll back to Quorate 0.4.
+Using a feature never enables format 4 or a later one. An app gets such a format when it is *finalized* for it. A new
+app is finalized from its start. Any other app is finalized once that has been requested and the last older worker has
+left; ``finalizer.py`` waits for that. An operator requests the newest format. A declaration requests only the format
+that it needs, so the app can still roll back to the release of that format.
 """
 
 from __future__ import annotations
@@ -33,6 +33,7 @@ from quorate.app.placement.table import (
     RELEASED,
     RELEASES,
     RUNS_FORMAT,
+    TASKS_FORMAT,
     component_key,
     put_declaration,
     put_finalize_requests,
@@ -83,11 +84,16 @@ class FormatGuard:
         return self._finalized_format >= RUNS_FORMAT
 
     @property
-    def may_write_newest_format(self) -> bool:
-        """Whether the app may store data in the format of Quorate 0.5. False again if an older worker joins."""
+    def format(self) -> int:
+        """The format for which the app is finalized, or 0. It goes down again while an older worker runs."""
         if self._cached_changes != self._table.worker_changes:
             self._read_finalized_format()
-        return self._finalized_format >= NEWEST_FORMAT
+        return self._finalized_format
+
+    @property
+    def may_omit_receipts(self) -> bool:
+        """Whether a message needs no receipt if its method tolerates duplicates."""
+        return self.format >= TASKS_FORMAT
 
     def _read_finalized_format(self) -> None:
         self._finalized_format, self._cached_changes = self._table.finalized_format, self._table.worker_changes
@@ -174,11 +180,11 @@ class FormatGuard:
         if not self.is_finalized:
             await self._finalize_if_requested(RUNS_FORMAT, f"{feature} needs a finalized app")
 
-    async def require_newest_format(self, feature: str) -> None:
-        """Raise Unsupported unless the app is finalized for the newest format, or can be finalized now."""
-        if not self.may_write_newest_format:
-            need = f"{feature} needs an app that is finalized for Quorate {RELEASES[NEWEST_FORMAT]}"
-            await self._finalize_if_requested(NEWEST_FORMAT, need)
+    async def require_format(self, feature: str, format: int) -> None:
+        """Raise Unsupported unless the app is finalized for a format, or can be finalized now."""
+        if self.format < format:
+            need = f"{feature} needs an app that is finalized for Quorate {RELEASES[format]}"
+            await self._finalize_if_requested(format, need)
 
     async def _finalize_if_requested(self, format: int, need: str) -> None:
         """Finalize the app if that was requested. Raises Unsupported if it was not, or while older workers run."""
@@ -205,8 +211,8 @@ class FormatGuard:
     async def finish_finalizing(self, format: int) -> list[str]:
         """Finalize the app as far as its workers allow. Returns the older workers that prevent reaching ``format``."""
         older = await self._try_finalizing(format)
-        if older and format > RUNS_FORMAT:  # try format 4 too, which workers of Quorate 0.4 do not block
-            await self._try_finalizing(RUNS_FORMAT)
+        if older and format > RUNS_FORMAT:  # those workers may not block the previous format
+            await self.finish_finalizing(format - 1)
         return older
 
     async def _try_finalizing(self, format: int) -> list[str]:

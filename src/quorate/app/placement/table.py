@@ -12,7 +12,7 @@ Pure: the table is fed with rows and events. All its rows share one prefix, so t
     live/certificates/<number>          a certificate for connections between workers, if they are encrypted
     live/receipts                       whether the receipts of messages are released; see formats.py
     live/finalize                       empty; the app is finalized, or will be when its older workers have left
-    live/finalize-5                     empty; the same for format 5
+    live/finalize-<format>              empty; the same for a later format
     live/imported                       when the state was last imported, in seconds since 1970
 """
 
@@ -42,9 +42,13 @@ RUNS_FORMAT: Final = 4
 
 An app uses it only after it has been *finalized*, that is, closed to workers of older releases.
 """
-NEWEST_FORMAT: Final = 5
-"""The format that workers of Quorate 0.4 cannot read. An app that was finalized on 0.4 must be finalized again."""
-RELEASES: Final = {1: "0.1", 2: "0.2", 3: "0.3", 4: "0.4", 5: "0.5"}
+TASKS_FORMAT: Final = 5
+"""The format of Quorate 0.5. It adds transactional steps, and the current rules for clean-up and for children."""
+QUEUES_FORMAT: Final = 6
+"""The format of Quorate 0.6. It adds the rules of ``RunRecord.format``."""
+NEWEST_FORMAT: Final = QUEUES_FORMAT
+"""An app that an earlier release has finalized gets this format only when it is finalized again."""
+RELEASES: Final = {1: "0.1", 2: "0.2", 3: "0.3", 4: "0.4", 5: "0.5", 6: "0.6"}
 """The first release with each format."""
 MARKERS: Final = {format: f", for Quorate {release} and later" for format, release in RELEASES.items() if format > 1}
 """For each format, the text that is appended to the ``kind`` in a component's stored declaration.
@@ -71,10 +75,10 @@ CORDONS: Final = "live/cordons/"
 DRAINS: Final = "live/drains/"
 CERTIFICATES: Final = "live/certificates/"
 IMPORTED: Final = "live/imported"
-FINALIZE: Final = {RUNS_FORMAT: "live/finalize", NEWEST_FORMAT: "live/finalize-5"}
+FINALIZE: Final = {RUNS_FORMAT: "live/finalize", TASKS_FORMAT: "live/finalize-5", QUEUES_FORMAT: "live/finalize-6"}
 """For each format, the row that asks to finalize the app for it, that is, to shut out workers of lower formats.
 
-Format 5 has a row of its own, because commands of Quorate 0.4 overwrite ``live/finalize``.
+Each format has a row of its own, because commands of earlier releases overwrite the rows that they know.
 """
 RECEIPTS: Final = "live/receipts"
 """The row that says whether the receipts of messages are released. An app that an older worker created may lack it."""
@@ -201,7 +205,8 @@ def without_markers(components: Mapping[str, Declaration]) -> tuple[dict[str, De
 
 
 def _with_marker(declaration: Declaration, format: int) -> Declaration:
-    earlier = MARKERS[RUNS_FORMAT] if format > RUNS_FORMAT else ""  # so Quorate 0.4 still shows the app as finalized
+    # With these, the commands of earlier releases still show the app as finalized.
+    earlier = "".join(MARKERS[lower] for lower in FINALIZE if lower < format)
     return Declaration(declaration.kind + earlier + MARKERS.get(format, ""), declaration.slots)
 
 

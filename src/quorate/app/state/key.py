@@ -75,11 +75,15 @@ class Formats(Protocol):
         """Enable a feature that workers of a lower format would misread, or raise Unsupported."""
 
     @property
-    def may_write_newest_format(self) -> bool:
-        """Whether the app may store data in the newest format, which earlier releases cannot read."""
+    def format(self) -> int:
+        """The format for which the app is finalized, or 0."""
 
-    async def require_newest_format(self, feature: str) -> None:
-        """Raise Unsupported unless the app may store data in the newest format."""
+    @property
+    def may_omit_receipts(self) -> bool:
+        """Whether a message needs no receipt if its method tolerates duplicates."""
+
+    async def require_format(self, feature: str, format: int) -> None:
+        """Raise Unsupported unless the app is finalized for a format."""
 
     async def require_finalized(self, feature: str) -> None:
         """Return if the app is finalized, and otherwise raise Unsupported with the command that finalizes it."""

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
-import sys
 from collections.abc import Awaitable, Callable, Iterable
 from typing import Any, Literal, TypeVar, final, overload
 
 from quorate.app.model.context import current
+from quorate.app.workflows.replay.cancellation import shield_from_anyio
 from quorate.app.workflows.replay.loop import RunTask, is_cancellation
 from quorate.app.workflows.replay.replay import RunContext
 from quorate.errors import Canceled, InvalidArgument
@@ -129,7 +128,7 @@ class _Map:
         for task in self._tasks:
             if not _is_canceled_by_run(task):
                 task.cancel()
-        with _shield_from_anyio():
+        with shield_from_anyio():
             while self._tasks:
                 self._failed_or_finished = asyncio.Future()
                 try:
@@ -147,15 +146,6 @@ class _Map:
 def _is_canceled_by_run(task: object) -> bool:
     """Return whether an asyncio task was canceled because the whole run is being canceled, is ending or restarts."""
     return isinstance(task, RunTask) and task.is_ending
-
-
-def _shield_from_anyio() -> contextlib.AbstractContextManager[object]:
-    """Return a context manager that shields a wait from AnyIO's cancel scopes.
-
-    Otherwise a canceled scope would cancel the waiting task again in each pass of the event loop.
-    """
-    anyio = sys.modules.get("anyio")
-    return contextlib.nullcontext() if anyio is None else anyio.CancelScope(shield=True)
 
 
 async def _map_with_gather(

@@ -148,7 +148,7 @@ class JournalEntry(msgspec.Struct, omit_defaults=True, gc=False):
         """Return what an operator sees of an open entry in a list of runs."""
         failure = self.failures[-1].text if self.failures else ""
         name = f"{self.name} ({failure})" if failure.startswith(BLOCKED) else self.name
-        return JournalEntry(self.kind, name, self.started, self.line, until=self.until)
+        return JournalEntry(self.kind, name, self.started, self.line, until=self.until, failures=self.failures[-1:])
 
 
 class PatchMark(msgspec.Struct, frozen=True, array_like=True):
@@ -258,6 +258,11 @@ class RunRecord(RunHead, frozen=True, omit_defaults=True, kw_only=True):
     """
     earlier: int = 0
     """How many outcomes of children the run has saved across its restarts; see ``workflows/journal/earlier.py``."""
+    format: int = 0
+    """The app's format when this incarnation began, or 0 if that was below 6. The run keeps the rules of that format.
+
+    From 6 on, every cancel of an asyncio task waits for its transactional step, and a repeated ``result()`` asks again.
+    """
 
 
 def is_for_next_owner(name: bytes, due: float | None) -> bool:

@@ -60,7 +60,7 @@ cdef class BaseStoredRun:
         store = state.key.store
         cdef Py_ssize_t largest = <Py_ssize_t>min(<double>store.value_max, <double>VALUE_BYTES_MAX)
         self.state, self.retention, self._clock, self._last_line = state, retention, clock, ""
-        self.value_max = max(largest - RUN_OVERHEAD_BYTES, largest // 2)
+        self.value_max = run_value_max(store)
         self.entries_max = max(store.entries_max - OTHER_ENTRIES, 1)
         # A custom store may have a small limit on the size of a head, the main row of a key.
         self.head_bytes_max = min(<Py_ssize_t>SHORT_JOURNAL_BYTES_MAX, largest // 8)
@@ -148,3 +148,9 @@ cdef class BaseStoredRun:
         if key.unused_maps:
             key.unused_maps.pop(map, None)
         changes.add(Entry("item", b"%b/%d/%b" % (map.encode(), generation, name.encode()), data))
+
+
+def run_value_max(store):
+    """Return how many bytes an input, a result or a signal of a run may have in a store."""
+    cdef Py_ssize_t largest = <Py_ssize_t>min(<double>store.value_max, <double>VALUE_BYTES_MAX)
+    return max(largest - RUN_OVERHEAD_BYTES, largest // 2)

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import functools
+import signal
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Final
@@ -57,6 +58,14 @@ twice, the second copy still finds the result of the first, even after waiting t
 """
 _ENCODED_NONE: Final = msgspec.msgpack.encode(None)
 _UNSTORABLE_ERRORS: Final = (CallFailed, *ENCODING_ERRORS)
+
+
+def _is_from_stop_signal(error: BaseException) -> bool:
+    """Return whether an error says that SIGTERM or Ctrl-C has ended a process, as a ``CalledProcessError`` may.
+
+    systemd and terminals send these signals to all processes of a worker, also to those that its steps have started.
+    """
+    return getattr(error, "returncode", None) in (-signal.SIGTERM, -signal.SIGINT)
 
 
 class Site:
@@ -490,7 +499,7 @@ class Attempt(AttemptResult):
             self._record_prevented_attempt(error)
         elif isinstance(error, RetryAfter):
             self.entry.until = engine.now() + error.seconds
-        elif failure._is_prevented:
+        elif failure._is_prevented or (engine.is_stopping and _is_from_stop_signal(error)):
             self._record_prevented_attempt(failure)
         else:
             if not (is_declared or failure._declared):

@@ -129,9 +129,9 @@ class Engine:
         return self._formats.is_finalized
 
     @property
-    def may_write_newest_format(self) -> bool:
-        """Whether the app has ruled out a return to Quorate 0.4, so that runs may store data that 0.4 cannot read."""
-        return self._formats.may_write_newest_format
+    def format(self) -> int:
+        """The format for which the app is finalized, or 0. Runs must not store anything that needs a later one."""
+        return self._formats.format
 
     def now(self) -> float:
         """Return the time of ``clock``. Every event needs it, so the system clock is read directly, which is faster."""

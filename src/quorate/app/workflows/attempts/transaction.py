@@ -25,6 +25,7 @@ from quorate.app.limits.client import Ticket
 from quorate.app.model.context import current
 from quorate.app.model.methods import call, without_parameters
 from quorate.app.model.retry import GiveUp, RetryAfter
+from quorate.app.placement.table import TASKS_FORMAT
 from quorate.app.workflows.journal.commit import RunCommit
 from quorate.errors import ConfigError, QuorateError
 
@@ -100,15 +101,21 @@ def in_transaction(function: Callable[..., Any]) -> Any:
     @functools.wraps(function)
     async def run(self: object, /, *arguments: Any, **named: Any) -> Any:
         context: Any = current.get()
+        transaction, is_first_call = context.transaction, True
 
         def code(connection: Any) -> Any:
+            nonlocal arguments, named, is_first_call
             # After a conflict in the database, this function is called again. Reset the count of the @app.task runs
             # that the step has started. Their ids derive from that count, so they get the same ids as the first time.
             context.starts = None
+            if not is_first_call:  # the code may have changed its arguments
+                fresh, count = transaction.decode_arguments(), len(arguments)
+                arguments, named = fresh[:count], dict(zip(named, fresh[count:], strict=True))
+            is_first_call = False
             return function(self, connection, *arguments, **named)
 
         try:
-            return await context.transaction.run(code)
+            return await transaction.run(code)
         except StepMistake as mistake:
             context.mistake = str(mistake), ""
             raise
@@ -134,6 +141,8 @@ class StepTransaction:
         self.tickets: Sequence[Ticket] = ()
         """The attempt's permits. :meth:`confirm` tells their rate limits that the step starts. Doing so earlier would
         report too early a time, because the insert into ``quorate_marks`` may have to wait for a lock."""
+        self.was_ended_by_code = False
+        """Whether the step's code has committed or rolled back. It may have written without its mark since."""
         self._site = site
         self._attempt = attempt
 
@@ -144,6 +153,10 @@ class StepTransaction:
             return self._attempt.step.method.decode_result(data)
         except QuorateError as error:
             raise StepMistake(f"the step has committed, but its result cannot be read: {error}") from None
+
+    def decode_arguments(self) -> tuple[Any, ...]:
+        """Return new copies of the step's arguments, with the keyword-only ones last."""
+        return tuple(self._attempt.step.method.decode_arguments(self._attempt.step.arguments))
 
     async def find_result(self) -> bytes | None:
         """Return the step's committed result, or None; see :meth:`Marks.find_result`."""
@@ -167,7 +180,7 @@ class StepTransaction:
         site, attempt = self._site, self._attempt
         stored, commit = site.stored, RunCommit(entries=[(self.mark.key, attempt.entry, False)])
         try:
-            await stored.state.key.slot.storage.formats.require_newest_format("transaction=")
+            await stored.state.key.slot.storage.formats.require_format("transaction=", TASKS_FORMAT)
             if not stored.can_write(commit):
                 await stored.prepare(commit)
         except QuorateError as error:

@@ -6,12 +6,14 @@ When the current map has received ``OUTCOMES_PER_MAP`` outcomes, the other map i
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Final
 
 import msgspec
 
 from quorate.app.core._core import Step
 from quorate.app.core.records.runs import JOURNAL, JournalEntry, RunRecord
+from quorate.app.placement.table import QUEUES_FORMAT
 from quorate.app.state.view import StateView
 from quorate.app.workflows.journal.commit import RunCommit
 from quorate.app.workflows.journal.records import CHILD, Parent
@@ -67,17 +69,26 @@ def earlier_map_names(count: int) -> tuple[str, ...]:
 async def add_earlier_outcome(state: StateView, record: RunRecord, step: Step) -> bytes:
     """Return the encoded arguments to send for the call ``step``. They are unchanged unless it is a ``follow`` call.
 
-    A parent sends ``follow`` when it awaits the ``result()`` of a child without starting it. If the parent has kept
-    that child's outcome from before a ``restart()``, the outcome is added to the arguments. If the child has been
-    erased meanwhile, the reply to ``follow`` is that outcome.
+    A parent sends ``follow`` when it awaits the ``result()`` of a child without starting it. If the parent has an
+    outcome of that child from an earlier ``result()``, or from before a ``restart()``, the outcome is added to the
+    arguments. If the child has been erased meanwhile, the reply to ``follow`` is that outcome.
     """
     key, arguments = step.key, step.arguments
-    if not (record.earlier and ".follow@" in key and step.reference.definition.is_workflow):
+    if not (".follow@" in key and step.reference.definition.is_workflow):
         return arguments
-    for number in (record.earlier - 1, record.earlier - 1 + OUTCOMES_PER_MAP)[
-        : 1 + (record.earlier > OUTCOMES_PER_MAP)
-    ]:
-        if (outcome := await state.map(_map_name(number), JournalEntry).get(_child_of(key))) is not None:
+    for map_name, name in _places_of_outcome(record, key):
+        if (outcome := await state.map(map_name, JournalEntry).get(name)) is not None:
             parent, _ = msgspec.msgpack.decode(arguments, type=tuple[Parent, bytes])
             return msgspec.msgpack.encode((msgspec.structs.replace(parent, earlier=outcome), b""))
     return arguments
+
+
+def _places_of_outcome(record: RunRecord, key: str) -> Iterator[tuple[str, str]]:
+    """Yield the maps and names that may have an outcome for the ``follow`` call ``key``, newest first."""
+    target, _, number = key.rpartition("#")
+    if record.format >= QUEUES_FORMAT and int(number) > 1:
+        yield JOURNAL, f"{CHILD}{target}#{int(number) - 1}"
+    if record.earlier:
+        yield _map_name(record.earlier - 1), _child_of(key)
+    if record.earlier > OUTCOMES_PER_MAP:
+        yield _map_name(record.earlier - 1 + OUTCOMES_PER_MAP), _child_of(key)

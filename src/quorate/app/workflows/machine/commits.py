@@ -17,6 +17,7 @@ import msgspec
 from quorate.app.core._core import Ending
 from quorate.app.core.records.runs import END, INPUT, Error, JournalEntry
 from quorate.app.limits.records import PREFIX, join_run_name
+from quorate.app.placement.table import TASKS_FORMAT
 from quorate.app.workflows.journal.commit import DEADLINE, PARENTS, SIGNALS, START, Message, ReadRows, RunCommit
 from quorate.app.workflows.journal.earlier import keep_earlier_outcomes
 from quorate.app.workflows.journal.records import STEPS_MAX, Parent, identity_of
@@ -286,6 +287,7 @@ def become_stuck(run: RunState, fault: Fault) -> None:
 def _restart(run: RunState, input: bytes, rows: ReadRows) -> None:
     """Carry out ``restart()``: begin the run again, with a new incarnation id and an empty journal."""
     record, entry = run.record, JournalEntry("input", INPUT, run.now, value=input)
+    format = run.surroundings.format
     commit = run.change(
         incarnation=run.surroundings.new_id(8) + identity_of(record.incarnation),
         earlier=keep_earlier_outcomes(run.write(), record.earlier, rows.children), status="running",
@@ -293,7 +295,7 @@ def _restart(run: RunState, input: bytes, rows: ReadRows) -> None:
         known_patches=run.program.patches, cancel="requested" if record.cancel == "requested" else "", timer=None,
         waits=(), reason="", line="", patch_marks={}, generation=0, repairs=(), left_limit_at=None,
         has_ignored_cancel=record.has_ignored_cancel or record.cancel == "raised",
-        waits_for_clean_up=run.surroundings.may_write_newest_format,
+        waits_for_clean_up=format >= TASKS_FORMAT, format=format if format > TASKS_FORMAT else 0,
     )  # fmt: skip
     commit.clears_journal = True
     commit.entries.append((INPUT, entry, False))
@@ -303,7 +305,7 @@ def _restart(run: RunState, input: bytes, rows: ReadRows) -> None:
     run.is_past_deadline = False  # if run() caught the deadline's cancel and restarted, do not cancel it again
     if (
         (record.admitted or record.left_limit_at is not None)
-        and run.surroundings.may_write_newest_format
+        and run.surroundings.format >= TASKS_FORMAT
         and must_queue(run)
     ):
         enqueue(run, run.now)
@@ -416,7 +418,7 @@ def must_queue(run: RunState) -> bool:
 
     A run with a pending cancel need not queue.
     """
-    is_exempt = run.record.cancel == "requested" and run.surroundings.may_write_newest_format
+    is_exempt = run.record.cancel == "requested" and run.surroundings.format >= TASKS_FORMAT
     return run.program.limit is not None and not run.record.limit and not is_exempt
 
 
@@ -432,7 +434,7 @@ def enqueue(run: RunState, since: float) -> None:
 
 def must_leave_limit(run: RunState, replay: Replay) -> bool:
     """Return whether ``run()`` has called ``leave_limit()``, and the run still has its permit."""
-    return replay.left_limit_at is not None and bool(run.record.limit) and run.surroundings.may_write_newest_format
+    return replay.left_limit_at is not None and bool(run.record.limit) and run.surroundings.format >= TASKS_FORMAT
 
 
 def leave_limit(run: RunState) -> None:

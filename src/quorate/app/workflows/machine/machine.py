@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from quorate.app.placement.table import TASKS_FORMAT
 from quorate.app.workflows.journal.commit import WantedRows
 from quorate.app.workflows.machine import happenings, requests  # noqa: F401  # importing them fills DECISIONS
 from quorate.app.workflows.machine.advancing import waits_of
@@ -49,7 +50,7 @@ def wanted_rows(run: RunState) -> WantedRows | None:
     if replay.ending is not None and replay.ending.is_restart:
         return (
             WantedRows(children_bytes=max(run.value_max - replay.ending.size, 0))
-            if run.surroundings.may_write_newest_format
+            if run.surroundings.format >= TASKS_FORMAT
             else None
         )
     if replay.ending is not None:

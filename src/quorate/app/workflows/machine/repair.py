@@ -14,6 +14,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 import msgspec
 
 from quorate.app.core.records.runs import END, INPUT, JournalEntry, RunRecord
+from quorate.app.placement.table import TASKS_FORMAT
 from quorate.app.values.shapes import has_varying
 from quorate.app.workflows.journal.kept import KEPT, SAVED, find_unused_outcomes, save_outcome
 from quorate.app.workflows.journal.records import (
@@ -79,9 +80,7 @@ def check_deadline(run_name: str, record: RunRecord, now: float) -> None:
         )
 
 
-def find_repair_position(
-    run_name: str, entries: Entries, from_step: int | None, *, may_write_newest_format: bool
-) -> int:
+def find_repair_position(run_name: str, entries: Entries, from_step: int | None, *, format: int) -> int:
     """Return the position from which ``resume()`` removes outcomes from the journal.
 
     Without ``from_step``, this is the position of the failure that ended the run. :func:`plan_repair` may move it to an
@@ -102,7 +101,7 @@ def find_repair_position(
         entry.position
         for key, entry in outcomes
         if entry.error and entry.error.kind == error.kind
-        and (may_write_newest_format if is_child_failure(key, entry) else error.kind == "StepFailed")
+        and (format >= TASKS_FORMAT if is_child_failure(key, entry) else error.kind == "StepFailed")
         and (entry.position == error.position or (not error.position and shorten(entry.error.message) == error.message))
     ]  # fmt: skip
     if not failure_positions:
@@ -127,7 +126,7 @@ def find_journal_changes(
     position: int,
     create_trial: Callable[[], TrialReplay],
     *,
-    may_write_newest_format: bool,
+    format: int,
 ) -> Retries:
     """Return what ``resume()`` does with a journal's entries.
 
@@ -141,8 +140,8 @@ def find_journal_changes(
             if entry.position >= position or (entry.kind in KINDS_WITH_ATTEMPTS and not entry.position)
         }
         return Retries(set(), forgotten | set(find_unused_outcomes(entries)), {}, set())
-    retries = find_retries(entries, position, create_trial, has_children=may_write_newest_format)
-    if retries is not None and may_write_newest_format:
+    retries = find_retries(entries, position, create_trial, has_children=format >= TASKS_FORMAT)
+    if retries is not None and format >= TASKS_FORMAT:
         return retries
     if retries is not None and len(retries.displaced) <= DISPLACED_STEPS_MAX:
         return retries._replace(forgotten=retries.forgotten | retries.displaced.keys(), displaced={})
@@ -172,7 +171,7 @@ def find_repeated_starts(entries: Entries, forgotten: set[str], from_step: int |
 
 
 def plan_repair(
-    record: RunRecord, entries: Entries, create_trial: Callable[[], TrialReplay], *, may_write_newest_format: bool,
+    record: RunRecord, entries: Entries, create_trial: Callable[[], TrialReplay], *, format: int,
     entries_max: int, value_max: int,
 ) -> RepairPlan:  # fmt: skip
     """Return the writes for a run's latest ``resume()``. The run must have no attempt under way.
@@ -180,11 +179,9 @@ def plan_repair(
     ``entries_max`` and ``value_max`` limit the size of each commit.
     """
     repair = record.repairs[-1]
-    retries = find_journal_changes(
-        entries, repair.from_step, repair.position, create_trial, may_write_newest_format=may_write_newest_format
-    )
+    retries = find_journal_changes(entries, repair.from_step, repair.position, create_trial, format=format)
     changed_keys = retries.reopened | retries.forgotten | retries.displaced.keys()
-    starts = find_repeated_starts(entries, retries.forgotten, repair.from_step) if may_write_newest_format else []
+    starts = find_repeated_starts(entries, retries.forgotten, repair.from_step) if format >= TASKS_FORMAT else []
     first_batch = RepairBatch(record_changes={"renewals": record.renewals + 1} if starts else {})
     position = min([repair.position, *(entries[key].position for key in changed_keys if entries[key].position)])
     if position < repair.position:
@@ -195,7 +192,7 @@ def plan_repair(
         first_batch.record_changes["patch_marks"] = {
             name: mark for name, mark in record.patch_marks.items() if mark.position < position
         }
-    if repair.from_step is None or not may_write_newest_format:
+    if repair.from_step is None or format < TASKS_FORMAT:
         children = retries.children
     else:
         # A failed child may have been resumed meanwhile. So ask again for the outcome of each child, except for the

@@ -12,6 +12,7 @@ from typing import Final
 from quorate.app.core._core import TooLarge
 from quorate.app.core.records.runs import END, INPUT, VERSION, Error, JournalEntry, Repair, RunRecord
 from quorate.app.limits.records import PREFIX, join_run_name
+from quorate.app.placement.table import TASKS_FORMAT
 from quorate.app.workflows.journal.commit import DEADLINE, PARENTS, SIGNALS, START, Message, RunCommit
 from quorate.app.workflows.journal.earlier import earlier_map_names, keep_earlier_outcomes
 from quorate.app.workflows.journal.records import CHILD, Parent, StartOptions, identity_of, split_subscription
@@ -175,15 +176,16 @@ def _replace_ended_run(run: RunState, event: Start) -> None:
 def _start(run: RunState, event: Start) -> None:
     _check_size(run, event.input, "the input")
     surroundings, program, now = run.surroundings, run.program, run.now
+    format = surroundings.format
     run.record = RunRecord(
         surroundings.new_id(12), version=VERSION if surroundings.is_finalized else 1, status="running", started=now,
         digest=event.digest, epoch=run.epoch, headers=event.headers, known_patches=program.patches, shape=event.shape,
-        waits_for_clean_up=surroundings.may_write_newest_format,
+        waits_for_clean_up=format >= TASKS_FORMAT, format=format if format > TASKS_FORMAT else 0,
     )  # fmt: skip
     input = JournalEntry("input", INPUT, now, value=event.input)
     run.phase, run.is_past_deadline = "starting", False
     run.commit = RunCommit(record=run.record, entries=[(INPUT, input, False)])
-    if event.parent is not None and surroundings.may_write_newest_format:
+    if event.parent is not None and format >= TASKS_FORMAT:
         run.change(creator=_identify_start(event.parent))
     if event.options is not None or program.limit is not None:
         _apply_options(run, event.options or StartOptions())
@@ -286,7 +288,7 @@ def _cancel_queued(run: RunState, event: CancelRequest | DeadlinePassed) -> None
     finalized, it ends at once instead.
     """
     has_begun = run.record.admitted or run.record.repairs
-    if has_begun and run.surroundings.may_write_newest_format:
+    if has_begun and run.surroundings.format >= TASKS_FORMAT:
         # Only the first cancel lets the run skip the queue. Otherwise a run that catches cancels could bypass its
         # limit.
         if not run.record.cancel:
@@ -426,7 +428,7 @@ def _store_outcome_of_child(run: RunState, event: ChildEnded) -> None:
         # The subscription is from before a restart(), or from an erased run with this id. In the first case, store the
         # outcome outside the journal, because the restarted run may ask for it after the child has been erased.
         has_restarted = identity_of(event.incarnation) == identity_of(record.incarnation)
-        if has_restarted and run.surroundings.may_write_newest_format:
+        if has_restarted and run.surroundings.format >= TASKS_FORMAT:
             run.change(earlier=keep_earlier_outcomes(run.write(), record.earlier, {event.subscription: event.outcome}))
         return
     key, renewals = split_subscription(event.subscription)

@@ -144,8 +144,8 @@ class Surroundings(Protocol):
         """Whether the app's upgrade from Quorate 0.3 is final, so runs may store data that 0.3 cannot read."""
 
     @property
-    def may_write_newest_format(self) -> bool:
-        """Whether the app's upgrade to Quorate 0.5 is final, so runs may store data that 0.4 cannot read."""
+    def format(self) -> int:
+        """The format for which the app is finalized, or 0. Runs must not store anything that needs a later one."""
 
     @property
     def is_stopping(self) -> bool:

@@ -22,6 +22,7 @@ from quorate.app.core.records.head import Head
 from quorate.app.core.records.runs import JournalEntry
 from quorate.app.core.records.wire import Message, Reply
 from quorate.app.core.transient import is_transient
+from quorate.app.placement.table import TASKS_FORMAT
 from quorate.app.runtime.activation import Activation
 from quorate.app.runtime.incoming import Incoming
 from quorate.app.runtime.invocation import Invocation
@@ -56,7 +57,7 @@ def add_run_identity(answer: JournalEntry, stored: StoredRun) -> JournalEntry:
     """
     # A worker older than Quorate 0.5 changes the identity at restart(), which would make the same run look like a new
     # run. So add nothing while the app may have such workers.
-    if not stored.state.key.slot.storage.formats.may_write_newest_format:
+    if stored.state.key.slot.storage.formats.format < TASKS_FORMAT:
         return answer
     return msgspec.structs.replace(answer, line=identity_of(stored.record.incarnation), digest=stored.record.digest)
 

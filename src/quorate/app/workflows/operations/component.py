@@ -20,6 +20,7 @@ from quorate.app.model.context import current
 from quorate.app.model.index import Index
 from quorate.app.model.methods import call, read, stream, tolerates_duplicates
 from quorate.app.model.retry import Retry
+from quorate.app.placement.table import TASKS_FORMAT
 from quorate.app.runtime.activation import Activation
 from quorate.app.runtime.incoming import Incoming
 from quorate.app.runtime.invocation import Invocation, Refused
@@ -259,10 +260,18 @@ class Runs(Component[str]):
                 # young spares Python's garbage collector the costlier scans of old objects.
                 self._activation.fail()
         else:
-            description = "it is stuck" if record.status == "stuck" else "it is still running"
-            description = "it is still queued" if record.is_queued else description
-            description = f"{description} at {record.line}: {record.reason}" if record.reason else description
-            yield add_run_identity(JournalEntry("end", description, 0.0), driver.stored)
+            yield add_run_identity(JournalEntry("end", self._describe_open_run(record), 0.0), driver.stored)
+
+    def _describe_open_run(self, record: RunRecord) -> str:
+        description = "it is stuck" if record.status == "stuck" else "it is still running"
+        description = "it is still queued" if record.is_queued else description
+        if record.reason:
+            return f"{description} at {record.line}: {record.reason}"
+        open_entries = [step.entry for step in self._driver.run.steps.by_key.values()]
+        for entry in open_entries or (record.waits if record.is_waiting else ()):
+            if entry is not None and entry.failures:
+                return f"it is retrying {entry.name}, whose last attempt failed with {entry.failures[-1].text}"
+        return description
 
     @stream
     async def events(self, output: str, after: int | None, seconds: float) -> AsyncIterator[OutputPage]:
@@ -471,7 +480,7 @@ class Runs(Component[str]):
         """Resume a run with a new deadline, in seconds from now. Added in Quorate 0.5."""
         formats = (await self._load()).stored.state.key.slot.storage.formats
         with _forward_refusals():
-            await formats.require_newest_format("resume(deadline=)")
+            await formats.require_format("resume(deadline=)", TASKS_FORMAT)
         await self._resume(from_step, deadline)
 
     @read

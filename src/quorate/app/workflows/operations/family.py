@@ -20,6 +20,7 @@ import msgspec
 
 from quorate.app.core.records.runs import JournalEntry, RunRecord
 from quorate.app.core.transient import is_transient
+from quorate.app.placement.table import TASKS_FORMAT
 from quorate.app.runtime.invocation import Refused
 from quorate.app.workflows.attempts.engine import Engine
 from quorate.app.workflows.journal.records import CHILD, Parent, find_child, identity_of
@@ -103,7 +104,7 @@ async def check_repair(driver: Driver, engine: Engine, from_step: int | None, *,
     """
     stored, run, shown = driver.stored, driver.run, driver.run.shown
     entries = await (await stored.reader()).read()
-    position = find_repair_position(shown, entries, from_step, may_write_newest_format=engine.may_write_newest_format)
+    position = find_repair_position(shown, entries, from_step, format=engine.format)
     if not has_deadline:
         check_deadline(shown, stored.record, engine.clock.now())
     await stored.state.key.slot.storage.formats.require_finalized("resuming a failed run or from a step")
@@ -139,16 +140,16 @@ async def preview_repair(driver: Driver, engine: Engine, from_step: int | None) 
     stored, run = driver.stored, driver.run
     if from_step is None and stored.record.status != "failed":
         return RepairPreview()
-    entries, may_write_newest_format = await (await stored.reader()).read(), engine.may_write_newest_format
+    entries, format = await (await stored.reader()).read(), engine.format
     try:
-        position = find_repair_position("", entries, from_step, may_write_newest_format=may_write_newest_format)
+        position = find_repair_position("", entries, from_step, format=format)
     except InvalidArgument:
         return RepairPreview()
     changes = _plan_journal_changes(driver, engine, entries, from_step, position)
     start_keys = [
         key
         for key in find_repeated_starts(entries, changes.forgotten, from_step)
-        if may_write_newest_format and key in entries
+        if format >= TASKS_FORMAT and key in entries
     ]
     record_after_resume = msgspec.structs.replace(stored.record, renewals=stored.record.renewals + 1)
 
@@ -182,9 +183,7 @@ def _plan_journal_changes(
 ) -> Retries:  # fmt: skip
     run = driver.run
     create_trial = functools.partial(engine.new_trial_replay, run.program, run.id, run.record)
-    return find_journal_changes(
-        entries, from_step, position, create_trial, may_write_newest_format=engine.may_write_newest_format
-    )
+    return find_journal_changes(entries, from_step, position, create_trial, format=engine.format)
 
 
 async def _call_child(engine: Engine, call: JournalEntry, method: str, *arguments: Any) -> Any:

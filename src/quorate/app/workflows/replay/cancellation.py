@@ -8,16 +8,21 @@ with an error that derives from both classes.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import gc
 import sys
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from types import MethodType
 from typing import Any, Final, final
 
 from quorate import errors
+from quorate.app.core._core import Step
 from quorate.app.workflows.replay.loop import RunLoop, RunTask, is_cancellation
 
-__all__ = ["Canceled", "Cancellation", "cancel_awaits", "is_cancel_pending", "repeat_cancel"]
+__all__ = [
+    "Canceled", "Cancellation", "await_despite_cancels", "cancel_at_next_await", "cancel_awaits", "count_cancels",
+    "is_cancel_pending", "repeat_cancel", "shield_from_anyio",
+]  # fmt: skip
 
 _WAITING_MODULES: Final = ("asyncio.locks", "asyncio.queues", "asyncio.tasks")
 """The modules in which an asyncio task is suspended while it waits for a lock, a queue or other tasks."""
@@ -106,6 +111,69 @@ def repeat_cancel(loop: RunLoop, cancel: Canceled) -> None:
     if sys.version_info >= (3, 11):
         task.uncancel()  # do not count the same cancel twice
     Cancellation(loop, str(cancel), [task])
+
+
+async def await_despite_cancels(
+    loop: RunLoop, step: Step, cancel: asyncio.CancelledError, may_wait: Callable[[], bool]
+) -> tuple[Any, asyncio.CancelledError]:
+    """Return the result of a step whose task has got ``cancel``, and the cancel that the task has yet to see.
+
+    Raises the cancel if the step fails. A further cancel ends the wait only if ``may_wait()`` is false.
+    """
+    with shield_from_anyio():
+        while True:
+            step.future = loop.create_future()
+            try:
+                return await step.future, cancel
+            except asyncio.CancelledError as later:
+                cancel = later if isinstance(later, Canceled) else cancel
+                if not may_wait():
+                    break
+            except Exception:
+                break
+    raise cancel
+
+
+def cancel_at_next_await(
+    loop: RunLoop, cancel: asyncio.CancelledError, count: int, is_exempt: Callable[[asyncio.Task[Any]], bool]
+) -> None:
+    """Repeat a plain ``cancel`` that the running task has held back, once that task waits again.
+
+    The cancel lapses if its sender has taken it back by then, as ``asyncio.timeout`` does at the end of its block. If
+    the task has ended, the cancel goes to the canceled tasks that await it, because they have only passed theirs on.
+    ``count`` is what :func:`count_cancels` returned when the cancel arrived.
+    """
+    task = asyncio.current_task(loop)
+    assert task is not None, "the code of a run calls this"
+    if "cancel scope" in str(cancel):  # AnyIO repeats its cancels itself, and has only this text to identify them
+        return
+
+    def repeat() -> None:
+        waiters = [other for other in loop.tasks if other._fut_waiter is task] if task.done() else [task]  # type: ignore[attr-defined]
+        for waiter in waiters:
+            is_canceled = count_cancels(waiter) >= (count if waiter is task else 1)
+            if is_canceled and not (is_exempt(waiter) or is_cancel_pending(waiter)):
+                if sys.version_info >= (3, 11):
+                    waiter.uncancel()  # do not count the same cancel twice
+                waiter.cancel(*cancel.args[:1])
+
+    loop.call_soon(repeat)
+
+
+def count_cancels(task: Any) -> int:
+    """Return how many cancels of a task were not taken back. Python 3.10 cannot tell that of the main task."""
+    if sys.version_info >= (3, 11):
+        return int(task.cancelling())
+    return task.cancels if isinstance(task, RunTask) else 1
+
+
+def shield_from_anyio() -> contextlib.AbstractContextManager[object]:
+    """Return a context manager that shields a wait from AnyIO's cancel scopes.
+
+    Otherwise a canceled scope would cancel the waiting task again in each pass of the event loop.
+    """
+    anyio = sys.modules.get("anyio")
+    return contextlib.nullcontext() if anyio is None else anyio.CancelScope(shield=True)
 
 
 def is_cancel_pending(task: asyncio.Task[Any] | None) -> bool:

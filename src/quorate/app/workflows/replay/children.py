@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any, NamedTuple, final
 
@@ -9,8 +10,10 @@ import msgspec
 
 from quorate.app.calling.reference import Reference
 from quorate.app.core.records.runs import RunRecord
+from quorate.app.placement.table import QUEUES_FORMAT
 from quorate.app.workflows.journal.records import Parent, StartOptions, subscription_name
 from quorate.app.workflows.replay.steps import Step, address_of
+from quorate.errors import RequestTimeout
 
 __all__ = ["Children", "StepMaker"]
 
@@ -74,7 +77,19 @@ class Children:
                 await self.follow(self._steps.assign_key(follow))
             # The child's outcome is stored under the key of the call that has subscribed to it.
             wait.source = self._subscriptions[child]
-            return await self._steps.wait(wait, seconds)
+            try:
+                value = await self._steps.wait(wait, seconds)
+            except Exception as error:
+                if not isinstance(error, (RequestTimeout, asyncio.CancelledError)):  # so it is the child's outcome
+                    self._end_subscription(child, wait.source)
+                raise
+            self._end_subscription(child, wait.source)
+            return value
 
         self._steps.assign_key(wait)
         return result()
+
+    def _end_subscription(self, child: str, source: str) -> None:
+        """Let the next ``result()`` ask again, unless this run has started the child. Its id may get a new run."""
+        if self._record.format >= QUEUES_FORMAT and ".follow@" in source and self._subscriptions.get(child) == source:
+            del self._subscriptions[child]

@@ -31,12 +31,16 @@ from quorate.app.core.records.runs import Error, JournalEntry, Kind
 from quorate.app.model.clock import Clock
 from quorate.app.model.context import Context, Runtime, current
 from quorate.app.model.methods import Method
+from quorate.app.placement.table import QUEUES_FORMAT
 from quorate.app.workflows.journal.records import STEPS_MAX, StartOptions, restore_error, shorten, to_stored_error
 from quorate.app.workflows.replay.bugs import CanceledBug, describe_bug, find_waiting_line, report_unawaited
 from quorate.app.workflows.replay.cancellation import (
     Canceled,
     Cancellation,
+    await_despite_cancels,
+    cancel_at_next_await,
     cancel_awaits,
+    count_cancels,
     is_cancel_pending,
     repeat_cancel,
 )
@@ -716,25 +720,38 @@ class Replay(BaseReplay):
         except asyncio.CancelledError as cancel:
             self._abandon(step)
             is_transaction = step.kind == "step" and step.policy.transaction is not None and step.key in self.steps
-            if is_transaction and isinstance(cancel, Canceled) and not self.is_unloaded:
+            must_wait = isinstance(cancel, Canceled) or self._record.format >= QUEUES_FORMAT
+            if is_transaction and must_wait and not self.is_unloaded:
                 return await self._await_transaction(step, cancel)
             raise
 
-    async def _await_transaction(self, step: Step, cancel: Canceled) -> Any:
-        """Postpone the run's cancel until it is known whether a step's SQL transaction has committed.
+    async def _await_transaction(self, step: Step, cancel: asyncio.CancelledError) -> Any:
+        """Postpone a task's cancel until it is known whether a step's SQL transaction has committed.
 
         If it has committed, return the step's result, and let the next await raise the cancel. Otherwise raise the
         cancel now.
         """
-        step.future = self.loop.create_future()
-        try:
-            result = await step.future
-        except Exception:
-            raise cancel from None
-        if not self.program.is_transaction:
+        count = count_cancels(asyncio.current_task(self.loop))
+        if self._record.format >= QUEUES_FORMAT:
+            result, cancel = await await_despite_cancels(
+                self.loop, step, cancel, lambda: step.key in self.steps and not self.is_unloaded
+            )
+        else:
+            step.future = self.loop.create_future()
+            try:
+                result = await step.future
+            except Exception:
+                raise cancel from None
+        if not isinstance(cancel, Canceled):
+            cancel_at_next_await(self.loop, cancel, count, self._has_left_run)
+        elif not self.program.is_transaction:
             self._postponed_cancel = cancel
             repeat_cancel(self.loop, cancel)
         return result
+
+    def _has_left_run(self, task: asyncio.Task[Any]) -> bool:
+        """Return whether a task is the main one, and has finished the code of ``run()``."""
+        return task is self._main and (self.is_ending or isinstance(self._cancellation, CleanUp))
 
     def _may_begin(self, step: Step) -> bool:
         """Return whether a step may begin. Make the run stuck if the step breaks a rule."""

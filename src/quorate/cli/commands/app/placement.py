@@ -72,7 +72,7 @@ async def _statuses(name: str | None, url: str | None, timeout: float) -> list[d
 def _finalized(document: dict[str, Any]) -> str:
     waits_for, release = document["finalize_waits_for"], document["rolls_back_to"]
     if waits_for is not None:
-        state = "yes, for Quorate 0.4" if document["finalized"] else "not yet"
+        state = f"yes, for Quorate {release}" if document["finalized"] and release else "not yet"
         return f"{state}; waiting for {', '.join(waits_for) or 'a worker of this release'}"
     if release is None:
         return "yes"

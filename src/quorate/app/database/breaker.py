@@ -1,0 +1,80 @@
+"""Cuts a connection to the user's database that has stopped answering, as after a firewall has forgotten it.
+
+A cancel does not help then: async drivers wait for the server to confirm it, and a thread cannot be canceled at all.
+But if the socket is shut down, every driver raises at once, and its pool discards the connection.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+import os
+import socket
+import threading
+import time
+from contextvars import ContextVar
+from typing import Any, Final, final
+
+from quorate.app.core.durations import FOREVER_SECONDS
+
+__all__ = ["Breaker", "watch"]
+
+_current: Final[ContextVar[Breaker | None]] = ContextVar("quorate.breaker", default=None)
+
+
+@final
+class Breaker:
+    """A context manager that cuts the first connection that its block borrows, if the block keeps it for ``seconds``.
+
+    Enter it in the event loop. The block may borrow the connection in a thread that has its context variables.
+    """
+
+    def __init__(self, seconds: float) -> None:
+        self.has_cut = False
+        self._seconds = min(seconds, FOREVER_SECONDS)
+        self._attached_at = math.inf
+        self._lock = threading.Lock()
+        self._is_waiting = True
+        """Whether the block is running, and has not borrowed a connection yet."""
+        self._descriptor: int | None = None
+        """A duplicate of the connection's socket. The driver may close its own, whose number is then used again."""
+
+    def __enter__(self) -> Breaker:
+        self._cut_when_due()
+        _current.set(self)
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        self._timer.cancel()
+        with self._lock:
+            self._is_waiting = False
+        if self._descriptor is not None:
+            os.close(self._descriptor)
+
+    def attach(self, descriptor: int) -> None:
+        """Note the socket of a connection that the block has borrowed. Any thread may call this."""
+        with self._lock:
+            if self._is_waiting:
+                self._attached_at, self._is_waiting = time.monotonic(), False
+                self._descriptor = os.dup(descriptor)
+
+    def _cut_when_due(self) -> None:
+        seconds = min(self._attached_at - time.monotonic(), 0.0) + self._seconds
+        if self._descriptor is None or seconds > 0:
+            self._timer = asyncio.get_running_loop().call_later(seconds, self._cut_when_due)
+        else:
+            descriptor, self._descriptor, self.has_cut = self._descriptor, None, True
+            with socket.socket(fileno=descriptor) as duplicate, contextlib.suppress(OSError):  # it may have just ended
+                duplicate.shutdown(socket.SHUT_RDWR)
+
+
+def watch(connection: Any) -> Any:
+    """Return a driver's connection, and attach its socket to the current :class:`Breaker` if there is one."""
+    if (breaker := _current.get()) is not None:
+        transport = getattr(connection, "_transport", None)  # asyncpg has no public way to its socket
+        if transport is not None and not transport.is_closing():
+            breaker.attach(transport.get_extra_info("socket").fileno())
+        elif hasattr(connection, "fileno") and not connection.closed:
+            breaker.attach(connection.fileno())
+    return connection
