@@ -73,6 +73,7 @@ def tools(session: nox.Session) -> None:
     requirements += [*extras["test"], *extras["docs"], *extras["lint"], "build", "coverage"]
     requirements.append("uvloop")  # not in the extra `test`, so that the default tests cover asyncio's own loop
     requirements.append("playwright")  # mypy checks tools/console_screenshots.py against it
+    requirements.append("pebble")  # without it, the checks of release d0edf7ed skip the child processes
     if session.posargs == ["lint"]:
         requirements = extras["lint"]
     session.run("python", "-m", "pip", "install", "--no-compile", *requirements)

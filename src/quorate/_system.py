@@ -156,7 +156,7 @@ class ChildGuard:
 
     The guard is a shell that waits for the end of a pipe. Linux needs none for a child that calls
     :func:`die_with_parent`; pass ``always`` for other children. Release the guard as soon as the child's exit code is
-    collected, because another process may get its id after that.
+    collected, because another process may get its id after that. A negative ``child`` names a process group.
     """
 
     def __init__(self, child: int, *, always: bool = False) -> None:
@@ -164,7 +164,7 @@ class ChildGuard:
         if always or not USES_LINUX:
             with contextlib.suppress(FileNotFoundError):  # a minimal container has no shell
                 self._shell = subprocess.Popen(
-                    ["/bin/sh", "-c", 'read -r line; kill -s KILL "$1"', "quorate-guard", str(child)],
+                    ["/bin/sh", "-c", 'trap "" TERM; read -r line; kill -s KILL -- "$1"', "quorate-guard", str(child)],
                     stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL, env={},
                     start_new_session=True,  # signals for the group of this process must not end it
                 )  # fmt: skip

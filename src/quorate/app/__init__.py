@@ -43,7 +43,7 @@ from quorate.app.model.index import Index
 from quorate.app.model.listing import Listing
 from quorate.app.model.methods import call, cast, read, stream
 from quorate.app.model.resources import resource
-from quorate.app.model.retry import GiveUp, Retry, RetryAfter
+from quorate.app.model.retry import GiveUp, Interrupted, Retry, RetryAfter
 from quorate.app.model.search import IndexNotReady
 from quorate.app.running import Running
 from quorate.app.schedules.client import Schedules
@@ -74,6 +74,7 @@ __all__ = [
     "Index",
     "IndexNotReady",
     "IndexStore",
+    "Interrupted",
     "Limit",
     "LimitStatus",
     "Listing",

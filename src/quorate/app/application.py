@@ -9,13 +9,13 @@ import os
 import re
 import socket
 from collections.abc import Callable, Coroutine, Sequence
-from datetime import timedelta
+from datetime import timedelta, tzinfo
 from typing import TYPE_CHECKING, Annotated, Any, Final, Literal, ParamSpec, TypeVar, final, overload
 
 from quorate.app.calling.detached import DetachedCaller
 from quorate.app.core._core import RuntimeFinder
-from quorate.app.core.durations import Duration
-from quorate.app.core.names import list_names
+from quorate.app.core.durations import Duration, to_seconds
+from quorate.app.core.names import is_printable, list_names
 from quorate.app.core.records.runs import Status
 from quorate.app.core.records.slots import Declaration
 from quorate.app.database.database import Database
@@ -44,6 +44,7 @@ from quorate.app.state.store import StateStore
 from quorate.app.sync import SyncRunning
 from quorate.app.workflows.definition import define_workflow
 from quorate.app.workflows.operations.listing import RunListing, find_runs
+from quorate.app.workflows.processes import GRACE_SECONDS
 from quorate.app.workflows.replay.program import Isolation, Transactions
 from quorate.app.workflows.task import (
     AsyncTask,
@@ -112,7 +113,7 @@ class App:
     def __init__(self, name: str, *, encrypt: bool | None = None, version: str = "") -> None:
         if not isinstance(name, str) or not re.fullmatch(r"[A-Za-z0-9_.-]{1,64}", name):
             raise ConfigError(f"invalid app name {name!r}: use 1 to 64 letters, digits, '-', '_' and '.'")
-        if not isinstance(version, str) or len(version) > 100 or not version.isprintable():
+        if not isinstance(version, str) or len(version) > 100 or not is_printable(version):
             raise ConfigError(f"invalid version={version!r}: expected printable text of at most 100 characters")
         self.name = name
         self.version = version
@@ -307,6 +308,7 @@ class App:
         slots: int = 64,
         where: Sequence[str] = (),
         process: bool = False,
+        grace: Duration | None = None,
         **options: Any,
     ) -> Any:
         """Declare a :class:`~quorate.app.Task`, which is a workflow of one step: ``@app.task(timeout=60)``.
@@ -314,8 +316,9 @@ class App:
         * ``function``: the function. It runs at least once; a plain ``def`` runs in a thread.
         * ``name``: the name under which its runs are stored; by default that of the function.
         * ``retention``, ``slots``, ``where``: as in :meth:`workflow`.
-        * ``process``: run each attempt in a child process, which a timeout or a cancel kills. The function then cannot
+        * ``process``: run each attempt in a child process, which a timeout or a cancel ends. The function then cannot
           call components.
+        * ``grace``: how long that child may clean up after :class:`Interrupted`, until it is killed; by default 3 s.
         * ``options``: those of :func:`~quorate.app.step`. A ``limit`` is held for each attempt.
 
         Raises InvalidArgument for an invalid duration, and ConfigError for another mistake or a name that is taken.
@@ -323,12 +326,14 @@ class App:
         if unknown := options.keys() - _STEP_OPTIONS:
             known = sorted([*TaskOptions.__annotations__, "transaction", "isolation"])
             raise ConfigError(f"@app.task has no option {min(unknown)}=: use one of {', '.join(known)}")
-        step_decorator = step(**options)
+        if grace is not None and not process:
+            raise ConfigError("grace= applies only to a child process: add process=True, or remove it")
+        step_decorator, grace_seconds = step(**options), GRACE_SECONDS if grace is None else to_seconds(grace, "grace")
 
         def decorate(function: Callable[..., Any]) -> Task[Any, Any]:
             has_connection = options.get("transaction") is not None
             task: Task[Any, Any] = Task(
-                function, name, self.extensions.codec, step_decorator, has_connection, bool(process)
+                function, name, self.extensions.codec, step_decorator, has_connection, bool(process), grace_seconds
             )
             self.workflow(retention=retention, slots=slots, where=where)(task.workflow)
             return task
@@ -503,7 +508,7 @@ class App:
         self,
         expression: str,
         *,
-        tz: str = "UTC",
+        tz: str | tzinfo = "UTC",
         name: str = "",
         missed: Missed = "once",
         overlap: Overlap = "skip",
@@ -515,7 +520,7 @@ class App:
         The function may take its :class:`~quorate.app.Run` and resources as parameters.
 
         * ``expression``: the schedule, such as ``"30 2 * * *"`` for 02:30 each day.
-        * ``tz``: the time zone of the expression, such as ``"Europe/Berlin"``.
+        * ``tz``: the time zone of the expression, such as ``"Europe/Berlin"``, or a ``ZoneInfo``.
         * ``name``: the name of the job; by default that of the function.
         * ``missed``: due times at which no worker ran. "once" runs the last of them, "all" runs each, "skip" none.
         * ``overlap``: what happens to a run that is due while the previous one is active: "skip", "queue" or "allow".
@@ -638,6 +643,7 @@ class App:
         store: str | StateStore | None = None,
         threads: int | None = None,
         processes: int | None = None,
+        child_tasks: int | None = None,
     ) -> Running:
         """Make this process a worker: ``async with app.run("quorate://h1:7400")``.
 
@@ -658,6 +664,7 @@ class App:
         * ``store``: where state lives, such as ``"postgresql://db/shop"``. By default QUORATE_APP_STORE or the cluster.
         * ``threads``: how many plain functions run at a time in the whole worker. By default 32 of each component.
         * ``processes``: how many child processes run the tasks with ``process=True``. By default one for each core.
+        * ``child_tasks``: after how many attempts such a child is replaced. By default it stays.
 
         Raises ConfigError or InvalidArgument for an invalid option. Entering the block raises CallFailed if a lifespan
         fails.
@@ -666,13 +673,15 @@ class App:
         node, labels = node or socket.gethostname(), check_labels(labels)
         if dedicated and not labels:
             raise ConfigError("a dedicated worker without a label would host nothing: add --label, or labels=[...]")
-        for option, count in (("threads", threads), ("processes", processes)):
+        for option, count in (("threads", threads), ("processes", processes), ("child_tasks", child_tasks)):
             if count is not None and (type(count) is not int or count < 1):
                 raise ConfigError(f"invalid {option}={count!r}: expected a whole number of at least 1, or None")
         worker = Worker(name, "", node, zone, weight, labels, version=self.version, dedicated=bool(dedicated))
         ttl = ttl.total_seconds() if isinstance(ttl, timedelta) else ttl
         stop_seconds = stop_seconds.total_seconds() if isinstance(stop_seconds, timedelta) else stop_seconds
-        options = WorkerOptions(worker, listen, advertise, provide, ttl, stop_seconds, store, threads, processes)
+        options = WorkerOptions(
+            worker, listen, advertise, provide, ttl, stop_seconds, store, threads, processes, child_tasks
+        )
         return Running(self, target, options)
 
     def connect(self, target: Target = None) -> Running:

@@ -24,6 +24,7 @@ from quorate.app.calling.caller import Caller
 from quorate.app.cleanup.expiry import ExpiryScan
 from quorate.app.cleanup.sweeps import Sweeps
 from quorate.app.core._core import THREADS, Deadlines
+from quorate.app.core.forks import resetting_signals_in_forks
 from quorate.app.core.records.wire import End, HandOver, SendAnswer
 from quorate.app.database.database import Database
 from quorate.app.database.relay import Databases
@@ -77,6 +78,7 @@ from quorate.app.schedules.held_up import find_held_up
 from quorate.app.state.key import Storage
 from quorate.app.state.store import StateStore
 from quorate.app.stats.problems import PROBLEMS, Problems
+from quorate.app.stats.sentry import SentryScopes, uses_sentry
 from quorate.app.stores.binding import open_store
 from quorate.app.stores.cluster import ClusterStore
 from quorate.app.transport.addresses import advertised_address, choose_addresses
@@ -129,6 +131,7 @@ class WorkerOptions(NamedTuple):
     store: str | StateStore | None
     threads: int | None
     processes: int | None
+    child_tasks: int | None
 
 
 @final
@@ -205,6 +208,7 @@ class Running:
             self.app._running.insert(0, self)
             stack.callback(self.app._running.remove, self)
             if self._options is not None:
+                stack.enter_context(resetting_signals_in_forks())
                 for lifespan in self.lifespans:
                     await lifespan.enter(self.resources, stack)
                 await self._serve(self._options, secret, peers, stack)
@@ -264,8 +268,12 @@ class Running:
             program for program in programs_of(definitions) if program.task and program.task._in_process
         ]
         if process_programs:
-            processes = Processes([program.task for program in process_programs], options.processes)
+            processes = Processes(
+                [program.task for program in process_programs], options.processes, options.child_tasks
+            )
             stack.push_async_callback(processes.close)
+        if uses_sentry():
+            self.app.extensions.add_observer(SentryScopes())
         tasks, problems = Tasks(), Problems()
         stack.push_async_callback(tasks.close)
         environment = Environment(self.runtime, tasks, self.deadlines, problems, used=self.used)

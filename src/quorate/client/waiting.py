@@ -28,7 +28,10 @@ else:
             await _cancel(task)
             if task.cancelled():
                 raise asyncio.TimeoutError
-        return task.result()
+        try:
+            return task.result()
+        finally:
+            del task, done  # the traceback of an error refers to this frame, and would form a cycle with them
 
     async def _cancel(task: asyncio.Task[Any]) -> None:
         """Cancel a task and wait until it has ended."""

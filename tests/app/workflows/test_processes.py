@@ -12,17 +12,17 @@ import sys
 from collections.abc import Callable
 from pathlib import Path
 
-import pebble
 import pytest
 
 import quorate.app as q
 from app.support.apps import process_app
-from app.support.apps.process_app import TooLarge, app, describe, double, fail, hang, hang_briefly
+from app.support.apps.process_app import TooLarge, app, describe, double, echo, fail, hang, hang_briefly, run_program
 from app.support.event_loop import LONGEST_WAIT
 from app.support.paths import APPS
 from app.support.scenario import play
 from cli.running import Command
 from quorate import ConfigError
+from quorate.app.workflows import processes
 from quorate.cli.commands.app.workers import WorkerSettings, worker_command
 
 
@@ -72,24 +72,50 @@ def test_child_has_the_context_logs_and_errors_of_a_step(tmp_path: Path, caplog:
     assert (first.getMessage(), vars(first)["size"], len(others)) == ("describe 'd': hello, Anna", 3, 2)
 
 
-def test_attempt_goes_on_if_the_pool_breaks_just_as_it_takes_a_call(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Pebble checks its pool, and then queues the call. It never answers a call if the pool has broken in between."""
-    check_status, victims = pebble.ProcessPool._check_pool_status, []
+def test_child_that_is_killed_in_the_middle_of_a_message_holds_up_no_other(monkeypatch: pytest.MonkeyPatch) -> None:
+    data, moments = os.urandom(500_000), ["answer", "request"]
+    exchange, read = processes._Child.exchange, processes._Child._read
 
-    def check_and_break(pool: pebble.ProcessPool) -> None:
-        check_status(pool)
-        if victims:
-            os.kill(victims.pop(), signal.SIGKILL)
-            pool._pool_manager_loop.join(LONGEST_WAIT)  # this thread ends once it has marked the pool as broken
+    def stop_reading_and_die(child, request):
+        if request is not None and moments[-1:] == ["request"]:
+            moments.pop()
+            child._signal(signal.SIGSTOP)
+            asyncio.get_running_loop().call_soon(child._signal, signal.SIGKILL)
+        return exchange(child, request)
 
+    def die_while_answering(child, length):
+        if length > len(data) and moments:
+            moments.pop()
+            child._signal(signal.SIGKILL)
+        return read(child, length)
+
+    monkeypatch.setattr(processes._Child, "exchange", stop_reading_and_die)
+    monkeypatch.setattr(processes._Child, "_read", die_while_answering)
+    assert play(app, lambda: asyncio.gather(*(echo.execute(data) for _ in range(4))), processes=2) == 4 * [data]
+    assert not moments
+
+
+@pytest.mark.parametrize(("has_handler", "error"), [(False, "Interrupted"), (True, "SystemExit")])
+def test_interrupted_child_cleans_up_and_its_programs_end(tmp_path: Path, has_handler: bool, error: str) -> None:
     async def scenario() -> None:
-        victims.append(child := (await describe.execute("Anna"))[0])
-        new_child, _, attempt, _ = await describe.execute("Ben")
-        assert (victims, attempt) == ([], 1)
-        assert new_child != child
+        run = await run_program.start(str(tmp_path / "program"), has_handler)
+        program = await child_of(tmp_path / "program")
+        await run.cancel()
+        with pytest.raises(q.Canceled):
+            await run.result()
+        assert ((tmp_path / "program.end").read_text(), has_ended(program)) == (error, True)
 
-    monkeypatch.setattr(pebble.ProcessPool, "_check_pool_status", check_and_break)
-    play(app, scenario, processes=1, ttl=LONGEST_WAIT)
+    play(app, scenario)
+
+
+def test_child_outlives_a_foreign_sigterm_and_is_replaced_after_its_attempts() -> None:
+    async def scenario() -> None:
+        first = (await describe.execute("a"))[0]
+        os.kill(first, signal.SIGTERM)
+        assert [(await describe.execute(mark))[0] == first for mark in "bc"] == [True, False]
+        await until(lambda: has_ended(first))
+
+    play(app, scenario, processes=1, child_tasks=2)
 
 
 def test_crash_timeout_and_cancel_each_end_one_attempt(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
@@ -117,8 +143,9 @@ def test_crash_timeout_and_cancel_each_end_one_attempt(tmp_path: Path, caplog: p
 def test_killed_worker_leaves_no_child(tmp_path: Path) -> None:
     async def scenario(worker: subprocess.Popen[bytes]) -> None:
         child = await child_of(tmp_path / "child")
+        program = await child_of(tmp_path / "child.program")
         worker.kill()
-        await until(lambda: has_ended(child))
+        await until(lambda: has_ended(child) and has_ended(program))
 
     with subprocess.Popen([sys.executable, process_app.__file__, tmp_path / "child"]) as worker:
         try:
@@ -134,7 +161,8 @@ def test_daemon_process_can_have_children(monkeypatch: pytest.MonkeyPatch) -> No
 
 
 def test_command_passes_its_bounds_on(url: str) -> None:
-    assert {"--threads=3", "--processes=1"} <= set(worker_command(WorkerSettings("a:b", threads=3, processes=1)))
+    command = worker_command(WorkerSettings("a:b", threads=3, processes=1, child_tasks=9))
+    assert {"--threads=3", "--processes=1", "--child-tasks=9"} <= set(command)
     with Command("app", "run", "process_app:app", f"--url={url}", "--threads=3", "--processes=1", cwd=APPS) as worker:
         worker.line("worker started")
 
@@ -147,7 +175,7 @@ def test_command_passes_its_bounds_on(url: str) -> None:
         assert worker.end(signal.SIGTERM) == 0
 
 
-def test_tasks_that_no_child_could_run_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_tasks_that_no_child_could_run_are_refused() -> None:
     def uses(bucket: dict[str, str] = q.resource()) -> None: ...
     def books(connection: object) -> None: ...
     def local() -> None: ...
@@ -162,6 +190,5 @@ def test_tasks_that_no_child_could_run_are_refused(monkeypatch: pytest.MonkeyPat
     other.task(process=True)(local)
     with pytest.raises(ConfigError, match="cannot import the task local"):
         play(other, lambda: asyncio.sleep(0))
-    monkeypatch.setitem(sys.modules, "pebble", None)
-    with pytest.raises(ConfigError, match="pip install pebble"):
-        play(app, lambda: asyncio.sleep(0))
+    with pytest.raises(ConfigError, match="grace= applies only to a child process"):
+        other.task(grace=1)

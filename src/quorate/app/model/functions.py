@@ -18,6 +18,7 @@ from quorate.app.model.clock import outside_clock
 from quorate.app.model.context import Context
 from quorate.app.model.extensions import CallInfo
 from quorate.app.model.threads import LateThread, current_place
+from quorate.app.values.exceptions import free_locals
 from quorate.errors import ConfigError
 
 __all__ = ["call_function", "now", "resolve", "wait"]
@@ -96,9 +97,15 @@ async def _run_in_thread(function: Callable[[], Any]) -> Any:
     finally:
         threads.canceled.pop(place, None)
         threads.release(place)
-    if cancellation is not None:
+    try:
+        if cancellation is None:
+            return outcome.result()
+        if not outcome.cancelled() and outcome.exception() is not None:
+            free_locals(outcome.exception())  # type: ignore[arg-type]
         raise cancellation
-    return outcome.result()
+    finally:
+        # The traceback of an error refers to this frame. A cycle would keep all that the function has held.
+        outcome = cancellation = None  # type: ignore[assignment]
 
 
 def _component_of(context: Context) -> str:
@@ -139,4 +146,7 @@ def wait(call: Coroutine[Any, Any, T], /) -> T:
     if place is not None and not futures.wait([future], LEND_PLACE_AFTER_SECONDS).done:
         runtime.loop.call_soon_threadsafe(runtime.threads.lend, place)  # the awaited call may need a thread itself
         future.add_done_callback(lambda _: runtime.loop.call_soon_threadsafe(runtime.threads.take_back, place))
-    return future.result()
+    try:
+        return future.result()
+    finally:
+        del future  # the traceback of its error refers to this frame

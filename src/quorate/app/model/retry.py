@@ -10,7 +10,7 @@ from quorate.app.core.entropy import random_fraction
 from quorate.app.model.clock import Clock
 from quorate.errors import InvalidArgument
 
-__all__ = ["GiveUp", "Retry", "RetryAfter", "backoff"]
+__all__ = ["GiveUp", "Interrupted", "Retry", "RetryAfter", "backoff"]
 
 JITTER: Final = 0.2
 
@@ -84,3 +84,7 @@ class RetryAfter(Exception):
 
 class GiveUp(Exception):
     """Raise this in a step, with the reason, to make this attempt its last. A compensation makes its run stuck."""
+
+
+class Interrupted(BaseException):
+    """Raised in a task with ``process=True`` at its timeout or its cancel, so that its ``finally`` blocks run."""

@@ -17,6 +17,7 @@ from quorate.app.core._core import Starter
 from quorate.app.core.durations import FOREVER_SECONDS
 from quorate.app.core.variables import current_headers
 from quorate.app.model.context import current
+from quorate.app.stats.sentry import fork_sentry_scopes
 
 __all__ = ["Tasks"]
 
@@ -105,6 +106,7 @@ class Tasks:
         self._context = contextvars.copy_context()
         self._context.run(current.set, None)
         self._context.run(current_headers.set, None)
+        self._context.run(fork_sentry_scopes)  # for hooks and for the worker itself, which no observer sees
         self.starter: Final = Starter(self.loop, self._context, _create_task)
         self._tasks: dict[asyncio.Task[None], None] = {}
 

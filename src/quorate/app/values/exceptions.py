@@ -47,7 +47,7 @@ from quorate.mapping import models
 if sys.version_info >= (3, 14):
     import annotationlib
 
-__all__ = ["Exceptions", "is_outage_or_refusal", "members_of"]
+__all__ = ["Exceptions", "free_locals", "is_outage_or_refusal", "members_of"]
 
 DECLARED_BYTES_MAX: Final = VALUE_BYTES_MAX // 4
 """The size limit of an encoded ``@app.error`` exception.
@@ -64,6 +64,7 @@ Formatting a traceback takes as long as serving ten calls.
 """
 _HINTABLE_CLASSES: Final = (date, datetime, time_of_day, timedelta, Decimal, UUID, tuple, set, frozenset, bytearray)
 """The classes, besides enums and secrets, that a caller accepts in a type hint; see ``_find_type_hints``."""
+_RESUMABLE: Final = inspect.CO_COROUTINE | inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR
 _FALLBACK_TEXT: Final = "(its __str__ raised too)"
 
 _decode_declared: Final = msgspec.msgpack.Decoder(tuple[list[str], list[msgspec.Raw], dict[str, msgspec.Raw]]).decode
@@ -74,6 +75,25 @@ def members_of(error: BaseException) -> tuple[BaseException, ...]:
     """Return the members of an exception group, and nothing for any other exception."""
     module = builtins if sys.version_info >= (3, 11) else sys.modules.get("exceptiongroup")  # the backport
     return cast(Any, error).exceptions if isinstance(error, getattr(module, "BaseExceptionGroup", ())) else ()
+
+
+def free_locals(error: BaseException) -> None:
+    """Free the variables of the plain functions that an error and its causes have ended. The tracebacks stay.
+
+    If one of those variables refers to the error, as in most loops of retries, they would all stay until the garbage
+    collector's next full pass. Coroutines and generators are left alone, because this would close a suspended one.
+    """
+    errors: list[BaseException | None] = [error]
+    seen = set()
+    for one in errors:
+        if one is None or id(one) in seen:
+            continue
+        seen.add(id(one))
+        errors += (one.__cause__, one.__context__, *members_of(one))
+        for frame, _ in traceback.walk_tb(one.__traceback__):
+            if not frame.f_code.co_flags & _RESUMABLE:
+                with contextlib.suppress(RuntimeError):  # the function is still running
+                    frame.clear()
 
 
 def is_outage_or_refusal(error: BaseException) -> bool:
@@ -167,6 +187,7 @@ class Exceptions:
             _log_traceback(log_text, error)
         elif not (failure._declared and has_caller):
             _log.warning("%s", log_text)
+        free_locals(error)
         return failure
 
     def _may_log_traceback(self, name: str) -> bool:

@@ -41,7 +41,7 @@ from quorate.app.values.codec import Codec
 from quorate.app.values.shapes import has_default
 from quorate.app.workflows.handle import WorkflowHandle, start_message, start_options
 from quorate.app.workflows.journal.records import WorkflowStatus, compute_step_id
-from quorate.app.workflows.processes import run_in_process
+from quorate.app.workflows.processes import GRACE_SECONDS, run_in_process
 from quorate.app.workflows.replay.replay import RunContext
 from quorate.app.workflows.workflow import Workflow
 from quorate.errors import ConfigError, InvalidArgument, Unreachable
@@ -81,7 +81,7 @@ class Task(Generic[P, R]):
 
     def __init__(
         self, function: Callable[..., Any], name: str | None, codec: Codec, step: Callable[[Any], Any],
-        has_connection: bool, in_process: bool = False,
+        has_connection: bool, in_process: bool = False, grace_seconds: float = GRACE_SECONDS,
     ) -> None:  # fmt: skip
         inner = inspect.unwrap(function)
         if not inspect.isfunction(inner) or inspect.isasyncgenfunction(inner) or inspect.isgeneratorfunction(inner):
@@ -104,6 +104,7 @@ class Task(Generic[P, R]):
                 "needs inside the function"
             )
         self._in_process: Final = in_process
+        self._grace_seconds: Final = grace_seconds
         injected_names = [parameters[0].name, *self._resource_names] if has_connection else self._resource_names
         self._positional_names: Final = [
             one.name for one in parameters if one.kind is one.POSITIONAL_ONLY and one.name not in injected_names
@@ -140,7 +141,7 @@ class Task(Generic[P, R]):
             return await resolve(perform(self, *connection))
 
         async def perform_in_process(self: Any) -> Any:
-            return await run_in_process(task, self.input)
+            return await run_in_process(task, self.input, task._grace_seconds)
 
         is_async = inspect.iscoroutinefunction(inspect.unwrap(function, stop=inspect.iscoroutinefunction))
         member: Any = perform_in_process if self._in_process else perform_async if is_async else perform
@@ -386,6 +387,7 @@ class TaskOptions(TypedDict, total=False):
     slots: int
     where: Sequence[str]
     process: bool
+    grace: Duration
     retry: Retry
     timeout: Duration
     concurrency: int | None

@@ -8,6 +8,7 @@ import logging
 import os
 import resource
 import signal
+import subprocess
 import sys
 from collections.abc import Callable
 from pathlib import Path
@@ -92,19 +93,35 @@ def hold_gil(path: str) -> None:
     ctypes.PyDLL(None).sleep(600)
 
 
-@app.task(process=True, timeout=600)
+@app.task(process=True, timeout=600, grace=0.1)
 def hang(path: str) -> None:
     hold_gil(path)
 
 
-@app.task(process=True, timeout=0.2, retry=q.Retry(attempts=1))
+@app.task(process=True, timeout=0.2, grace=0.1, retry=q.Retry(attempts=1))
 def hang_briefly(path: str) -> None:
     hold_gil(path)
 
 
+@app.task(process=True, retry=q.Retry(attempts=100, pause=0))
+def echo(data: bytes) -> bytes:
+    return data
+
+
+@app.task(process=True, grace=10)
+def run_program(path: str, has_handler: bool = False) -> None:
+    """Wait for a program whose own child publishes its id, and write down what has ended the wait."""
+    if has_handler:
+        signal.signal(signal.SIGTERM, lambda *_: sys.exit())
+    try:
+        subprocess.run(["sh", "-c", 'sleep 600 & echo $! > "$0.new"; mv "$0.new" "$0"; wait', path], check=True)
+    finally:
+        Path(f"{path}.end").write_text(type(sys.exc_info()[1]).__name__)
+
+
 async def main(path: str) -> None:
-    async with quorate.aio.local() as client, app.run(client, processes=1):
-        await hang.execute(path)
+    async with quorate.aio.local() as client, app.run(client, processes=2):
+        await asyncio.gather(hang.execute(path), run_program.execute(f"{path}.program"))
 
 
 if __name__ == "__main__":

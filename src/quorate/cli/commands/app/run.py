@@ -39,6 +39,10 @@ __all__ = ["run"]
     "--processes", type=click.IntRange(1), metavar="N",
     help="How many child processes each worker has for tasks with process=True.  [default: one for each core]",
 )  # fmt: skip
+@click.option(
+    "--child-tasks", type=click.IntRange(1), metavar="N",
+    help="Replace a child process after this many attempts.  [default: never]",
+)  # fmt: skip
 @click.option("--reload", is_flag=True, help="Restart when a Python file under this directory changes.")
 @click.option(
     "--name",
@@ -81,6 +85,7 @@ def run(
     workers: int,
     threads: int | None,
     processes: int | None,
+    child_tasks: int | None,
     reload: bool,
     name: str,
     listen: str | None,
@@ -119,7 +124,7 @@ def run(
     stop_seconds = to_seconds(stop_seconds, "--stop-seconds")
     settings = WorkerSettings(
         target, url or local_url(), name, listen, advertise, zone, labels, http, log_level, log_format, stop_seconds,
-        dedicated, threads, processes,
+        dedicated, threads, processes, child_tasks,
     )  # fmt: skip
     if settings.url is None:
         from quorate.cli.commands.up import run_cluster

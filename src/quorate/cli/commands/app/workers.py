@@ -16,6 +16,7 @@ from dataclasses import dataclass, replace
 from typing import Any, Final
 
 from quorate.app import App
+from quorate.app.core.exiting import force_exit_soon
 from quorate.cli.commands.app.health import supervisor_server, worker_server
 from quorate.cli.commands.app.loading import load
 from quorate.cli.commands.app.reload import watch_files
@@ -61,6 +62,7 @@ class WorkerSettings:
     dedicated: bool = False
     threads: int | None = None
     processes: int | None = None
+    child_tasks: int | None = None
 
     def numbered(self, number: int) -> WorkerSettings:
         """Return the settings of one of several workers, with a different name and port."""
@@ -102,7 +104,7 @@ async def _work(app: App, settings: WorkerSettings) -> None:
         running = app.run(
             settings.url, name=settings.name, listen=settings.listen, advertise=settings.advertise, zone=settings.zone,
             labels=settings.labels, dedicated=settings.dedicated, stop_seconds=settings.stop_seconds,
-            threads=settings.threads, processes=settings.processes,
+            threads=settings.threads, processes=settings.processes, child_tasks=settings.child_tasks,
         )  # fmt: skip
         if settings.http is not None:
             _log_address(stack.enter_context(worker_server(settings.http, running)))
@@ -111,7 +113,12 @@ async def _work(app: App, settings: WorkerSettings) -> None:
             try:
                 await asyncio.get_running_loop().create_future()
             finally:
+                stack.push(_exit_after_stop)
                 _log.info("worker stopping", extra={"fields": {"app": app.name, "worker": running.name}})
+
+
+def _exit_after_stop(error_class: type[BaseException] | None, *_: object) -> None:
+    force_exit_soon(0 if error_class is asyncio.CancelledError else 1)  # a signal cancels the worker's task
 
 
 def _log_address(server: Health) -> None:
@@ -157,6 +164,7 @@ def worker_command(settings: WorkerSettings, *extra: str) -> list[str]:
         "--stop-seconds": settings.stop_seconds,
         "--threads": settings.threads,
         "--processes": settings.processes,
+        "--child-tasks": settings.child_tasks,
     }
     words = [f"{name}={value}" for name, value in options.items() if value is not None]
     words += [f"--label={label}" for label in settings.labels] + ["--dedicated"] * settings.dedicated

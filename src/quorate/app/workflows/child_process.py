@@ -1,0 +1,285 @@
+"""A child process of ``@app.task(process=True)``, and its messages. ``processes.py`` has the worker's side.
+
+A child imports the modules of the tasks, and then makes one attempt after another. Only plain values and bytes that the
+app's codec has encoded pass between the worker and the child, so none of the user's objects has to be picklable. The
+child sends each log record at once, over a separate socket, so a later crash of the child does not lose it.
+
+To end a child, the worker shuts its own direction of the connection down, and then sends SIGTERM. A SIGTERM without
+that comes from elsewhere, such as systemd stopping the whole service. The child then lets its attempt finish.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import contextvars
+import importlib
+import inspect
+import logging
+import logging.handlers
+import os
+import pickle
+import signal
+import socket
+import struct
+import sys
+import traceback
+from typing import Any, Final, Literal, NamedTuple, NoReturn, final
+
+import msgspec
+
+from quorate._system import die_with_parent
+from quorate.app.core._core import StepContext
+from quorate.app.core.forks import resetting_signals_in_forks
+from quorate.app.core.records.failures import ENCODING_ERRORS
+from quorate.app.core.variables import current, current_headers
+from quorate.app.model.clock import Clock
+from quorate.app.model.context import Runtime
+from quorate.app.model.extensions import CallInfo
+from quorate.app.model.functions import resolve
+from quorate.app.model.retry import GiveUp, Interrupted, RetryAfter
+from quorate.app.stats.sentry import fork_sentry_scopes
+from quorate.app.values.exceptions import free_locals
+from quorate.errors import CallFailed, ConfigError
+
+__all__ = ["LENGTH", "LOG_RECORD_BYTES_MAX", "AttemptOutcome", "AttemptRequest", "ChildSettings", "serve", "to_frame"]
+
+MESSAGE_CHARACTERS_MAX: Final = 16_000
+"""A child truncates a log message to this many characters."""
+LOG_RECORD_BYTES_MAX: Final = 100_000
+"""The maximum size of an encoded log record that a child sends to the worker."""
+LENGTH: Final = struct.Struct("!Q")
+"""Each message is its length in this form, and then a pickle."""
+
+
+class AttemptRequest(NamedTuple):
+    """What a child process needs in order to import a task and make one attempt at it."""
+
+    module: str
+    attribute: str
+    input: bytes
+    run_id: str
+    step: tuple[Any, ...]
+    attempt: int
+    headers: dict[str, str]
+
+
+class _DjangoState(NamedTuple):
+    """The settings that Django's test runner changes at run time. Without them, a child would use the real database."""
+
+    database_names: dict[str, Any]
+    is_test: bool
+
+
+class AttemptOutcome(NamedTuple):
+    """How an attempt in a child process has ended. The kind "mistake" is a bug in the task that makes the run stuck."""
+
+    kind: Literal["result", "mistake", "retry_after", "give_up", "error"]
+    value: Any
+    """The encoded result for "result", the reason for "mistake" and "give_up", and the seconds for "retry_after".
+
+    For "error", it is the encoded exception if that is declared with ``@app.error``, and otherwise empty.
+    """
+    type: str = ""
+    text: str = ""
+    traceback: str = ""
+    was_signaled: bool = False
+    """Whether the child has got a SIGTERM during the attempt."""
+
+
+class ChildSettings(NamedTuple):
+    """What a child process takes over from its worker."""
+
+    worker_pid: int
+    modules: list[str]
+    log_levels: dict[str, int]
+    django: _DjangoState | None
+
+    @classmethod
+    def capture(cls, modules: list[str]) -> ChildSettings:
+        """Return the present settings of this process, for a child that imports ``modules``."""
+        levels = {logger.name: logger.level for logger in _loggers() if logger.level or logger is logging.root}
+        return cls(os.getpid(), modules, levels, _capture_django_state())
+
+
+def to_frame(message: object) -> bytes:
+    """Return a message as it is sent."""
+    data = pickle.dumps(message)
+    return LENGTH.pack(len(data)) + data
+
+
+def _has_django() -> bool:
+    return "django.apps" in sys.modules and bool(sys.modules["django.apps"].apps.ready)
+
+
+def _capture_django_state() -> _DjangoState | None:
+    if not (_has_django() and "DJANGO_SETTINGS_MODULE" in os.environ):
+        return None
+    databases = importlib.import_module("django.db").connections.settings
+    test_state = getattr(sys.modules.get("django.test.utils"), "_TestState", None)  # Django has no public API for this
+    return _DjangoState({alias: entry["NAME"] for alias, entry in databases.items()}, hasattr(test_state, "saved_data"))
+
+
+def _loggers() -> list[logging.Logger]:
+    named_loggers = list(logging.root.manager.loggerDict.values())
+    return [logging.root, *(logger for logger in named_loggers if isinstance(logger, logging.Logger))]
+
+
+class _LogRecordSender(logging.handlers.QueueHandler):
+    """Sends each log record as one datagram, so that a killed child never leaves a partial record."""
+
+    queue: Any
+
+    def enqueue(self, record: logging.LogRecord) -> None:
+        fields = vars(record) | {
+            "msg": record.msg[:MESSAGE_CHARACTERS_MAX].encode(errors="replace").decode(),
+            "message": None,
+        }
+        data = msgspec.msgpack.encode(fields, enc_hook=repr)
+        if len(data) > LOG_RECORD_BYTES_MAX:
+            raise ValueError(
+                f"a log record has {len(data):,} bytes: pass less as extra="
+            )  # logging prints this to stderr
+        self.queue.send(data)
+
+
+def serve(settings: ChildSettings, connection: socket.socket, log_socket: socket.socket) -> None:
+    """The main function of a child. Its first message says that it is ready."""
+    die_with_parent(settings.worker_pid)
+    os.setsid()
+    for inherited in (connection, log_socket):
+        inherited.set_inheritable(False)
+        inherited.setblocking(True)  # the program may have set a default timeout
+    with resetting_signals_in_forks(), connection, connection.makefile("rb") as requests:
+        _prepare(settings, log_socket)
+        signals = _Signals(connection)
+        connection.sendall(to_frame(None))
+        while (request := _receive(requests)) is not None:
+            try:
+                outcome = signals.run_interruptibly(request)
+            except Interrupted:
+                return
+            connection.sendall(to_frame(outcome))
+            del request, outcome  # an idle child keeps no data
+
+
+def _receive(requests: Any) -> AttemptRequest | None:
+    """Return the next request, or None if the worker has shut the connection down, even in the middle of one."""
+    if len(header := requests.read(LENGTH.size)) < LENGTH.size:
+        return None
+    [length] = LENGTH.unpack(header)
+    return pickle.loads(data) if len(data := requests.read(length)) == length else None
+
+
+@final
+class _Signals:
+    """Raises :class:`Interrupted` in an attempt if a SIGTERM comes from the worker, and notes any other SIGTERM."""
+
+    def __init__(self, connection: socket.socket) -> None:
+        self._connection = connection
+        self._is_interruptible = False
+        own_handler = signal.getsignal(signal.SIGTERM)  # a module of the app may have set one
+        self._handler = own_handler if callable(own_handler) else self._interrupt_if_asked
+        # Python writes the number of each signal to this pipe, whichever handler the signal has.
+        self._received, self._wakeup = os.pipe()
+        os.set_blocking(self._received, False)
+        os.set_blocking(self._wakeup, False)
+        self._reset()
+
+    def run_interruptibly(self, request: AttemptRequest) -> AttemptOutcome:
+        self._is_interruptible = True
+        self._interrupt_if_asked()
+        outcome = contextvars.copy_context().run(_run_attempt, request)
+        self._is_interruptible = False
+        return outcome._replace(was_signaled=signal.SIGTERM in self._reset())
+
+    def _reset(self) -> bytes:
+        """Undo what an attempt has changed about SIGTERM, and return the signals since the last call."""
+        signal.signal(signal.SIGTERM, self._handler)
+        signal.set_wakeup_fd(self._wakeup, warn_on_full_buffer=False)
+        try:
+            return os.read(self._received, 1 << 16)
+        except BlockingIOError:
+            return b""
+
+    def _interrupt_if_asked(self, *_: object) -> None:
+        with contextlib.suppress(BlockingIOError):
+            if self._is_interruptible and not self._connection.recv(1, socket.MSG_PEEK | socket.MSG_DONTWAIT):
+                self._is_interruptible = False  # let the clean-up finish
+                raise Interrupted("the attempt has timed out, or was canceled")
+
+
+def _prepare(settings: ChildSettings, log_socket: Any) -> None:
+    if settings.django is not None:  # set up Django first, because the modules may import its models
+        _set_up_django(settings.django)
+    for module in settings.modules:
+        with contextlib.suppress(Exception):  # the attempt imports it again, and reports the error
+            importlib.import_module(module)
+    for name, level in settings.log_levels.items():
+        logging.getLogger(name).setLevel(level)
+    for logger in _loggers():  # the worker has the same handlers, so keeping them here would log each record twice
+        logger.handlers, logger.propagate = [], True
+    logging.root.addHandler(_LogRecordSender(log_socket))
+
+
+def _set_up_django(django: _DjangoState) -> None:
+    databases = importlib.import_module("django.db").connections.settings
+    for alias in databases.keys() & django.database_names.keys():
+        databases[alias]["NAME"] = django.database_names[alias]
+    importlib.import_module("django").setup()
+    if django.is_test:
+        importlib.import_module("django.test.utils").setup_test_environment()  # keeps Django from sending real mail
+
+
+def _refuse_call(*_: object) -> NoReturn:
+    raise ConfigError("a task with process=True cannot make calls: return a value, and let a workflow make them")
+
+
+def _run_attempt(request: AttemptRequest) -> AttemptOutcome:
+    try:
+        task = getattr(importlib.import_module(request.module), request.attribute)
+    except Exception as error:
+        return AttemptOutcome("error", b"", type(error).__name__, str(error), traceback.format_exc())
+    program, name = task.workflow.__quorate__.cls.__quorate_program__, task.method.component
+    extensions, context = program.extensions, StepContext(name)
+    unused: Any = None
+    context.runtime = Runtime(extensions, unused, unused, Clock(), _refuse_call, _refuse_call)
+    context.program, context.run_id, context.step, context.attempt = (
+        program,
+        request.run_id,
+        request.step,
+        request.attempt,
+    )
+    fork_sentry_scopes()
+    current.set(context)
+    current_headers.set(request.headers)
+    call = CallInfo("step", name, request.run_id, name, request.headers)
+    try:
+        result = extensions.apply_thread_middleware(lambda: task._call_function(request.input, (), {}), call)()
+        if inspect.isawaitable(result):
+            result = asyncio.run(resolve(result))
+    except RetryAfter as error:
+        return AttemptOutcome("retry_after", error.seconds)
+    except GiveUp as error:
+        return AttemptOutcome("give_up", str(error))
+    except BaseException as error:
+        free_locals(error)
+        exceptions, error_name = extensions.exceptions, type(error).__name__
+        if not (encoded_error := exceptions.encode(error)) and exceptions.is_declared(error):
+            return AttemptOutcome(
+                "mistake", f"{name} raised {error_name}, which cannot be stored: correct its attributes"
+            )
+        return AttemptOutcome("error", encoded_error, error_name, exceptions.text_of(error), traceback.format_exc())
+    finally:
+        sys.stdout.flush()  # a child that is killed later would lose buffered output
+        # Close stale Django connections here. In a worker, Quorate's Django middleware does this, but a child process
+        # does not have that middleware.
+        if _has_django():
+            importlib.import_module("django.db").close_old_connections()
+    try:
+        task.method.decode_result(value := task.method.encode_result(result))
+    except (CallFailed, *ENCODING_ERRORS) as error:
+        return AttemptOutcome(
+            "mistake", f"the result of {name} cannot be stored: {error}; correct it or its annotation"
+        )
+    return AttemptOutcome("result", value)
