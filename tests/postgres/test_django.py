@@ -10,8 +10,9 @@ from app.django.test_project import (
     test_task_of_a_killed_worker_runs_again,
     test_task_runs_later_unless_its_request_rolls_back,
     test_two_settings_and_two_commands_run_a_task,
+    wait_for_status,
 )
-from app.support.django_project import new_project
+from app.support.django_project import TWO_SETTINGS, new_project
 
 __all__ = [
     "test_backend_in_the_tests_of_a_project",
@@ -41,3 +42,12 @@ def project(postgres):
         project.configure(f"DATABASES = {databases!r}")
         yield project
         assert not list(project.folder.glob("*.quorate")), "no node is embedded"
+
+
+def test_default_pool_has_a_connection_for_each_task(project):
+    project.configure(f'{TWO_SETTINGS}DATABASES["default"]["OPTIONS"]["pool"] = True')
+    project.manage("migrate")
+    with project.shell() as shell, project.worker():
+        shell("(results := [meet.enqueue() for _ in range(16)])")
+        for number in range(16):
+            wait_for_status(shell, f"results[{number}]", "SUCCESSFUL")

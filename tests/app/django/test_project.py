@@ -4,6 +4,7 @@ import ast
 import contextlib
 import hashlib
 import socket
+import subprocess
 from pathlib import Path
 
 import httpx
@@ -55,6 +56,9 @@ def test_two_settings_and_two_commands_run_a_task(project):
         with project.worker("--name=one"):
             wait_for_status(shell, "early", "SUCCESSFUL")
             assert shell("early.return_value, early.worker_ids") == "(3, ['one'])"
+            for _ in range(2):  # the worker outlives the pool of processes
+                shell("(forking := misbehave.enqueue('fork'))")
+                wait_for_status(shell, "forking", "SUCCESSFUL")
         assert shell("early.refresh()") == "Unreachable"
         shell("connection.close() or (child := os.fork()) or os._exit(add.enqueue(1).status != 'READY')")
         assert shell("os.waitpid(child, 0)[1]") == "0"
@@ -72,6 +76,23 @@ def test_worker_starts_its_node_although_the_environment_names_that_node(project
     with project.shell() as shell, project.worker():
         shell("(result := add.enqueue(1, b=2))")
         wait_for_status(shell, "result", "SUCCESSFUL")
+
+
+def test_broken_module_of_tasks_blocks_only_the_worker_and_can_be_excluded(project):
+    (project.folder / "vendor").mkdir()
+    (project.folder / "vendor/tasks.py").write_text("raise RuntimeError('no broker')")
+    project.configure(f'{TWO_SETTINGS}INSTALLED_APPS += ["vendor"]')
+    assert "cannot import vendor.tasks (RuntimeError: no broker)" in project.manage("migrate")
+    with pytest.raises(AssertionError, match=r'CommandError: cannot import .* add "vendor" to OPTIONS\["exclude"\]'):
+        project.manage("quorate_worker")
+    project.configure('TASKS["default"]["OPTIONS"] = {"exclude": ["vendor"]}')
+    assert "vendor" not in project.manage("check")
+
+
+def test_command_line_sets_django_up_for_an_app_that_imports_models(project):
+    project.configure(TWO_SETTINGS)
+    with project.start("-m", "quorate", "app", "schema", "shop.flows:app", stdout=subprocess.PIPE) as command:
+        assert b"quorate_outbox" in command.communicate()[0]
 
 
 def test_backend_in_the_tests_of_a_project(project):

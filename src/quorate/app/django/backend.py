@@ -38,7 +38,7 @@ T = TypeVar("T")
 
 DEFAULTS: Final[dict[str, Any]] = {
     "name": "django", "database": "default", "modules": (), "concurrency": 16, "retry": 1, "timeout": 600.0,
-    "retention": timedelta(days=7),
+    "retention": timedelta(days=7), "exclude": (),
 }  # fmt: skip
 _QUEUE_PATTERN: Final = r"[A-Za-z0-9_-]{1,32}"
 _ID_PATTERN: Final = re.compile(rf"({_QUEUE_PATTERN})-[0-9a-f]{{30}}")
@@ -103,16 +103,21 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]
         return state.to_result(task, self.alias)
 
     def check(self, **kwargs: Any) -> list[Any]:
-        """Return the errors in the options. ``manage.py check`` calls this, and its ``kwargs`` are ignored."""
+        """Return the problems of the options. ``manage.py check`` calls this, and its ``kwargs`` are ignored."""
         try:
             dialect_of(self._task_app.database.name)
-            self._task_app.import_tasks()
+            import_problems = self._task_app.import_tasks()
         except (ConfigError, ImportError) as error:
             return [checks.Error(str(error), obj=f'TASKS["{self.alias}"]', id="quorate.E001")]
         if not apps.is_installed("quorate.app.django"):
             text = 'the tables and the worker are missing: add "quorate.app.django" to INSTALLED_APPS'
             return [checks.Error(text, obj=f'TASKS["{self.alias}"]', id="quorate.E002")]
-        return []
+        # These are only warnings, because an error would also block `migrate`.
+        warnings = [("W004", f"workers {problem}") for problem in import_problems]
+        if self.options.get("retry", 1) is None:
+            advice = "write 1 for no retries, or q.Retry(attempts=None) if you mean that"
+            warnings.append(("W003", f'"retry": None repeats a failing task forever: {advice}'))
+        return [checks.Warning(text, obj=f'TASKS["{self.alias}"]', id=f"quorate.{id}") for id, text in warnings]
 
 
 @final
@@ -123,9 +128,12 @@ class TaskApp:
         if unknown := backend.options.keys() - DEFAULTS.keys():
             raise ConfigError(f"unknown option {min(unknown, key=str)!r}: expected one of {', '.join(DEFAULTS)}")
         options = DEFAULTS | backend.options
-        self._modules = options["modules"]
-        if not isinstance(self._modules, (list, tuple)) or not all(type(name) is str for name in self._modules):
-            raise ConfigError(f'invalid modules={self._modules!r}: expected a list, such as ["shop.mail"]')
+        self._modules, self._excluded = options["modules"], options["exclude"]
+        for option, names in (("modules", self._modules), ("exclude", self._excluded)):
+            if not isinstance(names, (list, tuple)) or not all(type(name) is str for name in names):
+                raise ConfigError(f'invalid {option}={names!r}: expected a list, such as ["shop.mail"]')
+        if not options["timeout"]:
+            raise ConfigError(f'invalid timeout={options["timeout"]!r}: expected seconds, or float("inf") for no limit')
         self._declared_tasks: dict[str, Any] = {}
         self.concurrency: Final[int] = options["concurrency"]
         self.app: Final = q.App(options["name"])
@@ -144,15 +152,30 @@ class TaskApp:
             raise ConfigError(str(error)) from None
         self._connection: Final = SyncRunning(lambda: self.app.connect(url(self.database.name)))
 
-    def import_tasks(self) -> None:
-        """Import the modules that the settings name, and register the tasks at their top level."""
-        installed = [config for config in apps.get_app_configs() if module_has_submodule(config.module, "tasks")]
-        for name in [*(f"{config.name}.tasks" for config in installed), *self._modules]:
-            members = list(vars(importlib.import_module(name)).values())
-            # Test the type, because isinstance() would evaluate Django's lazy objects.
-            self._declared_tasks.update(
-                {task.module_path: task for task in members if issubclass(type(task), base.Task)}
-            )
+    def import_tasks(self) -> list[ConfigError]:
+        """Import the modules that the settings name, and register the tasks at their top level.
+
+        Returns an error for each installed app whose module ``tasks`` cannot be imported.
+        """
+        problems = []
+        for config in apps.get_app_configs():
+            name = f"{config.name}.tasks"
+            if module_has_submodule(config.module, "tasks") and {config.name, name}.isdisjoint(self._excluded):
+                try:
+                    self._import_module(name)
+                except Exception as error:
+                    advice = f'correct it, or add "{config.name}" to OPTIONS["exclude"]'
+                    problems.append(ConfigError(f"cannot import {name} ({type(error).__name__}: {error}): {advice}"))
+                    problems[-1].__cause__ = error
+        for name in self._modules:
+            self._import_module(name)
+        return problems
+
+    def _import_module(self, name: str) -> None:
+        for attribute, task in list(vars(importlib.import_module(name)).items()):
+            if issubclass(type(task), base.Task):  # isinstance() would evaluate Django's lazy objects
+                self._declared_tasks[task.module_path] = task
+                self._declared_tasks.setdefault(f"{name}.{attribute}", task)  # it may have been renamed or moved
 
     def find_task(self, path: str) -> Any:
         """Return the declared task with this module path, or None.

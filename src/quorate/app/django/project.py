@@ -12,6 +12,7 @@ from django.db import connections
 
 from quorate.app import App
 from quorate.app.django.connections import dialect_of, manage_connections, url
+from quorate.app.django.pools import THREADS, count_connections, find_small_pools
 from quorate.client.urls import is_postgres
 from quorate.errors import ConfigError
 
@@ -44,11 +45,11 @@ def find_configured_app() -> App | None:
 
 
 def check_project(**kwargs: Any) -> list[Any]:
-    """Report settings with which a worker cannot start, or with which its writes make SQLite transactions fail."""
+    """Report settings with which a worker cannot start, or with which transactions or tasks would fail."""
     try:
         project_app = find_configured_app()
         # Skip the backends that have errors, because Django's own check reports those.
-        backends = [backend for backend in find_backends() if not backend.check()]
+        backends = [backend for backend in find_backends() if not any(one.is_serious() for one in backend.check())]
         app_aliases = [(backend.app, backend._task_app.database.name) for backend in backends]
         app_aliases += [] if project_app is None else [(project_app, "default")]
         names = [app.name for app, _ in app_aliases]
@@ -61,7 +62,8 @@ def check_project(**kwargs: Any) -> list[Any]:
         sqlite_aliases = [alias for alias in sorted(aliases) if dialect_of(alias) == "sqlite"]
     except (ConfigError, ImportError) as error:
         return [checks.Error(str(error), id="quorate.E003")]
-    return [
+    threads = [(backend._task_app.concurrency or THREADS) * len(backend._task_app.queues) for backend in backends]
+    return _check_pools(threads + [THREADS] * (project_app is not None)) + [
         checks.Warning(
             'a transaction that reads and then writes fails with "database is locked" while a worker writes',
             hint='Set "OPTIONS": {"transaction_mode": "IMMEDIATE"}.', obj=f'DATABASES["{alias}"]', id="quorate.W001",
@@ -69,4 +71,17 @@ def check_project(**kwargs: Any) -> list[Any]:
         for alias in sqlite_aliases
         if str(connections[alias].settings_dict["OPTIONS"].get("transaction_mode")).upper()
         not in ("IMMEDIATE", "EXCLUSIVE")
+    ]  # fmt: skip
+
+
+def _check_pools(threads: list[int]) -> list[Any]:
+    needed = count_connections(threads)
+    return [
+        checks.Warning(
+            f"the pool has at most {size} connections, but a worker needs {needed}: it runs fewer plain functions at a "
+            "time, and async tasks may fail while they wait for a connection",
+            hint=f'Set the pool\'s "max_size" to {needed}, or lower OPTIONS["concurrency"] in TASKS.',
+            obj=f'DATABASES["{alias}"]', id="quorate.W002",
+        )
+        for alias, size in find_small_pools(threads).items()
     ]  # fmt: skip

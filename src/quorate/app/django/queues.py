@@ -23,8 +23,11 @@ from django.conf import settings
 from django.db import connections
 
 import quorate.app as q
+from quorate.app.core._core import run_value_max
+from quorate.app.core.durations import FOREVER_SECONDS
 from quorate.app.django.task_api import base, normalize_json, signals
 from quorate.app.model.context import current
+from quorate.app.transport.waiting import wait_for
 from quorate.app.values.exceptions import is_outage_or_refusal
 from quorate.app.workflows.outputs import page_method
 from quorate.errors import QuorateError
@@ -132,8 +135,10 @@ class AttemptRunner(NamedTuple):
         task, context = self.find_task(enqueued.task), current.get()
         assert context is not None, "this is a step"
         deadline, threads = context.deadline or 0.0, context.runtime.threads
-        worker = next((running.name for running in self.app._running if running.runtime.threads is threads), "")
-        state = TaskState(workflow.id, enqueued, "RUNNING", q.wait(_record_attempt_start(workflow, worker)))
+        worker = next((running for running in self.app._running if running.runtime.threads is threads), None)
+        if worker is None:  # it has just stopped
+            raise q.RetryAfter(0)
+        state = TaskState(workflow.id, enqueued, "RUNNING", q.wait(_record_attempt_start(workflow, worker.name)))
         result = state.to_result(task, self.alias)
         signals.task_started.send_robust(self.sender, task_result=result)
         try:
@@ -144,6 +149,7 @@ class AttemptRunner(NamedTuple):
             if time.monotonic() >= deadline:
                 raise TimeoutError("the task has taken longer than its timeout")
             encoded = json.dumps(normalize_json(value))
+            _check_size(encoded, run_value_max(worker.store))
         except (q.RetryAfter, concurrent.futures.CancelledError):  # CancelledError means that the worker is exiting
             raise
         except BaseException as error:
@@ -159,6 +165,15 @@ class AttemptRunner(NamedTuple):
     def _send_task_finished(self, task: Any, state: TaskState) -> None:
         result = state._replace(finished_at=q.now().timestamp()).to_result(task, self.alias)
         signals.task_finished.send_robust(self.sender, task_result=result)
+
+
+def _check_size(result: str, size_max: int) -> None:
+    """Fail the task if its result cannot be stored. Otherwise its run would be stuck, and each new worker repeat it."""
+    if (size := len(msgspec.msgpack.encode(result))) > size_max:
+        raise q.GiveUp(
+            f"the task's result has {size:,} bytes, and at most {size_max:,} fit: store the data elsewhere, and return "
+            "a reference to it"
+        )
 
 
 async def _record_attempt_start(workflow: Any, worker: str) -> list[AttemptRecord]:
@@ -183,9 +198,10 @@ async def _run_async_task(code: Coroutine[Any, Any, Any], seconds: float) -> Any
 
     async with ThreadSensitiveContext():
         try:
-            return await asyncio.wait_for(run(), seconds)
+            return await wait_for(run(), min(seconds, FOREVER_SECONDS))
         finally:
-            await sync_to_async(connections.close_all)()
+            # In this task, asgiref would pass the error on to the thread, and so put it into a reference cycle.
+            await asyncio.create_task(sync_to_async(connections.close_all)())
 
 
 def _with_error(attempt: AttemptRecord, error: BaseException) -> AttemptRecord:

@@ -7,6 +7,7 @@ import quorate.app as q
 import quorate.app.django
 
 from . import tasks
+from .tasks import switch_language
 
 app = q.App("shop")
 shop = quorate.app.django.database(app)
@@ -55,3 +56,8 @@ class Probe(q.Component[None]):
 @app.every(10**9, retry=0)
 def in_job() -> None:
     seen_by_job.append(tasks.server_process.call())
+
+
+@app.task(process=True)
+def switch_language_in_child() -> str:
+    return switch_language()

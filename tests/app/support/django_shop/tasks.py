@@ -1,11 +1,14 @@
 """The tasks. Groups of django.contrib.auth serve as rows, so that the app needs no migration."""
 
 import asyncio
+import multiprocessing
 import os
 import threading
+import weakref
 
 from django.contrib.auth.models import Group
 from django.db import connection
+from django.utils import translation
 
 import quorate.app as q
 
@@ -13,6 +16,8 @@ from .api import task
 
 started = []
 gate = threading.Event()
+meeting = threading.Barrier(16)
+held = weakref.WeakSet()
 
 
 @task
@@ -59,6 +64,11 @@ def misbehave(context, how):
         raise q.RetryAfter(60)
     if how == "hang" and context.attempt == 1:
         threading.Event().wait()
+    if how == "large":
+        return 2_000_000 * "x"
+    if how == "fork":
+        with multiprocessing.get_context("fork").Pool(1) as pool:
+            pool.apply(abs, [1])
     return object() if how == "object" else os.getpid()
 
 
@@ -79,3 +89,38 @@ def server_process():
     with connection.cursor() as cursor:
         cursor.execute("SELECT pg_backend_pid()")
         return cursor.fetchone()[0]
+
+
+former_add = add
+
+
+@task
+def meet():
+    """Keep a connection until as many tasks have one as a worker runs by default."""
+    Group.objects.count()
+    meeting.wait(60)
+
+
+def switch_language():
+    language = translation.get_language()
+    translation.activate("de")
+    return language
+
+
+@task
+def leave_traces():
+    import sentry_sdk
+
+    started.append((switch_language(), sentry_sdk.get_isolation_scope().apply_to_event({}, {}).get("user"), len(held)))
+    sentry_sdk.set_user({"id": "anna"})
+    held.add(buffer := threading.Event())
+    raise OSError(type(buffer).__name__)
+
+
+@task
+async def leave_traces_async():
+    buffer = threading.Event()
+    try:
+        leave_traces.func()
+    finally:
+        held.add(buffer)

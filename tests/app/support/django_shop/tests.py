@@ -4,6 +4,7 @@
 import asyncio
 import contextlib
 import datetime
+import gc
 import logging
 import sys
 import threading
@@ -179,6 +180,37 @@ class Tasks(TransactionTestCase):
             rig.advance(30)
             self.assertEqual(heard, [*running, ("FAILED", 3, ValueError)])
 
+    @with_options(retry=3)
+    def test_result_that_is_too_large_fails_once(self):
+        result = tasks.misbehave.enqueue("large")
+        with worker() as rig:
+            rig.advance(3600)
+            self.assertEqual((fresh(result).status, result.attempts), ("FAILED", 1))
+            self.assertIn("the task's result has 2,000,007 bytes", result.errors[0].traceback)
+
+    def test_task_inherits_nothing_and_leaves_nothing(self):
+        import sentry_sdk
+
+        sentry_sdk.init(dsn="", default_integrations=False)
+        sentry_sdk.set_tag("service", "shop")
+        self.addCleanup(sentry_sdk.get_global_scope().set_client, None)
+        self.addCleanup(gc.enable)
+        gc.disable()
+        with worker() as rig:
+            for task in 2 * [tasks.leave_traces, tasks.leave_traces_async]:
+                task.enqueue()
+                rig.settle()
+        self.assertEqual(tasks.started, 4 * [("en-us", None, 0)])
+
+    def test_task_runs_under_its_former_names(self):
+        with mock.patch.object(tasks, "greet", extra.greet, create=True), with_options(name="moved"), worker() as rig:
+            for name, arguments, value in ("former_add", "[[1], {}]", 1), ("greet", "[[], {}]", "hello"):
+                id = default_task_backend._task_app.send(
+                    Enqueued(1, f"shop.tasks.{name}", arguments, "default", 0, 0.0, None)
+                )
+                rig.settle()
+                self.assertEqual(default_task_backend.get_result(id).return_value, value)
+
     def test_failing_receiver_does_not_fail_the_task(self):
         def refuse(**_):
             raise ValueError
@@ -289,7 +321,10 @@ class Tasks(TransactionTestCase):
     def test_task_that_is_deployed_later_waits_for_its_worker(self):
         with worker(workers=1) as rig:
             sender = default_task_backend._task_app
-            with mock.patch.dict(sender._declared_tasks, clear=True), mock.patch.object(tasks, "add"):
+            with (
+                mock.patch.dict(sender._declared_tasks, clear=True),
+                mock.patch.multiple(tasks, add=None, former_add=None),
+            ):
                 id = sender.send(Enqueued(1, "shop.tasks.add", "[[1], {}]", "default", 0, 0.0, None))
                 rig.settle()
                 self.assertEqual(rig.call(sender.queues["default"].at(id).status()).status, "stuck")
@@ -317,6 +352,7 @@ class OwnApp(TransactionTestCase):
         Group.objects.create(name="from the test")
         with run_app_sync(flows.app) as rig, worker() as task_rig:
             self.assertEqual(rig.call(flows.look_around_in_child.execute()), (["from the test"], True))
+            self.assertEqual([rig.call(flows.switch_language_in_child.execute()) for _ in range(2)], 2 * ["en-us"])
             task_rig.settle()
         self.assertTrue(Group.objects.filter(name="from the child").exists())
 
@@ -408,6 +444,8 @@ class Settings(SimpleTestCase):
             ({"retries": 3}, "unknown option 'retries'"),
             ({"retry": "3"}, "invalid attempts='3'"),
             ({"timeout": -1}, "timeout"),
+            ({"timeout": 0}, "invalid timeout=0"),
+            ({"exclude": "shop"}, "expected a list"),
             ({"retention": "a week"}, "retention"),
             ({"concurrency": 0}, "invalid concurrency=0"),
             ({"name": "my shop"}, "invalid app name"),
@@ -419,6 +457,17 @@ class Settings(SimpleTestCase):
         ]:
             with self.subTest(options), with_options(**options):
                 self.assert_finds("E001", text)
+
+    @with_options(retry=None)
+    def test_check_warns_of_endless_retries(self):
+        self.assert_finds("W003", "forever")
+
+    @only_on_postgres
+    def test_worker_runs_no_more_threads_than_its_pool_allows(self):
+        options = vars(quorate_worker.Command().create_parser("manage.py", "quorate_worker").parse_args([]))
+        with self.database(OPTIONS={"pool": {"max_size": 5}}):
+            self.assert_finds("W002", '"max_size" to 17')
+            self.assertEqual([worker._options.threads for worker, _ in quorate_worker._create_workers(options)], [4])
 
     def test_check_finds_wrong_settings(self):
         for changes, text in [
@@ -439,7 +488,12 @@ class Settings(SimpleTestCase):
     @with_options(concurrency=20, queues=["default", "mail"])
     def test_worker_has_a_thread_for_each_task_that_it_may_run(self):
         parser = quorate_worker.Command().create_parser("manage.py", "quorate_worker")
-        for arguments, counts in [([], [40, 16]), (["--queue=mail"], [20, 16]), (["--threads=3"], [3, 3])]:
+        for arguments, counts in [
+            ([], [40, 16]),
+            (["--queue=mail"], [20, 16]),
+            (["--threads=3"], [3, 3]),
+            (["--queue=default, mail"], [40, 16]),
+        ]:
             with self.subTest(arguments), override_settings(QUORATE_APP="shop.flows:app"):
                 workers = quorate_worker._create_workers(vars(parser.parse_args(arguments)))
                 self.assertEqual([worker._options.threads for worker, _ in workers], counts)

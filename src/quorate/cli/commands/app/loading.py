@@ -4,14 +4,23 @@ from __future__ import annotations
 
 import importlib
 import os
+import re
 import sys
 import traceback
-from typing import Any
+from pathlib import Path
+from types import ModuleType
+from typing import Any, Final
 
 from quorate.app import App
 from quorate.errors import ConfigError
 
 __all__ = ["load"]
+
+_SETTINGS: Final = "DJANGO_SETTINGS_MODULE"
+
+
+class _NoSettings(ConfigError):
+    """The app needs Django, and nothing names the project's settings."""
 
 
 def load(target: str) -> App:
@@ -25,7 +34,9 @@ def load(target: str) -> App:
     if "" not in sys.path and os.getcwd() not in sys.path:
         sys.path.insert(0, os.getcwd())
     try:
-        module = importlib.import_module(module_name)
+        module = _import(module_name)
+    except _NoSettings:
+        raise
     except ImportError as error:
         if isinstance(error, ModuleNotFoundError) and error.name and f"{module_name}.".startswith(f"{error.name}."):
             raise ConfigError(
@@ -46,6 +57,23 @@ def load(target: str) -> App:
     if not isinstance(app, App):
         raise ConfigError(f"{target} is not an app but of type {type(app).__name__}; name a quorate.app.App")
     return app
+
+
+def _import(name: str) -> ModuleType:
+    """Import a module. If it needs Django and does not set Django up by itself, do that first."""
+    try:
+        return importlib.import_module(name)
+    except Exception as error:
+        django = sys.modules.get("django.core.exceptions")
+        if django is None or not isinstance(error, (django.AppRegistryNotReady, django.ImproperlyConfigured)):
+            raise
+    if not (os.environ.get(_SETTINGS) or importlib.import_module("django.conf").settings.configured):
+        script = Path("manage.py").read_bytes() if Path("manage.py").is_file() else b""
+        if not (match := re.search(rb"""DJANGO_SETTINGS_MODULE["']\s*,\s*["']([\w.]+)["']""", script)):
+            raise _NoSettings(f"{name} needs Django: set {_SETTINGS}, or run this in the directory of manage.py")
+        os.environ[_SETTINGS] = match[1].decode()
+    importlib.import_module("django").setup()
+    return importlib.import_module(name)
 
 
 def _import_failed(module_name: str) -> ConfigError:
