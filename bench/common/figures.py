@@ -27,6 +27,7 @@ FIGURES = {
     "through": ["-m bench through --members 1 --rounds 100"],
     "gil": ["-m bench gil --out bench/results"],
     "growth": ["-m bench growth --out bench/results"],
+    "size": ["-m bench size --declarations", "-m bench size"],
     "ring-peers": ["-m bench ring-peers"],
     "components": ["bench/app.py --ray", "bench/app.py --distance 0.06"],
     "call-cost": ["bench/call_cost.py"],

@@ -84,3 +84,11 @@ def test_documented_commands_exist():
     assert "bench/peers/run.py" in scripts
     assert [script for script in scripts if not (TREE / script).exists()] == []
     assert set(re.findall(r'(?:-m bench |MAIN\)?, ")([a-z][\w-]*)', text)) <= FUNCTIONS.keys()
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(1800)
+@pytest.mark.parametrize("service", ["nodes", "postgres"])
+def test_usual_app_fails_no_start_in_a_deployment_a_kill_and_a_burst(service):
+    result = python("-m", "bench", "size", "--sizes=usual", f"--on={service}", "--idle-seconds=1")
+    assert (result.returncode, "usual: failed starts: 0" in result.stderr) == (0, True), result.stderr
