@@ -16,6 +16,7 @@ import socket
 import subprocess
 import sys
 import time
+import weakref
 from collections.abc import Sequence
 from typing import Final, Literal, Protocol, TypeVar, final
 
@@ -168,6 +169,7 @@ class ChildGuard:
                     stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL, env={},
                     start_new_session=True,  # signals for the group of this process must not end it
                 )  # fmt: skip
+                _guards.add(self)
 
     def release(self) -> None:
         """End the guard and leave the child alone. May be called again."""
@@ -179,6 +181,22 @@ class ChildGuard:
 
     def __del__(self) -> None:
         self.release()  # or the end of the pipe would kill the child
+
+    def _leave_to_parent(self) -> None:
+        """In a fork, close the inherited pipe. Otherwise the guard would also wait for the end of the fork."""
+        shell, self._shell = self._shell, None
+        if shell is not None and shell.stdin is not None:
+            shell.stdin.close()
+            shell.poll()  # finds that the shell is not a child of this process
+
+
+def _leave_guards_to_parent() -> None:
+    for guard in list(_guards):
+        guard._leave_to_parent()
+
+
+_guards: weakref.WeakSet[ChildGuard] = weakref.WeakSet()
+os.register_at_fork(after_in_child=_leave_guards_to_parent)
 
 
 def poll_child(child: int) -> int | Literal["running", "stopped"]:

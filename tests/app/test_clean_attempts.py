@@ -17,6 +17,7 @@ from app.support.event_loop import LONGEST_WAIT, in_event_loop
 from app.support.fault_rig import until
 from app.support.paths import APPS
 from cli.running import Command
+from quorate.app.values.exceptions import free_locals
 from quorate.errors import CallFailed
 from quorate.testing import run_app
 
@@ -57,6 +58,18 @@ async def test_what_failed_code_has_held_is_freed_without_the_garbage_collector(
             with contextlib.suppress(CallFailed, q.StepFailed):
                 await perform(way, ways_app.hold_and_fail)
     assert notes() == ["0", "0", "0"]
+
+
+def test_freeing_an_error_does_not_close_a_generator_that_has_caught_it():
+    def catch():
+        try:
+            raise OSError
+        except OSError as error:
+            yield error
+        yield "goes on"
+
+    free_locals(next(generator := catch()))
+    assert next(generator) == "goes on"
 
 
 @in_event_loop

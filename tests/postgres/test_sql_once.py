@@ -86,7 +86,7 @@ async def test_rollback_and_commit_of_sqlalchemy_write_nothing_outside_of_the_st
             if cents == 3:
                 raise
         await execute(session, BOOK, cents)
-        await done(session.commit())
+        await done(session.close() if cents == 4 else session.commit())
         if cents == 2:
             raise OSError("after the commit")
 
@@ -94,13 +94,13 @@ async def test_rollback_and_commit_of_sqlalchemy_write_nothing_outside_of_the_st
         options = {"transaction": app.database("shop"), "retry": q.Retry(attempts=3, pause=0), "slots": 1}
         task = app.task(in_driver_style(team, book), **options)
         async with run_app(app, provide={"shop": team.pool}) as rig:
-            runs = [await task.start(cents) for cents in (1, 2, 3)]
+            runs = [await task.start(cents) for cents in (1, 2, 3, 4)]
             await rig.settle()
             outcome = [await status_of(run) for run in runs], await ledger_of(team)
     if "session" in name:
-        assert outcome == (["completed", "failed", "failed"], [1])
+        assert outcome == (["completed", "failed", "failed", "completed"], [1, 4])
     else:
-        assert outcome == (["stuck", "stuck", "failed"], [])
+        assert outcome == (["stuck", "stuck", "failed", "stuck"], [])
 
 
 @pytest.mark.parametrize("name", DIRECT)
@@ -130,7 +130,9 @@ async def test_code_that_escapes_its_transaction_is_stuck_and_not_repeated(name,
 
 
 @pytest.mark.parametrize("replays", [False, True])
-@pytest.mark.parametrize("shape", ["map", "gather", "task group", "wait_for", "timeout", "awaited task", "anyio"])
+@pytest.mark.parametrize(
+    "shape", ["map", "gather", "task group", "wait_for", "timeout", "awaited task", "anyio", "two cancels"]
+)
 @in_event_loop
 async def test_any_cancel_lets_a_committed_step_register_its_compensation(shape, replays, request):
     if shape in ("task group", "timeout") and not hasattr(asyncio, "timeout"):
@@ -158,6 +160,8 @@ async def test_any_cancel_lets_a_committed_step_register_its_compensation(shape,
                     group.start_soon(self.pay_and_ship)
             elif shape == "awaited task":
                 await q.map(lambda part: part(), [self.pay_in_a_task_and_ship, self.fail], window=2)
+            elif shape == "two cancels":
+                await q.map(lambda part: part(), [self.pay_in_time_and_ship, self.fail], window=2)
             elif shape == "wait_for":
                 self.on_failure(self.refund, await asyncio.wait_for(self.book(7), 1))
             else:
@@ -166,13 +170,19 @@ async def test_any_cancel_lets_a_committed_step_register_its_compensation(shape,
             await self.go.wait(timeout=0)  # a timeout that came too late must not cancel this
 
         async def fail(self):
-            await self.go.wait(timeout=1)
+            await self.sleep(1)
+            raise q.WaitTimeout("the sibling fails")
 
         async def pay(self):
             self.on_failure(self.refund, await self.book(7))
 
         async def pay_and_ship(self):
             await self.pay()
+            await self.ship()
+
+        async def pay_in_time_and_ship(self):
+            with anyio.move_on_after(1):
+                await self.pay()
             await self.ship()
 
         async def pay_in_a_task_and_ship(self):
@@ -272,9 +282,9 @@ async def test_relay_and_steps_replace_connections_that_are_dropped_silently(dri
             assert await book.at(timeout=PATIENCE).execute(1) == 1
             caplog.clear()
             while "cannot relay the rows of the database shop" not in caplog.text:
-                firewall.forget()
+                firewall.forget()  # only while no task runs: this proxy would keep its locks alive forever
                 async with team.transaction() as transaction:
                     run = await transaction.send(app.databases["shop"], book.at("later").start, 2)
                 await until(lambda: team.execute("SELECT 1 FROM quorate_outbox"), [])
-            assert await run.result(timeout=LONGEST_WAIT) == 2
+                assert await run.result(timeout=LONGEST_WAIT) == 2
         assert await ledger_of(team) == [1, 2]

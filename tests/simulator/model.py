@@ -470,10 +470,12 @@ class Model:
 
     def _repeat_plain_cancel(self, task, cancels):
         """Cancel a task where it waits now, unless the cancel was taken back. If it has ended, cancel its waiters."""
+        if task.cancels < cancels:
+            return
         if task.done():
             for waiter in [other for other in self._loop.tasks if other._fut_waiter is task]:
                 self._repeat_plain_cancel(waiter, 1)
-        elif task.cancels >= cancels and not (task._must_cancel or (task is self._main and self.is_ending)):
+        elif not (task._must_cancel or (task is self._main and self.is_ending)):
             if hasattr(asyncio.Task, "uncancel"):
                 task.uncancel()
             task.cancel()

@@ -108,6 +108,16 @@ def test_interrupted_child_cleans_up_and_its_programs_end(tmp_path: Path, has_ha
     play(app, scenario)
 
 
+def test_fork_does_not_answer_and_programs_of_a_failed_attempt_end(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        assert await fail.execute("fork") == 7
+        if sys.platform == "linux":
+            assert await fail.execute("program", str(tmp_path / "program")) == 2
+            assert has_ended(await child_of(tmp_path / "program"))
+
+    play(app, scenario, processes=1)
+
+
 def test_child_outlives_a_foreign_sigterm_and_is_replaced_after_its_attempts() -> None:
     async def scenario() -> None:
         first = (await describe.execute("a"))[0]
@@ -147,7 +157,7 @@ def test_killed_worker_leaves_no_child(tmp_path: Path) -> None:
         worker.kill()
         await until(lambda: has_ended(child) and has_ended(program))
 
-    with subprocess.Popen([sys.executable, process_app.__file__, tmp_path / "child"]) as worker:
+    with subprocess.Popen([sys.executable, process_app.__file__, tmp_path / "child"], stdin=subprocess.PIPE) as worker:
         try:
             asyncio.run(asyncio.wait_for(scenario(worker), LONGEST_WAIT))
         finally:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import atexit
 import contextlib
 import logging
+import multiprocessing
 import os
 import sys
 import threading
@@ -29,6 +30,8 @@ def force_exit_soon(code: int) -> threading.Timer:
 
 def _exit(code: int) -> None:
     _log.warning("exiting although code of the app still runs; another worker repeats the unfinished tasks")
+    for child in multiprocessing.active_children():
+        child.kill()
     with contextlib.suppress(OSError, ValueError):  # standard output is closed
         sys.stdout.flush()
     os._exit(code)

@@ -20,6 +20,8 @@ from quorate.app.core.durations import FOREVER_SECONDS
 
 __all__ = ["Breaker", "watch"]
 
+CANCEL_SECONDS: Final = 5.0
+
 _current: Final[ContextVar[Breaker | None]] = ContextVar("quorate.breaker", default=None)
 
 
@@ -28,10 +30,14 @@ class Breaker:
     """A context manager that cuts the first connection that its block borrows, if the block keeps it for ``seconds``.
 
     Enter it in the event loop. The block may borrow the connection in a thread that has its context variables.
+
+    Pass ``is_canceled_first`` if the block's task is canceled before the cut. It is then canceled again until the block
+    ends, because asyncpg may still wait for the server to confirm the first cancel.
     """
 
-    def __init__(self, seconds: float) -> None:
+    def __init__(self, seconds: float, *, is_canceled_first: bool = False) -> None:
         self.has_cut = False
+        self._task = asyncio.current_task() if is_canceled_first else None
         self._seconds = min(seconds, FOREVER_SECONDS)
         self._attached_at = math.inf
         self._lock = threading.Lock()
@@ -47,6 +53,7 @@ class Breaker:
 
     def __exit__(self, *exception: object) -> None:
         self._timer.cancel()
+        self._task = None  # its context refers to this object
         with self._lock:
             self._is_waiting = False
         if self._descriptor is not None:
@@ -67,6 +74,11 @@ class Breaker:
             descriptor, self._descriptor, self.has_cut = self._descriptor, None, True
             with socket.socket(fileno=descriptor) as duplicate, contextlib.suppress(OSError):  # it may have just ended
                 duplicate.shutdown(socket.SHUT_RDWR)
+            self._timer = asyncio.get_running_loop().call_later(CANCEL_SECONDS, self._cancel_again)
+
+    def _cancel_again(self) -> None:
+        if self._task is not None and self._task.cancel():
+            self._timer = asyncio.get_running_loop().call_later(CANCEL_SECONDS, self._cancel_again)
 
 
 def watch(connection: Any) -> Any:

@@ -193,7 +193,8 @@ class _Alchemy(SqlConnection):
             yield self.raw
         else:
             with self._new_session(self.raw) as session:
-                yield session
+                with _keeping_writes_on_close(session):
+                    yield session
                 session.commit()
 
     def execute(self, text: str, *parameters: Any) -> Any:
@@ -219,8 +220,27 @@ class _AsyncAlchemy(_Alchemy):
             yield self.raw
         else:
             async with self._new_session(self.raw) as session:
-                yield session
+                with _keeping_writes_on_close(session.sync_session):
+                    yield session
                 await session.commit()
+
+
+@contextlib.contextmanager
+def _keeping_writes_on_close(session: Any) -> Iterator[None]:
+    """Let ``close()`` keep what a step's session has flushed. A step need not commit, even in ``with session:``."""
+
+    def close() -> None:
+        session.expunge_all()
+        if session.is_active:
+            session.commit()
+        else:
+            session.rollback()
+
+    session.close = session.reset = close
+    try:
+        yield
+    finally:
+        del session.close, session.reset
 
 
 def _confine_to_transaction(connection: Any) -> None:

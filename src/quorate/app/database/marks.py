@@ -162,7 +162,7 @@ class DatabaseMarks:
 
     async def _run_once(self, transaction: StepTransaction, code: Callable[[Any], Any]) -> bytes:
         try:
-            with Breaker(transaction.seconds + CUT_SECONDS):
+            with Breaker(transaction.seconds + CUT_SECONDS, is_canceled_first=self._pool.is_async):
                 if self._pool.is_async:
                     async with self._pool_limit:
                         return await self._run_async(transaction, code)

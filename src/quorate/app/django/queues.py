@@ -28,7 +28,7 @@ from quorate.app.core.durations import FOREVER_SECONDS
 from quorate.app.django.task_api import base, normalize_json, signals
 from quorate.app.model.context import current
 from quorate.app.transport.waiting import wait_for
-from quorate.app.values.exceptions import is_outage_or_refusal
+from quorate.app.values.exceptions import is_from_stop_signal, is_outage_or_refusal
 from quorate.app.workflows.outputs import page_method
 from quorate.errors import QuorateError
 
@@ -156,7 +156,8 @@ class AttemptRunner(NamedTuple):
             record = _with_error(state.attempts[-1], error)
             q.wait(workflow.attempts.emit(record))
             is_last_attempt = self.retry.attempts is not None and q.attempt() >= self.retry.attempts
-            if isinstance(error, q.GiveUp) or (is_last_attempt and not is_outage_or_refusal(error)):
+            is_prevented = is_outage_or_refusal(error) or (is_from_stop_signal(error) and not worker.is_ready)
+            if isinstance(error, q.GiveUp) or (is_last_attempt and not is_prevented):
                 self._send_task_finished(task, state._replace(status="FAILED", attempts=[*state.attempts[:-1], record]))
             raise
         self._send_task_finished(task, state._replace(status="SUCCESSFUL", value=encoded))

@@ -6,6 +6,7 @@ import builtins
 import contextlib
 import enum
 import functools
+import gc
 import inspect
 import logging
 import math
@@ -19,7 +20,7 @@ from collections.abc import Callable, Iterator
 from datetime import date, datetime, timedelta
 from datetime import time as time_of_day
 from decimal import Decimal
-from types import SimpleNamespace
+from types import FrameType, SimpleNamespace
 from typing import Any, Final, cast, final, get_type_hints
 from uuid import UUID
 
@@ -47,7 +48,7 @@ from quorate.mapping import models
 if sys.version_info >= (3, 14):
     import annotationlib
 
-__all__ = ["Exceptions", "free_locals", "is_outage_or_refusal", "members_of"]
+__all__ = ["Exceptions", "free_locals", "is_from_stop_signal", "is_outage_or_refusal", "members_of"]
 
 DECLARED_BYTES_MAX: Final = VALUE_BYTES_MAX // 4
 """The size limit of an encoded ``@app.error`` exception.
@@ -78,10 +79,10 @@ def members_of(error: BaseException) -> tuple[BaseException, ...]:
 
 
 def free_locals(error: BaseException) -> None:
-    """Free the variables of the plain functions that an error and its causes have ended. The tracebacks stay.
+    """Free the variables of the functions that an error and its causes have ended. The tracebacks stay.
 
     If one of those variables refers to the error, as in most loops of retries, they would all stay until the garbage
-    collector's next full pass. Coroutines and generators are left alone, because this would close a suspended one.
+    collector's next full pass.
     """
     errors: list[BaseException | None] = [error]
     seen = set()
@@ -91,9 +92,29 @@ def free_locals(error: BaseException) -> None:
         seen.add(id(one))
         errors += (one.__cause__, one.__context__, *members_of(one))
         for frame, _ in traceback.walk_tb(one.__traceback__):
-            if not frame.f_code.co_flags & _RESUMABLE:
+            if not _may_be_suspended(frame):
                 with contextlib.suppress(RuntimeError):  # the function is still running
                     frame.clear()
+
+
+def _may_be_suspended(frame: FrameType) -> bool:
+    """Return whether ``frame.clear()`` might close a suspended coroutine or generator. Python 3.13 raises instead."""
+    if sys.version_info >= (3, 13) or not frame.f_code.co_flags & _RESUMABLE:
+        return False
+    return sys.version_info < (3, 11) or not gc.is_tracked(frame)  # a frame is tracked once its function has ended
+
+
+def is_from_stop_signal(error: BaseException) -> bool:
+    """Return whether an error says that SIGTERM or Ctrl-C has ended a process, as a ``CalledProcessError`` may.
+
+    systemd and terminals send these signals to all processes of a worker, also to those that its steps have started.
+    """
+    return getattr(error, "returncode", None) in (
+        -signal.SIGTERM,
+        -signal.SIGINT,
+        128 + signal.SIGTERM,
+        128 + signal.SIGINT,
+    )
 
 
 def is_outage_or_refusal(error: BaseException) -> bool:

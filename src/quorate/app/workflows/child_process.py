@@ -24,6 +24,7 @@ import socket
 import struct
 import sys
 import traceback
+from collections.abc import Callable
 from typing import Any, Final, Literal, NamedTuple, NoReturn, final
 
 import msgspec
@@ -85,6 +86,8 @@ class AttemptOutcome(NamedTuple):
     traceback: str = ""
     was_signaled: bool = False
     """Whether the child has got a SIGTERM during the attempt."""
+    has_left_programs: bool = False
+    """Whether the attempt has failed, and other processes of the child's group still run."""
 
 
 class ChildSettings(NamedTuple):
@@ -191,7 +194,8 @@ class _Signals:
         self._interrupt_if_asked()
         outcome = contextvars.copy_context().run(_run_attempt, request)
         self._is_interruptible = False
-        return outcome._replace(was_signaled=signal.SIGTERM in self._reset())
+        has_left_programs = outcome.kind != "result" and _has_programs()
+        return outcome._replace(was_signaled=signal.SIGTERM in self._reset(), has_left_programs=has_left_programs)
 
     def _reset(self) -> bytes:
         """Undo what an attempt has changed about SIGTERM, and return the signals since the last call."""
@@ -207,6 +211,16 @@ class _Signals:
             if self._is_interruptible and not self._connection.recv(1, socket.MSG_PEEK | socket.MSG_DONTWAIT):
                 self._is_interruptible = False  # let the clean-up finish
                 raise Interrupted("the attempt has timed out, or was canceled")
+
+
+def _has_programs() -> bool:
+    """Return whether the child's process group has other members. False on a system without ``/proc``."""
+    names = os.listdir("/proc") if os.path.isdir("/proc") else []
+    for process in set(map(int, filter(str.isdecimal, names))) - {os.getpid()}:
+        with contextlib.suppress(OSError):  # it has just ended
+            if os.getpgid(process) == os.getpid():
+                return True
+    return False
 
 
 def _prepare(settings: ChildSettings, log_socket: Any) -> None:
@@ -235,6 +249,22 @@ def _refuse_call(*_: object) -> NoReturn:
     raise ConfigError("a task with process=True cannot make calls: return a value, and let a workflow make them")
 
 
+def _call(function: Callable[[], Any]) -> Any:
+    """Return the result of a task's function. A fork that leaves the function exits, or it would answer the worker."""
+    child, exit_code = os.getpid(), 0
+    try:
+        result = function()
+        return asyncio.run(resolve(result)) if inspect.isawaitable(result) else result
+    except BaseException as error:
+        code = (error.code or 0) if isinstance(error, SystemExit) else 1
+        exit_code = code if isinstance(code, int) else 1
+        free_locals(error)
+        raise
+    finally:
+        if os.getpid() != child:
+            os._exit(exit_code)
+
+
 def _run_attempt(request: AttemptRequest) -> AttemptOutcome:
     try:
         task = getattr(importlib.import_module(request.module), request.attribute)
@@ -255,15 +285,12 @@ def _run_attempt(request: AttemptRequest) -> AttemptOutcome:
     current_headers.set(request.headers)
     call = CallInfo("step", name, request.run_id, name, request.headers)
     try:
-        result = extensions.apply_thread_middleware(lambda: task._call_function(request.input, (), {}), call)()
-        if inspect.isawaitable(result):
-            result = asyncio.run(resolve(result))
+        result = _call(extensions.apply_thread_middleware(lambda: task._call_function(request.input, (), {}), call))
     except RetryAfter as error:
         return AttemptOutcome("retry_after", error.seconds)
     except GiveUp as error:
         return AttemptOutcome("give_up", str(error))
     except BaseException as error:
-        free_locals(error)
         exceptions, error_name = extensions.exceptions, type(error).__name__
         if not (encoded_error := exceptions.encode(error)) and exceptions.is_declared(error):
             return AttemptOutcome(

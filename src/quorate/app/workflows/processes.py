@@ -234,16 +234,28 @@ class Processes:
         try:
             outcome: AttemptOutcome = await child.exchange(request)
         except (Exception, asyncio.CancelledError):
-            self._end(child, grace_seconds)
-            if child in self._endings:  # so that the next attempt does not overlap with this one
-                await asyncio.shield(self._endings[child])
+            await self._end_and_wait(child, grace_seconds)
             raise
         child.attempt_count += 1
-        if child.attempt_count == self._attempts_max or len(self._children) > self._count:
+        if outcome.has_left_programs:
+            await self._end_and_wait(child, grace_seconds)
+        elif child.attempt_count == self._attempts_max or len(self._children) > self._count:
             self._end(child)
         elif child in self._children:
             self._idle.append(child)
         return outcome
+
+    async def _end_and_wait(self, child: _Child, grace_seconds: float) -> None:
+        """End a child and its programs. A cancel is raised only afterward, so that no later step overlaps with them."""
+        self._end(child, grace_seconds)
+        if (ending := self._endings.get(child)) is not None and not ending.done():
+            try:
+                await asyncio.wait([ending])
+            except asyncio.CancelledError:
+                while not ending.done():
+                    with contextlib.suppress(asyncio.CancelledError):
+                        await asyncio.wait([ending])
+                raise
 
     async def _start_child(self) -> _Child:
         try:
@@ -303,7 +315,7 @@ def _restore_error(outcome: AttemptOutcome, context: Any) -> Exception:
     """Return the declared error of an outcome, or else an exception with the same name and text."""
     failure = CallFailed(outcome.text, type=outcome.type, text=outcome.text)
     failure._declared = outcome.value
-    attributes = {"returncode": -signal.SIGTERM} if outcome.was_signaled else {}  # see _is_from_stop_signal()
+    attributes = {"returncode": -signal.SIGTERM} if outcome.was_signaled else {}  # see is_from_stop_signal()
     declared: Exception | None = context.runtime.extensions.exceptions.restore(failure)
     return declared or type(outcome.type, (Exception,), attributes)(outcome.text)
 

@@ -69,6 +69,10 @@ def fail(how: str, path: str = "") -> int:
             resource.setrlimit(resource.RLIMIT_AS, before)
     elif how == "exit":
         sys.exit(3)
+    elif how == "fork":
+        return os.waitstatus_to_exitcode(os.waitpid(os.fork() or sys.exit(7), 0)[1])
+    elif how == "program":
+        subprocess.run(["sh", "-c", 'sleep 600 & echo $! > "$0"; exit 1', path], check=True)
     elif how == "declared":
         raise TooLarge(9000)
     elif how == "give up":
@@ -121,7 +125,12 @@ def run_program(path: str, has_handler: bool = False) -> None:
 
 async def main(path: str) -> None:
     async with quorate.aio.local() as client, app.run(client, processes=2):
-        await asyncio.gather(hang.execute(path), run_program.execute(f"{path}.program"))
+        await run_program.start(f"{path}.program")
+        while not Path(f"{path}.program").exists():
+            await asyncio.sleep(0.01)
+        if not os.fork():  # it outlives the worker, until the test closes standard input
+            os._exit(len(os.read(0, 1)))
+        await hang.execute(path)
 
 
 if __name__ == "__main__":

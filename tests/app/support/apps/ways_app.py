@@ -6,6 +6,7 @@ import multiprocessing
 import os
 import signal
 import subprocess
+import sys
 import threading
 import time
 import weakref
@@ -67,7 +68,8 @@ def hold_and_fail():
     gc.disable()
     note(len(held))
     held.add(buffer := Buffer())
-    last_error = OSError(type(buffer).__name__)  # a variable that refers to its own error, as in a loop of retries
+    error_class = q.GiveUp if len(notes()) == 2 else OSError
+    last_error = error_class(type(buffer).__name__)  # a variable that refers to its own error, as in a loop of retries
     raise last_error
 
 
@@ -106,6 +108,9 @@ async def act_async():
     buffer = Buffer()  # the variables of a coroutine are freed in another way than those of a plain function
     try:
         act()
+    except OSError as error:
+        buffer.last_error = error if sys.version_info >= (3, 11) else None
+        raise
     finally:
         held.add(buffer)
 

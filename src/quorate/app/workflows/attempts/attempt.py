@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import functools
-import signal
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Final
@@ -32,6 +31,7 @@ from quorate.app.model.retry import GiveUp, Retry, RetryAfter, backoff
 from quorate.app.placement.signals import refused_signal
 from quorate.app.runtime.activation import Activation
 from quorate.app.state.runs import HOLD_SECONDS, caller_of
+from quorate.app.values.exceptions import free_locals, is_from_stop_signal
 from quorate.app.workflows.attempts.emitter import Emitter
 from quorate.app.workflows.attempts.engine import Engine
 from quorate.app.workflows.attempts.transaction import Obstacle, StepMistake, StepTransaction
@@ -58,14 +58,6 @@ twice, the second copy still finds the result of the first, even after waiting t
 """
 _ENCODED_NONE: Final = msgspec.msgpack.encode(None)
 _UNSTORABLE_ERRORS: Final = (CallFailed, *ENCODING_ERRORS)
-
-
-def _is_from_stop_signal(error: BaseException) -> bool:
-    """Return whether an error says that SIGTERM or Ctrl-C has ended a process, as a ``CalledProcessError`` may.
-
-    systemd and terminals send these signals to all processes of a worker, also to those that its steps have started.
-    """
-    return getattr(error, "returncode", None) in (-signal.SIGTERM, -signal.SIGINT)
 
 
 class Site:
@@ -487,6 +479,7 @@ class Attempt(AttemptResult):
                 error = TimeoutError(f"it took longer than {step.policy.timeout:g} s")
             if isinstance(error, (RetryAfter, GiveUp)):
                 failure = CallFailed(str(error), type=type(error).__name__, text=str(error))
+                free_locals(error)
             else:
                 failure = program.extensions.exceptions.capture(error, where, has_caller=True)
                 is_declared = program.extensions.exceptions.is_declared(error)
@@ -499,7 +492,7 @@ class Attempt(AttemptResult):
             self._record_prevented_attempt(error)
         elif isinstance(error, RetryAfter):
             self.entry.until = engine.now() + error.seconds
-        elif failure._is_prevented or (engine.is_stopping and _is_from_stop_signal(error)):
+        elif failure._is_prevented or (engine.is_stopping and is_from_stop_signal(error)):
             self._record_prevented_attempt(failure)
         else:
             if not (is_declared or failure._declared):

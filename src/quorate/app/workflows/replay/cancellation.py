@@ -126,7 +126,7 @@ async def await_despite_cancels(
             try:
                 return await step.future, cancel
             except asyncio.CancelledError as later:
-                cancel = later if isinstance(later, Canceled) else cancel
+                cancel = later if isinstance(later, Canceled) or _is_from_anyio(cancel) else cancel
                 if not may_wait():
                     break
             except Exception:
@@ -145,19 +145,24 @@ def cancel_at_next_await(
     """
     task = asyncio.current_task(loop)
     assert task is not None, "the code of a run calls this"
-    if "cancel scope" in str(cancel):  # AnyIO repeats its cancels itself, and has only this text to identify them
+    if _is_from_anyio(cancel):  # it repeats its cancels itself
         return
 
     def repeat() -> None:
+        if count_cancels(task) < count:
+            return
         waiters = [other for other in loop.tasks if other._fut_waiter is task] if task.done() else [task]  # type: ignore[attr-defined]
         for waiter in waiters:
-            is_canceled = count_cancels(waiter) >= (count if waiter is task else 1)
-            if is_canceled and not (is_exempt(waiter) or is_cancel_pending(waiter)):
+            if count_cancels(waiter) and not (is_exempt(waiter) or is_cancel_pending(waiter)):
                 if sys.version_info >= (3, 11):
                     waiter.uncancel()  # do not count the same cancel twice
                 waiter.cancel(*cancel.args[:1])
 
     loop.call_soon(repeat)
+
+
+def _is_from_anyio(cancel: asyncio.CancelledError) -> bool:
+    return type(cancel) is asyncio.CancelledError and "cancel scope" in str(cancel)  # AnyIO itself goes by this text
 
 
 def count_cancels(task: Any) -> int:
