@@ -266,7 +266,7 @@ async def behind_firewall(driver, request):
 @pytest.mark.parametrize("driver", DRIVERS)
 @in_event_loop
 async def test_relay_and_steps_replace_connections_that_are_dropped_silently(driver, request, monkeypatch, caplog):
-    for module, name, seconds in (relay, "SILENCE", 1.0), (relay, "PATIENT", 0.0), (marks, "CUT", 0.1):
+    for module, name, seconds in (relay, "SILENCE", 1.0), (relay, "TIMEOUT", 4.0), (marks, "CUT", 0.1):
         monkeypatch.setattr(module, f"{name}_SECONDS", seconds)
     executions = []
 

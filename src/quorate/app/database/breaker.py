@@ -63,18 +63,23 @@ class Breaker:
         """Note the socket of a connection that the block has borrowed. Any thread may call this."""
         with self._lock:
             if self._is_waiting:
-                self._attached_at, self._is_waiting = time.monotonic(), False
                 self._descriptor = os.dup(descriptor)
+                self._attached_at, self._is_waiting = time.monotonic(), False
 
     def _cut_when_due(self) -> None:
         seconds = min(self._attached_at - time.monotonic(), 0.0) + self._seconds
-        if self._descriptor is None or seconds > 0:
+        if seconds > 0:
             self._timer = asyncio.get_running_loop().call_later(seconds, self._cut_when_due)
         else:
+            self.cut()
+            self._timer = asyncio.get_running_loop().call_later(CANCEL_SECONDS, self._cancel_again)
+
+    def cut(self) -> None:
+        """Cut the connection now, if the block has borrowed one."""
+        if self._descriptor is not None:
             descriptor, self._descriptor, self.has_cut = self._descriptor, None, True
             with socket.socket(fileno=descriptor) as duplicate, contextlib.suppress(OSError):  # it may have just ended
                 duplicate.shutdown(socket.SHUT_RDWR)
-            self._timer = asyncio.get_running_loop().call_later(CANCEL_SECONDS, self._cancel_again)
 
     def _cancel_again(self) -> None:
         if self._task is not None and self._task.cancel():

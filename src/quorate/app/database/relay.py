@@ -16,7 +16,7 @@ import functools
 import logging
 import math
 import time
-from collections.abc import Mapping
+from collections.abc import Coroutine, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any, Final, TypeVar, final
 
@@ -43,7 +43,6 @@ from quorate.app.runtime.activation import Activation
 from quorate.app.runtime.host import Host
 from quorate.app.state.store import Address, Entry
 from quorate.app.stats.problems import first_line
-from quorate.app.transport.waiting import wait_for
 from quorate.app.workflows.attempts.transaction import StepMark
 from quorate.errors import ConfigError, Moved, Unreachable
 
@@ -61,12 +60,12 @@ It is at least ``BUSY_SECONDS`` and at most ``IDLE_SECONDS``.
 """
 RETRY_SECONDS: Final = 0.1
 RETRY_SECONDS_MAX: Final = 5.0
-TIMEOUT_SECONDS: Final = 30.0
+TIMEOUT_SECONDS = 30.0
 """The time limit for the SQL statements of one call of :meth:`Databases.run`."""
 SILENCE_SECONDS = 5.0
 """A connection is cut if it needs this long for them. The database may only be slow, so for ``PATIENT_SECONDS`` after
-that, the statements get almost all of ``TIMEOUT_SECONDS``."""
-PATIENT_SECONDS = 60.0
+that, the statements get all of ``TIMEOUT_SECONDS``."""
+PATIENT_SECONDS: Final = 60.0
 SWEEP_SECONDS = 30.0
 """The interval between two searches for rows of ``quorate_marks`` that are no longer needed."""
 NEEDS_MARK_TIMEOUT_SECONDS: Final = 5.0
@@ -94,6 +93,22 @@ def is_callable_from_outbox(definition: Definition, name: str) -> bool:
     extensions, method = definition.app.extensions, definition.methods.get(name)
     is_internal = definition.extensions is not extensions or (definition.name, name) in extensions.hidden
     return method is not None and method.is_exactly_once and (not is_internal or name == "resume")
+
+
+async def _run_or_abandon(statements: Coroutine[Any, Any, T], breaker: Breaker) -> T:
+    """Like ``wait_for`` with ``TIMEOUT_SECONDS``, but do not wait long for a cancel. A driver may never finish it."""
+    task = asyncio.create_task(statements)
+    task.add_done_callback(lambda task: task.cancelled() or task.exception())  # marks a late error as retrieved
+    try:
+        await asyncio.wait([task], timeout=TIMEOUT_SECONDS)
+        if not task.done():
+            breaker.cut()
+            raise asyncio.TimeoutError
+        return task.result()
+    finally:
+        if task.cancel():
+            await asyncio.wait([task], timeout=STOP_SECONDS)
+            task.cancel()
 
 
 @final
@@ -141,10 +156,10 @@ class Databases:
         pool = self.pools[name]
         context = context or pool.transaction("read committed", writes=False)
         thread = self._threads.get(name)
-        seconds = 0.9 * TIMEOUT_SECONDS if time.monotonic() < self._patient_until[name] else SILENCE_SECONDS
+        seconds = TIMEOUT_SECONDS if time.monotonic() < self._patient_until[name] else SILENCE_SECONDS
         try:
             with Breaker(seconds) as breaker, tables.explaining_missing_tables(name):
-                return await wait_for(pool.run(script, context, thread), TIMEOUT_SECONDS)
+                return await _run_or_abandon(pool.run(script, context, thread), breaker)
         except Exception as error:
             if breaker.has_cut:
                 self._patient_until[name] = time.monotonic() + PATIENT_SECONDS
