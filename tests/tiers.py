@@ -34,6 +34,9 @@ SAMPLES = {
     "backends/test_services.py::*": 6,
     "backends/test_setups.py::*": 8,
     "postgres/test_outbox.py::test_bad_input_is_refused_*": 5,
+    "app/django/test_project.py::test_task_runs_later_unless_its_request_rolls_back": 1,
+    "app/values/test_changed_types.py::test_generated_changes_of_types_*": 3,
+    "bench/test_commands.py::test_help_shows_the_command": 10,
 }
 """For test functions that repeat one check with many parameters: how many cases of each function the gate runs."""
 

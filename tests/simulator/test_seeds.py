@@ -54,7 +54,14 @@ def digests_in_new_process(seeds, hash_seed):
     return subprocess.check_output([sys.executable, "-c", program], env=environment, text=True).split()
 
 
-@pytest.mark.parametrize("seeds", [range(8), pytest.param(range(8, 500), marks=pytest.mark.long)])
+@pytest.mark.parametrize(
+    "seeds",
+    [
+        range(4),
+        pytest.param(range(4, 8), marks=pytest.mark.repetition),
+        pytest.param(range(8, 500), marks=pytest.mark.long),
+    ],
+)
 @pytest.mark.timeout(3600)
 def test_seed_gives_the_same_transcript_in_another_process(seeds):
     digests = [judge(generate(seed)).digest for seed in seeds]

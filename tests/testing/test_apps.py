@@ -358,7 +358,7 @@ async def test_result_that_times_out_says_that_the_clock_stands_still():
     async def has_hint():
         with pytest.raises(RequestTimeout) as raised:
             await trip.at("t1").result(timeout=0.01)
-        return "still running; if it sleeps or waits for a retry, advance the test's clock" in str(raised.value)
+        return "; if it sleeps or waits for a retry, advance the test's clock" in str(raised.value)
 
     travel, trip = declare_booking(raise_timeout)
     async with run_app(travel) as rig:

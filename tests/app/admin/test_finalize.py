@@ -114,7 +114,7 @@ def test_worker_finalizes_when_the_last_old_one_has_left(not_finalized, worker, 
 
     old.leave()
     worker.call(until(lambda: "the app bank is now finalized" in caplog.text))
-    assert (guard.is_finalized, table.format, table.receipts) == (True, 5, RELEASED)
+    assert (guard.is_finalized, table.format, table.receipts) == (True, 6, RELEASED)
 
 
 def test_next_worker_finalizes_if_none_saw_the_old_one_leave(not_finalized, shell, url, old):
@@ -142,7 +142,7 @@ def test_copies_keep_the_state_of_finalization(not_finalized, shell, url, store,
     if is_wanted:
         shell.run(f"finalize bank -y --store {store}")
     shell.run(f"export bank --store {store}", str(tmp_path / "bank"))
-    assert json.loads((tmp_path / "bank").read_text().splitlines()[0])["version"] == (4 if is_wanted else 1)
+    assert json.loads((tmp_path / "bank").read_text().splitlines()[0])["version"] == (5 if is_wanted else 1)
     shell.run(f"migrate bank --store {store} --to-url {url}-migrated --to-store cluster")
     shell.run(f"migrate bank --store {store} --slots Account=3")
     assert is_finalized(shell) == is_wanted

@@ -107,7 +107,7 @@ async def test_new_app_and_its_copies_refuse_the_old_release(release, url, store
         await Vote.at("1", timeout=PATIENCE).start(0)
     assert REFUSAL in await start_of_old_worker(release, url, store)
     await asyncio.to_thread(shell.run, f"export votes --store {store}", str(tmp_path / "new"))
-    refusal = f"has version 4, and this release reads {release.file_version}"
+    refusal = f"has version 5, and this release reads {release.file_version}"
     assert refusal in await old_command(release, f"{url}-a", "import", str(tmp_path / "new"))
 
     await old_command(release, url, "export", str(tmp_path / "old"), "--store", store)

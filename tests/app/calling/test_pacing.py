@@ -45,12 +45,12 @@ def burst(request):
 
 
 def waiting(running):
-    return sum(len(lane.waiting) for lane in running.caller._pacer._lanes.values())
+    return sum(len(line.waiting) for line in running.caller._pacer._lines.values())
 
 
 def assert_nothing_is_left(running):
     pacer = running.caller._pacer
-    assert (pacer._lanes, pacer._open_count, pacer._execute_count, pacer.burst_deadline) == ({}, 0, 0, 0)
+    assert (pacer._lines, pacer._open_count, pacer._execute_count, pacer.burst_deadline) == ({}, 0, 0, 0)
     assert not pacer._last_turns
 
 

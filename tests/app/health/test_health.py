@@ -104,7 +104,11 @@ async def test_waiting_messages_are_a_reason_once_they_are_old_or_too_many(patie
     async with quorate.aio.local() as client, worker(patient, client, labels=[]):
         await patient.ward("a").refer("lab", 30)
         document = await health_with(client, "no_owner", where=lambda document: document["backlog"])
-        assert (document["backlog"][0]["count"], texts(document)) == (30, ["Lab has 2 slots without an owner"])
+        cause = "no worker has the labels lab; start one with `quorate app run --label lab`"
+        assert (document["backlog"][0]["count"], texts(document)) == (
+            30,
+            [f"Lab has 2 slots without an owner: {cause}"],
+        )
         with monkeypatch.context() as patch:
             patch.setattr(health_status, "LATE_SECONDS", 0.0)
             assert "Ward has 30 waiting messages" in texts(await health_with(client, "no_owner", "messages_waiting"))[1]

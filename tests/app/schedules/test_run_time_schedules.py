@@ -391,7 +391,7 @@ async def test_names_and_groups_may_have_any_space(world, schedules):
 @in_world
 async def test_pause_during_the_jitter_skips_the_run(world, schedules):
     await schedules.set("a", q.Every(60, jitter=50), world.Digest, "x")
-    await world.advance(60)
+    await world.advance(31)
     await schedules.pause("a")
     await world.advance(120)
     assert (world.begun, await outcomes(schedules)) == ([], ["skipped"])

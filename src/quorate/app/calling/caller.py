@@ -118,11 +118,11 @@ class Caller(BaseCaller):
 
     async def _call_paced(self, outgoing: Outgoing) -> Any:
         """Make a request to a run or a schedule when it has its turn; see ``pacing.py``."""
-        reference, method, lane = outgoing.reference, outgoing.method, None
+        reference, method, line = outgoing.reference, outgoing.method, None
         if (start := START_OF_EXECUTE.get(method.function.__name__)) is None:
             claim = self._table.claim(method.component, reference.slot)
             worker = "" if claim is None else claim.worker
-            lane, outgoing.turn = self._pacer.enter(method.component, reference.key, worker, method.name == "start")
+            line, outgoing.turn = self._pacer.enter(method.component, reference.key, worker, method.name == "start")
         elif not self._pacer.enter_execute():  # a start returns None, as `execute` does for a run that goes on
             return await self.call(reference, reference.definition.methods[start], outgoing.arguments, outgoing.named)
         is_answered = False
@@ -134,7 +134,7 @@ class Caller(BaseCaller):
             is_answered = not is_transient(error)
             raise
         finally:
-            self._pacer.leave(lane, reference.key, outgoing.turn, is_answered)
+            self._pacer.leave(line, reference.key, outgoing.turn, is_answered)
 
     async def _wait_for_turn(self, outgoing: Outgoing, turn: asyncio.Future[float]) -> None:
         if (deadline := _within_invocation(math.inf)) < math.inf:

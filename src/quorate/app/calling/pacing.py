@@ -4,12 +4,12 @@ A worker refuses calls that it cannot finish in time. That suits a call whose an
 that starts many runs wants them all stored. So the caller sends only some at a time, and the others wait for their
 turn. This applies only to requests with the default timeout.
 
-Each component has two *lanes* for each worker: one for starts, and one for other requests. The lanes in use share
-``IN_FLIGHT`` equally. A lane never waits for another one, so a slow or absent receiver holds up only its own requests,
+Each component has two *lines* for each worker: one for starts, and one for other requests. The lines in use share
+``IN_FLIGHT`` equally. A line never waits for another one, so a slow or absent receiver holds up only its own requests,
 and a cancel does not wait behind the starts of other runs. Each waiting request belongs to a coroutine of the program,
 which bounds their number.
 
-Waiting needs no timer. The timeout of a request counts from the last answer in its lane. If answers stop, the requests
+Waiting needs no timer. The timeout of a request counts from the last answer in its line. If answers stop, the requests
 in flight time out, and those behind them get their turn with no time left.
 """
 
@@ -23,21 +23,21 @@ from typing import Final, final
 
 from quorate.app.core.durations import CALL_TIMEOUT
 
-__all__ = ["START_OF_EXECUTE", "Lane", "Pacer"]
+__all__ = ["START_OF_EXECUTE", "Pacer", "RequestLine"]
 
 IN_FLIGHT: Final = 256
-"""How many requests all lanes together keep in flight. Each lane may send at least one."""
+"""How many requests all lines together keep in flight. Each line may send at least one."""
 EXECUTES_MAX: Final = 1024
 """How many ``execute`` requests may be open. Further ones are sent as starts, and then ask for the result.
 
-A worker holds back the answer to ``execute`` while the run works. In a lane, such requests would limit how many runs
-work at a time, so they pass outside of the lanes.
+A worker holds back the answer to ``execute`` while the run works. In a line, such requests would limit how many runs
+work at a time, so they pass outside of the lines.
 """
 START_OF_EXECUTE: Final = {"execute": "start", "execute_with": "start_with"}
 
 
 @final
-class Lane:
+class RequestLine:
     """The open starts, or the other open requests, for one component at one worker."""
 
     __slots__ = ("answered_at", "in_flight", "target", "waiting")
@@ -52,71 +52,73 @@ class Lane:
 
 @final
 class Pacer:
-    """The lanes of one caller. A *burst* lasts from when more than ``IN_FLIGHT`` requests are open until none is."""
+    """The lines of one caller. A *burst* lasts from when more than ``IN_FLIGHT`` requests are open until none is."""
 
     def __init__(self) -> None:
         self.burst_deadline = 0.0
         """One timeout after the burst's last answer, or 0 outside of a burst. Until then, requests are sent again."""
         self._loop = asyncio.get_running_loop()
-        self._lanes: dict[tuple[str, str, bool], Lane] = {}
-        self._last_turns: dict[tuple[str, bytes], tuple[Lane, asyncio.Future[float]]] = {}
+        self._lines: dict[tuple[str, str, bool], RequestLine] = {}
+        self._last_turns: dict[tuple[str, bytes], tuple[RequestLine, asyncio.Future[float]]] = {}
         """By component and key, the newest open request that had to wait. The key's next request must not pass it."""
         self._open_count = 0
         self._execute_count = 0
 
     def enter(
         self, component: str, key: bytes, worker: str, is_start: bool
-    ) -> tuple[Lane, asyncio.Future[float] | None]:
-        """Add a request to its lane. If it has to wait, also return its turn, whose result will be its deadline."""
+    ) -> tuple[RequestLine, asyncio.Future[float] | None]:
+        """Add a request to its line. If it has to wait, also return its turn, whose result will be its deadline."""
         self._count_request()
         last = self._last_turns.get((component, key))
-        lane = self._lanes.get(target := (component, worker, is_start) if last is None else last[0].target)
-        if lane is None:
-            lane = self._lanes[target] = Lane(target)
-        elif lane.waiting or not self._has_room(lane):
+        line = self._lines.get(target := (component, worker, is_start) if last is None else last[0].target)
+        if line is None:
+            line = self._lines[target] = RequestLine(target)
+        elif line.waiting or not self._has_room(line):
             turn = self._loop.create_future()
-            lane.waiting[turn] = time.monotonic()
-            self._last_turns[component, key] = lane, turn
-            return lane, turn
-        lane.in_flight += 1
-        return lane, None
+            line.waiting[turn] = time.monotonic()
+            self._last_turns[component, key] = line, turn
+            return line, turn
+        line.in_flight += 1
+        return line, None
 
     def enter_execute(self) -> bool:
-        """Add an ``execute`` request, which has no lane. Return False instead if too many are open."""
+        """Add an ``execute`` request, which has no line. Return False instead if too many are open."""
         if self._execute_count >= EXECUTES_MAX:
             return False
         self._execute_count += 1
         self._count_request()
         return True
 
-    def leave(self, lane: Lane | None, key: bytes, turn: asyncio.Future[float] | None, is_answered: bool) -> None:
+    def leave(
+        self, line: RequestLine | None, key: bytes, turn: asyncio.Future[float] | None, is_answered: bool
+    ) -> None:
         """Remove a request that has ended in any way, and let the next ones go."""
         self._open_count -= 1
         if not self._open_count:
             self.burst_deadline = 0.0
         elif is_answered:
             self._prolong_burst()
-        if lane is None:
+        if line is None:
             self._execute_count -= 1
             return
-        if turn is not None and self._last_turns.get((lane.target[0], key)) == (lane, turn):
-            del self._last_turns[lane.target[0], key]
-        if turn is not None and turn in lane.waiting:
-            del lane.waiting[turn]
+        if turn is not None and self._last_turns.get((line.target[0], key)) == (line, turn):
+            del self._last_turns[line.target[0], key]
+        if turn is not None and turn in line.waiting:
+            del line.waiting[turn]
             return
-        lane.in_flight -= 1
-        if is_answered and lane.waiting:
-            lane.answered_at = time.monotonic()
-        while lane.waiting and self._has_room(lane):
-            turn, arrived_at = lane.waiting.popitem(last=False)
-            lane.in_flight += 1  # also for a request that has just been canceled, because it has yet to leave
+        line.in_flight -= 1
+        if is_answered and line.waiting:
+            line.answered_at = time.monotonic()
+        while line.waiting and self._has_room(line):
+            turn, arrived_at = line.waiting.popitem(last=False)
+            line.in_flight += 1  # also for a request that has just been canceled, because it has yet to leave
             if not turn.cancelled():
-                turn.set_result(max(arrived_at, lane.answered_at) + CALL_TIMEOUT)
-        if not lane.in_flight:
-            del self._lanes[lane.target]
+                turn.set_result(max(arrived_at, line.answered_at) + CALL_TIMEOUT)
+        if not line.in_flight:
+            del self._lines[line.target]
 
-    def _has_room(self, lane: Lane) -> bool:
-        return lane.in_flight * len(self._lanes) < IN_FLIGHT
+    def _has_room(self, line: RequestLine) -> bool:
+        return line.in_flight * len(self._lines) < IN_FLIGHT
 
     def _count_request(self) -> None:
         self._open_count += 1
