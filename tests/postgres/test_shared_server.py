@@ -176,7 +176,7 @@ async def use_store(url, key):
         assert await store.keys("Cart", b"", 5)
         assert await store.entries("Cart", "reminder", None, None, 5)
         assert [due async for due in store.due(("Cart", 1), 2.0)]
-        assert await store.slots_without_due([("Cart", 1), ("Cart", 2)]) == {("Cart", 2)}
+        assert await store.first_due([("Cart", 1), ("Cart", 2)]) == {("Cart", 1): 1.0, ("Cart", 2): float("inf")}
         assert await store.search(everything, 5, False)
         assert await store.count(everything)
         assert [page async for page in store.dump()]
