@@ -101,7 +101,8 @@ async def test_stop_signal_that_reaches_all_processes_uses_up_no_attempt(url, wa
         async with worker_process(url) as worker:
             result = asyncio.ensure_future(perform(way, ways_app.run_program))
             await until(lambda: len(notes()), 1)
-            for process in (worker.process.pid, *map(int, notes()[0].split())):
+            parent, program = map(int, notes()[0].split())
+            for process in dict.fromkeys((program, parent, worker.process.pid)):  # the worker learns of it last
                 os.kill(process, signal.SIGTERM)
             assert worker.process.wait(LONGEST_WAIT) == 0
         async with app.run(url):

@@ -156,6 +156,8 @@ class AttemptRunner(NamedTuple):
             record = _with_error(state.attempts[-1], error)
             q.wait(workflow.attempts.emit(record))
             is_last_attempt = self.retry.attempts is not None and q.attempt() >= self.retry.attempts
+            if is_from_stop_signal(error) and worker.engine is not None:
+                q.wait(worker.engine.await_stop_notice())
             is_prevented = is_outage_or_refusal(error) or (is_from_stop_signal(error) and not worker.is_ready)
             if isinstance(error, q.GiveUp) or (is_last_attempt and not is_prevented):
                 self._send_task_finished(task, state._replace(status="FAILED", attempts=[*state.attempts[:-1], record]))

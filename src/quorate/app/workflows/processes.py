@@ -52,8 +52,6 @@ START_SECONDS: Final = 600.0
 CHECK_SECONDS: Final = 1.0
 """How often the worker checks that a busy child is alive. A fork of a dead child would keep its connection open."""
 EXIT_POLL_SECONDS: Final = 0.01
-STOP_NOTICE_SECONDS: Final = 1.0
-"""How long a failure after a SIGTERM is held back. If the worker begins to stop meanwhile, it uses up no attempt."""
 
 _acquired_pool: Final[ContextVar[Processes]] = ContextVar("quorate.processes")
 """The pool in which the current attempt has reserved a child process."""
@@ -293,12 +291,7 @@ async def run_in_process(task: Any, input: bytes, grace_seconds: float) -> Any:
     request = AttemptRequest(
         task.__module__, task.__qualname__, input, context.run_id, context.step, context.attempt, headers
     )
-    try:
-        outcome = await _acquired_pool.get().run(request, grace_seconds)
-    except ProcessDied as error:
-        if error.returncode == -signal.SIGTERM:
-            await asyncio.sleep(STOP_NOTICE_SECONDS)
-        raise
+    outcome = await _acquired_pool.get().run(request, grace_seconds)
     if outcome.kind == "result":
         return task.method.decode_result(outcome.value)
     if outcome.kind == "mistake":
@@ -306,8 +299,6 @@ async def run_in_process(task: Any, input: bytes, grace_seconds: float) -> Any:
         return None
     if outcome.kind != "error":
         raise (RetryAfter if outcome.kind == "retry_after" else GiveUp)(outcome.value)
-    if outcome.was_signaled:
-        await asyncio.sleep(STOP_NOTICE_SECONDS)
     raise _restore_error(outcome, context) from Exception(f"in the child process:\n{outcome.traceback}")
 
 

@@ -197,6 +197,8 @@ class Attempt(AttemptResult):
                         try:
                             result = await self._start_code(context)
                         except BaseException as raised:
+                            if is_from_stop_signal(raised):
+                                await site.engine.await_stop_notice()
                             self._record_error(context, raised)
                         else:
                             self._record_result(context, result)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import time
 from collections.abc import Callable, Container, Coroutine, Mapping, Sequence
 from typing import Any, Final, Protocol
@@ -38,6 +39,8 @@ __all__ = ["Engine", "programs_of"]
 LOADING_RUNS_MAX: Final = 32
 """How many runs one worker reads and replays at a time."""
 FINISH_POLL_SECONDS: Final = 0.02
+STOP_NOTICE_POLLS: Final = 50
+"""Counting polls, and not time, gives a stalled event loop the chance to handle its own stop signal."""
 
 
 class BusyRun(Protocol):
@@ -189,6 +192,13 @@ class Engine:
     def stop(self) -> None:
         """Start no more attempts, because the worker is stopping."""
         self.is_stopping = True
+
+    async def await_stop_notice(self) -> None:
+        """Wait about a second for :meth:`stop`. A signal for all processes may end an attempt's program first."""
+        with contextlib.suppress(asyncio.CancelledError):  # the attempt has its error already
+            for _ in range(STOP_NOTICE_POLLS):
+                if not self.is_stopping:
+                    await asyncio.sleep(FINISH_POLL_SECONDS)
 
     async def finish(self, deadline: float) -> None:
         """Wait until the running steps have ended and their results are stored, or until the deadline."""
