@@ -106,6 +106,12 @@ def finalized_once(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture
+def without_queues(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Makes workers in this process create apps as Quorate 0.5 does, whose tasks stay with their owners."""
+    monkeypatch.setattr(membership, "NEW_APP_FORMAT", 5)
+
+
+@pytest.fixture
 def start_workers(url: str) -> Iterator[Callable[..., list[WorkerProcess]]]:
     """``start_workers("w1", "w2")``: processes that are ready; they are killed at the end of the test."""
     started: list[WorkerProcess] = []

@@ -128,6 +128,7 @@ async def test_outage_of_the_store_logs_one_line_for_all_components(monkeypatch,
         await until(lambda: is_settled(worker.watcher.table, 1))
     assert sorted(line.partition(" of ")[0] for line in logged(caplog)) == [
         "cannot read the reminders and messages",
+        "cannot read the waiting tasks",
         "the indexes",
     ]
 

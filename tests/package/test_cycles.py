@@ -65,7 +65,7 @@ def test_modules_have_no_import_cycle(folder: str) -> None:
 
 def test_folders_of_the_framework_use_only_those_below_them() -> None:
     folders = ["core", "values", "model", "transport", "state", "stores", "placement", "calling", "stats", "runtime"]
-    folders += ["delivery", "cleanup", "indexes", "health", "limits", "jobs", "workflows", "database"]
+    folders += ["delivery", "cleanup", "indexes", "health", "limits", "jobs", "workflows", "tasks", "database"]
     folders += ["schedules", "admin"]
 
     def level(module: str) -> int:

@@ -20,7 +20,7 @@ from simulator import outbox, schedules
 from simulator.library import Declined, with_options
 from simulator.program import SHARED_ID, SHARED_INPUT
 
-OPERATOR_ACTIONS = ("end", "check", "erase", "settle", "drop_for_limits", "look_at_limit")
+OPERATOR_ACTIONS = ("end", "check", "erase", "settle", "drop_for_limits", "look_at_limit", "pause_queue")
 """The requests that always come from the client process ``Stage.caller``, even if ``via`` names a worker."""
 
 
@@ -165,8 +165,8 @@ class Caller:
             return True
         return False
 
-    async def list_runs(self, workflow, status=None, group=None):
-        runs = self._globals["app"].runs(self._globals[workflow], status=status, group=group)
+    async def list_runs(self, workflow, status=None, group=None, stage=None):
+        runs = self._globals["app"].runs(self._globals[workflow], status=status, group=group, stage=stage)
         return sorted([(run.id, run.status) async for run in runs])
 
     async def schedule(self, **options):
@@ -218,6 +218,22 @@ class Caller:
     async def resume_limit(self, limit):
         if self._globals.get(limit):
             await self._globals[limit].resume()
+
+    async def pause_queue(self, task=None, seconds=2.5):
+        """Pause the queue "jobs" or one task, and resume it. ``Request.items`` gets the times of the pause."""
+        if "jobs" not in self._globals or (task and task not in self._globals):
+            return
+        task, world = self._globals.get(task), self._stage.world
+        queue = task.queue if task else self._globals["jobs"]
+        with contextlib.suppress(QuorateError):
+            await queue.pause(task)
+            self._request.items.append((world.now, world.now + seconds))
+        await asyncio.sleep(seconds)
+        while True:
+            with contextlib.suppress(QuorateError):
+                await queue.resume(task)
+                return
+            await asyncio.sleep(1.0)
 
     # Components
 

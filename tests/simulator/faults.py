@@ -93,6 +93,7 @@ class Faults:
             self._world.note(f"is drained for {seconds} s", process)
             self.all_ended_at = max(self.all_ended_at, self._world.now + seconds)
             self._stage.note_slot_move(seconds)
+            self._stage.drains.append((self._world.now, self._world.now + seconds))
             caller.spawn(set_drained(False))
             self._world.after(seconds, lambda: caller.spawn(set_drained(True)))
 

@@ -9,7 +9,7 @@
 The events are timed requests and faults. ``idioms.py`` adds both statements and events.
 """
 
-from simulator import outbox, schedules, tasks
+from simulator import outbox, queues, schedules, tasks
 from simulator.features import FAULTS, LONG_SECONDS, Features
 from simulator.idioms import IDIOMS, Draft
 from simulator.plot import Plot
@@ -41,11 +41,13 @@ IDIOM_SHARE = 0.75
 
 
 def generate(seed):
+    if seed >= queues.SEEDS.start:
+        return queues.draw_story(seed, _draw_settings(Features(seed, {"moves": 1})))
     story = _draw_story(seed)
     for extension in (outbox, tasks):
         if seed >= extension.SEEDS.start and (seed - extension.SEEDS.start) % extension.SEEDS.step == 0:
             story = extension.add_to(story)
-    return story
+    return queues.add_to(story) if seed % 2 else story
 
 
 def _draw_story(seed):

@@ -601,7 +601,9 @@ class _FakeQuorate:
         return {
             "q": fake_q,
             "asyncio": types.SimpleNamespace(**vars(asyncio) | {"TaskGroup": TaskGroup}),
-            "app": types.SimpleNamespace(limit=ignore, workflow=lambda **_: lambda cls: cls, task=self._task_decorator),
+            "app": types.SimpleNamespace(
+                limit=ignore, queue=ignore, workflow=lambda **_: lambda cls: cls, task=self._task_decorator
+            ),
             "shop": True,
             "declare_accounts": lambda *_, **__: types.SimpleNamespace(at=self._account_reference),
             "Bug": lambda: model.bugs.append(model.position) or library.Bug(),

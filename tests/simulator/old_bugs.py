@@ -89,7 +89,7 @@ CANCEL_BUGS = (
         "abandoned-step-makes-run-stuck",
         'A canceled run is stuck because the last attempt of a step with on_exhausted="stuck" fails after the cancel.',
         "9779fae0",
-        (Edit(ATTEMPTS, '== "stuck" and not self._is_abandoned:', '== "stuck":'),),
+        (Edit(ATTEMPTS, '== "fail" or self._is_abandoned', '== "fail"'),),
         WORKFLOW_TESTS
         + "test_step_decisions.py::test_last_attempt_that_fails_after_a_cancel_does_not_make_the_run_stuck",
     ),
@@ -393,7 +393,7 @@ RESUME_BUGS = (
         "compensation-leaves-no-entry",
         "A repair continues behind steps that a compensation has partly undone before it gave up.",
         "d7871a40",
-        (Edit(ATTEMPTS, "entry.until = clock.now()\n", "pass\n"),),
+        (Edit("quorate.app.workflows.machine.steps", "entry.until = now\n", "pass\n"),),
         WORKFLOW_TESTS + "test_repair.py::test_compensation_that_gave_up_at_its_first_attempt_counts_as_run",
     ),
     Mutation(

@@ -13,6 +13,8 @@ FILE = "story.py"
 SHARED_ID = "daily"
 """The id of a child run that several parents and outside callers may all start, always with ``SHARED_INPUT``."""
 SHARED_INPUT = "[daily.0]"
+QUEUED_TASKS = ("T", "U")
+"""The tasks that belong to a declared queue. They are not the children of any workflow."""
 _CAUGHT_ERRORS = {"failures": "(Declined, q.StepFailed, q.WaitTimeout)", "cancel": "q.Canceled", "all": "Exception"}
 _DECORATOR_OPTIONS = ("timeout", "concurrency", "on_exhausted")
 _BODY_OPTIONS = ("seconds", "plan", "emits", "acquires", "calls", "padding", "is_stubborn", "is_selective")
@@ -40,7 +42,8 @@ class Program:
     def __init__(self, story):
         self.story = story
         self.steps, self.patches = {}, {}
-        self.task = next((name for name, node in story.workflows.items() if node.kind == "task"), None)
+        self._family = [name for name in story.workflows if name not in QUEUED_TASKS]
+        self.task = next((name for name in self._family if story.workflows[name].kind == "task"), None)
         """The name of the story's ``@app.task``, or None. ``steps`` lists the task's body as a step of this name."""
         self.transactional = set()
         """The names of the steps that have ``transaction=``."""
@@ -80,6 +83,8 @@ class Program:
         for name in ("pool", "gate"):
             if (bounds := getattr(story, name)) is not None:
                 self._write_limit(name, bounds)
+        for name in () if story.queues is None else ("jobs", "other"):
+            self._add(0, f"{name} = app.queue({name!r}, concurrency={story.queues.get('concurrency', 1)})")
         self._add(0, "")
         for line in ["class Order(BaseModel):"] if story.uses_pydantic else ["@dataclass", "class Order:"]:
             self._add(0, line)
@@ -93,7 +98,7 @@ class Program:
             self._add(0, "")
             self._add(0, f"Account = declare_accounts(app, Order{_keywords(story.accounts, story.accounts)})")
         for name, workflow in reversed(story.workflows.items()):
-            (self._write_task if name == self.task else self._write_workflow)(name, workflow)
+            (self._write_task if workflow.kind == "task" else self._write_workflow)(name, workflow)
 
     def _write_limit(self, name, bounds):
         rate_argument = ""
@@ -135,12 +140,16 @@ class Program:
     def _write_task(self, name, task):
         options = self.steps[name] = next((node.options for node in task.blocks[0]), {})
         keywords, connection, body_options = self._step_source_parts(name, options)
+        if has_queue := name in QUEUED_TASKS and self.story.queues is not None:
+            keywords += f", queue={task.options.get('queue', 'jobs')}"
         self._add(0, "")
         self._add(
             0, f"@app.task(slots={task.options.get('slots', 1)}{_keywords(task.options, ['retention'])}{keywords})"
         )
         self._add(0, f"async def {name}({connection}order: Order) -> str:")
         self._add(1, f"return await work(None, {name!r}, '0', order.token{body_options})")
+        if has_queue and "threads" in self.story.queues:
+            self._add(0, f"{name}._is_async = False  # so that its attempts take the places of threads")
 
     def _write_method(self, name, options):
         keywords, connection, body_options = self._step_source_parts(name, options)
@@ -202,7 +211,7 @@ class Program:
 
         Return None in the story's last workflow, which has no child.
         """
-        names = list(self.story.workflows)
+        names = self._family
         if (name := next(iter(names[names.index(self._workflow_name) + 1 :]), None)) is None:
             return None
         if options.get("is_shared"):

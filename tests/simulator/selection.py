@@ -9,10 +9,10 @@ import functools
 import json
 from pathlib import Path
 
-from simulator import outbox, schedules, search, tasks
+from simulator import outbox, queues, schedules, search, tasks
 from simulator.generator import generate
 
-ALL_SEEDS = sorted({*search.DEFAULT_SEEDS, *schedules.SEEDS, *outbox.SEEDS, *tasks.SEEDS})
+ALL_SEEDS = sorted({*search.DEFAULT_SEEDS, *schedules.SEEDS, *outbox.SEEDS, *tasks.SEEDS, *queues.SEEDS})
 CATCHING_SEEDS = Path(__file__).with_name("catching_seeds.json")
 """For bugs of ``old_bugs.py``, a seed that catches each."""
 OPTIONS_WITH_KINDS = ("cue", "dialect", "fate", "how", "method", "on_exhausted", "store")

@@ -14,7 +14,7 @@ _STEP_OPTIONS = (
 )
 OPTIONS = {
     "workflow": "slots retention limit is_decorated has_enum_name sets_tenant cancels_itself",
-    "task": "slots retention",
+    "task": "slots retention queue",
     "step": _STEP_OPTIONS,
     "undo": f"how account child is_shared {_STEP_OPTIONS}",
     "call": "account seconds plan takes_order",
@@ -59,6 +59,11 @@ LIMIT_OPTIONS = ("concurrency", "per_group", "rate", "since", "until", "rate_sin
 
 ``since``, ``until`` and ``rate_since`` are the program versions that add the limit, remove it, and add its rate.
 """
+QUEUE_OPTIONS = ("concurrency", "threads", "has_bystander")
+"""With ``threads``, the queues' tasks share that many places in each worker, as plain functions do.
+
+With ``has_bystander``, the second worker executes only the queue ``default``.
+"""
 TIMING_OPTIONS = ("cue", "of", "skip", "delay")
 """The options that say when an ``Event`` happens. They are not passed to its action."""
 
@@ -67,6 +72,7 @@ def check(story):
     """Raise ValueError for the first unknown option, action or other name in ``story``."""
     _require_known("store", [story.store], ("cluster", "database"))
     _require_known("bound of a limit", [*(story.pool or ()), *(story.gate or ())], LIMIT_OPTIONS)
+    _require_known("option of the queues", story.queues or (), QUEUE_OPTIONS)
     _require_known("option of the accounts", story.accounts or (), inspect.getfullargspec(declare_accounts).kwonlyargs)
     for node in story.nodes():
         _require_known("kind of node", [node.kind], OPTIONS)

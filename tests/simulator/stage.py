@@ -10,6 +10,7 @@ import math
 
 import quorate.app as q
 from quorate.app.admin.connection import open_admin
+from quorate.app.state.key import KeyState, Storage
 from quorate.errors import QuorateError
 from simulator import library, outbox, schedules, seam, shortcuts
 from simulator.accounts import declare_accounts
@@ -54,6 +55,7 @@ class Worker(Process):
         self.has_left = False
         """Whether the worker has exited by itself after it was told to stop, instead of dying."""
         self.restart_seconds = RESTART_SECONDS
+        self.queues = ["default"] if name == "w2" and (stage.story.queues or {}).get("has_bystander") else None
 
     @property
     def is_serving(self):
@@ -98,6 +100,8 @@ class Stage:
         self.version = story.version
         """The version of the program that workers run if they start from now on."""
         self.workers, self.fault_intervals, self.moves, self.requests = [], [], [], []
+        self.drains = []
+        self.store_errors = _record_store_errors(world)
         self.clock_errors = [0.0]
         """Each offset from the true time that a process's wall clock has had, in seconds."""
         self._globals_by_version = {}
@@ -164,6 +168,7 @@ class Stage:
                 client, name=worker.name, listen=f"{worker.name}:7000",
                 stop_seconds=self.story.stop_seconds, store=store or "cluster",
                 provide={outbox.NAME: Pool(self.app_database, worker)},
+                queues=worker.queues, threads=(self.story.queues or {}).get("threads"),
             ) as worker.running:  # fmt: skip
                 worker.ready_at = self.world.now
                 if self.caller is not None:
@@ -221,6 +226,15 @@ class Stage:
         """Return whether a planned move of slots may have happened between ``begin`` and ``end``."""
         return any(since <= end and until >= begin for since, until in self.moves)
 
+    def had_change_of_workers(self, begin, end):
+        """Return whether a worker has joined, been stopping or been drained between ``begin`` and ``end``."""
+        changes = [
+            (worker.started_at, min(worker.ready_at, worker.died_at)) for worker in self.workers[self.story.workers :]
+        ]
+        changes += [(worker.stop_began, worker.died_at) for worker in self.workers] + self.drains
+        seconds = 1.5 + 30 * (self.story.latency + self.story.commit_latency)  # for the moves and reads that follow
+        return any(since <= end and until + seconds >= begin for since, until in changes)
+
     def note_slot_move(self, seconds):
         """Record that workers may hand slots over, without any fault, for the next ``seconds + MOVE_SECONDS``."""
         self.moves.append((self.world.now, self.world.now + seconds + MOVE_SECONDS))
@@ -241,6 +255,25 @@ class Stage:
             for session in connection.sessions:
                 session.extend_deadlines(seconds)
         self.world.now += seconds
+
+
+def _record_store_errors(world):
+    """Return a list that gets the time, the process and the key of each commit that fails. A read names no key."""
+    errors, fail, read = [], KeyState._fail, Storage.read
+
+    def note_commit(state, batch, cause):
+        errors.append((world.now, world.current, f"{state.address.component}/{state.address.key.decode()}"))
+        fail(state, batch, cause)
+
+    async def note_read(storage, request):
+        try:
+            return await read(storage, request)
+        except QuorateError:
+            errors.append((world.now, world.current, None))
+            raise
+
+    KeyState._fail, Storage.read = note_commit, note_read
+    return errors
 
 
 def _capture_logs(witness):

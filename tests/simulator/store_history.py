@@ -27,11 +27,11 @@ _decode = msgspec.msgpack.decode
 _RECORD_DEFAULTS = {
     "ended": None, "patches": (), "cancel": "", "signals": {}, "reason": "", "line": "", "repairs": (), "group": "",
     "is_repairing": False, "deadline": None, "begins": None, "is_queued": False, "limit": "", "admitted": 0.0,
-    "has_ignored_cancel": False, "passed": -1,
+    "has_ignored_cancel": False, "passed": -1, "priority": 0, "stage": None, "due": 0.0,
 }  # fmt: skip
 _ENTRY_DEFAULTS = {
     "line": "", "position": 0, "ended": None, "error": None, "until": None, "resumed": 0.0, "shares_commit": False,
-    "is_compensation": False, "failures": (),
+    "is_compensation": False, "failures": (), "runner": None,
 }  # fmt: skip
 
 
@@ -45,6 +45,14 @@ class Write:
     sent_at: float
     unread: dict
     """The values of the unread signals, by name."""
+    executor: str = ""
+    """For a task, the worker whose token is stored, or else the run's owner."""
+    has_retry: bool = False
+    """Whether the journal of a task has the time of a next attempt."""
+
+    @property
+    def stage(self):
+        return self.record.stage if self.record.status == "running" else None
 
     @property
     def status(self):
@@ -225,6 +233,11 @@ class StoreHistory:
         entries = _read_journal(rows, head, record)
         if self._workflows[workflow].kind == "task":
             _convert_task_journal(workflow, entries)
+            write.executor = next((entry.runner[0] for entry in entries.values() if entry.runner), process.name)
+            write.has_retry = any(entry.until for entry in entries.values())
+            if write.stage not in (None, previous and previous.stage):
+                place = f" in {write.executor}" * (write.stage == "executing")
+                world.note(f"stores {history.name} as {write.stage}{place}", process)
         self._record_journal(segment, entries, write)
         for signal in _read_map(rows, head, "signals").values():
             write.unread.setdefault(signal["name"], []).append(value := _decode(signal["value"]))

@@ -17,6 +17,7 @@ SETTINGS = {
     "seconds": 10.0,  # no fault or request begins after this time, unless its event has a delay
     "pool": None,  # the options of the app.limit() that steps use (spelling.LIMIT_OPTIONS); None leaves it out
     "gate": None,  # the options of the app.limit() that whole runs use, in the same form as "pool"
+    "queues": None,  # the options of the declared queues (spelling.QUEUE_OPTIONS); None leaves them out
     "accounts": None,  # the options of accounts.declare_accounts(); None leaves its components out
     "schedules": None,  # the options of schedules.declare(); None leaves them out
     "uses_pydantic": False,  # whether a run's input is a pydantic model, with a field whose default is random
@@ -78,7 +79,7 @@ class Story:
     """One test case. ``workflows`` maps each name to a ``Node`` of the kind "workflow".
 
     A workflow's child runs always belong to the next workflow in ``workflows``. The last ``Node`` may instead be of the
-    kind "task", and its only statement is then a step.
+    kind "task", and its only statement is then a step. The tasks of ``program.QUEUED_TASKS`` may follow it.
     """
 
     def __init__(self, workflows, events, **settings):

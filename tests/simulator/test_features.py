@@ -14,7 +14,7 @@ from simulator.program import Program
 FIXED_PROGRAM_FILES = ("accounts.py", "callers.py", "library.py", "outbox.py", "schedules.py", "stage.py", "witness.py")
 """The files with handwritten code that uses the API in a simulation, in addition to the generated programs."""
 NOT_GENERATED = {
-    "needs a thread": "wait App.connect_sync App.thread_middleware App.run(threads)",
+    "needs a thread": "wait App.connect_sync App.thread_middleware",
     "needs a child process": "App.task(process) App.task(grace) App.run(processes) App.run(child_tasks)",
     "needs a real socket, a signal or TLS": (
         "App(encrypt) App.replace_certificate App.run(advertise) Running.wait_for_signal"

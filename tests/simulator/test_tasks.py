@@ -26,7 +26,7 @@ BUGS = {
         Edit(MARKS_MODULE, "await transaction.confirm()", "pass"), OUTCOME, story([BOOK], LOST_ANSWER, CANCEL),
     ),
     "an attempt asks only its own worker whether it is current": (
-        Edit("quorate.app.workflows.attempts.transaction", "await stored.write(commit)", "pass"),
+        Edit("quorate.app.workflows.attempts.transaction", "await site.store_entry(attempt)", "True"),
         ONCE,
         story(
             [BOOK], Event(0, "end_session", cue="sql begin"), Event(0, "pause", cue="sql begin", seconds=2.2), workers=2
@@ -60,7 +60,7 @@ BUGS = {
         story([BOOK], LOST_ANSWER, Event(0, "end", run="A/r1", cue="sql commit")),
     ),
     "a step starts a task under a random id": (
-        Edit("quorate.app.workflows.task", "return fingerprint(compute_step_id(*context.step), name, digest, number)",
+        Edit("quorate.app.tasks.task", "return fingerprint(compute_step_id(*context.step), name, digest, number)",
              "return new_message_id()"),
         "a retry starts no task twice",
         story([Node("step", starts=1, plan=("fail",), attempts=2)]),

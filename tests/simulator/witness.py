@@ -66,7 +66,7 @@ class Attempt(Work):
     items: list = dataclasses.field(default_factory=list)
     has_acquired: bool = False
     """Whether the step is past the point at which it may wait in ``acquire()`` of a limit."""
-    """Whether the attempt has entered its ``limit.acquire()`` block. A step without that block sets this too."""
+    interrupted_at: float = math.inf
     saw_tenant_reset: bool = False
     """Whether the attempt saw ``self.tenant`` of its workflow as None. ``run()`` clears it only when it ends."""
     transaction: object = None
@@ -258,6 +258,7 @@ class Witness(logging.Handler):
                 if seconds:
                     await asyncio.sleep(seconds)
             except asyncio.CancelledError:
+                attempt.interrupted_at = self.world.now
                 if not is_stubborn:
                     raise
                 await asyncio.sleep(1.0)

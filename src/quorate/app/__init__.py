@@ -50,12 +50,14 @@ from quorate.app.schedules.client import Schedules
 from quorate.app.schedules.records import ScheduleStatus
 from quorate.app.schedules.when import Cron, Every
 from quorate.app.state.store import IndexStore, StateStore
+from quorate.app.tasks.queue import TaskQueue
+from quorate.app.tasks.records import QueueStatus
+from quorate.app.tasks.task import Task, TaskHandle
 from quorate.app.workflows.handle import Signal, WorkflowHandle
 from quorate.app.workflows.journal.records import WorkflowStatus
 from quorate.app.workflows.logs import is_replaying, logger
 from quorate.app.workflows.mapping import map
 from quorate.app.workflows.outputs import Output, Retried
-from quorate.app.workflows.task import Task, TaskHandle
 from quorate.app.workflows.workflow import Workflow, attempt, step, step_id
 from quorate.errors import Canceled, NoSuchRun, RunEnded, StepFailed, WaitTimeout
 
@@ -81,6 +83,7 @@ __all__ = [
     "NoSuchRun",
     "Output",
     "Proceed",
+    "QueueStatus",
     "Rate",
     "Retried",
     "Retry",
@@ -95,6 +98,7 @@ __all__ = [
     "StepFailed",
     "Task",
     "TaskHandle",
+    "TaskQueue",
     "WaitTimeout",
     "Workflow",
     "WorkflowHandle",

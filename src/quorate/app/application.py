@@ -16,7 +16,7 @@ from quorate.app.calling.detached import DetachedCaller
 from quorate.app.core._core import RuntimeFinder
 from quorate.app.core.durations import Duration, to_seconds
 from quorate.app.core.names import is_printable, list_names
-from quorate.app.core.records.runs import Status
+from quorate.app.core.records.runs import Stage, Status
 from quorate.app.core.records.slots import Declaration
 from quorate.app.database.database import Database
 from quorate.app.health.metrics import CallStatistics, Source, add_to_registry
@@ -42,19 +42,22 @@ from quorate.app.schedules.client import Schedules
 from quorate.app.schedules.component import define_schedules
 from quorate.app.state.store import StateStore
 from quorate.app.sync import SyncRunning
-from quorate.app.workflows.definition import define_workflow
-from quorate.app.workflows.operations.listing import RunListing, find_runs
-from quorate.app.workflows.processes import GRACE_SECONDS
-from quorate.app.workflows.replay.program import Isolation, Transactions
-from quorate.app.workflows.task import (
+from quorate.app.tasks.processes import GRACE_SECONDS
+from quorate.app.tasks.queue import DEFAULT_QUEUE, TaskQueue, select_queues
+from quorate.app.tasks.slots import SLOTS_WITH_QUEUE, SLOTS_WITHOUT_QUEUE
+from quorate.app.tasks.task import (
     AsyncTask,
     PlainTask,
     Task,
     TaskDecorator,
+    TaskDefaults,
     TaskOptions,
     TransactionalTaskDecorator,
     workflow_of,
 )
+from quorate.app.workflows.definition import define_workflow
+from quorate.app.workflows.operations.listing import RunListing, find_runs
+from quorate.app.workflows.replay.program import Isolation, Transactions
 from quorate.app.workflows.workflow import Workflow, step
 from quorate.errors import ConfigError, InvalidArgument
 from quorate.limits import SLOTS_MAX
@@ -122,6 +125,7 @@ class App:
         self.subscriptions: list[Subscription] = []
         self.jobs: dict[str, Job] = {}
         self.limits: dict[str, Limit] = {}
+        self.queues = {DEFAULT_QUEUE: TaskQueue(name, DEFAULT_QUEUE, lambda: self.running)}
         self.databases: dict[str, Database] = {}
         self._schedules: Schedules | None = None
         self.lifespans: list[Lifespan] = []
@@ -304,10 +308,11 @@ class App:
         function: Any = None,
         *,
         name: str | None = None,
-        retention: Duration = timedelta(days=7),
-        slots: int = 64,
-        where: Sequence[str] = (),
-        process: bool = False,
+        queue: TaskQueue | None = None,
+        retention: Duration | None = None,
+        slots: int | None = None,
+        where: Sequence[str] | None = None,
+        process: bool | None = None,
         grace: Duration | None = None,
         **options: Any,
     ) -> Any:
@@ -315,7 +320,8 @@ class App:
 
         * ``function``: the function. It runs at least once; a plain ``def`` runs in a thread.
         * ``name``: the name under which its runs are stored; by default that of the function.
-        * ``retention``, ``slots``, ``where``: as in :meth:`workflow`.
+        * ``queue``: the result of :meth:`queue`, which may set defaults for the other options; by default ``default``.
+        * ``retention``, ``slots``, ``where``: as in :meth:`workflow`. Without ``slots``, it keeps its stored number.
         * ``process``: run each attempt in a child process, which a timeout or a cancel ends. The function then cannot
           call components.
         * ``grace``: how long that child may clean up after :class:`Interrupted`, until it is killed; by default 3 s.
@@ -326,34 +332,66 @@ class App:
         if unknown := options.keys() - _STEP_OPTIONS:
             known = sorted([*TaskOptions.__annotations__, "transaction", "isolation"])
             raise ConfigError(f"@app.task has no option {min(unknown)}=: use one of {', '.join(known)}")
-        if grace is not None and not process:
+        default_slots = SLOTS_WITHOUT_QUEUE if queue is None else SLOTS_WITH_QUEUE
+        queue = self.queues[DEFAULT_QUEUE] if queue is None else queue
+        if not isinstance(queue, TaskQueue) or self.queues.get(queue.name) is not queue:
+            raise ConfigError(f"invalid queue={queue!r}: pass the result of app.queue(NAME) of the app {self.name}")
+        given = {"retention": retention, "slots": slots, "where": where, "process": process, "grace": grace}
+        options = {**queue._defaults, **options, **{key: value for key, value in given.items() if value is not None}}
+        in_process, grace_seconds = bool(options.pop("process", False)), options.pop("grace", GRACE_SECONDS)
+        if grace is not None and not in_process:
             raise ConfigError("grace= applies only to a child process: add process=True, or remove it")
-        step_decorator, grace_seconds = step(**options), GRACE_SECONDS if grace is None else to_seconds(grace, "grace")
+        has_slots, options = "slots" in options, {"slots": default_slots, **options}
+        declare_workflow = self.workflow(**{key: options.pop(key) for key in given if key in options})
+        step_decorator, grace_seconds = step(**options), to_seconds(grace_seconds, "grace")
 
         def decorate(function: Callable[..., Any]) -> Task[Any, Any]:
             has_connection = options.get("transaction") is not None
             task: Task[Any, Any] = Task(
-                function, name, self.extensions.codec, step_decorator, has_connection, bool(process), grace_seconds
+                function, name, self.extensions.codec, step_decorator, has_connection, in_process, grace_seconds, queue
             )
-            self.workflow(retention=retention, slots=slots, where=where)(task.workflow)
+            queue._task_names[task] = declare_workflow(task.workflow).__name__
+            task.workflow.__quorate__.default_slots = None if has_slots else default_slots
             return task
 
         return decorate if function is None else decorate(function)
 
+    def queue(self, name: str, *, concurrency: int = 16, **defaults: Unpack[TaskDefaults]) -> TaskQueue:
+        """Declare a queue of tasks: ``pdf = app.queue("pdf", concurrency=2)``, and then ``@app.task(queue=pdf)``.
+
+        * ``name``: its name. The queue ``default`` has the tasks that name no queue.
+        * ``concurrency``: how many of its tasks each worker executes at a time.
+        * ``defaults``: options of :meth:`task` for its tasks, except ``name``, ``transaction`` and ``isolation``.
+
+        Raises ConfigError for an invalid option or a name that is taken.
+        """
+        if unknown := defaults.keys() - TaskDefaults.__annotations__.keys():
+            known = ", ".join(sorted(["concurrency", *TaskDefaults.__annotations__]))
+            raise ConfigError(f"app.queue() has no option {min(unknown)}=: use one of {known}")
+        queue = TaskQueue(self.name, name, lambda: self.running)
+        queue = self.queues.get(queue.name, queue)
+        queue._declare(concurrency, defaults)
+        self.queues[queue.name] = queue
+        return queue
+
     def runs(
         self, workflow: type[Workflow[Any, Any]] | Task[Any, Any], *, status: Status | None = None,
         group: str | None = None, reverse: bool = False, limit: int | None = None, cursor: str | None = None,
+        stage: Stage | None = None,
     ) -> RunListing:  # fmt: skip
         """Yield the runs of a ``workflow`` or a task, by status and start time.
 
         * ``status``, ``group``: only the runs with this status, or of this group.
+        * ``stage``: only the tasks that are "delayed", "waiting", "executing" or "retrying".
         * ``reverse``: begin with the last run. With a ``status``, that is the newest one.
         * ``limit``: the maximum number of runs.
         * ``cursor``: the ``cursor`` of an earlier listing with the same conditions, which this one continues.
 
         Raises InvalidArgument.
         """
-        return find_runs(workflow_of(workflow), status=status, group=group, reverse=reverse, limit=limit, cursor=cursor)
+        return find_runs(
+            workflow_of(workflow), status=status, group=group, reverse=reverse, limit=limit, cursor=cursor, stage=stage
+        )
 
     def limit(
         self, name: str, *, concurrency: int | None = None, per_group: int | None = None, rate: Rate | None = None
@@ -644,6 +682,7 @@ class App:
         threads: int | None = None,
         processes: int | None = None,
         child_tasks: int | None = None,
+        queues: Sequence[str] | None = None,
     ) -> Running:
         """Make this process a worker: ``async with app.run("quorate://h1:7400")``.
 
@@ -665,6 +704,7 @@ class App:
         * ``threads``: how many plain functions run at a time in the whole worker. By default 32 of each component.
         * ``processes``: how many child processes run the tasks with ``process=True``. By default one for each core.
         * ``child_tasks``: after how many attempts such a child is replaced. By default it stays.
+        * ``queues``: the names of the queues whose tasks this worker executes. By default all.
 
         Raises ConfigError or InvalidArgument for an invalid option. Entering the block raises CallFailed if a lifespan
         fails.
@@ -676,7 +716,10 @@ class App:
         for option, count in (("threads", threads), ("processes", processes), ("child_tasks", child_tasks)):
             if count is not None and (type(count) is not int or count < 1):
                 raise ConfigError(f"invalid {option}={count!r}: expected a whole number of at least 1, or None")
-        worker = Worker(name, "", node, zone, weight, labels, version=self.version, dedicated=bool(dedicated))
+        worker = Worker(
+            name, "", node, zone, weight, labels, version=self.version, dedicated=bool(dedicated),
+            queues=None if queues is None else select_queues(self.queues, queues),
+        )  # fmt: skip
         ttl = ttl.total_seconds() if isinstance(ttl, timedelta) else ttl
         stop_seconds = stop_seconds.total_seconds() if isinstance(stop_seconds, timedelta) else stop_seconds
         options = WorkerOptions(

@@ -59,6 +59,7 @@ from quorate.app.placement.membership import Membership
 from quorate.app.placement.signals import DeclaredSignals
 from quorate.app.placement.table import (
     NEWEST_FORMAT,
+    QUEUES_FORMAT,
     RUNS_FORMAT,
     SECRET,
     TASKS_FORMAT,
@@ -76,11 +77,15 @@ from quorate.app.runtime.watchdog import Watchdog
 from quorate.app.schedules.client import Schedules
 from quorate.app.schedules.held_up import find_held_up
 from quorate.app.state.key import Storage
-from quorate.app.state.store import StateStore
+from quorate.app.state.store import IndexStore, StateStore
 from quorate.app.stats.problems import PROBLEMS, Problems
 from quorate.app.stats.sentry import SentryScopes, uses_sentry
 from quorate.app.stores.binding import open_store
 from quorate.app.stores.cluster import ClusterStore
+from quorate.app.tasks.processes import Processes
+from quorate.app.tasks.queue import TaskQueue
+from quorate.app.tasks.queues import WorkerQueues
+from quorate.app.tasks.slots import follow_stored_slots
 from quorate.app.transport.addresses import advertised_address, choose_addresses
 from quorate.app.transport.peers import Peer, Peers
 from quorate.app.transport.server import Server
@@ -88,7 +93,6 @@ from quorate.app.workflows.attempts.engine import Engine, programs_of
 from quorate.app.workflows.operations.deadlock import find_deadlocks
 from quorate.app.workflows.operations.deployment import DeploymentCheck
 from quorate.app.workflows.operations.stuck import count_stuck_runs
-from quorate.app.workflows.processes import Processes
 from quorate.errors import ConfigError
 
 __all__ = ["Running", "Target", "WorkerOptions"]
@@ -112,6 +116,7 @@ class Blueprint(Protocol):
     subscriptions: list[Subscription]
     jobs: dict[str, Job]
     limits: dict[str, Limit]
+    queues: dict[str, TaskQueue]
     databases: dict[str, Database]
     lifespans: list[Lifespan]
     _declarer: Declarer
@@ -167,6 +172,8 @@ class Running:
         """The pools and relays of this worker; None if the app has no database."""
         self.engine: Engine | None = None
         """Serves the runs of this worker; None if the app has no workflow."""
+        self.queues: WorkerQueues | None = None
+        """Brings tasks to this worker; None if the app has no task, or its store has no indexes."""
         self.deployment: DeploymentCheck | None = None
         """Checks the waiting runs against this code; None if the app has no workflow or no version."""
         self.scheduler: JobScheduler | None = None
@@ -179,7 +186,8 @@ class Running:
             loop = asyncio.get_running_loop()
             shares = len(self.app.definitions) + 1  # one extra share for subscriptions
             count = None if self._options is None else self._options.threads
-            threads = ThreadPool(f"{self.app.name}-handler", count or THREADS * shares, max(count or 0, THREADS))
+            places = THREADS * shares + sum(queue.concurrency or 0 for queue in self.app.queues.values())
+            threads = ThreadPool(f"{self.app.name}-handler", count or places, max(count or 0, THREADS))
             stack.callback(threads.close)
             self.deadlines = Deadlines(loop)
             client = await self._connect(stack)
@@ -188,6 +196,7 @@ class Running:
             self.watcher = TableWatcher(self.client)
             await self.watcher.start()
             stack.push_async_callback(self.watcher.stop)
+            follow_stored_slots(self.app.definitions, self.watcher, is_worker=self._options is not None)
             encryption = None
             if uses_secret(client) if self.app.encrypt is None else self.app.encrypt:
                 encryption = await load_encryption(self.client, self.watcher)
@@ -316,6 +325,9 @@ class Running:
             if process_programs:
                 self.engine.step_pools.update(dict.fromkeys(process_programs, processes))
             self.engine.app_version = options.worker.version
+            if (task_programs := [one for one in programs if one.queued]) and isinstance(self.store, IndexStore):
+                self.queues = WorkerQueues(self.engine, task_programs, self.store, clients, options.threads)
+                stack.callback(self.queues.close)
             self.resources.add({Engine: self.engine})
             if self.on_engine is not None:
                 self.on_engine(self.engine)
@@ -336,7 +348,7 @@ class Running:
             monitor.forecasts = self.deployment.forecasts
         self.indexes = indexes = IndexWriter(host, binding, self._index_client, guard)
         stack.push_async_callback(indexes.close)
-        handler = RequestHandler(host, dispatcher, monitor, indexes, self.engine)
+        handler = RequestHandler(host, dispatcher, monitor, indexes, self.engine, self.queues)
         stack.callback(handler.close)
         for subscription in self.app.subscriptions:
             subscription.method.check_types()
@@ -352,7 +364,8 @@ class Running:
         if self.scheduler is not None:
             offers["jobs"] = self.scheduler.offer()
         for program in programs:
-            offers[program.name] = msgspec.structs.replace(offers[program.name], signals=tuple(program.signals))
+            signals, as_task = tuple(program.signals), self.queues and self.queues.offers.get(program.name)
+            offers[program.name] = msgspec.structs.replace(offers[program.name], signals=signals, task=as_task)
         offers = {
             name: options.worker.restrict(offer, is_internal=definitions[name].is_internal)
             for name, offer in offers.items()
@@ -399,6 +412,9 @@ class Running:
         publish = functools.partial(problems.publish, functools.partial(self.membership.publish, PROBLEMS))
         tasks.repeat(publish, after=math.inf, wake=problems.changed)
         stack.push_async_callback(self.membership.stop, options.stop_seconds)
+        if self.queues is not None:
+            self.queues.start()
+            stack.callback(self.queues.stop)
         if self.engine is not None:
             stack.callback(self.engine.stop)
         stack.callback(monitor.close)
@@ -423,7 +439,9 @@ class Running:
         if self.deployment is not None:
             self.deployment.start(self.name)
             stack.push_async_callback(self.deployment.stop)
-        if self.app.databases:  # shut out workers of Quorate 0.4, which would repeat a committed step
+        if any(queue.concurrency for queue in self.app.queues.values()):
+            await guard.finalize(QUEUES_FORMAT)
+        elif self.app.databases:  # shut out workers of Quorate 0.4, which would repeat a committed step
             await guard.finalize(TASKS_FORMAT)
         elif self.app.limits or self.app._schedules or any(program.outputs for program in programs):
             await guard.finalize(RUNS_FORMAT)

@@ -56,21 +56,25 @@ async def empty_store(store: str | StateStore | None) -> AsyncIterator[str | Sta
                 await database.fetch("DROP SCHEMA IF EXISTS {schema} CASCADE")
 
 
-def find_work(running: Running) -> str:
+def find_work(running: Running, workers: Sequence[Running]) -> str:
     """Return what keeps a worker busy besides the invocations of its keys, or an empty text."""
     host, scheduler = running.host, running.scheduler
     if not running._is_entered:
         return "the start of a worker"
     if running.caller._peers._opening:
         return "a new connection"
+    if any(worker._is_entered and worker.watcher.table.pauses != running.watcher.table.pauses for worker in workers):
+        return "the pause of a queue"
     if host is None:
         return ""
     if not (running.dispatcher.is_idle and running.expiry.is_idle):
         return "a reminder or a message"
     if scheduler is not None and not (scheduler.is_waiting or _all_jobs_wait_for_limits(running, scheduler)):
         return "a job"
-    if running.engine is not None and not _all_steps_wait_for_limits(running, running.engine):
+    if running.engine is not None and not _all_steps_wait_for_limits(workers, running.engine):
         return "a step of a workflow"
+    if running.queues is not None and not running.queues.is_idle:
+        return "a queue of tasks"
     if running.limit_clients is not None and running.limit_clients.is_busy:
         return "a limit"
     if not running.topics.is_idle:
@@ -82,9 +86,9 @@ def find_work(running: Running) -> str:
     return "a cast to a slot that moves" if host._forwarding or any(host._parked.values()) else ""
 
 
-def _all_steps_wait_for_limits(running: Running, engine: Engine) -> bool:
+def _all_steps_wait_for_limits(workers: Sequence[Running], engine: Engine) -> bool:
     """Return whether the running steps wait in ``acquire()``, which may need the clock to advance."""
-    contexts = running.limit_clients.waiting_contexts if running.limit_clients else ()
+    contexts = [one for worker in workers if worker.limit_clients for one in worker.limit_clients.waiting_contexts]
     waiting = {compute_step_id(*context.step) for context in contexts if isinstance(context, StepContext)}
     return all(run.waits_only_for(waiting) for run in engine.busy)
 
@@ -188,6 +192,8 @@ async def kill_worker(worker: Running) -> None:
         activation.take_waiting()
     host._parked.clear()
     host.drop_all()
+    if worker.queues is not None:
+        worker.queues.close()
     if worker.engine is not None:
         worker.engine.detached.forget_all()
     try:

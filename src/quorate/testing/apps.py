@@ -217,7 +217,7 @@ class AppRig:
                 if activation._streams:
                     self._streaming_keys[activation] = None
             del self._maybe_busy_keys[activation]
-        return next(filter(None, map(find_work, self._callers)), None)
+        return next(filter(None, (find_work(running, self.workers) for running in self._callers)), None)
 
     def _host_of(self, activation: Activation) -> Host | None:
         """Return the host of an instance, or None if the instance has ended or its worker is dead."""

@@ -11,9 +11,9 @@ from typing import Any
 from quorate._system import expand_home
 from quorate.app import Workflow
 from quorate.app.core.records.runs import INPUT, VERSION
+from quorate.app.tasks.task import Task, workflow_of
 from quorate.app.workflows.journal.records import Journal
 from quorate.app.workflows.operations.checking import Checker, offline_runtime
-from quorate.app.workflows.task import Task, workflow_of
 from quorate.errors import ConfigError, InvalidArgument
 
 __all__ = ["replay"]

@@ -68,8 +68,8 @@ def test_bounds_hold_and_no_permit_stays_free(seed):
             queue.holders,
             queue.lanes,
             queue._holders_per_group,
-            queue._lanes_in_turn_order,
-            queue._priorities,
+            queue._order._levels,
+            queue._order._priorities,
             queue._lanes_of_full_groups,
         )
     )
@@ -85,4 +85,4 @@ def test_hundred_thousand_groups_take_turns_and_leave_nothing_behind():
         for waiter in granted:
             queue.remove(waiter)
     assert served == [*groups, "0", "0"]
-    assert not any((queue.lanes, queue._holders_per_group, queue._lanes_in_turn_order, queue._lanes_of_full_groups))
+    assert not any((queue.lanes, queue._holders_per_group, queue._order._levels, queue._lanes_of_full_groups))

@@ -232,6 +232,7 @@ def test_threads_and_their_connections_are_bounded_and_end_when_idle(
     assert max(counts) == 6
 
 
+@pytest.mark.usefixtures("without_queues")  # these tasks wait for threads as the steps of workflows do
 def test_components_take_turns_and_the_wait_is_no_part_of_a_timeout() -> None:
     app, order, may_end = q.App("turns"), [], threading.Event()
 

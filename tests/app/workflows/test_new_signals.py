@@ -18,7 +18,7 @@ from quorate.app.delivery import outbox, scheduler
 from quorate.app.model.clock import Clock
 from quorate.app.placement.signals import GRACE_SECONDS
 from quorate.app.stats.problems import read_problems
-from quorate.app.workflows.attempts import attempt
+from quorate.app.workflows.machine import steps
 
 OLD_PYTHON = os.environ.get("QUORATE_825CC110_PYTHON")
 needs_old_release = pytest.mark.skipif(not OLD_PYTHON, reason="QUORATE_825CC110_PYTHON is not set")
@@ -30,7 +30,7 @@ def impatient(monkeypatch):
     monkeypatch.setattr(outbox, "RETRY", q.Retry(attempts=1, pause=0.01))
     monkeypatch.setattr(scheduler, "RETRY_SECONDS", 0.01)
     monkeypatch.setattr(scheduler, "RETRY_SECONDS_MAX", 0.05)
-    monkeypatch.setattr(attempt, "PREVENTED_ATTEMPT_BACKOFF_SECONDS_MAX", 0.05)
+    monkeypatch.setattr(steps, "PREVENTED_ATTEMPT_BACKOFF_SECONDS_MAX", 0.05)
 
 
 class AheadClock(Clock):

@@ -22,7 +22,7 @@ from app.support.paths import APPS
 from app.support.scenario import play
 from cli.running import Command
 from quorate import ConfigError
-from quorate.app.workflows import processes
+from quorate.app.tasks import processes
 from quorate.cli.commands.app.workers import WorkerSettings, worker_command
 
 

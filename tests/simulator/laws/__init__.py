@@ -6,6 +6,7 @@ The checks use only Quorate's API, what user code saw, and the stored rows. Belo
 
     once.py   durable_first.py   same_story.py   cancel.py   time.py   permits.py   readers.py   truth.py
                    check the whole history when the story (one test case) is over
+    attempts.py    checks *alone* and *policy*;  queues.py: *bounds*, *order* and *no idle worker*
     progress.py    finds overdue work after the faults have ended, and runs that are stuck without a valid reason
     audit.py       compares status, listings, health and limits with the rows, for *truth* and *permits*
     due_times.py   checks the runs that schedules start
@@ -17,12 +18,14 @@ The checks use only Quorate's API, what user code saw, and the stored rows. Belo
 """
 
 from simulator.laws import (
+    attempts,
     cancel,
     due_times,
     durable_first,
     once,
     permits,
     progress,
+    queues,
     readers,
     same_story,
     tasks,
@@ -41,6 +44,8 @@ def check_history(judge):
         same_story,
         progress,
         once,
+        attempts,
+        queues,
         durable_first,
         cancel,
         time,

@@ -10,7 +10,7 @@ from quorate.app.admin.status import read_health
 from quorate.app.stats.problems import read_problems
 from quorate.errors import QuorateError
 from simulator.callers import Caller, Request
-from simulator.laws import permits
+from simulator.laws import permits, queues
 from simulator.laws.judge import Violation
 from simulator.model import WAITS
 
@@ -38,7 +38,8 @@ def compare_with_rows(judge):
 async def _compare(judge, waiting):
     violations = []
     caller = Caller(judge.stage, Request("audit", {}, judge.stage.caller, judge.world.now, ""))
-    for compare in (functools.partial(_compare_runs, waiting), _compare_health, _compare_limits, _compare_accounts):
+    others = _compare_health, _compare_limits, _compare_accounts, _compare_queues
+    for compare in (functools.partial(_compare_runs, waiting), *others):
         try:
             violations += [violation async for violation in compare(judge, caller)]
         except QuorateError as error:  # noqa: PERF203
@@ -126,3 +127,16 @@ async def _compare_accounts(judge, caller):
     maps = {key: items for key in keys if (items := store_history.items("Account", key, "notes"))}
     if reported != (stored := (sizes, len(sizes), sorted(sizes | maps), maps)):
         yield Violation(LAW, "indexes and listings agree with the rows", f"they have {reported}, and the rows {stored}")
+
+
+async def _compare_queues(judge, caller):
+    tasks = [history for history in _existing_runs(judge) if judge.story.workflows[history.workflow].kind == "task"]
+    for history in tasks:
+        is_running = any(one.history is history and one.until > judge.world.now for one in judge.witness.attempts)
+        if is_running != (history.last.stage == "executing"):
+            yield Violation("counts", "a stage agrees with the attempts", f"{history.name} is {history.last.stage}")
+    if judge.story.queues is not None and tasks:
+        status = await judge.stage.globals_of(1)["jobs"].status()
+        stages = [history.last.stage for history in tasks if queues.queue_of(judge, history.workflow) == "jobs"]
+        if any(getattr(status, one) != stages.count(one) for one in ("delayed", "waiting", "executing", "retrying")):
+            yield Violation("counts", "the counts of a queue agree with its tasks", f"{status} for {stages}")

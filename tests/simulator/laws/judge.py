@@ -221,6 +221,39 @@ class Judge:
         failures = sum(begin <= time <= end for time in (*self.stage.app_database.failures, *session_loss_times))
         return failures + (end - begin) // self.program.steps[step].get("timeout", 600)
 
+    def may_have_lost_result(self, attempt, until):
+        """Return whether something has happened to an attempt's own worker, session or commit before ``until``."""
+        process, stage = attempt.process, self.stage
+        # If all workers stop together, even a finished attempt may be repeated: no worker is left to store its result.
+        have_all_workers_stopped = (
+            process.has_left and attempt.how_ended != "canceled" and not stage.had_serving_worker(process.died_at)
+        )
+        session = attempt.session
+        has_lost_session = not attempt.has_session(until) and (
+            not process.has_left or session.is_forced or min(session.lost_at, session.expired_at) < process.died_at
+        )
+        return (
+            have_all_workers_stopped
+            or has_lost_session
+            or min(process.died_at, until) >= process.stop_began + self.story.stop_seconds
+            or any(
+                attempt.began <= time <= until and failed is process and key in (None, attempt.history.name)
+                for time, failed, key in stage.store_errors
+            )
+            or (attempt.transaction is not None and self._may_have_lost_error(attempt, until))
+        )
+
+    def _may_have_lost_error(self, attempt, until):
+        """Return whether the run of a transactional attempt has moved while Quorate checked that attempt's rollback.
+
+        Before Quorate stores the error of such a step, it queries the table quorate_marks to make sure that the step's
+        transaction has not committed. If the run moves before that query ends, the error is not stored.
+        """
+        has_raised = attempt.how_ended not in ("succeed", "linger", "canceled")
+        writes = [write for write in attempt.history.writes if write.at <= until]
+        epoch = [write.record.epoch for write in writes if write.at <= attempt.began][-1]
+        return has_raised and writes[-1].record.epoch != epoch
+
     def has_timed_out(self, attempt, until):
         """Return whether an attempt may have reached its step's ``timeout`` before the time ``until``.
 

@@ -62,33 +62,15 @@ def _versions_differ(first, second):
 
 def _is_repeat_justified(judge, first, second):
     """Return whether there is a valid reason why the attempt ``second`` repeats the attempt ``first``."""
-    process = first.process
-    # If all workers stop together, even a finished attempt may be repeated: no worker is left to store its result.
-    have_all_workers_stopped = (
-        process.has_left and first.how_ended != "canceled" and not judge.stage.had_serving_worker(process.died_at)
-    )
+    is_unstorable = first.how_ended in ("return a huge result", "decline with a huge error")
     return (
         first.how_ended in ENDINGS_THAT_ALLOW_RETRY
-        or (first.transaction is not None and _may_be_rolled_back(judge, first, second))
+        or (first.transaction is not None and first.transaction.has_failed)
         or judge.has_timed_out(first, second.began)
-        or have_all_workers_stopped
-        or (first.how_ended in ("return a huge result", "decline with a huge error") and second.process is not process)
-        or not (first.has_session(second.began) or process.has_left)
-        or judge.stage.had_fault(first.began, second.began, process)
-        or min(process.died_at, second.began) >= process.stop_began + judge.story.stop_seconds
+        or (is_unstorable and second.process is not first.process)
+        or judge.may_have_lost_result(first, second.began)
         or "stuck" in first.history.statuses(first.began, second.began)
-    )  # fmt: skip
-
-
-def _may_be_rolled_back(judge, first, second):
-    """Return whether the first attempt's transaction may have been rolled back without a stored outcome.
-
-    Before Quorate stores the error of a transactional step, it queries the table quorate_marks to make sure that the
-    step's transaction has not committed. If the run moves to another worker before that query ends, the error is not
-    stored, and the step repeats.
-    """
-    has_raised = first.how_ended not in ("succeed", "linger", "canceled")
-    return first.transaction.has_failed or (has_raised and judge.stage.had_slot_moves(first.until, second.began))
+    )
 
 
 def _check_effects(judge):

@@ -6,7 +6,7 @@ It also checks that a run is stuck only for a documented reason.
 import itertools
 import math
 
-from simulator.laws import permits
+from simulator.laws import permits, queues
 from simulator.laws.judge import Violation
 from simulator.laws.rows import find_unrelayed_rows
 from simulator.model import WAITS
@@ -244,14 +244,21 @@ def _violation_if_step_is_due(judge, model, operation, name):
     uses_pool = options.get("limit") and judge.declares_limit(judge.stage, "pool")
     if uses_pool and _is_limit_full(judge, "pool", permits.holders_of_pool(judge), history.last.record.group):
         return None
-    for worker in judge.stage.live_workers():
-        if sum((attempt.process, attempt.step) == (worker, operation.name) for attempt in running) >= options.get(
-            "concurrency", math.inf
-        ):
-            return None
+    if not any(_has_room(judge, worker, history, operation.name, running) for worker in judge.stage.live_workers()):
+        return None
     if uses_pool or "concurrency" in options:
         return Violation("permits", "no step waits while its permits are free", text)
     return Violation(LAW, "an open step is attempted", text)
+
+
+def _has_room(judge, worker, history, step, running):
+    """Return whether a worker could begin an attempt. Any worker may execute a task, but only its owner a step."""
+    steps = [attempt.step for attempt in running if attempt.process is worker]
+    if step in judge.story.workflows:
+        return queues.has_room(judge, worker, step, steps)
+    is_full = steps.count(step) >= judge.program.steps.get(step, {}).get("concurrency", math.inf)
+    owner = history.last.process
+    return not is_full and (worker is owner or owner not in judge.stage.live_workers())
 
 
 def _is_limit_full(judge, limit, holders, group):

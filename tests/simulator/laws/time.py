@@ -75,9 +75,9 @@ def _check_retry_after(judge):
     last_attempts = {}
     for attempt in judge.witness.attempts:
         before, last_attempts[attempt.step_id] = last_attempts.get(attempt.step_id), attempt
-        if before is None or before.how_ended != "retry later" or judge.stage.had_fault(before.began, attempt.began):
+        if before is None or before.how_ended != "retry later" or judge.may_have_lost_result(before, attempt.began):
             continue
         is_early = attempt.began < before.ended + RETRY_AFTER_SECONDS - judge.stage.clock_spread
         is_same_segment = attempt.history.segment_at(attempt.began) is attempt.history.segment_at(before.began)
-        if is_early and is_same_segment and before.process.stop_began + judge.story.stop_seconds > attempt.began:
+        if is_early and is_same_segment:
             yield Violation(LAW, "RetryAfter does not end early", f"the {attempt} has begun too early")

@@ -52,7 +52,7 @@ def _check_commit(judge, attempt):
     if not has_result and (outcomes or has_ended or segment.has_restarted):
         description = [entry.error["message"] if entry.error else entry.value[:40] for entry in outcomes]
         yield Violation("truth", _OUTCOME_RULE, f"the {attempt} has committed, but the journal has {description}")
-    if has_ended and attempt.step == judge.program.task and end.error is not None:
+    if has_ended and attempt.step in judge.story.workflows and end.error is not None:
         yield Violation("truth", _TASK_RULE, f"the {attempt} has committed, but its run has {end.write.status}")
 
 

@@ -12,7 +12,7 @@ import functools
 import logging
 import time
 from collections.abc import Iterator
-from typing import Final, final
+from typing import Any, Final, final
 
 import msgspec
 
@@ -37,6 +37,8 @@ from quorate.app.state.runs import is_open_run
 from quorate.app.state.store import Address, Entry
 from quorate.app.state.view import StateView
 from quorate.app.stats.traffic import Meter, Traffic
+from quorate.app.tasks.queues import WorkerQueues
+from quorate.app.tasks.records import CountQueue, Nudge, Poll
 from quorate.app.transport.waiting import gather_all
 from quorate.app.workflows.attempts.detached import Collect, DetachedAttempts, Forget
 from quorate.app.workflows.attempts.engine import Engine
@@ -55,8 +57,10 @@ class RequestHandler:
     """Answers the requests in :mod:`quorate.app.admin.requests`."""
 
     def __init__(
-        self, host: Host, dispatcher: Dispatcher, monitor: HealthMonitor, indexes: IndexWriter, engine: Engine | None
-    ) -> None:
+        self, host: Host, dispatcher: Dispatcher, monitor: HealthMonitor, indexes: IndexWriter, engine: Engine | None,
+        queues: WorkerQueues | None,
+    ) -> None:  # fmt: skip
+        self._queues = queues
         self._detached = DetachedAttempts(host.environment.deadlines) if engine is None else engine.detached
         self._dispatcher = dispatcher
         self._indexes = indexes
@@ -121,6 +125,10 @@ class RequestHandler:
             case Forget(token):
                 self._detached.forget(token)
                 return None
+            case Poll() | Nudge() | CountQueue():
+                if self._queues is None:
+                    raise Moved(f"the workers of the queue {request.queue} have changed; try again")
+                return await self._queues.serve(request)
             case Prepare():
                 return await self._indexes.prepare(request)
             case Reindex():
@@ -257,9 +265,14 @@ async def _find_message(state: KeyState, name: bytes) -> Entry | None:
     return await state.get("failed", name) or await state.get("message", name)
 
 
+@functools.cache
+def _decoder() -> msgspec.msgpack.Decoder[Any]:
+    return msgspec.msgpack.Decoder(requests.Request)
+
+
 def _decode(data: bytes) -> requests.Request:
     try:
-        request: requests.Request = msgspec.msgpack.decode(data, type=requests.Request)
+        request: requests.Request = _decoder().decode(data)
     except msgspec.DecodeError as error:
         raise Unsupported(f"this worker does not know the request ({error}): upgrade it") from None
     return request

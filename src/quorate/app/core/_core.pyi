@@ -312,6 +312,7 @@ class Changes:
     generations: dict[str, int]
     messages: list[StoredMessage]
     may_use_reserve: bool
+    advances_task: bool
     is_write: bool
     incarnation: int
     def __init__(self, /, *entries: Entry, **fields: Any) -> None: ...

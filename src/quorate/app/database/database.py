@@ -23,9 +23,9 @@ from quorate.app.model.clock import Clock
 from quorate.app.model.definition import Declarer, Definition
 from quorate.app.model.functions import now
 from quorate.app.model.resources import Resources
+from quorate.app.tasks.task import Task, TaskHandle
 from quorate.app.workflows.handle import WorkflowHandle
 from quorate.app.workflows.journal.records import StartOptions
-from quorate.app.workflows.task import Task, TaskHandle
 from quorate.errors import ConfigError, InvalidArgument, LimitExceeded
 
 __all__ = ["Database"]

@@ -113,6 +113,7 @@ class PoisonDetector:
         self.deadlines: Final = environment.deadlines
         """The deadlines of running invocations. A suspect's wait for its group does not count toward its deadline."""
         self._tasks = environment.tasks
+        self._clock = environment.runtime.clock
         self._table = table
         self._waiting: dict[int, dict[Trial, None]] = {}
         """By level, the suspects that wait for their turn: work that was running when a worker died."""
@@ -128,18 +129,25 @@ class PoisonDetector:
         self._blocker = ""
 
     def prepare(self, slot: SlotState, subject: str, mark: TrialMark) -> Trial:
-        """Return the trial of inherited work, given its stored mark."""
+        """Return the trial of inherited work in a slot of this worker, given its stored mark."""
+        return self.prepare_at(slot.epoch, slot.since, subject, mark)
+
+    def prepare_at(self, epoch: int, since: float, subject: str, mark: TrialMark) -> Trial:
+        """Return the trial of work whose last worker has been gone since the time ``since``.
+
+        ``epoch`` is a revision that stands for this worker's session: that of a claim, or that of its own row.
+        """
         if mark.cause and self._has_survived(mark.cause, subject):
             mark = TrialMark(mark.epoch)
-        has_died = mark.epoch not in (0, slot.epoch) and not self._has_survived(mark.epoch, subject)
+        has_died = mark.epoch not in (0, epoch) and not self._has_survived(mark.epoch, subject)
         level = max(mark.level, mark.is_alone)
-        new = TrialMark(slot.epoch, False, level, mark.rounds, mark.cause)
+        new = TrialMark(epoch, False, level, mark.rounds, mark.cause)
         if has_died:
-            new = TrialMark(slot.epoch, False, level + 1, mark.rounds + (not level), mark.cause or mark.epoch)
-        trial = Trial(self, f"{slot.epoch}/{subject}", new)
+            new = TrialMark(epoch, False, level + 1, mark.rounds + (not level), mark.cause or mark.epoch)
+        trial = Trial(self, f"{epoch}/{subject}", new)
         if has_died and mark.is_alone:
-            trial.verdict_at = slot.since + (0.0 if slot.storage.clock.is_manual else VERDICT_SECONDS)
-        self._marked_epochs.add(slot.epoch)
+            trial.verdict_at = since + (0.0 if self._clock.is_manual else VERDICT_SECONDS)
+        self._marked_epochs.add(epoch)
         return trial
 
     # Groups

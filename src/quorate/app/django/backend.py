@@ -147,7 +147,9 @@ class TaskApp:
                     raise ConfigError(f"invalid queue {queue!r}: use 1 to 32 letters, digits, '-' and '_'")
                 name = f"queue-{queue}"  # also the label that a worker needs to run this queue's tasks
                 declare = self.app.workflow(name=name, retention=options["retention"], where=[name])
-                self.queues[queue] = declare(define_queue(runner, options["timeout"], self.concurrency))
+                # Unlike app.queue(), this does not finalize the app, so a project can still roll back after an upgrade.
+                shared = self.app.queues[queue] = q.TaskQueue(self.app.name, queue, lambda: self.app.running)
+                self.queues[queue] = declare(define_queue(runner, shared, options["timeout"], self.concurrency))
         except InvalidArgument as error:
             raise ConfigError(str(error)) from None
         self._connection: Final = SyncRunning(lambda: self.app.connect(url(self.database.name)))

@@ -1,4 +1,4 @@
-"""Each queue of Django's tasks is a workflow of one step, and each enqueued task is one of its runs.
+"""Django's tasks of one queue are the runs of one workflow, which wait in a :class:`TaskQueue` as other tasks do.
 
 The run's journal has the task's input and outcome. Django's ``TaskResult`` also needs the worker and the traceback of
 each attempt, so the step emits those to the workflow's output ``attempts``. docs/internals/formats.md describes
@@ -30,6 +30,7 @@ from quorate.app.model.context import current
 from quorate.app.transport.waiting import wait_for
 from quorate.app.values.exceptions import is_from_stop_signal, is_outage_or_refusal
 from quorate.app.workflows.outputs import page_method
+from quorate.app.workflows.replay.program import POLICY, QueuedStep
 from quorate.errors import QuorateError
 
 __all__ = ["VERSION", "AttemptRecord", "AttemptRunner", "Enqueued", "TaskState", "define_queue", "read_attempts"]
@@ -213,7 +214,9 @@ def _with_error(attempt: AttemptRecord, error: BaseException) -> AttemptRecord:
     return msgspec.structs.replace(attempt, error_class=path, traceback=text.decode(errors="ignore"))
 
 
-def define_queue(runner: AttemptRunner, timeout: Any, concurrency: int) -> type[q.Workflow[Enqueued, str]]:
+def define_queue(
+    runner: AttemptRunner, queue: q.TaskQueue, timeout: Any, concurrency: int
+) -> type[q.Workflow[Enqueued, str]]:
     """Return the workflow of one queue. Raises InvalidArgument or ConfigError for an invalid option."""
 
     class Queue(q.Workflow[Enqueued, str]):
@@ -231,5 +234,7 @@ def define_queue(runner: AttemptRunner, timeout: Any, concurrency: int) -> type[
         @q.step(retry=runner.retry, timeout=timeout, concurrency=concurrency)
         def perform(self, enqueued: Enqueued) -> str:
             return runner.attempt(self, enqueued)
+
+        __quorate_queued__ = QueuedStep(queue, "perform", getattr(perform, POLICY), is_async=False)
 
     return Queue

@@ -13,7 +13,7 @@ import contextlib
 import itertools
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from typing import Any, Final, Protocol, final
 
 import msgspec
@@ -318,6 +318,8 @@ class LimitClients:
         self.servers: Final[dict[HostedServer, None]] = {}
         self.waiting_contexts: Final[list[object]] = []
         """The contexts of the calls and jobs that wait in ``acquire()``. A test's clock may advance while they wait."""
+        self.count_waiting_tasks: Callable[[str], Awaitable[dict[str, int]]] | None = None
+        """Returns how many runs wait in the backlog, for each task with a limit. Few of them have a ticket."""
         self._tasks: list[asyncio.Task[None]] | None = None
         watcher.listen(self._notify_servers)
 

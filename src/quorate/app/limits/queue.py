@@ -10,12 +10,13 @@ import bisect
 import itertools
 import math
 import operator
-from collections import OrderedDict, deque
+from collections import deque
 from collections.abc import Iterator
 from typing import Final, final
 
 import msgspec
 
+from quorate.app.limits.order import FairOrder
 from quorate.app.limits.records import GRANTED, RELEASED, WAITING, Bounds, Waiter
 from quorate.app.limits.starts import Starts
 
@@ -67,10 +68,7 @@ class WaitQueue:
         self.lanes: Final[dict[tuple[str, int], _Lane]] = {}
         """The waiters, by group and priority. The waiters of one group at one priority are called a *lane*."""
         self._holders_per_group: dict[str, int] = {}
-        self._lanes_in_turn_order: dict[int, OrderedDict[str, _Lane]] = {}
-        """For each priority, the waiters of each group. The groups are served round-robin, starting with the first."""
-        self._priorities: list[int] = []
-        """The keys of ``_lanes_in_turn_order``, in ascending order."""
+        self._order = FairOrder[_Lane]()
         self._lanes_of_full_groups: dict[str, dict[int, _Lane]] = {}
         """The waiters that are passed over because their group has reached ``per_group``, by group and priority."""
         self._recent_grants = Starts()
@@ -96,7 +94,7 @@ class WaitQueue:
         lane = self.lanes.get((waiter.group, waiter.priority))
         if lane is None:
             lane = self.lanes[waiter.group, waiter.priority] = _Lane(waiter.group, waiter.priority)
-            self._add_to_round_robin(lane)
+            self._order.add(lane.priority, lane.group, lane)
         waiter.group = lane.group  # share one string among all waiters of the lane, to save memory
         insert = bisect.insort_left if is_first else bisect.insort_right
         insert(lane.waiters, waiter, lo=lane.first, key=_waiting_since)
@@ -119,7 +117,7 @@ class WaitQueue:
         # A copy, because the lane's list may still contain the original.
         requeued = msgspec.structs.replace(waiter, state=WAITING)
         self.add(requeued, is_first=True)
-        self._lanes_in_turn_order[waiter.priority].move_to_end(waiter.group, last=False)
+        self._order.move(waiter.priority, waiter.group, to_front=True)
         return requeued
 
     def grant(self, count_max: int, now: float) -> list[Waiter]:
@@ -127,17 +125,15 @@ class WaitQueue:
         granted: list[Waiter] = []
         if self.bounds.concurrency is not None:
             count_max = min(count_max, self.bounds.concurrency - len(self.holders))
-        while len(granted) < count_max and self._priorities:
-            lanes_by_group = self._lanes_in_turn_order[self._priorities[-1]]
-            lane = next(iter(lanes_by_group.values()))
+        while len(granted) < count_max and (lane := self._order.first()) is not None:
             if self.is_full(lane.group):
-                self._remove_from_round_robin(lane)
+                self._order.remove(lane.priority, lane.group)
                 self._lanes_of_full_groups.setdefault(lane.group, {})[lane.priority] = lane
                 continue
             granted.append(waiter := lane.oldest)
             waiter.state = GRANTED
             self._add_holder(waiter)
-            lanes_by_group.move_to_end(lane.group)
+            self._order.move(lane.priority, lane.group)
             self._shrink_lane(lane)
         if granted:
             self._recent_grants.add(now, len(granted), shortest=GRANT_WINDOW_SECONDS / 4, longest=GRANT_WINDOW_SECONDS)
@@ -172,9 +168,8 @@ class WaitQueue:
 
     def _waiters_in_grant_order(self) -> Iterator[Waiter]:
         """Yield the waiters in about the order in which they will get permits."""
-        eligible_lanes = (self._lanes_in_turn_order[priority].values() for priority in reversed(self._priorities))
         for lanes in itertools.chain(
-            eligible_lanes,
+            self._order.levels(),
             [(lane for by_priority in self._lanes_of_full_groups.values() for lane in by_priority.values())],
         ):
             round_robin = deque(map(iter, itertools.islice(lanes, ADVANCE_NOTICES_MAX)))
@@ -193,7 +188,7 @@ class WaitQueue:
         if not lane.size:
             del self.lanes[lane.group, lane.priority]
             if self._lanes_of_full_groups.get(lane.group, {}).pop(lane.priority, None) is None:
-                self._remove_from_round_robin(lane)
+                self._order.remove(lane.priority, lane.group)
             elif not self._lanes_of_full_groups[lane.group]:
                 del self._lanes_of_full_groups[lane.group]
         elif len(lane.waiters) > 2 * lane.size + 16:
@@ -202,17 +197,4 @@ class WaitQueue:
     def _reopen_group(self, group: str) -> None:
         """Let a group that had reached ``per_group`` take turns again."""
         for lane in self._lanes_of_full_groups.pop(group, {}).values():
-            self._add_to_round_robin(lane)
-
-    def _add_to_round_robin(self, lane: _Lane) -> None:
-        if lane.priority not in self._lanes_in_turn_order:
-            self._lanes_in_turn_order[lane.priority] = OrderedDict()
-            bisect.insort(self._priorities, lane.priority)
-        self._lanes_in_turn_order[lane.priority][lane.group] = lane
-
-    def _remove_from_round_robin(self, lane: _Lane) -> None:
-        lanes_by_group = self._lanes_in_turn_order[lane.priority]
-        del lanes_by_group[lane.group]
-        if not lanes_by_group:
-            del self._lanes_in_turn_order[lane.priority]
-            del self._priorities[bisect.bisect_left(self._priorities, lane.priority)]
+            self._order.add(lane.priority, lane.group, lane)

@@ -23,6 +23,7 @@ sent.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import functools
 import heapq
 import itertools
@@ -73,6 +74,9 @@ LIST_LENGTH_MAX: Final = 100
 """The maximum length of each list that ``look()`` and ``rivals()`` return."""
 BLOCKING_RUNS_MAX: Final = 1000
 """``rivals()``, which serves the search for deadlocks, omits a group that is blocked by more runs than this."""
+COUNT_SECONDS: Final = 5.0
+COUNT_REST_FACTOR: Final = 20
+"""The tasks in the backlog are counted every ``COUNT_SECONDS``, but for at most a twentieth of the time."""
 RUN_CHECK_SECONDS: Final = 2.0
 """The timeout of a request that checks whether a run exists, and the pause before a retry."""
 _RUNS_MAP: Final = "runs"
@@ -128,6 +132,8 @@ class LimitServer(Component[None]):
         self._knows_all_holders = self._is_grant_scheduled = False
         self._alarm: tuple[float, Alarm] | None = None
         self._seen_placement_changes = -1
+        self._stored_tasks = 0
+        """How many tasks with this limit waited in the backlog without a ticket when they were last counted."""
         while state.key.queue:  # wait for the last writes of an earlier instance
             await state.key.queue[-1].wait()
         await state.prepare("a limit", format=3, is_message=True)
@@ -144,6 +150,7 @@ class LimitServer(Component[None]):
             self._add_run(run)
         self._last_queued_run = runs[-1] if runs else None
         self._removed_runs_check = environment.tasks.start(self._forget_removed_runs(runs))
+        self._task_counter = environment.tasks.repeat(self._count_stored_tasks)
         self.clients.servers[self] = None
         self._hold = self._activation.hold(self)  # keeps the server active; may call close() at once, so it comes last
         self.apply_placement_changes()
@@ -186,6 +193,7 @@ class LimitServer(Component[None]):
     def close(self) -> None:
         """Grant nothing more, because the instance is being deactivated."""
         self.clients.servers.pop(self, None)
+        self._task_counter.cancel()
         self._removed_runs_check.cancel()
         if self._alarm is not None:
             self._alarm[1].cancel()
@@ -389,6 +397,7 @@ class LimitServer(Component[None]):
     @read
     async def look(self) -> LimitStatus:
         """Return the limit's status, including its holders and the number of waiters in each group."""
+        await self._count_stored_tasks()
         worker_names, now = {worker.session: worker.name for worker in self._table.workers.values()}, self._clock.now()
         holders = (
             LimitHolder(
@@ -400,6 +409,20 @@ class LimitServer(Component[None]):
         top = heapq.nlargest(LIST_LENGTH_MAX, self._queue.lanes.values(), key=lambda lane: (lane.priority, lane.size))
         lanes = (Lane(lane.group, lane.priority, lane.size, max(now - lane.oldest.since, 0.0)) for lane in top)
         return msgspec.structs.replace(self.summary(), holders=tuple(holders), lanes=tuple(lanes))
+
+    async def _count_stored_tasks(self) -> float:
+        """Count the tasks that wait for this limit in the backlog, and return the seconds until the next count."""
+        began, count_waiting = time.monotonic(), self.clients.count_waiting_tasks
+        if count_waiting is None:
+            return math.inf
+        counts = {}
+        with contextlib.suppress(QuorateError):  # the health report shows an outage of the store
+            if self._queue.lanes:  # otherwise the tasks wait for a worker, and not for the limit
+                counts = await count_waiting(self._name.removeprefix(PREFIX))
+            waiters = itertools.chain.from_iterable(self._queue.lanes.values()) if counts else ()
+            with_tickets = sum(waiter.name.partition(" ")[0] in counts for waiter in waiters)
+            self._stored_tasks = max(sum(counts.values()) - with_tickets, 0)
+        return max(COUNT_SECONDS, COUNT_REST_FACTOR * (time.monotonic() - began))
 
     @read
     async def rivals(self, group: str | None) -> list[tuple[str, list[str]]]:
@@ -431,9 +454,10 @@ class LimitServer(Component[None]):
         queue, now = self._queue, self._clock.now()
         running = sum(holder.session != 0 for holder in queue.holders)
         admitted, tickets = (len(queue.holders) - running, sum(len(link.tickets) for link in self._links.values()))
+        waiting = tickets - running + (self._stored_tasks if queue.lanes else 0)
         oldest_since = min((lane.oldest.since for lane in queue.lanes.values()), default=now)
         return LimitStatus(
-            self._name.removeprefix(PREFIX), queue.bounds, running, tickets - running, admitted,
+            self._name.removeprefix(PREFIX), queue.bounds, running, waiting, admitted,
             len(self._runs) - admitted, max(now - oldest_since, 0.0), queue.grants_per_second(time.monotonic()),
             max(self._paused_until - now, 0.0), tuple(self._missing_workers),
         )  # fmt: skip

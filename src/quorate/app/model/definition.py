@@ -98,7 +98,9 @@ class Definition(BaseDefinition):
         self._find_runtime = app.runtime_for_references or app.runtime
         self.cls: Final = cls
         self.name = str.__str__(name or cls.__name__)  # a member of an Enum would be formatted with its class
-        self.declaration: Final = declaration
+        self.declaration = declaration
+        self.default_slots: int | None = None
+        """For a task without ``slots=``: the number that it gets if the app has not stored one."""
         self.passivate: Final = to_seconds(passivate, "passivate", may_be_infinite=True)
         self.state: StateMode = state
         self.max_active: Final = max_active
@@ -255,6 +257,12 @@ class Definition(BaseDefinition):
         context = current.get()
         is_inside = context is not None and context.runtime.extensions is self.app.extensions
         return context.runtime if is_inside and context is not None else self.app.runtime()
+
+    def follow_slots(self, stored: Declaration | None) -> None:
+        """Let a task without ``slots=`` use the number in its stored declaration."""
+        if self.default_slots is not None:
+            self._text_slots = self.default_slots if stored is None else stored.slots
+            self.declaration = Declaration(self.declaration.kind, self._text_slots)
 
     def slot_of(self, key: bytes) -> int:
         """Return the slot of a key."""

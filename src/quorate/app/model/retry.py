@@ -10,7 +10,7 @@ from quorate.app.core.entropy import random_fraction
 from quorate.app.model.clock import Clock
 from quorate.errors import InvalidArgument
 
-__all__ = ["GiveUp", "Interrupted", "Retry", "RetryAfter", "backoff"]
+__all__ = ["GiveUp", "Interrupted", "Retry", "RetryAfter", "backoff", "draw_jitter"]
 
 JITTER: Final = 0.2
 
@@ -22,6 +22,11 @@ def backoff(failures: int, first: float, longest: float) -> float:
     [1.0, 2.0, 4.0, 6.0, 6.0]
     """
     return min(first * 2.0 ** min(failures - 1, 64), longest)
+
+
+def draw_jitter(clock: Clock) -> float:
+    """Return the factor that shortens a pause at random. It is 1 under a test's clock."""
+    return 1.0 if clock.is_manual else 1 - JITTER * random_fraction()
 
 
 @final
@@ -67,8 +72,7 @@ class Retry:
 
         :meta private:
         """
-        seconds = backoff(failures, self.pause, self.pause_max)
-        return seconds if clock.is_manual else seconds * (1 - JITTER * random_fraction())
+        return backoff(failures, self.pause, self.pause_max) * draw_jitter(clock)
 
 
 class RetryAfter(Exception):

@@ -105,6 +105,8 @@ class ThreadPool:
         """How many functions of one component may be running, including functions that are blocked in ``q.wait()``."""
         self.canceled: Final[dict[ThreadPlace, LateThread]] = {}
         """The functions that were canceled, but still run in their threads."""
+        self.on_lent: Callable[[int], None] = lambda change: None
+        """Called with 1 when a function lends its place, and with -1 when that ends."""
         self._thread_names = (f"{name}_{number}" for number in itertools.count())
         self._loop = asyncio.get_running_loop()
         self._queues: dict[str, deque[ThreadPlace]] = {}
@@ -153,6 +155,10 @@ class ThreadPool:
         """Return the functions that have outlived their time limits, oldest first."""
         return [thread for thread in self.canceled.values() if thread.deadline <= time.monotonic()]
 
+    def describe_overdue(self, subject: str) -> str:
+        """Describe a function of a key or a run that has outlived its time limit, or return an empty string."""
+        return next((thread.describe() for thread in self.overdue() if thread.subject == subject), "")
+
     # Places in the pool
 
     async def acquire(self, component: str, name: str) -> ThreadPlace:
@@ -176,8 +182,11 @@ class ThreadPool:
 
     def release(self, place: ThreadPlace) -> None:
         """Free a place for the next function. Repeating this does nothing."""
-        self.lend(place)
-        place.state = "free"
+        state, place.state = place.state, "free"
+        if state == "held":
+            self._vacate(place)
+        elif state == "lent":
+            self.on_lent(-1)
 
     def take_back(self, place: ThreadPlace) -> None:
         """Undo :meth:`lend` at once, even if more than ``count`` functions then run.
@@ -187,16 +196,21 @@ class ThreadPool:
         if place.state == "lent":
             place.state = "held"
             self._held_counts[place.component] += 1
+            self.on_lent(-1)
 
     def lend(self, place: ThreadPlace) -> None:
         """Let another function use this place in the pool while its holder is blocked, until :meth:`take_back`."""
         if place.state == "held":
             place.state = "lent"
-            self._held_counts[place.component] -= 1
-            self._unmeasured_starts.pop(place, None)
-            if not self._held_counts[place.component]:
-                del self._held_counts[place.component]
-            self._grant()
+            self._vacate(place)
+            self.on_lent(1)
+
+    def _vacate(self, place: ThreadPlace) -> None:
+        self._held_counts[place.component] -= 1
+        self._unmeasured_starts.pop(place, None)
+        if not self._held_counts[place.component]:
+            del self._held_counts[place.component]
+        self._grant()
 
     def _grant(self) -> None:
         while self._queues and self._held_counts.total() < self.count:
@@ -333,13 +347,14 @@ class ThreadPool:
 class StepThreads:
     """Reserves places in the thread pool for the steps of one workflow.
 
-    An attempt reserves its place before it starts, so that the wait does not count toward its timeout.
+    An attempt reserves its place before it starts, so that the wait does not count toward its timeout. ``count``
+    allows more attempts at a time than a component usually has.
     """
 
-    def __init__(self, threads: ThreadPool, workflow: str) -> None:
+    def __init__(self, threads: ThreadPool, workflow: str, count: int = 0) -> None:
         self._threads = threads
         self._workflow = workflow
-        self._attempt_limit = asyncio.Semaphore(threads.component_max)
+        self._attempt_limit = asyncio.Semaphore(max(threads.component_max, count))
         self._release_timers: dict[ThreadPlace, asyncio.TimerHandle] = {}
 
     async def acquire(self, step: str) -> None:

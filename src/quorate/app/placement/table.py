@@ -9,6 +9,8 @@ Pure: the table is fed with rows and events. All its rows share one prefix, so t
     live/indexes/<component>            the state of the component's indexes; see indexes/builds.py
     live/cordons/<node>                 a node whose workers get no more slots
     live/drains/<worker>                a worker that has to hand over all its slots
+    live/pauses/queue/<queue>           empty; no worker begins a task of that queue
+    live/pauses/task/<task>             empty; the same for one task
     live/certificates/<number>          a certificate for connections between workers, if they are encrypted
     live/receipts                       whether the receipts of messages are released; see formats.py
     live/finalize                       empty; the app is finalized, or will be when its older workers have left
@@ -45,7 +47,7 @@ An app uses it only after it has been *finalized*, that is, closed to workers of
 TASKS_FORMAT: Final = 5
 """The format of Quorate 0.5. It adds transactional steps, and the current rules for clean-up and for children."""
 QUEUES_FORMAT: Final = 6
-"""The format of Quorate 0.6. It adds the rules of ``RunRecord.format``."""
+"""The format of Quorate 0.6. It adds the backlog of tasks, and the rules of ``RunRecord.format``."""
 NEWEST_FORMAT: Final = QUEUES_FORMAT
 """An app that an earlier release has finalized gets this format only when it is finalized again."""
 RELEASES: Final = {1: "0.1", 2: "0.2", 3: "0.3", 4: "0.4", 5: "0.5", 6: "0.6"}
@@ -73,6 +75,7 @@ _CLAIMS_PREFIX: Final = CLAIMS.encode()
 INDEXES: Final = "live/indexes/"
 CORDONS: Final = "live/cordons/"
 DRAINS: Final = "live/drains/"
+PAUSES: Final = "live/pauses/"
 CERTIFICATES: Final = "live/certificates/"
 IMPORTED: Final = "live/imported"
 FINALIZE: Final = {RUNS_FORMAT: "live/finalize", TASKS_FORMAT: "live/finalize-5", QUEUES_FORMAT: "live/finalize-6"}
@@ -129,6 +132,8 @@ class Worker(msgspec.Struct, frozen=True, omit_defaults=True):
     """The attempts that were blocking the worker's event loop when it lost a session. They remain suspects."""
     dedicated: bool = False
     """Whether the worker hosts only components that ask for its labels with ``where=``."""
+    queues: tuple[str, ...] | None = None
+    """The queues whose tasks the worker executes, or None for all."""
 
     def restrict(self, offer: Offer, *, is_internal: bool) -> Offer:
         """Return the offer that this worker announces for a component.
@@ -235,6 +240,8 @@ class Table:
         """A number for each worker that grows whenever it claims slots, until it leaves."""
         self.cordons: set[str] = set()
         self.drains: set[str] = set()
+        self.pauses: set[str] = set()
+        """The rows under ``PAUSES``, without that prefix."""
         self.certificates: dict[int, bytes] = {}
         self.index_rows: dict[str, tuple[bytes, int]] = {}
         """The value and the revision of each component's row under ``INDEXES``."""
@@ -385,6 +392,8 @@ class Table:
             self.cordons.add(name[len(CORDONS) :])
         elif name.startswith(DRAINS):
             self.drains.add(name[len(DRAINS) :])
+        elif name.startswith(PAUSES):
+            self.pauses.add(name[len(PAUSES) :])
         elif name.startswith(CERTIFICATES):
             self.certificates[int(name[len(CERTIFICATES) :])] = value
 
@@ -422,6 +431,8 @@ class Table:
             self.cordons.discard(name[len(CORDONS) :])
         elif name.startswith(DRAINS):
             self.drains.discard(name[len(DRAINS) :])
+        elif name.startswith(PAUSES):
+            self.pauses.discard(name[len(PAUSES) :])
         elif name.startswith(CERTIFICATES):
             self.certificates.pop(int(name[len(CERTIFICATES) :]), None)
 

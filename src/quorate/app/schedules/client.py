@@ -11,8 +11,8 @@ from quorate.app.model.definition import Definition
 from quorate.app.model.listing import Listing
 from quorate.app.schedules.records import ScheduleStatus, Terms, status_of
 from quorate.app.schedules.when import Cron, Every
+from quorate.app.tasks.task import Task, workflow_of
 from quorate.app.workflows.journal.records import StartOptions
-from quorate.app.workflows.task import Task, workflow_of
 from quorate.app.workflows.workflow import Workflow
 from quorate.errors import InvalidArgument, LimitExceeded
 

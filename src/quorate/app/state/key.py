@@ -21,6 +21,7 @@ from quorate.app.core._core import BaseKeyState, Batch, Changes, TooLarge, Windo
 from quorate.app.core.entropy import random_bits
 from quorate.app.core.records.head import EMPTY, Head, Result, decode_head
 from quorate.app.core.records.rows import BUNDLE
+from quorate.app.core.records.runs import BACKLOG
 from quorate.app.core.records.slots import SlotId
 from quorate.app.core.transient import is_transient
 from quorate.app.model.clock import Clock
@@ -423,7 +424,12 @@ class KeyState(BaseKeyState):
         self._in_doubt = isinstance(error, Indeterminate)
         # Have the entries with a due time read again. A failed commit may have stored one after all. Or an attempt has
         # seen one as deleted by a pending commit, and that deletion has now failed.
-        names = [name for failed in (batch, *discarded) for name in failed.entries if name[0] in TIMED]
+        names = [
+            (kind, name)
+            for failed in (batch, *discarded)
+            for kind, name in failed.entries
+            if kind in TIMED or (kind == "index" and name.startswith(BACKLOG))
+        ]
         if self._in_doubt:
             self.slot.doubts[self.address.key] = names
             self.slot.doubted(self.address.key)

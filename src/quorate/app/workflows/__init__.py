@@ -5,7 +5,6 @@ The files here are the API. Each of the packages below imports only those that a
     workflow.py    Workflow and @step;  definition.py: checks a workflow class, and declares its component
     handle.py      Signal, and what at() returns;  outputs.py: q.Output and its reader
     mapping.py     q.map;  logs.py: q.logger and q.is_replaying
-    task.py        @app.task;  processes.py, child_process.py: the two sides of process=True
 
     operations/    serves requests to runs, and carries out what machine/ decides
     attempts/      runs steps and calls, and holds their permits from app.limit()

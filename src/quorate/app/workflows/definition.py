@@ -18,6 +18,7 @@ from quorate.app.workflows.handle import Signal, WorkflowHandle
 from quorate.app.workflows.journal.records import StartOptions
 from quorate.app.workflows.operations.answers import scope_of_signal
 from quorate.app.workflows.operations.component import Runs
+from quorate.app.workflows.operations.leasing import TaskRuns
 from quorate.app.workflows.outputs import Output
 from quorate.app.workflows.replay.program import POLICY, Program
 from quorate.app.workflows.workflow import Workflow
@@ -33,7 +34,7 @@ IDLE_SECONDS: Final = 10.0
 _INTERNAL_METHODS: Final = (
     "on_reminder", "child_ended", "entries", "resume", "repair", "terminate", "add_items", "last_items", "admit",
     "record", "has_token", "resume_with", "preview", "rejoin", "check_child", "begins_again", "has_input",
-    "needs_mark",
+    "needs_mark", "take", "check_times", "store_entry",
 )  # fmt: skip
 """Middleware and observers are not called for these methods."""
 _UNRESERVED_NAMES: Final = {"leave_limit", "resume", "events", "execute", "_execute", "__getattr__"}
@@ -95,7 +96,7 @@ def define_workflow(
     # pay for the index.
     if limit is not None or program.step_limits:
         members["by_group"] = Index(RunRecord, _by_group_value)
-    component = type(cls.__name__, (Runs,), members)
+    component = type(cls.__name__, (TaskRuns if program.queued else Runs,), members)
     definition = Definition(
         app, component, Declaration("sharded", slots), name=name, passivate=IDLE_SECONDS, where=where
     )

@@ -257,7 +257,9 @@ class WorkflowHandle(_Reference, Generic[In, Out]):
         :raises RequestTimeout: If the run has not ended after ``timeout``.
         """
         seconds = math.inf if timeout is None else seconds_to_wait(timeout, "timeout")
-        if (is_in_run := isinstance(current.get(), RunContext)) or seconds <= HOLD_SECONDS:
+        if type(context := current.get()) is StepContext:
+            self._refuse_own_queue(context)
+        if (is_in_run := isinstance(context, RunContext)) or seconds <= HOLD_SECONDS:
             start = self.start(input, group=group, priority=priority, after=after, deadline=deadline)
             result = self.result(timeout=timeout) if is_in_run else self._wait_for_result(seconds, (input,))
             return _await_in_order(start, result)
@@ -381,11 +383,22 @@ class WorkflowHandle(_Reference, Generic[In, Out]):
         may_be_missing = (missing or getattr(self.caller, "missing", None)) == "wait"
         seconds = None if timeout is None else seconds_to_wait(timeout, "timeout")
         context = current.get()
+        if type(context) is StepContext:
+            self._refuse_own_queue(context)
         if isinstance(context, RunContext) and may_be_missing:
             raise InvalidArgument("run() cannot wait for a run that is missing: start that run, or wait for a signal")
         if isinstance(context, RunContext):
             return context.replay.result(self, seconds, self._decode_result)  # type: ignore[arg-type, no-any-return]
         return self._wait_for_result(math.inf if seconds is None else seconds, None, may_be_missing)
+
+    def _refuse_own_queue(self, context: StepContext) -> None:
+        """Raise ConfigError if a task waits for a task of its declared queue. Such waits could fill the queue."""
+        waiting, awaited = context.program.task, self._program.task
+        if waiting and awaited and waiting.queue is awaited.queue and waiting.queue.concurrency is not None:
+            raise ConfigError(
+                f"the task {context.program.name} waits for {self.definition.name}, and holds a place in their queue "
+                f"{waiting.queue.name} meanwhile: let a workflow execute both, or use another queue"
+            )
 
     def _decode_result(self, data: bytes) -> Any:
         return self._decode(data, self._program.result_type, "the result")

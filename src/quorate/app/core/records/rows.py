@@ -50,8 +50,8 @@ class Commit(msgspec.Struct, frozen=True, gc=False):
     """Changes of one key that are stored together or not at all.
 
     ``version`` is the one that the last load or commit returned. ``head`` is the new head, empty to delete it, or None
-    to keep it. No entry occurs twice. ``is_deletion`` marks a commit that only removes data and records that it did so:
-    a full store should accept it.
+    to keep it. No entry occurs twice. ``is_deletion`` marks a commit that only removes data and records that it did so,
+    or that brings a stored task closer to its end: a full store should accept it.
     """
 
     address: Address

@@ -11,9 +11,9 @@ from typing import Final, Literal, TypeAlias
 import msgspec
 
 __all__ = [
-    "BLOCKED", "END", "ERASURE", "INPUT", "JOURNAL", "NEXT_OWNER", "RUNNING", "SCHEMA", "TIMER", "VERSION",
+    "BACKLOG", "BLOCKED", "END", "ERASURE", "INPUT", "JOURNAL", "NEXT_OWNER", "RUNNING", "SCHEMA", "TIMER", "VERSION",
     "AttemptFailure", "AttemptToken", "Error", "JournalEntry", "Kind", "PatchMark", "Repair", "RunHead", "RunRecord",
-    "Status", "erasure_name", "is_erasure", "is_for_next_owner",
+    "Stage", "Status", "erasure_name", "is_erasure", "is_for_next_owner",
 ]  # fmt: skip
 
 SCHEMA: Final = 1
@@ -41,6 +41,8 @@ RUNNING: Final = b"quorate.running"
 """The name of a second reminder, which a journal of version 1 uses instead of the due time ``NEXT_OWNER``."""
 ERASURE: Final = b"~"
 """The name prefix of the reminder that erases an ended run. The due time follows, so that names sort by time."""
+BACKLOG: Final = b"queue/"
+"""The name prefix of the index rows of tasks that wait; see ``workflows/journal/backlog.py``."""
 BLOCKED: Final = "blocked: "
 """The prefix of the failure text of an attempt that could not insert or read its step's row in ``quorate_marks``.
 
@@ -48,6 +50,7 @@ The run's status shows such a text next to the name of the step.
 """
 
 Status: TypeAlias = Literal["queued", "running", "stuck", "completed", "failed", "canceled"]
+Stage: TypeAlias = Literal["delayed", "waiting", "executing", "retrying"]
 Kind: TypeAlias = Literal["input", "step", "call", "read", "sleep", "signal", "child", "cancel", "end"]
 
 
@@ -121,7 +124,7 @@ class JournalEntry(msgspec.Struct, omit_defaults=True, gc=False):
     generation: int = 0
     """The ``generation`` of the run when the step got its id."""
     runner: AttemptToken | None = None
-    """Identifies an attempt that continues on its original worker after the run has moved."""
+    """Identifies an attempt in another worker: one that has taken the task, or a former owner of the run."""
     cancels_tasks: bool = False
     """For a cancel: whether it cancels every asyncio task. If not, it interrupts only open steps and waits (0.3)."""
     resumed: float = 0.0
@@ -263,6 +266,14 @@ class RunRecord(RunHead, frozen=True, omit_defaults=True, kw_only=True):
 
     From 6 on, every cancel of an asyncio task waits for its transactional step, and a repeated ``result()`` asks again.
     """
+    stage: Stage | None = None
+    """Where an open task is; see ``workflows/machine/run.py``. The next three fields are also only for tasks."""
+    ticket: int = 0
+    """Identifies the task's present stay in the backlog, or is 0 if the task is not there."""
+    due: float = 0.0
+    """The time from which the task may be attempted. It is also the task's position within its group."""
+    lost_at: float = 0.0
+    """When the owner last noticed that an attempt's worker was gone. From then on, attempts are watched for crashes."""
 
 
 def is_for_next_owner(name: bytes, due: float | None) -> bool:

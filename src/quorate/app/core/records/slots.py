@@ -6,7 +6,7 @@ from typing import Final, TypeAlias
 
 import msgspec
 
-__all__ = ["CLAIMS", "Claim", "Declaration", "Offer", "Slot", "SlotId", "Timing", "claim_key", "place_of"]
+__all__ = ["CLAIMS", "Claim", "Declaration", "Offer", "Slot", "SlotId", "TaskOffer", "Timing", "claim_key", "place_of"]
 
 Slot: TypeAlias = int | str
 """A number for a sharded component, 0 for a singleton, and the name of the node or worker for a daemon."""
@@ -24,6 +24,15 @@ class Timing(msgspec.Struct, frozen=True, omit_defaults=True):
     tz: str = "UTC"
 
 
+class TaskOffer(msgspec.Struct, frozen=True, omit_defaults=True):
+    """What a dispatcher has to know about a task: its queue, and the name and bounds of its limit."""
+
+    queue: str
+    limit: str = ""
+    concurrency: int | None = None
+    per_group: int | None = None
+
+
 class Offer(msgspec.Struct, frozen=True, omit_defaults=True):
     """What a worker announces about one component."""
 
@@ -38,6 +47,8 @@ class Offer(msgspec.Struct, frozen=True, omit_defaults=True):
     """For a workflow: the signals that the worker declares. Workers of Quorate 0.4 and earlier announce none."""
     is_standby: bool = False
     """Whether the worker takes slots as a last resort, when no worker has the labels in ``where``."""
+    task: TaskOffer | None = None
+    """Set for a task, if the worker's store can keep a backlog."""
 
 
 class Declaration(msgspec.Struct, frozen=True, omit_defaults=True):

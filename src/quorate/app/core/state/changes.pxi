@@ -34,6 +34,7 @@ cdef class Changes:
     cdef public list messages
     cdef int delivered
     cdef public bint may_use_reserve  # whether a full store should accept the changes although they delete nothing
+    cdef public bint advances_task  # the same, even with a value or a message: a full store's backlog has to drain
     cdef public bint is_write  # whether a change of entries postpones expiry; one of the value, or a message, does
     cdef public int64_t incarnation  # the new one, if the changes erase the key
 
@@ -71,7 +72,9 @@ cdef class Changes:
 
     @property
     def is_deletion(self):
-        """Whether the changes remove data, and add nothing but the records of that."""
+        """Whether the changes remove data and add nothing but the records of that, or lead to a removal."""
+        if self.advances_task:
+            return True
         if self.fields.get("value") or self.messages:
             return False
         if self.may_use_reserve:

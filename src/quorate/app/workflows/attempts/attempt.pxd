@@ -11,7 +11,7 @@ cdef object current, time, STORED_BYTES_MAX
 cdef class Site:
     cdef readonly Engine engine
     cdef readonly StoredRun stored
-    cdef readonly object program, extensions, activation
+    cdef readonly object program, extensions, activation, value_max
 
 
 @cython.final
@@ -21,7 +21,7 @@ cdef class Attempt(AttemptResult):
     cdef public object task
     cdef readonly bint is_executing, is_stopped
     cdef Site _site
-    cdef object _id, _tickets, _trial, _acquired_pool, _observer_callbacks
+    cdef object _id, _permit, _tickets, _trial, _acquired_pool, _observer_callbacks
     cdef bint _is_abandoned, _is_interruptible, _has_timed_out
 
     cdef _succeed(self, bytes value)

@@ -17,7 +17,7 @@ import msgspec
 
 from quorate.app.core._core import MESSAGE_SECONDS, Step, StepContext
 from quorate.app.core.records.failures import ENCODING_ERRORS
-from quorate.app.core.records.runs import BLOCKED, AttemptFailure, Error, JournalEntry
+from quorate.app.core.records.runs import BLOCKED, Error, JournalEntry, RunRecord
 from quorate.app.core.records.wire import STEP, Call, Extra
 from quorate.app.core.variables import current_headers
 from quorate.app.delivery.outbox import RETRY
@@ -27,29 +27,26 @@ from quorate.app.limits.client import Ticket
 from quorate.app.model.context import current
 from quorate.app.model.extensions import Finish, Proceed
 from quorate.app.model.functions import resolve
-from quorate.app.model.retry import GiveUp, Retry, RetryAfter, backoff
+from quorate.app.model.retry import GiveUp, Retry, RetryAfter, draw_jitter
 from quorate.app.placement.signals import refused_signal
 from quorate.app.runtime.activation import Activation
 from quorate.app.state.runs import HOLD_SECONDS, caller_of
 from quorate.app.values.exceptions import free_locals, is_from_stop_signal
+from quorate.app.workflows.attempts.admission import AttemptPermit
 from quorate.app.workflows.attempts.emitter import Emitter
 from quorate.app.workflows.attempts.engine import Engine
 from quorate.app.workflows.attempts.transaction import Obstacle, StepMistake, StepTransaction
-from quorate.app.workflows.journal.commit import RunCommit
 from quorate.app.workflows.journal.earlier import add_earlier_outcome
 from quorate.app.workflows.journal.records import compute_step_id, shorten
 from quorate.app.workflows.journal.stored import StoredRun
 from quorate.app.workflows.machine.events import AttemptResult
+from quorate.app.workflows.machine.steps import FailedAttempt, count_failure, retry_prevented
 from quorate.app.workflows.replay.program import STORED_BYTES_MAX, Program
 from quorate.app.workflows.replay.replay import Fault, describe_different_arguments, is_workflow
 from quorate.errors import CallFailed, InvalidArgument, QuorateError, Unreachable
 
 __all__ = ["Attempt", "Site"]
 
-FAILURES_KEPT_MAX: Final = 10
-"""How many of a step's most recent failures its journal entry lists."""
-PREVENTED_ATTEMPT_BACKOFF_SECONDS_MAX: Final = 10.0
-"""The longest pause before a retry, if something outside of the step's code has prevented the attempt."""
 BUSY_KEY_WAIT_SECONDS: Final = HOLD_SECONDS / 2
 """How long a call may wait in its receiver's queue while other calls to the same key run.
 
@@ -61,16 +58,30 @@ _UNSTORABLE_ERRORS: Final = (CallFailed, *ENCODING_ERRORS)
 
 
 class Site:
-    """A run as its attempts see it: the objects that they use, and two callbacks. ``RunningAttempts`` implements it."""
+    """A run as its attempts see it. ``running.py`` implements it for the run's owner, and for other workers.
 
-    __slots__ = ("activation", "engine", "extensions", "program", "stored")
+    In other workers, ``activation`` and ``stored`` are None. They execute only tasks, which need neither.
+    """
 
-    def __init__(self, engine: Engine, program: Program, activation: Activation, stored: StoredRun) -> None:
+    __slots__ = ("activation", "engine", "extensions", "program", "stored", "value_max")
+
+    def __init__(
+        self, engine: Engine, program: Program, activation: Activation, stored: StoredRun | None, value_max: int
+    ) -> None:
         self.engine = engine
         self.program = program
         self.extensions = program.extensions
         self.activation = activation
-        self.stored = stored
+        self.stored: StoredRun = stored  # type: ignore[assignment]
+        self.value_max = value_max
+
+    def prepare_trial(self, step_id: str, mark: TrialMark) -> Trial:
+        """Return the trial of an attempt that is watched for a crash."""
+        raise NotImplementedError
+
+    async def store_entry(self, attempt: Attempt) -> bool:
+        """Store the journal entry of a running attempt. Returns False if it is not its step's current attempt."""
+        raise NotImplementedError
 
     def on_end(self, attempt: Attempt) -> None:
         """Note that an attempt has ended."""
@@ -86,19 +97,19 @@ class Attempt(AttemptResult):
 
     ``entry`` is the step's journal entry, or None if it has none yet. ``is_inherited`` says that the step may have been
     running when a worker died. ``tickets`` hold the permits that the step needs for its ``limit=`` or ``concurrency=``.
-    They are released when the attempt ends.
+    A task has a ``permit`` of its queue too. All are released when the attempt ends.
     """
 
     __slots__ = (
-        "_acquired_pool", "_has_timed_out", "_id", "_is_abandoned", "_is_interruptible", "_observer_callbacks", "_site",
-        "_tickets", "_trial", "instance", "is_executing", "is_stopped", "step", "task",
+        "_acquired_pool", "_has_timed_out", "_id", "_is_abandoned", "_is_interruptible", "_observer_callbacks",
+        "_permit", "_site", "_tickets", "_trial", "instance", "is_executing", "is_stopped", "step", "task",
     )  # fmt: skip
 
     def __init__(
-        self, site: Site, instance: Any, step: Step, entry: JournalEntry | None, is_inherited: bool,
-        tickets: Sequence[Ticket],
+        self, site: Site, record: RunRecord, instance: Any, step: Step, entry: JournalEntry | None, is_inherited: bool,
+        tickets: Sequence[Ticket], permit: AttemptPermit | None,
     ) -> None:  # fmt: skip
-        record, now = site.stored.record, site.engine.now()
+        now = site.engine.now()
         arguments = step.arguments if len(step.arguments) <= STORED_BYTES_MAX else b""
         if entry is None:
             digest = b"" if step.scalars is not None and arguments else step.digest  # see add_digest()
@@ -122,6 +133,7 @@ class Attempt(AttemptResult):
         """The run that this attempt belongs to, with its engine, program and stored state."""
         self._id = (record.incarnation, step.key, entry.generation)
         self._tickets = tickets
+        self._permit = permit
         # Whether the run no longer awaits the step. This is a copy, because ``step.is_abandoned`` is also set when the
         # run is removed from memory, which must not affect this attempt.
         self._is_abandoned = step.is_abandoned
@@ -150,6 +162,11 @@ class Attempt(AttemptResult):
     def step_id(self) -> str:
         """What ``q.step_id()`` returns in this attempt."""
         return compute_step_id(*self._id)
+
+    @property
+    def warning(self) -> str:
+        """Describes a thread of this run that is still running past its time limit, or is empty."""
+        return self._site.engine.runtime.threads.describe_overdue(f"{self._site.program.name} {self.instance.id!r}")
 
     def add_digest(self) -> None:
         """Add the digest of the step's arguments to the journal entry.
@@ -192,6 +209,8 @@ class Attempt(AttemptResult):
                 try:
                     if step.kind != "step":
                         await self._run_call()
+                    elif self._permit is not None and not self._permit.is_valid:
+                        pass  # the task returns to the backlog
                     elif not (self._needs_crash_trial() or step.method.uses_thread) or await self._wait_for_start():
                         context = self._open_context()
                         try:
@@ -220,13 +239,15 @@ class Attempt(AttemptResult):
                 # The attempt has not crashed the worker. Clear the journal entry's crash mark, which would make the
                 # next owner suspect this step; see _needs_crash_trial().
                 self.end_crash_trial()
-                if not self.has_result and site.stored.record.ended is None:
+                if not self.has_result:
                     await self._store_crash_mark()
         except QuorateError as error:
             site.on_error(self, error)
         finally:
             for ticket in self._tickets:
                 ticket.release()
+            if self._permit is not None:
+                self._permit.release()
             site.on_end(self)
 
     async def _finish_failed_attempt(self) -> None:
@@ -267,80 +288,38 @@ class Attempt(AttemptResult):
     # Results
 
     def _succeed(self, value: bytes) -> None:
-        if len(value) > self._site.stored.value_max:
+        if len(value) > self._site.value_max:
             self._make_stuck(self._describe_too_large(value))
         else:
             self.entry.value, self.entry.error, self.entry.until = value, None, None
 
     def _describe_too_large(self, value: bytes) -> str:
         return (
-            f"the result of {self.step.name} has {len(value):,} bytes, and at most {self._site.stored.value_max:,} "
+            f"the result of {self.step.name} has {len(value):,} bytes, and at most {self._site.value_max:,} "
             "fit: store the data elsewhere, and return a reference to it"
         )
 
     def _make_stuck(self, reason: str, line: str = "") -> None:
         self.fault = Fault(reason, line or self.step.line)
 
-    def _record_failure(self, text: str) -> float:
-        """Add a failure to the list in the journal entry, and return the current time."""
-        entry, now = self.entry, self._site.engine.now()
-        entry.failures = (
-            *entry.failures[1 - FAILURES_KEPT_MAX :],
-            AttemptFailure(entry.started, now, shorten(text)[:500]),
-        )
-        return now
-
     def _record_prevented_attempt(self, error: QuorateError | Obstacle) -> None:
-        """Schedule a retry after an error that the step's code did not cause. It does not count as a failed attempt."""
-        self.entry.prevented += 1
-        pause = backoff(self.entry.prevented, 1.0, PREVENTED_ATTEMPT_BACKOFF_SECONDS_MAX)
-        if self._site.engine.probe is not None and self.entry.prevented == 1:
+        engine = self._site.engine
+        text = f"{BLOCKED}{error}" if isinstance(error, Obstacle) else f"prevented: {error}"
+        retry_prevented(self.entry, text, engine.now())
+        if engine.probe is not None and self.entry.prevented == 1:
             # A test is injecting faults. Retry at once: the test does not know of the pause, so it would never advance
             # its manual clock to the time of the retry.
-            pause = 0.0
-        text = f"{BLOCKED}{error}" if isinstance(error, Obstacle) else f"prevented: {error}"
-        self.entry.until = self._record_failure(text) + pause
+            self.entry.until = engine.now()
 
-    def _fail(self, failure: CallFailed, policy: Retry, *, is_last: bool = False, is_declared: bool = False) -> None:
-        """Count a failed attempt. Then schedule a retry, end the step with an error, or make the run stuck.
-
-        ``is_last`` forbids a retry. ``is_declared`` says that the app has declared the exception's class, as with
-        ``@app.error``. A declared exception is not retried, but stored as the step's outcome.
-        """
-        step, entry, clock = self.step, self.entry, self._site.engine.clock
-        name, text = failure.original.type, shorten(failure.original.text)
-        is_declared = is_declared or bool(failure._declared)
-        if is_declared and not step.is_compensation and not 0 < len(failure._declared) <= self._site.stored.value_max:
-            # Do not retry: another attempt would repeat the step's effects, and raise the same error.
-            self._make_stuck(
-                f"{step.name} raised {name}, which cannot be stored because its arguments or attributes are too large "
-                "or cannot be encoded: correct them, and resume the run"
-            )
-            return
-        entry.attempts += 1
-        if (is_declared or is_last) and step.is_compensation:
-            # Set ``until``, so that the entry is stored although the step has no outcome. The stored entry tells a
-            # later resume() that a compensation has run.
-            entry.until = clock.now()
-            self._make_stuck(
-                f"the compensation {step.name} raised {name}: {text}; remove the cause, and resume the run"
-            )
-            return
-        if is_declared:
-            entry.error = Error("declared", f"{name}: {text}", name, text, failure._declared)
-            return
-        now = self._record_failure(f"{name}: {text}")
-        if step.is_compensation:
-            policy = Retry(attempts=None, pause=policy.pause or 1.0, pause_max=policy.pause_max or 60.0)
-        if not is_last and (policy.attempts is None or entry.attempts < policy.attempts):
-            entry.until = now + policy.pause_after(entry.attempts, clock)
-            return
-        message = f"{step.name} failed after {entry.attempts} attempt{'s' * (entry.attempts > 1)}: {name}: {text}"
-        if step.kind == "step" and step.policy.on_exhausted == "stuck" and not self._is_abandoned:
-            entry.attempts, entry.until = 0, now
-            self._make_stuck(f"{message}; remove the cause, and resume the run")
-        else:
-            entry.error = Error("StepFailed", message, name, text)
+    def _fail(self, error: CallFailed, policy: Retry, *, is_last: bool = False, is_declared: bool = False) -> None:
+        """Count a failed attempt. ``is_declared`` says that the app has declared the exception's class."""
+        step, site, declared = self.step, self._site, None
+        if is_declared or error._declared:
+            declared = error._declared if len(error._declared) <= site.value_max else b""
+        failure = FailedAttempt(error.original.type, shorten(error.original.text), site.engine.now(), is_last, declared)
+        may_fail = step.kind != "step" or step.policy.on_exhausted == "fail" or self._is_abandoned
+        if reason := count_failure(self.entry, failure, policy, draw_jitter(site.engine.clock), may_fail=may_fail):
+            self._make_stuck(reason)
 
     # Steps
 
@@ -367,7 +346,7 @@ class Attempt(AttemptResult):
         if site.engine.is_stopping or (self._needs_crash_trial() and not await self._begin_crash_trial()):
             return False
         self.entry.started = site.engine.now()
-        return True
+        return self._permit is None or self._permit.is_valid
 
     def _set_crash_mark(self, mark: TrialMark) -> None:
         """Copy ``mark`` to the journal entry. ``level`` counts the workers in a row that died running the step."""
@@ -378,7 +357,7 @@ class Attempt(AttemptResult):
         """Record this attempt in the journal, as evidence in case it kills the worker. Return whether it may run."""
         site, entry = self._site, self.entry
         mark = TrialMark(entry.epoch, entry.is_alone, entry.level, entry.rounds, entry.cause)
-        trial = site.engine.poison.prepare(site.stored.state.key.slot, self.step_id, mark)
+        trial = site.prepare_trial(self.step_id, mark)
         if trial.verdict_at is not None and trial.verdict_at > site.engine.now():
             entry.until = trial.verdict_at
             return False
@@ -413,7 +392,7 @@ class Attempt(AttemptResult):
         self.add_digest()
         if self._trial is not None:
             self._set_crash_mark(self._trial.mark)
-        await self._site.stored.write(RunCommit(entries=[(self.key, self.entry, False)]))
+        await self._site.store_entry(self)
 
     async def _store_end_of_suspicion(self) -> None:
         """Store that the step is no longer suspected of crashing workers, because it has run safely for a while."""
@@ -516,7 +495,7 @@ class Attempt(AttemptResult):
         site, step = self._site, self.step
         program, extensions = site.program, site.extensions
         proceed: Proceed = functools.partial(step.method.start_encoded, self.instance, step.arguments)
-        if site.engine.probe is not None:
+        if site.engine.probe is not None and site.activation is not None:
             proceed = functools.partial(site.engine.probe.around, site.activation, step, proceed)
         if context.transaction is not None:
             context.transaction.tickets = self._tickets
@@ -525,7 +504,7 @@ class Attempt(AttemptResult):
             # emitter may delay the step's code, so call ticket.start() in the innermost wrapper.
             proceed = functools.partial(self._report_start_and_proceed, proceed)
         if program.outputs:
-            emitter = Emitter(site.engine, site.stored, step, context, lambda: self.is_stopped)
+            emitter = Emitter(site.engine, site.stored, self.instance.id, step, context, lambda: self.is_stopped)
             proceed = functools.partial(emitter.run, proceed)
         if (call := extensions.describe("step", program.name, self.instance.id, step.name, step.headers)) is None:
             return proceed()
@@ -540,7 +519,7 @@ class Attempt(AttemptResult):
     def _time_out(self) -> None:
         site, self._has_timed_out = self._site, True
         reason = f"it ran past its limit of {self.step.policy.timeout:g} s at {self.step.line}"
-        definition, shown = site.program.cls.__quorate__, site.stored.state.key.shown
+        definition, shown = site.program.cls.__quorate__, f"{site.program.name} {self.instance.id!r}"
         site.engine.environment.problems.count("interrupted", definition, shown, self.step.name, reason)
         self.task.cancel()
 
@@ -555,7 +534,7 @@ class Attempt(AttemptResult):
             raise StepMistake(
                 f"the result of {method.shown} cannot be stored: {problem}; correct it or its annotation"
             ) from None
-        if len(value) > self._site.stored.value_max:
+        if len(value) > self._site.value_max:
             raise StepMistake(self._describe_too_large(value))
         return value
 

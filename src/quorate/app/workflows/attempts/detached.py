@@ -1,6 +1,6 @@
-"""The attempts that continue in this worker after their runs have moved to other workers.
+"""The attempts in this worker whose runs other workers own: the runs have moved, or are tasks from a queue.
 
-``handover.py`` has the code with which a run's new owner fetches the result of such an attempt.
+``handover.py`` has the code with which a run's owner fetches the result of such an attempt.
 """
 
 from __future__ import annotations
@@ -45,23 +45,30 @@ class Collected(msgspec.Struct):
     entry: JournalEntry | None = None
     fault: tuple[str, str] | None = None
     """If the attempt makes the run stuck, the reason and the line of code."""
+    warning: str = ""
+    """For the status of the run: describes a thread that still runs after its time limit."""
 
 
 class LocalAttempt(Protocol):
     """The parts of :class:`Attempt` that this worker still uses after the attempt's run has moved away."""
 
     task: asyncio.Task[None]
-    entry: JournalEntry
-    fault: Fault | None
-    has_result: bool
 
+    @property
+    def entry(self) -> JournalEntry | None: ...
+    @property
+    def fault(self) -> Fault | None: ...
+    @property
+    def warning(self) -> str: ...
+    @property
+    def has_result(self) -> bool: ...
     def abandon(self) -> None: ...
     def stop(self) -> None: ...
 
 
 @final
 class DetachedAttempts:
-    """The attempts that continue in this worker after their runs have moved. Each is found by a random token.
+    """The attempts in this worker whose runs are elsewhere. Each is found by a random token.
 
     An attempt is kept until the new owner has stored its result, so the result is not lost if the run moves again.
     """
@@ -90,7 +97,7 @@ class DetachedAttempts:
             attempt.abandon()
         await asyncio.wait([attempt.task], timeout=max(until - time.monotonic(), 0.0))
         if not attempt.task.done():
-            return Collected(is_running=True)
+            return Collected(is_running=True, warning=attempt.warning)
         fault = None if attempt.fault is None else (attempt.fault.reason, attempt.fault.line)
         return Collected(False, attempt.entry if attempt.has_result else None, fault)
 

@@ -1,4 +1,4 @@
-"""Stores the output items that one attempt at a step emits. If the run has moved, they go to its new owner."""
+"""Stores the output items that one attempt at a step emits. If the run is elsewhere, they go to its owner."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Any, Final, final
 
 from quorate.app.core.entropy import random_id
 from quorate.app.workflows.attempts.engine import Engine
-from quorate.app.workflows.journal.output_log import BATCH_BYTES, TOO_MANY_ITEMS, OutputLog, take_batch
+from quorate.app.workflows.journal.output_log import BATCH_BYTES, TOO_MANY_ITEMS, take_batch
 from quorate.app.workflows.journal.stored import StoredRun
 from quorate.app.workflows.replay.program import StepContext
 from quorate.app.workflows.replay.steps import Step
@@ -26,14 +26,16 @@ RETRY_SECONDS: Final = 0.1
 class Emitter:
     """Stores the output items of one attempt.
 
-    One batch is in flight at a time, and items that arrive meanwhile form the next batch.
+    One batch is in flight at a time, and items that arrive meanwhile form the next batch. ``stored`` is None for
+    a task that this worker has taken from another owner.
     """
 
     def __init__(
-        self, engine: Engine, stored: StoredRun, step: Step, context: StepContext, is_stopped: Callable[[], bool]
-    ) -> None:
-        assert stored.outputs is not None, "the workflow has outputs"
-        self._output_log: OutputLog = stored.outputs
+        self, engine: Engine, stored: StoredRun | None, run_id: str, step: Step, context: StepContext,
+        is_stopped: Callable[[], bool],
+    ) -> None:  # fmt: skip
+        self._output_log = None if stored is None else stored.outputs
+        self._run_key = run_id.encode()
         self._engine = engine
         self._stored = stored
         self._step = step
@@ -47,8 +49,8 @@ class Emitter:
 
     async def run(self, proceed: Callable[[], Awaitable[Any]]) -> Any:
         """Run the step's code, wait until its items are durable, and then return its result or raise its error."""
-        log, key = self._output_log, self._step.key
-        self._context.emit, log.attempts[key] = self._emit, self._attempt_id
+        attempts, key = {} if self._output_log is None else self._output_log.attempts, self._step.key
+        self._context.emit, attempts[key] = self._emit, self._attempt_id
         try:
             if self._context.transaction is None:
                 await self.retract()
@@ -63,13 +65,13 @@ class Emitter:
                 await self.flush()
             finally:
                 self._pending.clear()
-                if log.attempts.get(key) == self._attempt_id:
-                    del log.attempts[key]
+                if attempts.get(key) == self._attempt_id:
+                    del attempts[key]
 
     async def retract(self) -> None:
         """Withdraw the output items that the step has emitted so far, because its code is about to start over."""
         await self.flush()
-        if self._output_log.has_items_of(key := self._step.key):
+        if self._output_log is not None and self._output_log.has_items_of(key := self._step.key):
             # Write in a separate asyncio task, because an interrupted write would force the worker to reload the run.
             # Do not use asyncio.shield(): if this attempt is interrupted and the write then fails, shield() would log
             # that error, although it no longer matters.
@@ -103,7 +105,7 @@ class Emitter:
             self._sending_task = self._engine.environment.tasks.start(self._send_all())
 
     async def _send_all(self) -> None:
-        while self._pending and not self._is_stopped() and self._stored.record.ended is None:
+        while self._pending and not self._is_stopped() and (self._stored is None or self._stored.record.ended is None):
             items = take_batch(self._pending)
             try:
                 has_room = await self._send(items)
@@ -124,9 +126,10 @@ class Emitter:
 
     async def _send(self, items: list[tuple[str, bytes]]) -> bool:
         """Store a batch, directly or through the run's current owner. Return False if the run has too many items."""
-        state, arguments = self._stored.state, (self._step.key, self._attempt_id, self._sent_count, items)
-        if state.refusal is None:
-            return await self._output_log.append(*arguments)
-        address = state.key.address
-        run = self._engine.caller.reference(state.definition, address.key, address.slot, SEND_TIMEOUT_SECONDS)
-        return bool(await run.add_items(self._stored.record.incarnation, *arguments))
+        stored, arguments = self._stored, (self._step.key, self._attempt_id, self._sent_count, items)
+        if stored is not None and stored.outputs is not None and stored.state.refusal is None:
+            return await stored.outputs.append(*arguments)
+        definition, key = self._engine.definitions[self._context.program.name], self._run_key
+        run = self._engine.caller.reference(definition, key, definition.slot_of(key), SEND_TIMEOUT_SECONDS)
+        incarnation, _, _ = self._context.step
+        return bool(await run.add_items(incarnation, *arguments))

@@ -20,16 +20,16 @@ from quorate.app.model.clock import Clock
 from quorate.app.model.definition import Definition
 from quorate.app.model.resources import Resources
 from quorate.app.model.threads import StepThreads
-from quorate.app.placement.table import RUNS_FORMAT
+from quorate.app.placement.table import QUEUES_FORMAT, RUNS_FORMAT
 from quorate.app.placement.watcher import TableWatcher
 from quorate.app.runtime.host import Host
+from quorate.app.workflows.attempts.admission import PermitSource
 from quorate.app.workflows.attempts.detached import DetachedAttempts, LocalAttempt
 from quorate.app.workflows.attempts.failing import Failures
 from quorate.app.workflows.attempts.permits import Parking
 from quorate.app.workflows.attempts.transaction import Marks
 from quorate.app.workflows.journal.reading import ReadingBudget
 from quorate.app.workflows.journal.retention import Retention
-from quorate.app.workflows.processes import Processes
 from quorate.app.workflows.replay.program import Program
 from quorate.app.workflows.replay.replay import Replay, runtime_for_runs
 from quorate.app.workflows.replay.trial import TrialReplay
@@ -51,6 +51,13 @@ class BusyRun(Protocol):
 
     @property
     def has_attempts(self) -> bool: ...
+
+
+class StepPool(Protocol):
+    """Threads or child processes. An attempt reserves one before its timeout begins."""
+
+    async def acquire(self, step: str) -> None: ...
+    def release(self) -> None: ...
 
 
 def programs_of(definitions: Mapping[str, Definition]) -> list[Program]:
@@ -109,17 +116,20 @@ class Engine:
         """Whether a stopping worker waits for its attempts. A test may clear it."""
         self.parking: Final = Parking(host, dispatcher, limit_clients)
         """Requests permits for steps, and keeps the requests of runs that are unloaded while their steps wait."""
-        self.step_pools: Final[dict[Program, StepThreads | Processes]] = {
+        self.step_pools: Final[dict[Program, StepPool]] = {
             program: StepThreads(self.runtime.threads, program.name) for program in programs
         }
         """For each workflow, the threads that run its plain ``def`` steps, or its child processes (``process=True``).
         """
+        self.queues: PermitSource | None = None
+        """Set if the app has tasks, and its store can keep their backlog."""
+        self._last_ticket = 0
         self.step_failures = {program: Failures() for program in programs}
         self.run_failures = {program: Failures() for program in programs}
         self.definitions: Final = host.definitions
         self._is_alive = host.is_alive
-        self._worker_name = worker_name
-        self._formats = host.storage.formats
+        self.worker_name = worker_name
+        self.formats = host.storage.formats
         self._runs_to_advance: list[BusyRun] = []
         self._task_context = host.environment.tasks.new_context()
         dispatcher.scheduler.register(self.retention)
@@ -129,12 +139,22 @@ class Engine:
     @property
     def is_finalized(self) -> bool:
         """Whether the app has ruled out a return to Quorate 0.3, so that runs may store data that 0.3 cannot read."""
-        return self._formats.is_finalized
+        return self.formats.is_finalized
 
     @property
     def format(self) -> int:
         """The format for which the app is finalized, or 0. Runs must not store anything that needs a later one."""
-        return self._formats.format
+        return self.formats.format
+
+    @property
+    def has_queues(self) -> bool:
+        """Whether tasks wait in the backlog."""
+        return self.queues is not None and self.formats.format >= QUEUES_FORMAT
+
+    def new_ticket(self) -> int:
+        """Return a rising number. It follows the system's clock, so it orders tasks while a test's clock stands."""
+        self._last_ticket = max(self._last_ticket + 1, int(time.time() * 1e6))
+        return self._last_ticket
 
     def now(self) -> float:
         """Return the time of ``clock``. Every event needs it, so the system clock is read directly, which is faster."""
@@ -182,11 +202,11 @@ class Engine:
     def can_hand_over(self) -> bool:
         """Whether an attempt may continue here after its run moves. Every worker must be able to fetch its result."""
         workers = self.table.workers
-        return self._worker_name() in workers and all(worker.format >= RUNS_FORMAT for worker in workers.values())
+        return self.worker_name() in workers and all(worker.format >= RUNS_FORMAT for worker in workers.values())
 
     def detach(self, attempt: LocalAttempt) -> AttemptToken:
         """Let an attempt continue here while its run moves. Return the token with which the next owner finds it."""
-        worker = self.table.workers[self._worker_name()]
+        worker = self.table.workers[self.worker_name()]
         return AttemptToken(worker.name, worker.session, self.detached.add(attempt))
 
     def stop(self) -> None:
@@ -204,7 +224,7 @@ class Engine:
         """Wait until the running steps have ended and their results are stored, or until the deadline."""
         while self.waits_for_attempts and self._is_alive() and time.monotonic() < deadline:
             detached, has_peers = self.detached.attempts.values(), len(self.table.workers) > 1
-            # A detached attempt is one whose run has moved away. If there are other workers, wait until the run's new
+            # A detached attempt is one whose run is elsewhere. If there are other workers, wait until the run's
             # owner has fetched the result. If there are no other workers, wait only while the attempt runs, because a
             # worker may join meanwhile and fetch the result.
             must_wait = any(has_peers or not attempt.task.done() for attempt in detached)

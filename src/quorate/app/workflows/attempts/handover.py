@@ -1,10 +1,10 @@
-"""Lets a run's new owner get the result of an attempt that still runs in the worker of a former owner.
+"""Lets a run's owner get the result of an attempt that runs in another worker, the *runner*.
 
-Before the run moved, the former owner stored its own name, its session and a token in the step's journal entry. A later
-owner sends the token to the former owner to ask for the result, replaces the journal entry with the result, and then
-tells the former owner to forget the attempt. The token identifies one attempt, and is no longer in the journal
-afterward. So only that attempt's result is accepted, and only once. If the former owner's session has ended, the
-attempt counts as lost, and the step is repeated.
+The runner is a former owner of the run, or a worker that has taken a task from its queue. Its name, its session and a
+token are stored in the step's journal entry. The owner sends the token to the runner to ask for the result, replaces
+the journal entry with the result, and then tells the runner to forget the attempt. The token identifies one attempt,
+and is no longer in the journal afterward. So only that attempt's result is accepted, and only once. If the runner's
+session has ended, or if it does not know the token, the step is repeated.
 """
 
 from __future__ import annotations
@@ -45,14 +45,17 @@ class RemoteAttempt(AttemptResult):
         key: str,
         entry: JournalEntry,
         on_end: Callable[[RemoteAttempt], None],
+        epoch: int,
         *,
         is_abandoned: bool,
     ) -> None:
-        assert entry.runner is not None, "the former owner has stored a token"
+        assert entry.runner is not None, "a token is stored"
         super().__init__(key, entry, has_result=False)
         self.is_stopped = False
+        self.warning = ""
         self._engine = engine
         self._on_end = on_end
+        self._epoch = epoch
         self._attempt_token = entry.runner
         self._is_abandoned = is_abandoned
         self._request_task: asyncio.Task[bytes] | None = None
@@ -83,7 +86,12 @@ class RemoteAttempt(AttemptResult):
         while not self.is_stopped:
             worker = self._engine.table.workers.get(self._attempt_token.worker)
             self.is_inherited = worker is None or worker.session != self._attempt_token.session
+            if self.is_inherited and self._engine.table.revision < self._epoch:
+                # This worker's table is older than its claim, so it may lack a runner that has just joined.
+                await self._engine.watcher.change(RETRY_SECONDS)
+                continue
             answer = Collected() if self.is_inherited else await self._request_result()
+            self.warning = answer.warning
             if not answer.is_running:
                 self.entry = answer.entry or msgspec.structs.replace(self.entry, runner=None)
                 self.has_result, self.fault = answer.entry is not None, answer.fault and Fault(*answer.fault)

@@ -12,6 +12,7 @@ cdef class RunningAttempts(Site):
     cdef public list ended, queued, granted
     cdef public bint have_permits_changed
     cdef list _dropped
+    cdef object _driver
 
-    cpdef start(self, Step step, instance, entry, bint is_inherited)
+    cpdef start(self, Step step, instance, entry, bint is_inherited, permit)
     cpdef release_permits_except(self, keys)

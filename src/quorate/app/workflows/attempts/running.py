@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Iterator, Sequence
-from typing import TypeAlias
+from collections.abc import Awaitable, Callable, Container, Iterator, Sequence
+from typing import Protocol, TypeAlias
 
 import msgspec
 
 from quorate.app.core._core import Step
 from quorate.app.core.records.runs import JournalEntry
+from quorate.app.delivery.poison import Trial, TrialMark
 from quorate.app.limits.client import Ticket
 from quorate.app.runtime.activation import Activation
+from quorate.app.workflows.attempts.admission import AttemptPermit, Lease
 from quorate.app.workflows.attempts.attempt import Attempt, Site
 from quorate.app.workflows.attempts.engine import Engine
 from quorate.app.workflows.attempts.handover import RemoteAttempt
@@ -20,22 +22,61 @@ from quorate.app.workflows.machine.events import AttemptResult
 from quorate.app.workflows.replay.program import Program
 from quorate.errors import QuorateError
 
-__all__ = ["AnyAttempt", "RunningAttempts"]
+__all__ = ["AnyAttempt", "LeasedRun", "RunningAttempts"]
 
 AnyAttempt: TypeAlias = Attempt | RemoteAttempt
+
+
+class EntryWriter(Protocol):
+    """The part of :class:`Driver` through which attempts write to the journal."""
+
+    async def store_entry(self, attempt: AnyAttempt, entry: JournalEntry) -> bool: ...
+
+
+class LeasedRun(Site):
+    """A task that this worker has taken from another owner. ``send_entry`` has that owner store a journal entry.
+
+    ``epoch`` stands for this worker's session in crash marks.
+    """
+
+    def __init__(
+        self, engine: Engine, program: Program, lease: Lease, epoch: int,
+        send_entry: Callable[[JournalEntry], Awaitable[None]],
+    ) -> None:  # fmt: skip
+        Site.__init__(self, engine, program, None, None, lease.value_max)  # type: ignore[arg-type]
+        self._epoch, self._lost_at = epoch, lease.record.lost_at
+        self._send_entry = send_entry
+
+    def prepare_trial(self, step_id: str, mark: TrialMark) -> Trial:
+        """See :class:`Site`."""
+        return self.engine.poison.prepare_at(self._epoch, self._lost_at, step_id, mark)
+
+    async def store_entry(self, attempt: Attempt) -> bool:
+        """See :class:`Site`. If the attempt is not the current one, the owner refuses with an error."""
+        await self._send_entry(attempt.entry)
+        return True
+
+    def on_end(self, attempt: Attempt) -> None:
+        """Do nothing: the owner asks for the result."""
+
+    def on_error(self, attempt: Attempt, error: QuorateError) -> None:
+        """Do nothing: the owner deals with its own store."""
 
 
 class RunningAttempts(Site):
     """The attempts of one run. ``notify`` is called when ``ended``, ``queued``, ``granted`` or ``error`` changes."""
 
     __slots__ = (
-        "_dropped", "by_key", "ended", "error", "granted", "have_permits_changed", "notify", "permits", "queued",
+        "_driver", "_dropped", "by_key", "ended", "error", "granted", "have_permits_changed", "notify", "permits",
+        "queued",
     )  # fmt: skip
 
     def __init__(
-        self, engine: Engine, program: Program, activation: Activation, stored: StoredRun, notify: Callable[[], None]
-    ) -> None:
-        Site.__init__(self, engine, program, activation, stored)
+        self, engine: Engine, program: Program, activation: Activation, stored: StoredRun, notify: Callable[[], None],
+        driver: EntryWriter,
+    ) -> None:  # fmt: skip
+        Site.__init__(self, engine, program, activation, stored, stored.value_max)
+        self._driver = driver
         self.notify = notify
         self.by_key: dict[str, AnyAttempt] = {}
         """The current attempt of each step, by the step's key in the journal."""
@@ -55,13 +96,17 @@ class RunningAttempts(Site):
 
     # Starting
 
-    def start(self, step: Step, instance: object, entry: JournalEntry | None, is_inherited: bool) -> None:
+    def start(
+        self, step: Step, instance: object, entry: JournalEntry | None, is_inherited: bool, permit: AttemptPermit | None
+    ) -> None:
         """Run an attempt until it first waits, or queue its step for a permit.
 
         Call this outside of any asyncio task.
         """
         tickets: Sequence[Ticket] | None = ()
-        if step.kind == "step" and (step.policy.limit is not None or step.policy.concurrency):
+        if permit is not None:
+            tickets = permit.tickets
+        elif step.kind == "step" and (step.policy.limit is not None or step.policy.concurrency):
             permits = self.permits or self._adopt_permits()
             if is_inherited:
                 # Remember that the step may have been running when a worker died. The state machine forgets that if the
@@ -77,14 +122,25 @@ class RunningAttempts(Site):
                 return
             is_inherited = step.key in permits.inherited
             permits.inherited.discard(step.key)
-        attempt = Attempt(self, instance, step, entry, is_inherited, tickets or ())
+        attempt = Attempt(self, self.stored.record, instance, step, entry, is_inherited, tickets or (), permit)
         self.by_key[step.key] = attempt
         attempt.task = self.engine.start_eagerly(attempt.run())
 
     def await_remote_attempt(self, key: str, entry: JournalEntry, is_abandoned: bool) -> None:
         """Start to wait, in the background, for the result of an attempt that continues in another worker."""
-        attempt = self.by_key[key] = RemoteAttempt(self.engine, key, entry, self.on_end, is_abandoned=is_abandoned)
+        attempt = self.by_key[key] = RemoteAttempt(
+            self.engine, key, entry, self.on_end, self.activation.owned.epoch, is_abandoned=is_abandoned
+        )
         attempt.task = self.engine.environment.tasks.start(attempt.run())
+
+    def prepare_trial(self, step_id: str, mark: TrialMark) -> Trial:
+        """See :class:`Site`."""
+        slot = self.stored.state.key.slot
+        return self.engine.poison.prepare_at(slot.epoch, max(slot.since, self.stored.record.lost_at), step_id, mark)
+
+    async def store_entry(self, attempt: Attempt) -> bool:
+        """See :class:`Site`."""
+        return self.by_key.get(attempt.key) is attempt and await self._driver.store_entry(attempt, attempt.entry)
 
     def on_end(self, attempt: AttemptResult) -> None:
         """Note that an attempt has ended."""

@@ -26,7 +26,6 @@ from quorate.app.model.context import current
 from quorate.app.model.methods import call, without_parameters
 from quorate.app.model.retry import GiveUp, RetryAfter
 from quorate.app.placement.table import TASKS_FORMAT
-from quorate.app.workflows.journal.commit import RunCommit
 from quorate.errors import ConfigError, QuorateError
 
 __all__ = ["Marks", "Obstacle", "StepMark", "StepMistake", "StepTransaction", "in_transaction"]
@@ -83,6 +82,7 @@ class TransactionalAttempt(Protocol):
 
     entry: JournalEntry
     step: Step
+    instance: Any
 
     @property
     def is_interrupted(self) -> bool: ...
@@ -129,7 +129,7 @@ class StepTransaction:
 
     def __init__(self, site: Any, attempt: TransactionalAttempt, step_id: str) -> None:
         policy = attempt.step.policy
-        self.mark: Final = StepMark(step_id, site.program.name, site.activation.key, attempt.step.key)
+        self.mark: Final = StepMark(step_id, site.program.name, attempt.instance.id.encode(), attempt.step.key)
         self.isolation: Final[str | None] = policy.transaction.isolation
         self.seconds: Final[float] = policy.timeout
         """The step's timeout."""
@@ -178,22 +178,19 @@ class StepTransaction:
     async def _record_mark_in_journal(self) -> str:
         """Note in the step's journal entry that it has a row in ``quorate_marks``. Return "", or why that failed."""
         site, attempt = self._site, self._attempt
-        stored, commit = site.stored, RunCommit(entries=[(self.mark.key, attempt.entry, False)])
         try:
-            await stored.state.key.slot.storage.formats.require_format("transaction=", TASKS_FORMAT)
-            if not stored.can_write(commit):
-                await stored.prepare(commit)
+            await site.engine.formats.require_format("transaction=", TASKS_FORMAT)
         except QuorateError as error:
             return str(error)
-        if attempt.is_interrupted or site.by_key.get(self.mark.key) is not attempt:
-            return "the run has moved or stopped before the transaction could begin"
-        attempt.entry.mark, attempt.entry.digest = (self._database, self.mark.step), attempt.step.digest
-        try:
-            await stored.write(commit)
-        except QuorateError as error:
-            site.on_error(attempt, error)
-            return str(error)
-        return ""
+        if not attempt.is_interrupted:
+            attempt.entry.mark, attempt.entry.digest = (self._database, self.mark.step), attempt.step.digest
+            try:
+                if await site.store_entry(attempt):
+                    return ""
+            except QuorateError as error:
+                site.on_error(attempt, error)
+                return str(error)
+        return "the run has moved or stopped before the transaction could begin"
 
     def encode(self, result: Any) -> bytes:
         """Return the encoded result to store in the step's row in ``quorate_marks``.

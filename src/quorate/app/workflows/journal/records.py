@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 import msgspec
 
 from quorate.app.core.records.call_id import fingerprint
-from quorate.app.core.records.runs import Error, JournalEntry, RunRecord, Status
+from quorate.app.core.records.runs import Error, JournalEntry, RunRecord, Stage, Status
 from quorate.app.values.exceptions import Exceptions, members_of
 from quorate.errors import CallFailed, Canceled, InvalidArgument, StepFailed, WaitTimeout
 
@@ -231,6 +231,9 @@ class WorkflowStatus(msgspec.Struct, frozen=True):
 
     ``reason`` says why the run is stuck or has failed, and ``line`` is the source line where that happened. ``waits``
     names what a waiting run waits for. In a list of runs, ``steps`` is the number of steps when the run last waited.
+
+    ``stage`` says where a queued or running task is: "delayed", "waiting", "executing" or "retrying". It is None for
+    any other run.
     """
 
     workflow: str
@@ -245,6 +248,7 @@ class WorkflowStatus(msgspec.Struct, frozen=True):
     line: str = ""
     group: str | None = None
     priority: int = 0
+    stage: Stage | None = None
 
     def __post_init__(self) -> None:
         if self.status == "running" and self.waits[:1] and self.waits[0].startswith(_QUEUED_PREFIXES):
@@ -274,7 +278,7 @@ class WorkflowStatus(msgspec.Struct, frozen=True):
         return cls(
             workflow, id, record.status, to_datetime(record.started), ended, record.steps,
             bool(record.cancel) and ended is None, waits, record.reason, record.line, record.group or None,
-            record.priority,
+            record.priority, record.stage if record.status == "running" else None,
         )  # fmt: skip
 
 

@@ -14,6 +14,7 @@ from quorate.app.model.clock import Clock
 from quorate.app.state.store import Entry
 from quorate.app.state.view import StateView
 from quorate.app.workflows.journal import short_journal
+from quorate.app.workflows.journal.backlog import rows_of
 from quorate.app.workflows.journal.commit import PARENTS, SIGNALS, ReadRows, RunCommit, WantedRows
 from quorate.app.workflows.journal.earlier import find_outcomes
 from quorate.app.workflows.journal.output_log import OutputLog
@@ -69,7 +70,9 @@ class StoredRun(BaseStoredRun):
         """Return an entry of the journal."""
         await self.state.prepare_read()
         entry = short_journal.unpack(self.state.head().journal, self.record).get(name)
-        return entry or await self.state.map(JOURNAL, JournalEntry).get(name)
+        if entry is None and has_journal_rows(self.state.head(), self.record):
+            return await self.state.map(JOURNAL, JournalEntry).get(name)
+        return entry
 
     async def outcome(self) -> JournalEntry:
         """Return the journal entry with the result or error of a run that has ended."""
@@ -140,11 +143,14 @@ class StoredRun(BaseStoredRun):
 
     def _build_changes(self, commit: RunCommit) -> Changes:
         changes = self.state.edit()
+        changes.advances_task = self.record is not None and self.record.stage is not None
         if commit.clears_journal:
             self._clear_journal(changes)
         for map in commit.cleared:
             self._clear_map(changes, map)
         if commit.record is not None:
+            if commit.record.ticket or (self.record is not None and self.record.ticket):
+                self._update_backlog(changes, rows_of(self.record), rows_of(commit.record))
             self.add_record(changes, commit.record)
         for name, replacement in commit.replaced:
             self._replace_entry(changes, name, replacement)
@@ -162,6 +168,11 @@ class StoredRun(BaseStoredRun):
             )
             self.state.add_message(changes, message)
         return changes
+
+    def _update_backlog(self, changes: Changes, old: tuple[bytes, ...], new: tuple[bytes, ...]) -> None:
+        for name in (*old, *new):
+            if (name in old) != (name in new):
+                changes.add(Entry("index", name, b"" if name in new else None))
 
     def _clear_journal(self, changes: Changes) -> None:
         head = self.state.key.latest

@@ -14,6 +14,6 @@ or failed run. It may remove outcomes from the journal, so that their steps run 
     advancing.py   what a run does next on its own, in each phase
     commits.py     the commits with which a run makes progress, waits, becomes stuck, restarts or ends
     repairing.py   the commits of a repair;  repair.py: which outcomes a repair removes
-    steps.py       the states of a step;  waits.py: the sleeps, signals and children that run() awaits
+    steps.py       the states and retries of a step;  waits.py: the sleeps, signals and children that run() awaits
     machine.py     step()
 """

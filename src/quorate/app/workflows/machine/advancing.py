@@ -8,7 +8,13 @@ from typing import Final
 from quorate.app.core.records.runs import JournalEntry
 from quorate.app.workflows.journal.kept import reuse
 from quorate.app.workflows.machine import repairing
-from quorate.app.workflows.machine.commits import is_cancel_due, must_leave_limit, set_position, store_results
+from quorate.app.workflows.machine.commits import (
+    find_unadmitted_step,
+    is_cancel_due,
+    must_leave_limit,
+    set_position,
+    store_results,
+)
 from quorate.app.workflows.machine.decision import DeliverReminder, Detach, StartAttempt, StoreItems, Warn
 from quorate.app.workflows.machine.run import ASK_FOR_TURN, RunState, phase_of
 from quorate.app.workflows.machine.steps import OpenStep, OpenSteps
@@ -109,6 +115,9 @@ def _run(run: RunState) -> None:
     else:
         if replay.changed or steps.paused:
             steps.find_due(replay, run.now, run.actions)
+        if run.is_task and steps.due and find_unadmitted_step(run) is not None:
+            run.wait_for(ASK_FOR_TURN)
+            return
         if steps.due and not run.surroundings.is_stopping:
             _start_attempts(run, replay)
         _store_or_wait(run, replay)
@@ -125,7 +134,7 @@ def _start_attempts(run: RunState, replay: Replay) -> None:
         open_step.state = "running"
         run.actions.append(StartAttempt(step, replay, open_step.entry, open_step.is_inherited))
     steps.running += len(steps.due)
-    steps.due = []
+    steps.due, run.has_permit = [], False
 
 
 def _reuse_outcome(run: RunState, open_step: OpenStep, step: Step) -> None:
@@ -168,9 +177,8 @@ def _may_deliver_early(run: RunState, open_step: OpenStep) -> bool:
     If ``run()`` then crashes the worker, the outcome is lost, and the next owner repeats the step with ``is_inherited``
     set. With that flag, the outcome is stored first. Otherwise every new owner would repeat the step and crash again.
     """
-    return not (
-        open_step.is_inherited or open_step.runner is not None or run.program.outputs or run.surroundings.replays_always
-    )
+    is_handed_over = open_step.runner is not None and not run.is_task
+    return not (open_step.is_inherited or is_handed_over or run.program.outputs or run.surroundings.replays_always)
 
 
 def _deliver_early(run: RunState, replay: Replay, open_step: OpenStep) -> None:

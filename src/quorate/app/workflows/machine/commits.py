@@ -15,7 +15,7 @@ from typing import Any, Final
 import msgspec
 
 from quorate.app.core._core import Ending
-from quorate.app.core.records.runs import END, INPUT, Error, JournalEntry
+from quorate.app.core.records.runs import END, INPUT, Error, JournalEntry, Stage
 from quorate.app.limits.records import PREFIX, join_run_name
 from quorate.app.placement.table import TASKS_FORMAT
 from quorate.app.workflows.journal.commit import DEADLINE, PARENTS, SIGNALS, START, Message, ReadRows, RunCommit
@@ -30,12 +30,16 @@ from quorate.app.workflows.replay.replay import Fault, Replay
 
 __all__ = [
     "become_stuck",
+    "begin_to_wait",
     "commit_turn",
     "drop_steps",
     "end",
     "enqueue",
+    "enter_backlog",
     "erasure_time",
+    "find_unadmitted_step",
     "is_cancel_due",
+    "leave_backlog",
     "leave_limit",
     "must_leave_limit",
     "must_queue",
@@ -210,6 +214,9 @@ def _store_progress(run: RunState, replay: Replay, queued: Sequence[JournalEntry
         if open_step.entry.ended is None:
             steps.pause(open_step, open_step.entry)
     steps.find_due(replay, run.now, run.actions)
+    if run.is_task and (unadmitted := find_unadmitted_step(run)) is not None:
+        _return_to_backlog(run, unadmitted)
+        return
     is_waiting = not (run.outcomes or steps.has_work())
     fields: dict[str, Any] = {
         "status": "running", "is_waiting": False, "waits": (), "timer": None,
@@ -279,6 +286,74 @@ def become_stuck(run: RunState, fault: Fault) -> None:
     ]
     run.phase, run.permits = "settling", ()
     run.unload()
+
+
+# The backlog of tasks
+
+
+def find_unadmitted_step(run: RunState) -> OpenStep | None:
+    """Return the step of a loaded task if its function has to run, but has no permit to do so here."""
+    surroundings, steps = run.surroundings, run.steps
+    if (run.has_permit and not surroundings.is_stopping) or not surroundings.has_queues:
+        return None
+    open_step = next(steps.in_state("due", "paused"), None)
+    if open_step is None or open_step.step is None or run.position or steps.reusable_outcomes:
+        return None
+    # The last attempt of a step that is given up only finds out whether a transaction has committed.
+    is_given_up = open_step.step.is_abandoned or (open_step.entry is not None and open_step.entry.error is not None)
+    return None if is_given_up else open_step
+
+
+def enter_backlog(run: RunState, stage: Stage, due: float) -> None:
+    """Put a run that is not loaded into the backlog. ``due`` is the time from which it may be attempted."""
+    run.phase = "delayed" if stage == "delayed" else "asleep"
+    run.change(
+        stage=stage, due=due, ticket=run.surroundings.new_ticket(), is_waiting=True, is_queued=stage == "delayed",
+        app_version=run.surroundings.app_version,
+    )  # fmt: skip
+    if stage == "waiting":
+        begin_to_wait(run)
+
+
+def begin_to_wait(run: RunState) -> None:
+    """Let a run in the backlog wait for a worker."""
+    program, limit = run.program, next(iter(run.program.step_limits.values()), None)
+    place = "its queue" if limit is None else f"the limit {limit.name}"
+    wait = JournalEntry("sleep", f"{program.task_step.name}: a place in {place}", run.record.due, program.first_line)
+    run.change(stage="waiting", is_queued=False, waits=(wait,))
+    run.phase = "asleep"
+
+
+def _return_to_backlog(run: RunState, open_step: OpenStep) -> None:
+    """Unload a task until its turn comes. The caller must have exclusive access to the run."""
+    record, entry = run.record, open_step.entry
+    commit = run.change(status="running", reason="", line="", timer=None, epoch=run.epoch, passed=0)
+    if open_step not in run.storing:  # no attempt has left a result
+        if open_step.is_inherited:
+            run.change(lost_at=run.now)
+        if entry is not None:
+            # This voids the attempt's token. A crash mark stays only if its worker may have died.
+            may_have_crashed = open_step.is_inherited and entry.epoch != run.epoch
+            unmarked = entry if may_have_crashed else msgspec.structs.replace(entry, epoch=0)
+            commit.entries.append((open_step.key, unmarked, False))
+    if record.deadline is not None:
+        commit.reminders += ((DEADLINE, None),)
+    # An attempt that was lost keeps its position in the queue.
+    due = max(record.due or record.begins or record.started, record.repairs[-1].at if record.repairs else 0.0)
+    if open_step.state == "paused":
+        enter_backlog(run, "retrying", entry.until or due)
+        run.change(waits=(entry.summary(),))
+    else:
+        enter_backlog(run, "waiting", (entry and entry.until) or due)
+    run.steps, run.permits, run.alarm = OpenSteps(), (), math.inf
+    run.unload()
+
+
+def leave_backlog(run: RunState, stage: Stage | None) -> None:
+    """Take a run out of the backlog. From now on, a reminder watches its deadline."""
+    commit = run.change(stage=stage, ticket=0, is_waiting=False, waits=(), epoch=run.epoch)
+    if run.record.deadline is not None and not run.record.cancel:
+        commit.reminders += ((DEADLINE, run.record.deadline),)
 
 
 # Restarting and ending
@@ -356,6 +431,7 @@ def end(
         status=status, ended=now, reason=reason if error is None else error.message[:500], line=line, waits=(),
         is_waiting=False, parents=parents_left, steps=run.position if run.replay is not None else record.steps,
         timer=now if parents_left else now + run.program.retention if record.version == 1 else None,
+        stage=None, ticket=0, due=0.0,
     )  # fmt: skip
     run.phase = "failed" if status == "failed" else "ended"
     run.alarm, run.permits, run.failing_steps = math.inf, (), NO_FAILING_STEPS

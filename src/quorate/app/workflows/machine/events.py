@@ -10,7 +10,7 @@ from collections.abc import Container, Sequence
 
 import msgspec
 
-from quorate.app.core.records.runs import JournalEntry
+from quorate.app.core.records.runs import AttemptToken, JournalEntry
 from quorate.app.workflows.journal.commit import ReadRows, RunCommit
 from quorate.app.workflows.journal.records import Parent, StartOptions
 from quorate.app.workflows.replay.replay import Fault, Replay
@@ -28,6 +28,7 @@ __all__ = [
     "DeadlinePassed",
     "DelayEnded",
     "Detached",
+    "EntryChanged",
     "Follow",
     "ItemsStored",
     "JournalRead",
@@ -40,8 +41,10 @@ __all__ = [
     "RunEvent",
     "SignalRequest",
     "Start",
+    "Take",
     "Terminate",
     "Tick",
+    "TimePassed",
     "Turn",
 ]  # fmt: skip
 
@@ -73,6 +76,23 @@ class Start(Request):
     headers: dict[str, str] | None
     options: StartOptions | None
     parent: Parent | None = None
+    has_permit: bool = False
+    """For a task: whether it may begin here at once."""
+
+
+class Take(Request):
+    """A worker has room for a waiting task. ``runner`` is its token, or None if it is the run's owner.
+
+    ``input`` and ``entry`` are the task's journal.
+    """
+
+    runner: AttemptToken | None
+    input: JournalEntry
+    entry: JournalEntry
+
+
+class TimePassed(Request):
+    """By the dispatcher's clock, the delay, the pause or the deadline of a task in the backlog has ended."""
 
 
 class SignalRequest(Request):
@@ -228,6 +248,13 @@ class AttemptResult:
         """If set, the reason why the run must become stuck."""
         self.is_inherited = is_inherited
         """Whether the step may have been running when a worker died."""
+
+
+class EntryChanged(RunEvent):
+    """An attempt has to store a mark in its journal entry before it goes on. Only the current attempt gets a commit."""
+
+    key: str
+    entry: JournalEntry
 
 
 class AttemptsEnded(RunEvent):

@@ -6,6 +6,7 @@ carries that commit or action, and is ignored unless the run still awaits it.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Final
 
 from quorate.app.core.records.runs import JournalEntry
@@ -32,6 +33,7 @@ from quorate.app.workflows.machine.events import (
     CloseOverdue,
     Committed,
     Detached,
+    EntryChanged,
     ItemsStored,
     JournalRead,
     Loaded,
@@ -132,7 +134,7 @@ def _act_on_commit(run: RunState, event: Committed) -> None:
         if open_step.entry.mark is not None and open_step.entry.position and open_step.entry.error is None:
             run.actions.append(RemoveStepRow(*open_step.entry.mark))
     if run.phase == "starting":
-        _begin_replay(run, outcomes[0][1])
+        _begin_replay(run, outcomes)
     elif replay is not None and replay.held is not None:
         # run() received the outcome before it was durable, and its log records have been held back since then.
         if replay.held:
@@ -147,14 +149,18 @@ def _act_on_commit(run: RunState, event: Committed) -> None:
     advance(run)
 
 
-def _begin_replay(run: RunState, input: JournalEntry) -> None:
-    """Execute ``run()`` from the top until it first waits. The journal holds only the input."""
+def _begin_replay(run: RunState, journal: Sequence[tuple[str, JournalEntry]]) -> None:
+    """Execute ``run()`` from the top until it first waits. The journal begins with the input, and has no outcome."""
     run.phase, run.position, run.loaded_position = "running", 0, 0
     if run.steps.by_key or run.steps.reusable_outcomes:
         run.steps = OpenSteps()
     replay = run.replay = run.new_replay()
     run.permits = replay.steps
-    replay.begin(input)
+    if len(journal) == 1:
+        replay.begin(journal[0][1])
+    else:  # a task has left the backlog
+        replay.begin_with(dict(journal))
+        _restore_steps(run, replay, dict(journal))
 
 
 @on(ItemsStored, *ACTIVE, *_INACTIVE_PHASES)
@@ -246,6 +252,14 @@ def _plan_repair(run: RunState, event: JournalRead) -> None:
 
 ignore(AttemptsEnded, *_INACTIVE_PHASES, "starting", "loading")  # in these phases, the run has dropped its attempts
 ignore(PermitsChanged, *_INACTIVE_PHASES, "starting", "loading")
+
+
+@on(EntryChanged, *ACTIVE, *_INACTIVE_PHASES)
+def _store_changed_entry(run: RunState, event: EntryChanged) -> None:
+    """Store the entry of a running attempt. The attempt awaits this commit, and the run does not."""
+    open_step = run.steps.by_key.get(event.key)
+    if open_step is not None and open_step.state in ("running", "stopping") and open_step.runner == event.entry.runner:
+        run.write().entries.append((event.key, event.entry, False))
 
 
 @on(AttemptsEnded, *_active_phases_except("starting", "loading"))

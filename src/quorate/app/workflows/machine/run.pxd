@@ -20,7 +20,7 @@ cdef class RunState:
     cdef public Holdings holdings
     cdef public tuple first_parent
     cdef public list storing, outcomes, actions
-    cdef public bint is_inherited, is_past_deadline
+    cdef public bint is_inherited, is_past_deadline, is_task, has_permit
     cdef public double rests_until, alarm, now
 
     cpdef write(self)  # without a type, because Cython makes invalid C of `run.write().rows += ...`

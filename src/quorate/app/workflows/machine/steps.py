@@ -22,14 +22,21 @@ from __future__ import annotations
 import heapq
 import math
 from collections.abc import Iterator
-from typing import Any, Literal, TypeAlias
+from typing import Any, Final, Literal, NamedTuple, TypeAlias
 
 from quorate.app.core._core import Step
-from quorate.app.core.records.runs import AttemptToken, JournalEntry
+from quorate.app.core.records.runs import AttemptFailure, AttemptToken, Error, JournalEntry
+from quorate.app.model.retry import Retry, backoff
+from quorate.app.workflows.journal.records import shorten
 from quorate.app.workflows.machine.decision import AbandonAttempt, Action, CollectAttempt, StopAttempt
 from quorate.app.workflows.replay.replay import Replay
 
-__all__ = ["OpenStep", "OpenSteps", "StepState"]
+__all__ = ["FailedAttempt", "OpenStep", "OpenSteps", "StepState", "count_failure", "retry_prevented"]
+
+FAILURES_KEPT_MAX: Final = 10
+"""How many of a step's most recent failures its journal entry lists."""
+PREVENTED_ATTEMPT_BACKOFF_SECONDS_MAX: Final = 10.0
+"""The longest pause before a retry, if something outside of the step's code has prevented the attempt."""
 
 StepState: TypeAlias = Literal["due", "queued", "running", "stopping", "finished", "storing", "paused"]
 
@@ -178,3 +185,64 @@ class OpenSteps:
         ):
             heapq.heappop(self._pauses)
         return self._pauses[0][0] if self._pauses else math.inf
+
+
+# What follows an attempt that has not returned: ``until`` is set for a retry, and ``error`` for the step's failure.
+
+
+class FailedAttempt(NamedTuple):
+    """The exception of an attempt, and when it was raised. ``is_last`` forbids a retry."""
+
+    type: str
+    text: str
+    at: float
+    is_last: bool = False
+    declared: bytes | None = None
+    """The stored form of an exception that the app has declared, or empty bytes if it cannot be stored."""
+
+
+def retry_prevented(entry: JournalEntry, text: str, now: float) -> None:
+    """Schedule a retry after an error that the step's code did not cause. It does not count as a failed attempt."""
+    entry.prevented += 1
+    _list_failure(entry, text, now)
+    entry.until = now + backoff(entry.prevented, 1.0, PREVENTED_ATTEMPT_BACKOFF_SECONDS_MAX)
+
+
+def count_failure(entry: JournalEntry, failure: FailedAttempt, policy: Retry, jitter: float, *, may_fail: bool) -> str:
+    """Count a failed attempt, and schedule a retry or end the step. Returns why the run is stuck, if it is.
+
+    Unless the step ``may_fail``, its last attempt makes the run stuck. A pause is multiplied by ``jitter``.
+    """
+    name, text, now, is_last, declared = failure
+    if declared == b"" and not entry.is_compensation:
+        # Do not retry: another attempt would repeat the step's effects, and raise the same error.
+        return (
+            f"{entry.name} raised {name}, which cannot be stored because its arguments or attributes are too large "
+            "or cannot be encoded: correct them, and resume the run"
+        )
+    entry.attempts += 1
+    if (declared is not None or is_last) and entry.is_compensation:
+        # Set ``until``, so that the entry is stored although the step has no outcome. The stored entry tells a later
+        # resume() that a compensation has run.
+        entry.until = now
+        return f"the compensation {entry.name} raised {name}: {text}; remove the cause, and resume the run"
+    if declared is not None:
+        entry.error = Error("declared", f"{name}: {text}", name, text, declared)
+        return ""
+    _list_failure(entry, f"{name}: {text}", now)
+    if entry.is_compensation:
+        policy = Retry(attempts=None, pause=policy.pause or 1.0, pause_max=policy.pause_max or 60.0)
+    if not is_last and (policy.attempts is None or entry.attempts < policy.attempts):
+        entry.until = now + jitter * backoff(entry.attempts, policy.pause, policy.pause_max)
+        return ""
+    message = f"{entry.name} failed after {entry.attempts} attempt{'s' * (entry.attempts > 1)}: {name}: {text}"
+    if may_fail:
+        entry.error = Error("StepFailed", message, name, text)
+        return ""
+    entry.attempts, entry.until = 0, now
+    return f"{message}; remove the cause, and resume the run"
+
+
+def _list_failure(entry: JournalEntry, text: str, now: float) -> None:
+    failure = AttemptFailure(entry.started, now, shorten(text)[:500])
+    entry.failures = (*entry.failures[1 - FAILURES_KEPT_MAX :], failure)

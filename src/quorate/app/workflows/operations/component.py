@@ -25,7 +25,9 @@ from quorate.app.runtime.activation import Activation
 from quorate.app.runtime.incoming import Incoming
 from quorate.app.runtime.invocation import Invocation, Refused
 from quorate.app.values import marks
+from quorate.app.workflows.attempts.admission import AttemptPermit
 from quorate.app.workflows.attempts.engine import Engine
+from quorate.app.workflows.attempts.handover import RemoteAttempt
 from quorate.app.workflows.journal.commit import DEADLINE, NO_ROWS, START
 from quorate.app.workflows.journal.kept import KEPT
 from quorate.app.workflows.journal.output_log import OutputPage
@@ -182,8 +184,16 @@ class Runs(Component[str]):
             headers = program.extensions.outgoing_headers()
             if options is not None and options.since is not None:
                 options = options.counted_from(self.engine.clock.now())
-            await driver.request(events.Start(data, digest, shape, headers, options, parent))
+            permit = None if program.queued is None else self._admit_new_task(options)
+            await driver.request(events.Start(data, digest, shape, headers, options, parent, bool(permit)), permit)
         return True
+
+    def _admit_new_task(self, options: StartOptions | None) -> AttemptPermit | None:
+        """Return a permit if a new task can begin here at once, which saves its way through the backlog."""
+        queues, is_due = self.engine.queues, options is None or not (options.after or options.deadline == 0)
+        if queues is None or not (is_due and self.engine.has_queues):
+            return None
+        return queues.admit_new(self.__quorate_program__.name)
 
     async def _input_difference(self, input: Any) -> str | None:
         """Return how ``input`` differs from the input with which the run was first started, or None if they match."""
@@ -202,7 +212,7 @@ class Runs(Component[str]):
             return
         if driver.stored.record.ended is not None:
             HeldAnswer(invocation, self._activation, await driver.stored.outcome())
-        elif driver.is_active or driver.run.phase == "queued":
+        elif driver.is_active or driver.run.phase == "queued" or driver.run.record.stage == "waiting":
             waiters = driver.waiters = driver.waiters or Waiters()
             waiters.hold(HeldAnswer(invocation, self._activation))
 
@@ -227,14 +237,19 @@ class Runs(Component[str]):
             return msgspec.structs.replace(status, reason=reason).for_any_caller()
         if record.ended:
             return status
-        return msgspec.structs.replace(
-            status, steps=self._driver.run.steps_done, reason=record.reason or self._describe_overdue_thread()
-        )
+        reason = record.reason or self._explain_wait(record) or self._describe_overdue_thread()
+        return msgspec.structs.replace(status, steps=self._driver.run.steps_done, reason=reason)
+
+    def _explain_wait(self, record: RunRecord) -> str:
+        """Return why no worker takes a waiting task even if it has room, or an empty string."""
+        queues = self.engine.queues
+        return queues.explain_wait(self.__quorate_program__.name) if queues and record.stage == "waiting" else ""
 
     def _describe_overdue_thread(self) -> str:
         """Describe a thread of this run that is still running past its time limit, or return an empty string."""
-        subject = f"{self.__quorate_program__.name} {self.key!r}"
-        return next((one.describe() for one in self.engine.runtime.threads.overdue() if one.subject == subject), "")
+        if isinstance(attempt := self._driver.attempt_at(self.__quorate_program__.task_key), RemoteAttempt):
+            return attempt.warning
+        return self.engine.runtime.threads.describe_overdue(f"{self.__quorate_program__.name} {self.key!r}")
 
     @stream
     async def result(self, seconds: float) -> AsyncIterator[JournalEntry]:
@@ -267,6 +282,8 @@ class Runs(Component[str]):
         description = "it is still queued" if record.is_queued else description
         if record.reason:
             return f"{description} at {record.line}: {record.reason}"
+        if reason := self._explain_wait(record):
+            return f"it waits, because {reason}"
         open_entries = [step.entry for step in self._driver.run.steps.by_key.values()]
         for entry in open_entries or (record.waits if record.is_waiting else ()):
             if entry is not None and entry.failures:
@@ -296,7 +313,7 @@ class Runs(Component[str]):
     async def add_items(
         self, incarnation: str, step: str, attempt: str, index: int, items: list[tuple[str, bytes]]
     ) -> bool:
-        """Store output items for a step's attempt that is still running in the run's previous worker.
+        """Store output items for a step's attempt that is running in another worker.
 
         Returns False if these items would exceed the maximum number of items per run.
         """

@@ -29,17 +29,18 @@ import msgspec
 
 from quorate.aio import Client
 from quorate.app.core._core import slot_of
-from quorate.app.core.records.runs import RunRecord
+from quorate.app.core.records.runs import BACKLOG, RunRecord
 from quorate.app.core.records.slots import SlotId
 from quorate.app.health.status import Forecast, StuckGroup
-from quorate.app.placement.table import Table
+from quorate.app.placement.table import QUEUES_FORMAT, Table
 from quorate.app.runtime.host import Host
 from quorate.app.runtime.slot import OwnedSlot
 from quorate.app.state.scan import scan_keys
-from quorate.app.state.store import Address
+from quorate.app.state.store import Address, IndexRange, IndexStore
 from quorate.app.stats.problems import first_line
 from quorate.app.workflows.attempts.engine import Engine
 from quorate.app.workflows.operations.checking import BATCH_RUNS, Checker, read_head
+from quorate.client.keys import prefix_end
 from quorate.errors import QuorateError, SessionLost
 
 __all__ = ["DeploymentCheck"]
@@ -214,7 +215,7 @@ class _WorkflowCheck:
             # Fence off the slot's former owner, so that its writes fail. Otherwise it could store a run as waiting
             # after the scan has passed that run.
             await owned.state.take()
-        scan = scan_keys(lambda start, limit: self._store.keys(self._name, start, limit), b"", PAGE_KEYS)
+        scan = scan_keys(self._read_keys, b"", PAGE_KEYS)
         batch_size = 1 if is_one_at_a_time else BATCH_RUNS
         async for keys in scan:
             addresses = filter(is_ours, map(self._address, keys))
@@ -233,6 +234,16 @@ class _WorkflowCheck:
         for slot_id, owned in slots.items():
             if self.pending.get(slot_id) is owned:
                 del self.pending[slot_id]
+
+    async def _read_keys(self, start: bytes, limit: int) -> list[bytes]:
+        """Return the next runs to check. Of a task's backlog, which can have any size, they are a sample."""
+        store, has_queues = self._store, self._host.storage.formats.format >= QUEUES_FORMAT
+        if not (self._checker.program.queued and has_queues and isinstance(store, IndexStore)):
+            return await store.keys(self._name, start, limit)
+        if start:
+            return []
+        matches, _ = await store.search(IndexRange(self._name, "", BACKLOG, prefix_end(BACKLOG)), limit, False)
+        return sorted({match.key for match in matches})
 
     def _add_finding(self, address: Address, line: str, reason: str) -> None:
         if all(line != known_line for known_line, _ in self._findings.values()):

@@ -24,11 +24,12 @@ from quorate.app.core.records.runs import INPUT, RUNNING, TIMER, JournalEntry
 from quorate.app.model.clock import Alarm
 from quorate.app.runtime.activation import Activation
 from quorate.app.runtime.invocation import Hold
-from quorate.app.workflows.attempts.attempt import Attempt
+from quorate.app.workflows.attempts.admission import AttemptPermit
 from quorate.app.workflows.attempts.engine import Engine
 from quorate.app.workflows.attempts.handover import forget_attempt
-from quorate.app.workflows.attempts.running import RunningAttempts
+from quorate.app.workflows.attempts.running import AnyAttempt, RunningAttempts
 from quorate.app.workflows.journal.commit import NO_ROWS, ReadRows, RunCommit
+from quorate.app.workflows.journal.records import compute_step_id
 from quorate.app.workflows.journal.stored import StoredRun
 from quorate.app.workflows.machine import decision as actions
 from quorate.app.workflows.machine import events
@@ -38,7 +39,7 @@ from quorate.app.workflows.machine.events import AttemptsEnded, Committed, RunEv
 from quorate.app.workflows.machine.machine import holdings_of, step, wanted_rows
 from quorate.app.workflows.machine.run import RunState
 from quorate.app.workflows.machine.waits import entry_of_wait
-from quorate.app.workflows.operations.answers import Waiters, deactivate_ended
+from quorate.app.workflows.operations.answers import HOLD_SECONDS, Waiters, deactivate_ended
 from quorate.app.workflows.replay.program import Program
 from quorate.app.workflows.replay.replay import Fault, Replay, Step
 from quorate.errors import Indeterminate, Moved, QuorateError
@@ -89,6 +90,7 @@ class Driver:
         "_holdings",
         "_is_closing",
         "_is_scheduled",
+        "_permit",
         "_request_commit",
         "_wants_turn",
         "run",
@@ -120,16 +122,24 @@ class Driver:
         self._activation_hold: Hold | None = None
         """Keeps the run's key in memory while the run is active."""
         self._attempts: RunningAttempts | None = None
+        self._permit: AttemptPermit | None = None
+        """The permit for a task's next attempt, from its request until that attempt starts."""
         self._alarm: Alarm | None = None
 
     # Requests
 
-    async def request(self, event: events.Request) -> None:
+    async def request(self, event: events.Request, permit: AttemptPermit | None = None) -> None:
         """Pass a request to the state machine, and add the resulting commit to the running call's transaction.
 
-        Raises if the machine refuses the request.
+        Raises if the machine refuses the request. The driver takes over ``permit``, and releases it if it is not used.
         """
-        decision = self._decide(event)
+        try:
+            decision = self._decide(event)
+            if permit is not None and self._permit is None:
+                self._permit, permit = permit, None
+        finally:
+            if permit is not None:
+                permit.release()
         self._perform(decision)
         if (commit := decision.commit) is not None:
             await self.stored.write(commit)
@@ -144,6 +154,21 @@ class Driver:
                 except BaseException as error:
                     self._perform(self._decide(events.Abort(error, is_retried=True)))
                     raise
+
+    async def store_entry(self, attempt: AnyAttempt | None, entry: JournalEntry) -> bool:
+        """Store a new journal entry of a running attempt. Returns False if that is not its step's current attempt."""
+        if not self.stored.can_write(RunCommit()):
+            await self.stored.prepare(RunCommit())
+        if attempt is None or attempt is not self.attempt_at(attempt.key):
+            return False
+        if (commit := self._decide(events.EntryChanged(attempt.key, entry)).commit) is not None:
+            attempt.entry = entry
+            await self.stored.write(commit)
+        return commit is not None
+
+    def attempt_at(self, key: str) -> AnyAttempt | None:
+        """Return the attempt at a step that runs here, or for which this worker waits."""
+        return None if self._attempts is None else self._attempts.by_key.get(key)
 
     async def read_rows(self) -> ReadRows:
         """Read the rows that the state machine needs for its next decision. Requires exclusive access to the key."""
@@ -229,13 +254,16 @@ class Driver:
         holdings = decision.holds
         if holdings.is_active and self._attempts is None:
             self._attempts = RunningAttempts(
-                self._engine, self.run.program, self._activation, self.stored, self._schedule_advance
+                self._engine, self.run.program, self._activation, self.stored, self._schedule_advance, self
             )
             self._activation_hold = self._activation.hold(self)
         if self._engine.probe is not None:
             self._engine.probe.on_decision(self._activation, self)
         for action in decision.actions:
             _ACTION_HANDLERS[type(action)](self, action)
+        if self._permit is not None and not (self.run.has_permit and holdings.is_active):
+            self._permit.release()
+            self._permit = None
         if holdings is not self._holdings:
             self._update_holdings(holdings)
 
@@ -327,7 +355,10 @@ class Driver:
         """If the commit ends the run, wake the callers that wait for its result or read its outputs.
 
         The commit need not be durable yet: the replies to those callers are held back until the commit is durable.
+        If the commit leaves a task in the backlog, deactivate its key soon, once a held answer has been sent.
         """
+        if self.run.is_task and commit.record is not None and commit.record.ticket:
+            self._engine.deadlines.add(time.monotonic() + HOLD_SECONDS, Activation.end_if_idle, self._activation)
         if commit.record is not None and commit.record.ended is not None:
             if self.waiters is not None:
                 self.waiters.wake()
@@ -509,7 +540,8 @@ class Driver:
         if self.stored.outputs is not None:
             self.stored.outputs.forget_finished_steps(action.replay.steps)
         assert self._attempts is not None, "the run is active"
-        self._attempts.start(action.step, action.replay.instance, action.entry, action.is_inherited)
+        permit, self._permit = self._permit, None
+        self._attempts.start(action.step, action.replay.instance, action.entry, action.is_inherited, permit)
 
     def _interrupt_attempt(self, action: actions.AbandonAttempt | actions.StopAttempt) -> None:
         if (
@@ -610,7 +642,9 @@ class Driver:
         attempts, steps = self._running_attempts.by_key.values(), self.run.steps
         if self._is_scheduled or self.run.awaits is not None or (steps.queued and steps.expects_grant):
             return False
-        return bool(attempts) and all(isinstance(one, Attempt) and one.step_id in step_ids for one in attempts)
+        return bool(attempts) and all(
+            compute_step_id(self.run.record.incarnation, one.key, one.entry.generation) in step_ids for one in attempts
+        )
 
 
 _ACTION_HANDLERS: Final[dict[type[actions.Action], Callable[[Driver, Any], object]]] = {

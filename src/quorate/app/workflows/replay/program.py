@@ -33,8 +33,8 @@ from quorate.errors import InvalidArgument
 from quorate.mapping import models
 
 __all__ = [
-    "POLICY", "STORED_BYTES_MAX", "Isolation", "Program", "StepContext", "StepPolicy", "TransactionPolicy",
-    "Transactions",
+    "POLICY", "STORED_BYTES_MAX", "Isolation", "Program", "QueuedStep", "StepContext", "StepPolicy",
+    "TransactionPolicy", "Transactions",
 ]  # fmt: skip
 
 POLICY: Final = "__quorate_step__"
@@ -82,6 +82,15 @@ class StepPolicy(NamedTuple):
     transaction: TransactionPolicy | None = None
 
 
+class QueuedStep(NamedTuple):
+    """The only step of a task, also of Django's: its :class:`TaskQueue`, its name in the journal, and its options."""
+
+    queue: Any
+    name: str
+    policy: StepPolicy
+    is_async: bool
+
+
 @final
 class Program:
     """A workflow class with its types, steps, signals and options. All of its runs share this object."""
@@ -103,6 +112,8 @@ class Program:
         """The type of the items of each output."""
         self.task: Final[Any] = vars(cls).get("__quorate_task__")
         """If ``@app.task`` has created this workflow, that :class:`Task`. Otherwise None."""
+        self.queued: Final[QueuedStep | None] = vars(cls).get("__quorate_queued__")
+        """Set if the runs wait in a queue, from which any worker executes them."""
         self.limit: Final = limit
         self.retention: Final = retention
         """How long an ended run is kept, in seconds."""
@@ -130,6 +141,17 @@ class Program:
         """A cache that all replays share: for each bytecode location that calls a step, its ``file:line``."""
         self._start_methods: dict[str, Method] = {}
         """The ``start`` method of each child workflow that has been started so far, by the child workflow's name."""
+
+    @functools.cached_property
+    def task_step(self) -> QueuedStep:
+        """For a task, its only step."""
+        assert self.queued is not None, "this is a task"
+        return self.queued
+
+    @functools.cached_property
+    def task_key(self) -> str:
+        """For a task, the key of its only step in the journal."""
+        return f"{self.task_step.name}#1"
 
     @functools.cached_property
     def takes_input(self) -> bool:

@@ -27,7 +27,7 @@ import msgspec
 
 from quorate.app.calling.reference import Calls, Reference
 from quorate.app.core._core import BaseReplay, target_of
-from quorate.app.core.records.runs import Error, JournalEntry, Kind
+from quorate.app.core.records.runs import INPUT, Error, JournalEntry, Kind
 from quorate.app.model.clock import Clock
 from quorate.app.model.context import Context, Runtime, current
 from quorate.app.model.methods import Method
@@ -276,6 +276,11 @@ class Replay(BaseReplay):
         if cancels_tasks and self.can_cancel_bug():
             entry.value = msgspec.msgpack.encode(self._describe_progress())
         return entry
+
+    def begin_with(self, entries: Mapping[str, JournalEntry]) -> None:
+        """Start ``run()`` with a journal that has no outcome, and check its open entries against the code."""
+        for key in self.replay(entries[INPUT], entries):
+            raise AssertionError(f"{key} has an outcome")
 
     def replay(self, input: JournalEntry, entries: Mapping[str, JournalEntry], *, seen: int = -1) -> Iterator[str]:
         """Start ``run()``, and deliver the stored outcomes.

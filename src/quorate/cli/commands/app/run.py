@@ -32,6 +32,10 @@ __all__ = ["run"]
     help="Number of processes. Processes that exit are restarted.",
 )  # fmt: skip
 @click.option(
+    "--queue", "queues", multiple=True, metavar="NAME",
+    help="Execute only the tasks of this queue. Can be repeated.  [default: all queues]",
+)  # fmt: skip
+@click.option(
     "--threads", type=click.IntRange(1), metavar="N",
     help="How many plain functions each worker runs at a time.  [default: 32 of each component]",
 )  # fmt: skip
@@ -83,6 +87,7 @@ def run(
     target: str,
     url: str | None,
     workers: int,
+    queues: tuple[str, ...],
     threads: int | None,
     processes: int | None,
     child_tasks: int | None,
@@ -124,7 +129,7 @@ def run(
     stop_seconds = to_seconds(stop_seconds, "--stop-seconds")
     settings = WorkerSettings(
         target, url or local_url(), name, listen, advertise, zone, labels, http, log_level, log_format, stop_seconds,
-        dedicated, threads, processes, child_tasks,
+        dedicated, threads, processes, child_tasks, queues,
     )  # fmt: skip
     if settings.url is None:
         from quorate.cli.commands.up import run_cluster

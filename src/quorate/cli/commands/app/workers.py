@@ -63,6 +63,7 @@ class WorkerSettings:
     threads: int | None = None
     processes: int | None = None
     child_tasks: int | None = None
+    queues: tuple[str, ...] = ()
 
     def numbered(self, number: int) -> WorkerSettings:
         """Return the settings of one of several workers, with a different name and port."""
@@ -105,6 +106,7 @@ async def _work(app: App, settings: WorkerSettings) -> None:
             settings.url, name=settings.name, listen=settings.listen, advertise=settings.advertise, zone=settings.zone,
             labels=settings.labels, dedicated=settings.dedicated, stop_seconds=settings.stop_seconds,
             threads=settings.threads, processes=settings.processes, child_tasks=settings.child_tasks,
+            queues=settings.queues or None,
         )  # fmt: skip
         if settings.http is not None:
             _log_address(stack.enter_context(worker_server(settings.http, running)))
@@ -167,6 +169,7 @@ def worker_command(settings: WorkerSettings, *extra: str) -> list[str]:
         "--child-tasks": settings.child_tasks,
     }
     words = [f"{name}={value}" for name, value in options.items() if value is not None]
+    words += [f"--queue={queue}" for queue in settings.queues]
     words += [f"--label={label}" for label in settings.labels] + ["--dedicated"] * settings.dedicated
     return [*python_module("quorate"), "app", "run", *words, *extra, f"--parent={os.getpid()}", "--", settings.target]
 

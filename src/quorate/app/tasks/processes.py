@@ -31,8 +31,7 @@ import msgspec
 from quorate._system import ChildGuard, count_cores
 from quorate.app.core.variables import current, current_headers
 from quorate.app.model.retry import GiveUp, RetryAfter
-from quorate.app.transport.waiting import wait_for
-from quorate.app.workflows.child_process import (
+from quorate.app.tasks.child_process import (
     LENGTH,
     LOG_RECORD_BYTES_MAX,
     AttemptOutcome,
@@ -41,6 +40,7 @@ from quorate.app.workflows.child_process import (
     serve,
     to_frame,
 )
+from quorate.app.transport.waiting import wait_for
 from quorate.errors import CallFailed, ConfigError
 
 __all__ = ["GRACE_SECONDS", "Processes", "run_in_process"]
@@ -188,8 +188,8 @@ class Processes:
                     f"{task.__qualname__}: write @app.task(process=True) above a `def` at the top level of a module"
                 )
         self._modules = sorted({task.__module__ for task in tasks})
-        self._count = count or count_cores()
-        self._free_children = asyncio.Semaphore(self._count)
+        self.count = count or count_cores()
+        self._free_children = asyncio.Semaphore(self.count)
         self._attempts_max = attempts_max
         self._reserved_count = 0
         self._children: set[_Child] = set()
@@ -237,7 +237,7 @@ class Processes:
         child.attempt_count += 1
         if outcome.has_left_programs:
             await self._end_and_wait(child, grace_seconds)
-        elif child.attempt_count == self._attempts_max or len(self._children) > self._count:
+        elif child.attempt_count == self._attempts_max or len(self._children) > self.count:
             self._end(child)
         elif child in self._children:
             self._idle.append(child)

@@ -36,20 +36,22 @@ from quorate.app.model.functions import resolve
 from quorate.app.model.methods import Method, call, without_parameters
 from quorate.app.model.resources import RESOURCE
 from quorate.app.model.retry import Retry
+from quorate.app.tasks.processes import GRACE_SECONDS, run_in_process
+from quorate.app.tasks.queue import TaskQueue
 from quorate.app.values.annotations import NO_DEFAULT, Field
 from quorate.app.values.codec import Codec
 from quorate.app.values.shapes import has_default
 from quorate.app.workflows.handle import WorkflowHandle, start_message, start_options
 from quorate.app.workflows.journal.records import WorkflowStatus, compute_step_id
-from quorate.app.workflows.processes import GRACE_SECONDS, run_in_process
+from quorate.app.workflows.replay.program import POLICY, QueuedStep
 from quorate.app.workflows.replay.replay import RunContext
 from quorate.app.workflows.workflow import Workflow
 from quorate.errors import ConfigError, InvalidArgument, Unreachable
 from quorate.mapping import models
 
 __all__ = [
-    "AsyncTask", "PlainTask", "Task", "TaskDecorator", "TaskHandle", "TaskOptions", "TransactionalTaskDecorator",
-    "workflow_of",
+    "AsyncTask", "PlainTask", "Task", "TaskDecorator", "TaskDefaults", "TaskHandle", "TaskOptions",
+    "TransactionalTaskDecorator", "workflow_of",
 ]  # fmt: skip
 
 P = ParamSpec("P")
@@ -82,6 +84,7 @@ class Task(Generic[P, R]):
     def __init__(
         self, function: Callable[..., Any], name: str | None, codec: Codec, step: Callable[[Any], Any],
         has_connection: bool, in_process: bool = False, grace_seconds: float = GRACE_SECONDS,
+        queue: TaskQueue | None = None,
     ) -> None:  # fmt: skip
         inner = inspect.unwrap(function)
         if not inspect.isfunction(inner) or inspect.isasyncgenfunction(inner) or inspect.isgeneratorfunction(inner):
@@ -92,6 +95,9 @@ class Task(Generic[P, R]):
             raise ConfigError(f"a task has the invalid name {name!r}: use 1 to 100 letters, digits, '-' and '_'")
         parameters = list(inspect.signature(function).parameters.values())
         self.function: Final = function
+        self.queue: Final = queue
+        """The :class:`TaskQueue` of the task."""
+        self._is_async: Final = inspect.iscoroutinefunction(inspect.unwrap(function, stop=inspect.iscoroutinefunction))
         self._codec: Final = codec
         self._resource_names: Final = [parameter.name for parameter in parameters if parameter.default is RESOURCE]
         if "self" in (parameter.name for parameter in parameters):
@@ -143,11 +149,13 @@ class Task(Generic[P, R]):
         async def perform_in_process(self: Any) -> Any:
             return await run_in_process(task, self.input, task._grace_seconds)
 
-        is_async = inspect.iscoroutinefunction(inspect.unwrap(function, stop=inspect.iscoroutinefunction))
-        member: Any = perform_in_process if self._in_process else perform_async if is_async else perform
+        member: Any = perform_in_process if self._in_process else perform_async if self._is_async else perform
         member.__signature__ = _TRANSACTION_SIGNATURE if has_connection else _STEP_SIGNATURE
         member.__name__, member.__annotations__ = name, {"return": self._types.result}
         members = {"run": run, "perform": step_decorator(member), "__quorate_task__": self, "__doc__": function.__doc__}
+        members["__quorate_queued__"] = QueuedStep(
+            self.queue, name, getattr(members["perform"], POLICY), self._is_async
+        )
         base = types.GenericAlias(Workflow, (input_type, self._types.result))
         return types.new_class(name, (base,), exec_body=lambda body: body.update(members, __module__=__name__))
 
@@ -379,10 +387,9 @@ else:
     PlainTask = AsyncTask = Task
 
 
-class TaskOptions(TypedDict, total=False):
-    """The options of ``@app.task``, for type checkers."""
+class TaskDefaults(TypedDict, total=False):
+    """The options that a queue can set for its tasks."""
 
-    name: str | None
     retention: Duration
     slots: int
     where: Sequence[str]
@@ -390,9 +397,16 @@ class TaskOptions(TypedDict, total=False):
     grace: Duration
     retry: Retry
     timeout: Duration
-    concurrency: int | None
     limit: Limit | None
     on_exhausted: Literal["fail", "stuck"]
+
+
+class TaskOptions(TaskDefaults, total=False):
+    """The options of ``@app.task``, for type checkers."""
+
+    name: str | None
+    queue: TaskQueue | None
+    concurrency: int | None
 
 
 class TaskDecorator(Protocol):

@@ -1,0 +1,21 @@
+"""Tasks: functions as runs, and the queues from which any worker executes them. See docs/internals/tasks.md.
+
+Three workers may take part in one attempt. The *owner* of the run's slot stores it, and decides what happens to it. The
+*dispatcher* of its queue chooses the next task. The *executor* has room, and calls the function.
+
+::
+
+    task.py, queue.py      the API: @app.task and app.queue();  slots.py: how many slots a task gets
+    queues.py              puts the parts of one worker together, and answers other workers
+    records.py             what workers send each other;  roster.py: who dispatches and who executes
+    messenger.py           sends those requests;  reader.py: reads the backlog in the store
+
+    dispatcher.py          serves one queue;  timers.py: its delays and deadlines
+    backlog.py             its choice of the next task;  windows.py: the rows that it keeps in memory
+
+    link.py                a worker's exchange with one dispatcher
+    admission.py           the room that the worker has;  execution.py: from an offer to the end of its attempt
+    processes.py, child_process.py      the two sides of process=True
+
+The owner's part is in ``workflows/``: ``operations/leasing.py`` and ``machine/run.py``.
+"""

@@ -1,0 +1,214 @@
+"""What a worker does with a task that it was offered: it gets the permits, takes the task, and makes the attempt.
+
+::
+
+    taking ──the owner has stored this worker's token──▶ executing ──▶ ended ──the result is stored──▶ forgotten
+     ▲  │ └─ this worker is the owner, and its run uses the permit ─▶ ended
+     │  ▼
+    limited: waits at the task's limit, without room in this worker
+
+The token is known to ``engine.detached`` before it is sent, and that is where the owner asks for the result. So if this
+worker does not know a token, the attempt has not begun and never will.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import functools
+import time
+from collections.abc import Callable
+from typing import Final, Literal, NamedTuple, final
+
+import msgspec
+
+from quorate.app.core.records.runs import INPUT, AttemptToken, JournalEntry
+from quorate.app.core.transient import is_transient
+from quorate.app.limits.client import PermitClient, Ticket
+from quorate.app.placement.table import Worker
+from quorate.app.tasks.admission import Admission, TaskPermit
+from quorate.app.tasks.messenger import Messenger
+from quorate.app.tasks.records import TaskRow
+from quorate.app.workflows.attempts.admission import Lease
+from quorate.app.workflows.attempts.attempt import Attempt
+from quorate.app.workflows.attempts.engine import Engine
+from quorate.app.workflows.attempts.running import LeasedRun
+from quorate.app.workflows.journal.backlog import lane_of, split_lane, time_of
+from quorate.app.workflows.machine.steps import retry_prevented
+from quorate.app.workflows.replay.program import Program
+from quorate.app.workflows.replay.replay import Fault
+from quorate.errors import QuorateError, Rejected
+
+__all__ = ["Execution", "ExecutorParts"]
+
+GRANT_SECONDS: Final = 0.02
+GRANT_SECONDS_MAX: Final = 1.0
+"""A task keeps its room until the limit has had ``GRANT_SECONDS`` to answer. Otherwise a worker that other tasks keep
+busy would never have room when the grant arrives."""
+RETRY_SECONDS: Final = 0.5
+"""How long a worker keeps an offer that it has failed to take. The tasks behind it go on meanwhile."""
+
+
+class ExecutorParts(NamedTuple):
+    """What the executions of one worker share."""
+
+    engine: Engine
+    admission: Admission
+    messenger: Messenger
+    programs: dict[str, Program]
+    limits: dict[str, PermitClient]
+    """The client of each task that has a ``limit=``."""
+
+
+@final
+class Execution:
+    """One offer and its attempt. It implements ``LocalAttempt``.
+
+    ``on_answer`` is called once, when this worker no longer holds the offer, with whether the row is gone.
+    """
+
+    def __init__(
+        self, parts: ExecutorParts, worker: Worker, row: TaskRow, permit: TaskPermit,
+        on_answer: Callable[[TaskRow, bool], None], *, expects_grant: bool,
+    ) -> None:  # fmt: skip
+        self.state: Literal["taking", "limited", "executing", "ended"] = "taking"
+        self.entry: JournalEntry | None = None
+        self.fault: Fault | None = None
+        self._parts, self._engine = parts, parts.engine
+        self._worker = worker
+        self._row = row
+        self._permit: TaskPermit | None = permit
+        self._on_answer = on_answer
+        self._attempt: Attempt | None = None
+        self._token = ""
+        self._is_wanted = True
+        self._changed = asyncio.Event()
+        self.task = parts.engine.tasks.start(self._run(expects_grant))
+
+    @property
+    def has_result(self) -> bool:
+        """Whether ``entry`` has the outcome of the task, or the time of its next attempt."""
+        return self.entry is not None
+
+    @property
+    def warning(self) -> str:
+        """See :attr:`Attempt.warning`."""
+        return "" if self._attempt is None else self._attempt.warning
+
+    def abandon(self) -> None:
+        """Interrupt the attempt because of a cancel, or keep it from beginning."""
+        self._is_wanted = False
+        self._changed.set()
+        if self._attempt is not None:
+            self._attempt.abandon()
+
+    def stop(self) -> None:
+        """End the attempt without a result, or keep it from beginning."""
+        self._is_wanted = False
+        self._changed.set()
+        if self._attempt is not None:
+            self._attempt.stop()
+
+    def give_permit(self) -> TaskPermit | None:
+        """Pass the permit on to the run, which this worker owns."""
+        permit, self._permit = self._permit, None
+        return permit
+
+    def _release_permit(self) -> None:
+        if (permit := self.give_permit()) is not None:
+            permit.release()
+
+    async def _run(self, expects_grant: bool) -> None:
+        try:
+            lease = await self._take(expects_grant)
+            if lease is not None and self._is_wanted and self._engine.poison.is_alive():
+                self.state = "executing"
+                await self._make_attempt(lease)
+        finally:
+            self.state, self._attempt = "ended", None
+            self._release_permit()
+            if self.entry is None and self.fault is None:
+                self._engine.detached.forget(self._token)
+
+    # Taking the task
+
+    @property
+    def _runner(self) -> AttemptToken:
+        return AttemptToken(self._worker.name, self._worker.session, self._token)
+
+    async def _take(self, expects_grant: bool) -> Lease | None:
+        lease, is_gone = None, False
+        try:
+            if (client := self._parts.limits.get(self._row.task)) is not None:
+                await self._wait_for_limit(client, expects_grant)
+            if self._is_wanted and self._permit is not None and self._permit.is_valid:
+                self._token = self._engine.detached.add(self)
+                lease, is_gone = await self._parts.messenger.take(self._row, self._runner), True
+        except QuorateError as error:
+            if not (is_transient(error) or type(error) is Rejected):
+                definition = self._engine.definitions[self._row.task]
+                definition.warn_once(f"cannot take a waiting task, and will try again: {error}", about="take")
+            self._engine.detached.forget(self._token)
+            self._release_permit()
+            await asyncio.sleep(RETRY_SECONDS)
+        finally:
+            self._on_answer(self._row, is_gone)
+        return lease
+
+    async def _wait_for_limit(self, client: PermitClient, expects_grant: bool) -> None:
+        """Add the permit of the task's limit to the worker's own permit. If that fails, end with neither."""
+        task, name, key = self._row
+        priority, group = split_lane(lane_of(name))
+        ticket = client.ask(f"{task} {key.decode()!r}: {task}", group, priority, time_of(name), self._changed.set)
+        with contextlib.ExitStack() as on_failure:
+            on_failure.callback(ticket.release)
+            if expects_grant:
+                await self._wait_for_answer(client, ticket)
+            if not ticket.is_granted:
+                self.state = "limited"
+                self._release_permit()
+                while self._is_wanted and not ticket.is_granted:
+                    await self._wait_for_change(None)
+                self.state, self._permit = "taking", self._parts.admission.admit(task) if ticket.is_granted else None
+            if self._permit is not None:
+                self._permit.tickets = [ticket]
+                on_failure.pop_all()
+
+    async def _wait_for_answer(self, client: PermitClient, ticket: Ticket) -> None:
+        until, was_busy = time.monotonic() + GRANT_SECONDS_MAX, True
+        while self._is_wanted and not ticket.is_granted and was_busy and time.monotonic() < until:
+            was_busy = client.is_busy
+            await self._wait_for_change(GRANT_SECONDS)
+
+    async def _wait_for_change(self, seconds: float | None) -> None:
+        self._changed.clear()
+        with contextlib.ExitStack() as stack:
+            if seconds is not None:
+                stack.callback(self._engine.tasks.loop.call_later(seconds, self._changed.set).cancel)
+            await self._changed.wait()
+
+    # The attempt
+
+    async def _make_attempt(self, lease: Lease) -> None:
+        engine, program, record = self._engine, self._parts.programs[self._row.task], lease.record
+        replay, key = engine.new_replay(program, self._row.key.decode(), record), program.task_key
+        entry = msgspec.structs.replace(lease.entry, runner=None)
+        try:
+            replay.begin_with({INPUT: lease.input, key: entry})
+            if replay.fault is not None:
+                # This worker's version may be too old for the task. If the owner's is too, the run becomes stuck.
+                retry_prevented(entry, f"prevented: {replay.fault.reason}", engine.now())
+                self.entry = entry
+                return
+            assert self._permit is not None, "only a run of this worker gets the permit"
+            send_entry = functools.partial(self._parts.messenger.store_entry, self._row, self._runner)
+            attempt = self._attempt = Attempt(
+                LeasedRun(engine, program, lease, self._worker.joined, send_entry), record, replay.instance,
+                replay.steps[key], entry, bool(record.lost_at), self._permit.tickets, self._permit,
+            )  # fmt: skip
+            attempt.task = self.task
+            program.extensions.resume(record.headers)
+            await attempt.run()
+            self.entry, self.fault = attempt.entry if attempt.has_result else None, attempt.fault
+        finally:
+            replay.unload()

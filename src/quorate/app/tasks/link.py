@@ -1,0 +1,195 @@
+"""One worker's exchange with the dispatcher of one queue.
+
+As an owner, the worker reports the rows that it writes. As an executor, it reports its room, and gets offers. It polls
+only if it has something to report, or has room for a task that it knows to be waiting. So an idle queue costs nothing.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import itertools
+import math
+from collections.abc import Iterable
+from typing import Final, final
+
+from quorate.app.model.retry import backoff
+from quorate.app.placement.table import Worker
+from quorate.app.tasks.execution import Execution, ExecutorParts
+from quorate.app.tasks.records import Offers, Poll, TaskRow
+from quorate.app.tasks.roster import Roster
+from quorate.app.workflows.journal.backlog import WAITING, lane_of
+from quorate.errors import QuorateError
+
+__all__ = ["QueueLink"]
+
+TAKES_MAX: Final = 64
+"""How many tasks a worker is taking from their owners at a time."""
+CHANGES_MAX: Final = 2000
+"""How many changed rows wait for the next poll. Beyond this number, their tasks are reported as stale instead."""
+REMOVAL_SECONDS: Final = 0.2
+"""How long the report of a deleted row may wait. The dispatcher usually learns of it from the executor."""
+HEARTBEAT_SECONDS: Final = 3.0
+"""How often a worker polls while it holds offers."""
+RETRY_SECONDS: Final = 0.02
+RETRY_SECONDS_MAX: Final = 1.0
+
+_poll_numbers: Final = itertools.count(1)
+
+
+@final
+class QueueLink:
+    """A worker's side of one queue. Links take turns through ``shared_room`` if their tasks share threads or children.
+
+    Otherwise the queue with the nearest dispatcher would get every place that becomes free.
+    """
+
+    def __init__(self, queue: str, parts: ExecutorParts, shared_room: asyncio.Lock) -> None:
+        self.served_at = 0
+        """The number of the last poll that has brought a task."""
+        self._queue = queue
+        self._parts, self._admission = parts, parts.admission
+        self._shared_room = shared_room
+        self._worker: Worker | None = None
+        self._dispatcher = ("", 0)
+        """The name and the session of the dispatcher."""
+        self._tasks: dict[str, None] = {}
+        self._waiting: dict[str, None] = {}
+        """The tasks that may have waiting runs."""
+        self._held: dict[TaskRow, Execution] = {}
+        self._changes: dict[TaskRow, bool] = {}
+        """The rows that are not reported yet, each with whether it exists."""
+        self._stale: dict[str, None] = {}
+        self._failures = 0
+        self._is_polling = False
+        self._wake = asyncio.Event()
+        self._removal_timer: asyncio.TimerHandle | None = None
+        self._poller = parts.engine.tasks.repeat(self._poll_once, after=math.inf, wake=self._wake)
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether nothing happens until an attempt ends, a limit grants a permit, or a dispatcher nudges."""
+        return not (self._wake.is_set() or self._is_polling or self._changes or self._count_takes())
+
+    def close(self) -> None:
+        """Stop polling, and give the offers up."""
+        self._poller.cancel()
+        for execution in self._held.values():
+            execution.stop()
+
+    def set_roster(self, roster: Roster, worker: Worker | None) -> None:
+        """Follow a change of the app's workers or pauses. ``worker`` is this one, unless it has lost its session."""
+        dispatcher, tasks = roster.dispatcher_of(self._queue), dict.fromkeys(roster.tasks[self._queue])
+        new_tasks = {task: None for task in tasks if task not in self._tasks}
+        # The former dispatcher may have got a report after the new one had read the store.
+        self._stale |= new_tasks if (dispatcher.name, dispatcher.session) == self._dispatcher else tasks
+        self._waiting |= new_tasks
+        self._worker, self._dispatcher, self._tasks = worker, (dispatcher.name, dispatcher.session), tasks
+        for row, execution in self._held.items():
+            if not self._admission.is_allowed(row.task):
+                execution.stop()
+        self._wake.set()
+
+    # Reasons to poll
+
+    def has_room_for_backlog(self) -> bool:
+        """Return whether this worker could execute a task that is waiting."""
+        return any(map(self._admission.has_room, self._waiting))
+
+    def note_room(self) -> None:
+        """Poll if a waiting task fits into this worker now."""
+        may_poll = self._waiting and not self._wake.is_set()
+        if may_poll and self.has_room_for_backlog() and self._count_takes() < TAKES_MAX:
+            self._wake.set()
+
+    def note_waiting(self, tasks: Iterable[str]) -> None:
+        """Poll, because these tasks have waiting runs."""
+        self._waiting |= dict.fromkeys(tasks)
+        self._wake.set()
+
+    def note_stale(self, task: str) -> None:
+        """Have the dispatcher read a task again."""
+        self._stale[task] = None
+        self._wake.set()
+
+    def note_row(self, row: TaskRow, exists: bool) -> None:
+        """Report that a row was written or deleted."""
+        if len(self._changes) < CHANGES_MAX:
+            self._changes[row] = exists
+        else:
+            self.note_stale(row.task)
+        if exists:
+            self.note_waiting([row.task] if row.name.startswith(WAITING) else ())
+        elif self._removal_timer is None:
+            seconds = 0.0 if self._parts.engine.clock.is_manual else REMOVAL_SECONDS
+            self._removal_timer = self._parts.engine.tasks.loop.call_later(seconds, self._wake.set)
+
+    def _on_answer(self, row: TaskRow, is_gone: bool) -> None:
+        del self._held[row]
+        if is_gone:
+            self.note_row(row, False)
+        if not is_gone or row.task in self._parts.limits:  # the dispatcher has this task or the next one to offer
+            self._wake.set()
+        self.note_room()
+
+    def _count_takes(self) -> int:
+        return sum(execution.state == "taking" for execution in self._held.values())
+
+    # Polling
+
+    async def _poll_once(self) -> float:
+        """Poll, and return the seconds until the next poll is due without a further reason."""
+        # A dispatcher that does not answer must not hold up the other queues again and again.
+        takes_turns = not (self._failures or self._admission.sharing.isdisjoint(self._waiting))
+        self._is_polling = True
+        try:
+            async with self._shared_room if takes_turns else contextlib.nullcontext():
+                if self._worker is not None:
+                    await self._poll(self._worker)
+                    self.note_room()
+        except QuorateError:
+            self._failures += 1
+            await asyncio.sleep(backoff(self._failures, RETRY_SECONDS, RETRY_SECONDS_MAX))
+            return 0.0
+        finally:
+            self._is_polling = False
+        self._failures = 0
+        await asyncio.sleep(0)  # a dispatcher in this worker may have answered without a wait
+        return HEARTBEAT_SECONDS if self._held else math.inf
+
+    async def _poll(self, worker: Worker) -> None:
+        if self._removal_timer is not None:
+            self._removal_timer.cancel()
+        changes, stale, number = self._changes, self._stale, next(_poll_numbers)
+        self._changes, self._stale, self._removal_timer = {}, {}, None
+        room = self._admission.describe(self._queue, self._waiting, TAKES_MAX - self._count_takes())
+        added, removed = ([row for row in changes if changes[row] is exists] for exists in (True, False))
+        poll = Poll(self._queue, worker.session, number, room, list(self._held), added, removed, list(stale))
+        try:
+            offers: Offers = await self._parts.messenger.ask(self._dispatcher[0], poll, Offers)
+        except BaseException:
+            self._stale |= stale | dict.fromkeys(row.task for row in changes)
+            raise
+        unreported = (row.task for row, exists in self._changes.items() if exists and row.name.startswith(WAITING))
+        self._waiting = dict.fromkeys((*offers.waiting, *unreported))
+        for row in offers.gone:
+            if row in self._held and self._held[row].state == "limited":
+                self._held[row].stop()
+        for row in offers.rows:
+            if row in self._held or (permit := self._admission.admit(row.task)) is None:
+                self.note_waiting([row.task])  # the next poll gives the offer back
+            else:
+                self.served_at = number
+                self._held[row] = Execution(
+                    self._parts, worker, row, permit, self._on_answer, expects_grant=self._expects_grant(row)
+                )
+
+    def _expects_grant(self, row: TaskRow) -> bool:
+        """Return whether a task has a limit, at which no task of its lane is known to wait."""
+        limits = self._parts.limits
+        return row.task in limits and not any(
+            execution.state == "limited"
+            and lane_of(other.name) == lane_of(row.name)
+            and limits[other.task] is limits[row.task]
+            for other, execution in self._held.items()
+        )

@@ -1,0 +1,234 @@
+"""The queues of one worker: its room, its link to each dispatcher, and the dispatchers that run here."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import operator
+from collections.abc import Sequence
+from typing import Final, final
+
+from quorate.app.core.records.slots import TaskOffer
+from quorate.app.limits.client import LimitClients, PermitClient
+from quorate.app.model.threads import StepThreads
+from quorate.app.placement.table import QUEUES_FORMAT
+from quorate.app.runtime.slot import OwnedSlot
+from quorate.app.state.store import Entry, IndexStore
+from quorate.app.tasks.admission import CHILDREN, THREADS, Admission, TaskPermit
+from quorate.app.tasks.dispatcher import QueueDispatcher
+from quorate.app.tasks.execution import Execution, ExecutorParts
+from quorate.app.tasks.link import QueueLink
+from quorate.app.tasks.messenger import Messenger
+from quorate.app.tasks.processes import Processes
+from quorate.app.tasks.reader import RUNNING_RUNS, BacklogReader
+from quorate.app.tasks.records import CountQueue, Nudge, Offers, QueueRequest, QueueStatus, TaskRow
+from quorate.app.tasks.roster import Roster, explain_wait, find_pause, may_execute, pause_name
+from quorate.app.workflows.attempts.engine import Engine
+from quorate.app.workflows.journal.backlog import DELAYED, RETRYING, WAITING
+from quorate.app.workflows.replay.program import Program
+from quorate.errors import Moved, QuorateError
+
+__all__ = ["WorkerQueues"]
+
+MANY_ATTEMPTS: Final = 5000
+"""A worker with this many attempts advises to declare the queue ``default``."""
+FENCE_RETRY_SECONDS: Final = 1.0
+
+_served_at: Final = operator.attrgetter("served_at")
+_log = logging.getLogger("quorate.app")
+
+
+@final
+class WorkerQueues:
+    """The queues of a worker with these tasks. It implements ``PermitSource``. ``threads`` is that of ``app.run()``."""
+
+    def __init__(
+        self, engine: Engine, tasks: Sequence[Program], store: IndexStore, clients: LimitClients, threads: int | None
+    ) -> None:
+        self.offers: Final = {program.name: _describe_task(program) for program in tasks}
+        self._engine, self._table = engine, engine.table
+        self._reader = BacklogReader(store)
+        self._admission = Admission({task.name: self._set_up_bounds(task, threads) for task in tasks}, self._on_room)
+        limits: dict[str, PermitClient] = {
+            task.name: clients.by_component[limit.definition.name]
+            for task in tasks
+            for limit in task.step_limits.values()
+        }
+        programs = {program.name: program for program in tasks}
+        self._parts = ExecutorParts(engine, self._admission, Messenger(engine, self.serve), programs, limits)
+        self._roster = Roster(self._table)
+        self._links: dict[str, QueueLink] = {}
+        self._dispatchers: dict[str, QueueDispatcher] = {}
+        self._shared_room = asyncio.Lock()
+        self._seen_changes = -1
+        self._may_advise = any(program.task_step.queue.concurrency is None for program in tasks)
+        engine.queues, clients.count_waiting_tasks = self, self._count_at_limit
+        engine.runtime.threads.on_lent = self._admission.note_lent_thread
+        engine.dispatcher.scheduler.on_backlog_row = self._on_row
+        engine.dispatcher.scheduler.on_new_slots = self._on_new_slots
+
+    def _set_up_bounds(self, program: Program, threads: int | None) -> dict[str, int]:
+        """Return the bounds of a task, and let it have as many threads as they allow."""
+        task, pool = program.task_step, self._engine.runtime.threads
+        bounds = {f"queue {task.queue.name}": task.queue.concurrency, f"task {program.name}": task.policy.concurrency}
+        if isinstance(processes := self._engine.step_pools[program], Processes):
+            bounds[CHILDREN] = processes.count
+        elif not task.is_async:
+            bounds[THREADS] = threads
+            if task.queue.concurrency is None:
+                bounds[f"threads {program.name}"] = pool.component_max
+            else:
+                self._engine.step_pools[program] = StepThreads(pool, program.name, task.queue.concurrency)
+        return {name: size for name, size in bounds.items() if size is not None}
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether no task is on its way to a worker."""
+        return all(link.is_idle for link in self._links.values()) and all(
+            dispatcher.is_idle for dispatcher in self._dispatchers.values()
+        )
+
+    # Following the table
+
+    def start(self) -> None:
+        """Begin to poll and to dispatch. Call this once the worker has joined the app."""
+        self._engine.watcher.listen(self._follow_table)
+        self._follow_table()
+
+    def stop(self) -> None:
+        """Take no more tasks, because the engine is stopping."""
+        self._seen_changes = -1
+        self._follow_table()
+
+    def close(self) -> None:
+        """Stop polling and dispatching."""
+        self._engine.queues = None
+        self._keep_only((), ())
+
+    def _follow_table(self) -> None:
+        table = self._table
+        if self._seen_changes == table.worker_changes or self._engine.queues is None:
+            return
+        self._seen_changes = table.worker_changes
+        if table.format < QUEUES_FORMAT:
+            return
+        roster = self._roster = Roster(table)
+        worker = table.workers.get(self._engine.worker_name())
+        self._admission.allow(
+            task
+            for task, offer in self.offers.items()
+            if worker is not None and not self._engine.is_stopping
+            if may_execute(table, worker, task) and not (table.pauses and find_pause(table, offer.queue, task))
+        )
+        dispatched = [queue for queue in roster.tasks if roster.dispatcher_of(queue) is worker]
+        self._keep_only(list(roster.tasks), dispatched)
+        for queue in dispatched:
+            if queue not in self._dispatchers:
+                environment, messenger = self._engine.environment, self._parts.messenger
+                self._dispatchers[queue] = QueueDispatcher(queue, environment, self._reader, messenger)
+            self._dispatchers[queue].set_roster(roster)
+        for queue in roster.tasks:
+            if queue not in self._links:
+                self._links[queue] = QueueLink(queue, self._parts, self._shared_room)
+            self._links[queue].set_roster(roster, worker)
+
+    def _keep_only(self, linked: Sequence[str], dispatched: Sequence[str]) -> None:
+        for queue in [queue for queue in self._links if queue not in linked]:
+            self._links.pop(queue).close()
+        for queue in [queue for queue in self._dispatchers if queue not in dispatched]:
+            self._dispatchers.pop(queue).close()
+
+    # As an owner
+
+    def _links_of(self, task: str) -> list[QueueLink]:
+        return [self._links[queue] for queue in self._roster.queues.get(task, ()) if queue in self._links]
+
+    def _on_row(self, task: str, key: bytes, entry: Entry) -> None:
+        for link in self._links_of(task):
+            link.note_row(TaskRow(task, entry.name, key), entry.value is not None)
+
+    def _on_new_slots(self, slots: list[OwnedSlot]) -> None:
+        if slots := [owned for owned in slots if owned.slot_id[0] in self.offers]:
+            self._engine.tasks.start(self._report_new_slots(slots))
+
+    async def _report_new_slots(self, slots: list[OwnedSlot]) -> None:
+        """Have the tasks of new slots read again, because the former owner may not have reported its last rows."""
+        for owned in slots:
+            while not (owned.state.is_taken or owned.closing):  # until then, that owner can still write
+                with contextlib.suppress(QuorateError):
+                    await owned.state.take()
+                    break
+                await asyncio.sleep(FENCE_RETRY_SECONDS)
+        for task in dict.fromkeys(owned.slot_id[0] for owned in slots):
+            for link in self._links_of(task):
+                link.note_stale(task)
+
+    def admit_new(self, task: str) -> TaskPermit | None:
+        """See :class:`PermitSource`."""
+        offer = self.offers[task]
+        if offer.limit or (link := self._links.get(offer.queue)) is None:
+            return None
+        for rival in self._links.values() if task in self._admission.sharing else (link,):
+            if rival.has_room_for_backlog():
+                return None
+        return self._admission.admit(task)
+
+    def adopt(self, token: str) -> TaskPermit | None:
+        """See :class:`PermitSource`."""
+        execution = self._engine.detached.attempts.get(token)
+        return execution.give_permit() if isinstance(execution, Execution) else None
+
+    def explain_wait(self, task: str) -> str:
+        """See :class:`PermitSource`."""
+        return explain_wait(self._table, self.offers[task].queue, task)
+
+    # As an executor
+
+    def _on_room(self) -> None:
+        for link in sorted(self._links.values(), key=_served_at):
+            link.note_room()
+        if self._may_advise and self._admission.count >= MANY_ATTEMPTS:
+            self._may_advise = False
+            _log.warning(
+                'this worker executes %d tasks at once: bound them with app.queue("default", concurrency=...), so that '
+                "the others wait in the store",
+                self._admission.count,
+            )
+
+    # Requests
+
+    async def serve(self, request: QueueRequest) -> Offers | QueueStatus | None:
+        """Answer a request of a worker or a caller. Raises Moved, and the errors of the store."""
+        if isinstance(request, CountQueue):
+            return await self._count(request.queue)
+        if isinstance(request, Nudge):
+            if request.queue in self._links:
+                self._links[request.queue].note_waiting(request.waiting)
+            return None
+        if request.queue not in self._dispatchers:
+            raise Moved(f"the workers of the queue {request.queue} have changed; try again")
+        return await self._dispatchers[request.queue].poll(request)
+
+    async def _count(self, queue: str) -> QueueStatus:
+        table, tasks = self._table, self._roster.tasks.get(queue, {})
+        delayed, waiting, retrying, running = [
+            await self._reader.count(tasks, prefix) for prefix in (DELAYED, WAITING, RETRYING, RUNNING_RUNS)
+        ]
+        workers = [one.name for one in self._roster.members if any(may_execute(table, one, task) for task in tasks)]
+        return QueueStatus(
+            queue, delayed, waiting, max(running - waiting - retrying, 0), retrying, tuple(sorted(workers)),
+            pause_name(queue) in table.pauses, tuple(task for task in tasks if pause_name(queue, task) in table.pauses),
+        )  # fmt: skip
+
+    async def _count_at_limit(self, limit: str) -> dict[str, int]:
+        """Return the number of waiting runs of each task that has a limit."""
+        tasks = [task for offers in self._roster.tasks.values() for task in offers if offers[task].limit == limit]
+        return {task: await self._reader.count([task], WAITING) for task in tasks}
+
+
+def _describe_task(program: Program) -> TaskOffer:
+    queue, limit = program.task_step.queue.name, program.task_step.policy.limit
+    if limit is None:
+        return TaskOffer(queue)
+    return TaskOffer(queue, limit.name, limit.bounds.concurrency, limit.bounds.per_group)

@@ -1,0 +1,76 @@
+"""Which worker dispatches a queue, and which workers execute a task. Both follow from the table alone. Pure.
+
+Workers whose tables differ may briefly use two dispatchers for one queue. That can disturb the order, but nothing else,
+because only a run's owner gives a task out.
+"""
+
+from __future__ import annotations
+
+from typing import Final, final
+
+import xxhash
+
+from quorate.app.core.records.slots import TaskOffer
+from quorate.app.placement.table import Table, Worker
+
+__all__ = ["Roster", "explain_wait", "find_pause", "may_execute", "pause_name"]
+
+
+@final
+class Roster:
+    """The queues that the workers in a table declare."""
+
+    def __init__(self, table: Table) -> None:
+        self.tasks: Final[dict[str, dict[str, TaskOffer]]] = {}
+        """The tasks of each queue."""
+        self.queues: Final[dict[str, dict[str, None]]] = {}
+        """The queues of each task. It has two while a deployment moves it to another queue."""
+        for task, offer in table.offers():
+            if offer.task is not None:
+                self.tasks.setdefault(offer.task.queue, {})[task] = offer.task
+                self.queues.setdefault(task, {})[offer.task.queue] = None
+        self.members: Final = [
+            worker for worker in table.workers.values() if any(offer.task for offer in worker.offers.values())
+        ]
+        """The workers that have tasks. Each can dispatch any queue, because that needs no code of the app."""
+
+    def dispatcher_of(self, queue: str) -> Worker:
+        """Return the dispatcher of a queue. This is rendezvous hashing, so few changes of workers move it."""
+        return max(
+            self.members,
+            key=lambda worker: (
+                not worker.leaving,
+                not worker.dedicated,
+                xxhash.xxh3_64_intdigest(f"{queue}/{worker.name}".encode()),
+            ),
+        )
+
+
+def may_execute(table: Table, worker: Worker, task: str) -> bool:
+    """Return whether a worker takes a task when it has room, and the task is not paused."""
+    offer = worker.offers.get(task)
+    if offer is None or offer.task is None or worker.leaving or worker.name in table.drains:
+        return False
+    has_queue = worker.queues is None or offer.task.queue in worker.queues
+    return has_queue and all(label in worker.labels for label in offer.where)
+
+
+def pause_name(queue: str, task: str | None = None) -> str:
+    """Return the entry of ``Table.pauses`` for a queue, or for one task."""
+    return f"queue/{queue}" if task is None else f"task/{task}"
+
+
+def find_pause(table: Table, queue: str, task: str) -> str:
+    """Describe the pause that holds a task back, or return an empty string."""
+    if pause_name(queue) in table.pauses:
+        return f"its queue {queue} is paused"
+    return f"the task {task} is paused" if pause_name(queue, task) in table.pauses else ""
+
+
+def explain_wait(table: Table, queue: str, task: str) -> str:
+    """Return why no worker takes a task even if it has room, or an empty string."""
+    if any(may_execute(table, worker, task) for worker in table.workers.values()):
+        return find_pause(table, queue, task)
+    where = next((worker.offers[task].where for worker in table.candidates(task)), ())
+    options = " ".join([f"--queue {queue}", *(f"--label {label}" for label in where)])
+    return f"no worker executes it: start one with `quorate app run {options}`"

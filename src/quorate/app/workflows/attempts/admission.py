@@ -1,0 +1,48 @@
+"""What the run of a task needs from the queues of its worker. The package ``tasks/`` implements it."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Protocol
+
+import msgspec
+
+from quorate.app.core.records.runs import JournalEntry, RunRecord
+from quorate.app.limits.client import Ticket
+
+__all__ = ["AttemptPermit", "Lease", "PermitSource"]
+
+
+class AttemptPermit(Protocol):
+    """Room in this worker for one attempt at a task. ``tickets`` has the permit of the task's ``limit=``, if any."""
+
+    tickets: Sequence[Ticket]
+
+    @property
+    def is_valid(self) -> bool:
+        """Whether the attempt may still begin. The task may have been paused since the permit was given."""
+
+    def release(self) -> None:
+        """Give the room and the tickets back. Further calls do nothing."""
+
+
+class PermitSource(Protocol):
+    """The queues of one worker."""
+
+    def admit_new(self, task: str) -> AttemptPermit | None:
+        """Return a permit for a new run, if this worker has room and knows of no task that has to go first."""
+
+    def adopt(self, token: str) -> AttemptPermit | None:
+        """Return the permit with which this worker has asked for a run that it owns, unless it has given up."""
+
+    def explain_wait(self, task: str) -> str:
+        """Return why no worker takes a task even if it has room, or an empty string."""
+
+
+class Lease(msgspec.Struct, array_like=True):
+    """What another worker needs to make an attempt at a task. The run's owner sends it once the token is stored."""
+
+    record: RunRecord
+    input: JournalEntry
+    entry: JournalEntry
+    value_max: int

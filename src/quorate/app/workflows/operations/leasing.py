@@ -1,0 +1,81 @@
+"""The requests that only the runs of tasks get: from the dispatcher of their queue, and from workers with room."""
+
+from __future__ import annotations
+
+from quorate.app.core.records.runs import INPUT, AttemptToken, JournalEntry
+from quorate.app.model.methods import call
+from quorate.app.runtime.invocation import Refused
+from quorate.app.workflows.attempts.admission import Lease
+from quorate.app.workflows.journal.backlog import rows_of
+from quorate.app.workflows.journal.commit import NO_ROWS
+from quorate.app.workflows.machine import events
+from quorate.app.workflows.operations.component import Runs
+from quorate.errors import QuorateError, Rejected
+
+__all__ = ["TaskRuns"]
+
+
+class TaskRuns(Runs):
+    """The remote interface of one run of a task. ``row`` is the name of a row of ``journal/backlog.py``.
+
+    The sender of a request knows that row only from a read or a hint, so it may be gone.
+    """
+
+    async def _has_row(self, row: bytes) -> bool:
+        stored = (await self._load()).stored
+        await stored.state.wait_until_durable()
+        return row in rows_of(stored.record)
+
+    @call
+    async def take(self, row: bytes, runner: AttemptToken) -> Lease | None:
+        """Give a waiting task to a worker. When this returns, the row is gone.
+
+        Returns None if that worker has nothing to do: the task has left the backlog, or its owner makes the attempt.
+        """
+        try:
+            return await self._take(runner) if await self._has_row(row) else None
+        except QuorateError as error:
+            raise Refused(error) from None
+
+    async def _take(self, runner: AttemptToken) -> Lease | None:
+        driver, engine, program = self._driver, self.engine, self.__quorate_program__
+        input, entry = await driver.stored.entry(INPUT), await driver.stored.entry(program.task_key)
+        assert input is not None, "it is stored together with the record"
+        if (outputs := driver.stored.outputs) is not None and outputs.has_items_of(program.task_key):
+            await outputs.retract_step(program.task_key)  # another worker could not do that
+        name, generation = program.task_step.name, driver.stored.record.generation
+        entry = entry or JournalEntry("step", name, engine.now(), program.first_line, generation=generation)
+        worker = engine.table.workers.get(runner.worker)
+        # A token counts as lost if the table lacks its session, so it must not be stored before the table has it.
+        if worker is None or worker.session != runner.session:
+            raise Rejected(f"the worker {runner.worker} has left, or is not known here yet: try again")
+        if runner.worker == engine.worker_name():
+            if engine.queues is None or (permit := engine.queues.adopt(runner.token)) is None:
+                raise Rejected(f"the worker {runner.worker} does not want {self._activation} any more")
+            await driver.request(events.Take(None, input, entry), permit)
+            return None
+        await driver.request(events.Take(runner, input, entry))
+        record = driver.stored.record
+        return Lease(record, input, entry, driver.stored.value_max) if record.stage == "executing" else None
+
+    @call
+    async def check_times(self, row: bytes) -> bool:
+        """Act on a delay, a pause or a deadline that has ended. Returns False if the time of the row has not come."""
+        try:
+            if await self._has_row(row):
+                await self._driver.request(events.TimePassed())
+            return not await self._has_row(row)
+        except QuorateError as error:
+            raise Refused(error) from None
+
+    @call
+    async def store_entry(self, entry: JournalEntry) -> None:
+        """Store the journal entry of an attempt in another worker, if ``entry.runner`` is the stored token."""
+        driver = await self._load()
+        try:
+            if driver.run.phase == "asleep":  # the run has just moved here
+                await driver.request(events.Remind(NO_ROWS))
+            if not await driver.store_entry(driver.attempt_at(self.__quorate_program__.task_key), entry):
+                raise Rejected(f"{self._activation} does not wait for this attempt now")
+        except QuorateError as error:
+            raise Refused(error) from None

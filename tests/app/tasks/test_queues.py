@@ -1,0 +1,325 @@
+"""``app.queue()``: bounds, order, pauses and stages, with real workers in this process."""
+
+import asyncio
+import collections
+import contextlib
+import threading
+
+import pytest
+
+import quorate.aio
+import quorate.app as q
+from app.support.event_loop import in_event_loop
+from app.support.fault_rig import PATIENCE, until
+from quorate import ConfigError, InvalidArgument, Unsupported
+from quorate.app.model.context import current
+from quorate.app.placement.formats import FormatGuard
+from quorate.app.tasks import link
+from quorate.cli.commands.app.workers import WorkerSettings, worker_command
+from quorate.testing import run_app
+
+
+class Shop:
+    """An app whose task ``work`` notes where it begins. If its name begins with "long", it waits for ``release``."""
+
+    def __init__(self, concurrency=1, limit=None, **options):
+        self.app = app = q.App("shop")
+        self.queue = app.queue("jobs", concurrency=concurrency) if concurrency else None
+        self.limit = limit and app.limit("provider", **limit)
+        self.begun, self.places, self.interrupted, self.release = [], {}, [], asyncio.Event()
+
+        async def work(name: str) -> str:
+            self.begun.append(name)
+            self.places[name] = next(
+                one for one in app._running if one.runtime.threads is current.get().runtime.threads
+            )
+            if name.startswith("long"):
+                try:
+                    await self.release.wait()
+                except asyncio.CancelledError:
+                    self.interrupted.append(name)
+                    raise
+            if name.startswith("flaky") and q.attempt() == 1:
+                raise OSError("try again")
+            return name
+
+        self.work = app.task(queue=self.queue, slots=4, limit=self.limit, **options)(work)
+        self.other = app.task(queue=self.queue, slots=4, name="other")(work)
+
+    async def start(self, *names, **options):
+        return [await self.work.at(name, timeout=PATIENCE, **options).start(name) for name in names]
+
+    async def start_elsewhere(self, rig):
+        """Fill three workers with long tasks of one owner. Return one of those runs that another worker executes."""
+        names = [f"long{number}" for number in range(100)]
+        runs = await self.start(*[name for name in names if self.work.at(name).run.slot == 0][:3])
+        await until(lambda: len(self.begun), 3)
+        return next(run for run in runs if self.places[run.id] is not rig.worker_of(run))
+
+
+async def results(runs):
+    return [await run.result(timeout=PATIENCE) for run in runs]
+
+
+async def stage_of(run):
+    status = await run.status()
+    return status.status, status.stage
+
+
+@in_event_loop
+async def test_free_worker_takes_the_tasks_of_a_busy_one():
+    shop, names = Shop(), [f"short{number}" for number in range(20)]
+    async with run_app(shop.app, workers=1) as rig:
+        _, *runs = await shop.start("long", *names)
+        await until(lambda: shop.begun, ["long"])
+        added = await rig.start_worker()
+        assert await results(runs) == shop.begun[1:] == names
+        assert {shop.places[name] for name in names} == {added}
+
+
+@in_event_loop
+async def test_order_and_pause_outlive_all_workers():
+    shop = Shop()
+    async with run_app(shop.app, workers=1) as rig:
+        await shop.queue.pause()
+        await rig.settle()
+        await shop.start("a1", "a2", "a3", group="a")
+        await shop.other.at(group="b").start("b1")
+        await shop.start("urgent", priority=5)
+        await rig.kill(rig.workers[0])
+        await rig.start_worker()
+        await rig.settle()
+        assert (shop.begun, (await shop.work.at("a1").status()).reason) == ([], "its queue jobs is paused")
+        await shop.queue.resume()
+        await rig.settle()
+        assert " ".join(shop.begun) in ("urgent a1 b1 a2 a3", "urgent b1 a1 a2 a3")  # turns may begin anew
+
+
+@pytest.mark.parametrize("changes_max", [link.CHANGES_MAX, 0], ids=["reported", "read again"])
+@in_event_loop
+async def test_backlog_is_only_stored_and_hides_no_other_task(changes_max, monkeypatch):
+    monkeypatch.setattr(link, "CHANGES_MAX", changes_max)
+    shop = Shop(4)
+    async with run_app(shop.app) as rig:
+        await shop.queue.pause(shop.work)
+        await shop.start(*map(str, range(70)), deadline=1000)
+        await shop.start(*map(str, range(70, 140)), after=60)
+        await until(lambda: list(rig.running.host.activations()), [])
+        assert await rig.running.store.entries("work", "reminder", None, None, 10) == []
+        assert await shop.other.execute("free") == "free"
+        assert await shop.queue.status() == q.QueueStatus("jobs", 70, 70, 0, 0, ("test",), False, ("work",))
+        await shop.queue.resume(shop.work)
+        await rig.clock.advance(60)
+        assert sorted(map(int, shop.begun[1:])) == list(range(140))
+
+
+@in_event_loop
+async def test_stage_says_where_a_task_is():
+    shop = Shop(retry=q.Retry(pause=30))
+    async with run_app(shop.app) as rig:
+        runs = [*await shop.start("later", after=60), *await shop.start("flaky")]
+        await rig.settle()
+        runs += await shop.start("long", "next")
+        stages = [("queued", "delayed"), ("running", "retrying"), ("running", "executing"), ("running", "waiting")]
+        assert [await stage_of(run) for run in runs] == stages
+        for run, (_, stage) in zip(runs, stages, strict=True):
+            assert [status.id async for status in shop.app.runs(shop.work, stage=stage)] == [run.id]
+        assert await shop.queue.status() == q.QueueStatus("jobs", 1, 1, 1, 1, ("test",), False, ())
+        shop.release.set()
+        await rig.clock.advance(60)
+        assert {await stage_of(run) for run in runs} == {("completed", None)}
+
+
+@pytest.mark.parametrize("by_deadline", [False, True], ids=["cancel", "deadline"])
+@in_event_loop
+async def test_task_is_canceled_in_each_stage_of_the_backlog(by_deadline):
+    shop = Shop(retry=q.Retry(pause=30))
+    async with run_app(shop.app) as rig:
+        runs = await shop.start("flaky", deadline=10)
+        await rig.settle()
+        await shop.queue.pause()
+        runs += [*await shop.start("later", after=60, deadline=10), *await shop.start("next", deadline=10)]
+        for run in () if by_deadline else runs:
+            await run.cancel()
+        await rig.clock.advance(10 * by_deadline)
+        assert ({await stage_of(run) for run in runs}, shop.begun) == ({("canceled", None)}, ["flaky"])
+        assert await shop.queue.status() == q.QueueStatus("jobs", 0, 0, 0, 0, ("test",), True, ())
+
+
+@pytest.mark.parametrize(("victim", "attempts"), [("owner", 1), ("executor", 2)])
+@in_event_loop
+async def test_only_the_death_of_its_executor_repeats_an_attempt(victim, attempts):
+    shop = Shop(retry=q.Retry(attempts=1))
+    async with run_app(shop.app, workers=3) as rig:
+        run = await shop.start_elsewhere(rig)
+        await rig.kill(rig.worker_of(run) if victim == "owner" else shop.places[run.id])
+        shop.release.set()
+        assert (await results([run]), shop.begun.count(run.id)) == ([run.id], attempts)
+        await until(lambda: [worker.engine.detached.attempts for worker in rig.workers], [{}, {}])
+
+
+@in_event_loop
+async def test_cancel_reaches_the_executor():
+    shop = Shop()
+    async with run_app(shop.app, workers=3) as rig:
+        run = await shop.start_elsewhere(rig)
+        await run.cancel()
+        with pytest.raises(q.Canceled):
+            await run.result(timeout=PATIENCE)
+        assert shop.interrupted == [run.id]
+        shop.release.set()
+
+
+@in_event_loop
+async def test_limit_counts_its_stored_tasks_which_hold_no_place_in_the_queue():
+    shop = Shop(2, limit={"concurrency": 1})
+
+    async def load():
+        status = await shop.limit.status()
+        return status.running_steps, status.waiting_steps
+
+    async with run_app(shop.app):
+        runs = await shop.start("long", *map(str, range(40)))
+        await until(load, (1, 40))
+        assert await shop.other.execute("free") == "free"
+        shop.release.set()
+        assert await results(runs) == [name for name in shop.begun if name != "free"]
+
+
+@in_event_loop
+async def test_worker_executes_only_its_queues_and_the_status_says_so():
+    shop = Shop()
+    async with quorate.aio.local() as client, shop.app.run(client, name="web", queues=["default"]):
+        [run] = await shop.start("one")
+        assert (await run.status()).reason == "no worker executes it: start one with `quorate app run --queue jobs`"
+        async with shop.app.run(client, name="jobs", queues=["default, jobs"]) as worker:
+            assert (await results([run]), shop.places["one"]) == (["one"], worker)
+    assert "--queue=pdf" in worker_command(WorkerSettings("a:b", queues=("pdf",)))
+
+
+@pytest.mark.parametrize(("functions", "concurrency"), [(12, 3), (1, 40)])
+@in_event_loop
+async def test_functions_share_the_threads_of_their_queue(functions, concurrency):
+    app, barrier, inside, most = q.App("shop"), threading.Barrier(concurrency), [], []
+    app.queue("default", concurrency=concurrency, slots=2)
+
+    def meet() -> None:
+        inside.append(1)
+        barrier.wait(PATIENCE)
+        most.append(len(inside))
+        inside.pop()
+
+    tasks = [app.task(name=f"meet{number}")(meet) for number in range(functions)]
+    async with run_app(app):
+        await results([await task.start() for task in tasks for _ in range(concurrency)])
+    assert max(most) == concurrency
+
+
+@in_event_loop
+async def test_queues_take_turns_at_the_threads_of_a_worker():
+    app, order, gate = q.App("shop"), [], threading.Event()
+
+    def note(name: str) -> None:
+        gate.wait(PATIENCE)
+        order.append(name)
+
+    tasks = {name: app.task(name=name, slots=2, queue=app.queue(name))(note) for name in "ab"}
+    async with quorate.aio.local() as client, app.run(client, threads=1):
+        runs = [await task.start(name) for name, task in tasks.items() for _ in range(20)]
+        gate.set()
+        await results(runs)
+    assert min(collections.Counter(order[:20])[name] for name in tasks) >= 7
+
+
+@in_event_loop
+async def test_task_cannot_wait_for_its_own_declared_queue():
+    shop = Shop()
+
+    @shop.app.task(queue=shop.queue, retry=q.Retry(attempts=1))
+    async def outer() -> str:
+        return await shop.work.execute("inner")
+
+    async with run_app(shop.app):
+        with pytest.raises(q.StepFailed, match=r"ConfigError: the task outer waits for work.*let a workflow execute"):
+            await outer.execute()
+        assert shop.begun == []
+
+
+@in_event_loop
+async def test_tasks_that_wait_are_dispatched_once_the_app_is_finalized(without_queues):
+    shop = Shop(None, limit={"concurrency": 1})
+    async with run_app(shop.app) as rig:
+        runs = [*await shop.start("long", "a", "b"), *await shop.start("c", after=5)]
+        assert {(await run.status()).stage for run in runs} == {None}
+        with pytest.raises(Unsupported, match="quorate app finalize shop"):
+            await shop.work.queue.pause()
+        await until(lambda: shop.begun, ["long"])
+        await FormatGuard("shop", rig.running.client, rig.running.watcher).finalize()
+        await shop.work.queue.pause()
+        shop.release.set()
+        await rig.clock.advance(5)
+        assert [(await run.status()).stage for run in runs[1:]] == ["waiting"] * 3
+        await shop.work.queue.resume()
+        assert await results(runs) == sorted(shop.begun, key=[run.id for run in runs].index)
+
+
+@in_event_loop
+async def test_waiting_task_follows_its_function_to_another_queue():
+    old, new = Shop(), Shop(None)
+    async with quorate.aio.local() as client, contextlib.AsyncExitStack() as stack:
+        async with old.app.run(client, name="old"):
+            await old.queue.pause()
+            await old.start("one")
+            await stack.enter_async_context(new.app.run(client, name="new"))
+        assert (await new.work.at("one").result(timeout=PATIENCE), old.begun) == ("one", [])
+
+
+def test_options_of_a_queue_are_defaults_for_its_tasks():
+    app = q.App("shop")
+    pdf = app.queue("pdf", process=True, grace=1, timeout=300, where=["big"])
+    usual, special = app.task(queue=pdf, name="a")(stage_of), app.task(queue=pdf, process=False, timeout=5)(stage_of)
+    assert (usual._in_process, usual.workflow.__quorate_queued__.policy.timeout, app.definitions["a"].where) == (
+        True,
+        300,
+        ("big",),
+    )
+    assert (special._in_process, special.workflow.__quorate_queued__.policy.timeout, pdf.concurrency) == (False, 5, 16)
+
+
+@pytest.mark.parametrize(
+    ("mistake", "error", "message"),
+    [
+        (lambda shop: shop.app.queue("two words"), ConfigError, "invalid name of a queue"),
+        (lambda shop: shop.app.queue("x", concurrency="2"), ConfigError, "invalid concurrency='2'"),
+        (lambda shop: shop.app.queue("x", concurency=2), ConfigError, "no option concurency=: use one of concurrency"),
+        (lambda shop: [shop.app.queue("x"), shop.app.queue("x")], ConfigError, "has a queue x already"),
+        (lambda shop: shop.app.queue("default", timeout=5), ConfigError, "declare the queue above its tasks"),
+        (lambda shop: shop.app.task(queue="pdf"), ConfigError, r"pass the result of app\.queue"),
+        (lambda shop: shop.app.task(queue=Shop().queue), ConfigError, r"pass the result of app\.queue"),
+        (
+            lambda shop: shop.app.run(queues=["Default"]),
+            ConfigError,
+            "unknown queue 'Default': expected one of default",
+        ),
+        (lambda shop: shop.app.runs(shop.work, stage="queued"), InvalidArgument, "expected one of delayed"),
+        (lambda shop: asyncio.run(shop.work.queue.pause(30)), InvalidArgument, "expected a task of the queue default"),
+    ],
+)
+def test_mistake_says_what_to_do(mistake, error, message):
+    with pytest.raises(error, match=message):
+        mistake(Shop(None))
+
+
+@in_event_loop
+async def test_full_store_refuses_starts_and_drains():
+    shop, runs = Shop(concurrency=4, retry=q.Retry(pause=0)), []
+    async with run_app(shop.app, workers=2) as rig:
+        await shop.queue.pause()
+        await next(iter(shop.app._running)).client.set_limits(store_bytes=1 << 20)
+        with pytest.raises(quorate.CallFailed, match="was not stored: cluster limit STORE_BYTES"):  # noqa: PT012
+            for number in range(100):
+                runs.append(await shop.work.at(timeout=PATIENCE).start(f"flaky{number}" + "." * 30_000))  # noqa: PERF401
+        await runs.pop().cancel()
+        await rig.start_worker()
+        await shop.queue.resume()
+        assert len(set(await results(runs))) == len(runs) > 20

@@ -1,0 +1,40 @@
+"""Checks the laws *alone* and *policy* for each attempt and the next one at the same step."""
+
+import collections
+import itertools
+
+from simulator.laws.judge import Violation
+
+COUNTED_ENDINGS = ("fail", "give up")
+JITTER = 0.2
+
+
+def check(judge):
+    attempts_by_step = collections.defaultdict(list)
+    for attempt in judge.witness.attempts:
+        if attempt.has_session(attempt.began):
+            attempts_by_step[attempt.step_id].append(attempt)
+    for attempts in attempts_by_step.values():
+        for first, second in itertools.pairwise(attempts):
+            # Quorate cannot end code that ignores its interruption.
+            if second.began < min(first.until, first.interrupted_at) and first.has_session(second.began):
+                yield Violation("alone", "attempts of a step do not overlap", f"the {second} runs beside the {first}")
+            if first.how_ended in COUNTED_ENDINGS:
+                yield from _check_policy(judge, first, second)
+
+
+def _check_policy(judge, first, second):
+    has_fresh_attempts = first.history.statuses(first.began, second.began) & {"stuck", "failed"}
+    if has_fresh_attempts or judge.may_have_lost_result(first, second.began):
+        return
+    options = judge.program.steps[first.step]
+    is_compensation = options.get("how") == "step"
+    is_last = first.number >= options.get("attempts", 10) and not is_compensation
+    if is_last or second.number <= first.number:
+        text = f"the {second} has the number {second.number}, and follows the failure of number {first.number}"
+        yield Violation("policy", "counted attempts do not exceed the policy", text)
+    pause, pause_max = (0.3, 2.0) if "attempts" in options else (1.0, 60.0)
+    shortest = min(pause * 2 ** (first.number - 1), pause_max) * (1 - JITTER)
+    if second.began - first.ended < shortest - judge.stage.clock_spread:
+        text = f"the {second} has begun {second.began - first.ended:.3f} s after a failure"
+        yield Violation("policy", "no attempt begins before its pause has passed", text)
