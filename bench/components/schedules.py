@@ -1,34 +1,26 @@
-"""The parts `schedules` and `pools` of `python -m bench tasks`.
+"""The part `schedules` of `python -m bench tasks`.
 
-schedules: one worker in this process, and one node in another. The worker's processor time is measured without
+One worker in this process, and one node in another. The worker's processor time is measured without
 schedules, and with many that are not due. They are then spread over the day, and each run notes how late it begins.
-
-pools: computed from the real placement of random ids, for equal tasks on workers that take one at a time.
 """
 
 from __future__ import annotations
 
 import asyncio
-import math
-import random
 import statistics
 import time
-from collections import Counter
 from collections.abc import Callable, Iterable
 from datetime import datetime, timezone
 from typing import Final
 
 import quorate.app as q
 from common.output import table
-from quorate.app.placement.plan import next_plan
-from quorate.app.placement.table import Worker
 from quorate.app.schedules.component import IDLE_SECONDS
 from quorate.testing import ProcessCluster
 
 DAY_SECONDS: Final = 86_400
 CALLERS: Final = 64
 BURST: Final = 1000
-TRIALS: Final = 2000
 
 app = q.App("schedules")
 schedules = app.schedules()
@@ -95,23 +87,3 @@ async def measure_schedules(count: int = 100_000, seconds: float = 150.0) -> Non
             rows.append([f"the same for the last of {burst:,} that are due together", f"{1e3 * max(delays):,.0f} ms"])
     rows[1:3] = rows[2], rows[1]
     print(table(["schedules", ""], rows))
-
-
-async def measure_pools() -> None:
-    """Print how much longer a batch of tasks takes than with a queue that all workers share."""
-    rows, dice, definition = [], random.Random(1), app.definitions["Tick"]
-    for workers in (2, 4, 16):
-        pool = [Worker(f"w{number}", "", "node") for number in range(workers)]
-        plan = next_plan(definition.name, definition.declaration.slots, None, pool)
-        assert plan is not None
-        for tasks in (workers, 4 * workers, 25 * workers):
-            ratios, waiting = [], 0
-            for _ in range(TRIALS):
-                loads = Counter(plan.owner(definition.slot_of(dice.randbytes(16))) for _ in range(tasks))
-                ratios.append(max(loads.values()) / math.ceil(tasks / workers))
-                # These have not begun when the first worker has nothing more to do.
-                least = min(loads[worker.name] for worker in pool)
-                waiting += sum(max(load - least - 1, 0) for load in loads.values())
-            share = waiting / tasks / TRIALS
-            rows.append([str(workers), str(tasks), f"{statistics.mean(ratios):.1f}", f"{share:.0%}"])
-    print(table(["workers", "tasks", "time over a shared queue", "tasks that wait beside an idle worker"], rows))

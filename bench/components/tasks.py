@@ -4,7 +4,6 @@
     steps       a transactional step over the same SQL in a plain step
     outbox      from a commit to its task, also beside a million waiting rows
     schedules   100,000 schedules
-    pools       how long tasks wait beside an idle worker
 
 The first three need PostgreSQL and asyncpg. With a peer, all run in a private network (`unshare`, `ip`):
 
@@ -20,7 +19,7 @@ import importlib
 
 from common.output import machine
 from components.outbox import measure_outbox
-from components.schedules import measure_pools, measure_schedules
+from components.schedules import measure_schedules
 from peers.private_network import isolate_network
 from peers.queues.common import run
 from peers.queues.rates import print_rates
@@ -45,12 +44,8 @@ async def schedules(options: argparse.Namespace) -> None:
     await measure_schedules(options.schedules, options.schedule_seconds)
 
 
-async def pools(options: argparse.Namespace) -> None:
-    await measure_pools()
-
-
 def main() -> None:
-    parts = {part.__name__: part for part in (peers, steps, outbox, schedules, pools)}
+    parts = {part.__name__: part for part in (peers, steps, outbox, schedules)}
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     for peer in PEERS:
         parser.add_argument(f"--{peer}", action="store_true")
