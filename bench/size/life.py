@@ -2,6 +2,8 @@
 
 Processor times are those of all workers together. During the deployment and the kill, a caller starts 10 tasks a
 second. The exit code is 1 if a start fails, or if a task or workflow does not return its result.
+
+With --queues, it measures the waits, order and backlogs of queues instead.
 """
 
 from __future__ import annotations
@@ -27,6 +29,7 @@ from common.processes import resident_bytes
 from quorate.testing.postgres import PostgresServer
 from size.fleet import PATIENCE_SECONDS, Fleet, seconds_of_ended_children
 from size.program import SIZES, TASKS_PER_MODEL, Size, parse_size, source, timed_declarations
+from size.queues import PARTS, QueueBench
 
 STARTS_PER_SECOND: Final = 10
 REPLACED_WORKERS: Final = 3
@@ -197,7 +200,9 @@ def _load(path: Path, text: str) -> Any:
     return module
 
 
-def _measure_on(service: str, size: Size, options: argparse.Namespace) -> Life:
+@contextlib.contextmanager
+def _serve(service: str) -> Iterator[tuple[Path, str, PostgresServer]]:
+    """Yield a folder, the URL of a service, and the team's database."""
     with contextlib.ExitStack() as stack:
         folder = stack.enter_context(tempfile.TemporaryDirectory())
         database = stack.enter_context(PostgresServer())
@@ -208,7 +213,22 @@ def _measure_on(service: str, size: Size, options: argparse.Namespace) -> Life:
             url = cluster.url
         elif service != "postgres":
             url = f"{service.rstrip('/')}/size-{time.time_ns()}"
-        life = Life(size, Path(folder), database, options)
+        yield Path(folder), url, database
+
+
+def _measure_queues_on(service: str, options: argparse.Namespace) -> dict[str, str]:
+    figures = {}
+    for part in options.queues or PARTS:
+        with _serve(service) as (folder, url, _):
+            bench = QueueBench(folder, url, options)
+            asyncio.run(bench.measure(part))
+            figures |= bench.figures
+    return figures
+
+
+def _measure_on(service: str, size: Size, options: argparse.Namespace) -> Life:
+    with _serve(service) as (folder, url, database):
+        life = Life(size, folder, database, options)
         asyncio.run(life.measure(url))
         return life
 
@@ -236,12 +256,22 @@ def main() -> int:
     parser.add_argument("--burst", type=int, default=10_000, help="how many tasks are started at once")
     parser.add_argument("--idle-seconds", type=float, default=10.0)
     parser.add_argument("--declarations", action="store_true", help="measure only `@app.task`, next to Celery's")
+    parser.add_argument("--queues", nargs="*", choices=PARTS, help="measure only queues: these parts, or all")
+    parser.add_argument("--backlog", type=int, default=30_000, help="how many tasks wait in a queue")
+    parser.add_argument("--celery", action="store_true", help="also Celery's waits; needs redis-server and redis")
     options = parser.parse_args()
+    if options.backlog < 10:
+        parser.error("expected a backlog of at least 10 tasks")
     if options.workers < REPLACED_WORKERS or options.idle_seconds <= 0 or options.burst < 0:
         parser.error(f"expected at least {REPLACED_WORKERS} workers, a positive idle time, and a burst of 0 or more")
     print(machine())
     if options.declarations:
         print(f"\n{_declarations()}")
+        return 0
+    if options.queues is not None:
+        columns = [_measure_queues_on(service, options) for service in options.on]
+        head = ["queues", *(f"on {service.partition(':')[0]}" for service in options.on)]
+        print(f"\n{table(head, [[row, *(column[row] for column in columns)] for row in columns[0]])}")
         return 0
     has_failed = False
     for service in options.on:

@@ -71,8 +71,7 @@ async def serve(folder: Path, *, fsync: str, workers: int, pool: str, concurrenc
             )  # fmt: skip
 
 
-def work(url: str, workers: str, pool: str, concurrency: str) -> None:
-    app = declare(url).app
+def work(app: Celery, workers: str, pool: str, concurrency: str) -> None:
     options = [f"--hostname=worker{fork(int(workers))}@bench", f"--pool={pool}", f"--concurrency={concurrency}"]
     quiet = ["--without-gossip", "--without-mingle", "--without-heartbeat", "--loglevel=error"]
     app.worker_main(["--quiet", "worker", *options, *quiet])
@@ -80,4 +79,4 @@ def work(url: str, workers: str, pool: str, concurrency: str) -> None:
 
 if __name__ == "__main__":
     warnings.filterwarnings("ignore", "You're running the worker with superuser")
-    work(*sys.argv[1:])
+    work(declare(sys.argv[1]).app, *sys.argv[2:])
