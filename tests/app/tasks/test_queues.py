@@ -4,6 +4,7 @@ import asyncio
 import collections
 import contextlib
 import threading
+import types
 
 import pytest
 
@@ -12,9 +13,11 @@ import quorate.app as q
 from app.support.event_loop import in_event_loop
 from app.support.fault_rig import PATIENCE, until
 from quorate import ConfigError, InvalidArgument, Unsupported
+from quorate.app.core.records.slots import Offer, TaskOffer
 from quorate.app.model.context import current
 from quorate.app.placement.formats import FormatGuard
-from quorate.app.tasks import link
+from quorate.app.tasks import execution, link
+from quorate.app.tasks.roster import Roster
 from quorate.cli.commands.app.workers import WorkerSettings, worker_command
 from quorate.testing import run_app
 
@@ -39,6 +42,8 @@ class Shop:
                 except asyncio.CancelledError:
                     self.interrupted.append(name)
                     raise
+            if name == "parent":
+                await self.other.start("long child")
             if name.startswith("flaky") and q.attempt() == 1:
                 raise OSError("try again")
             return name
@@ -240,7 +245,7 @@ async def test_task_cannot_wait_for_its_own_declared_queue():
         return await shop.work.execute("inner")
 
     async with run_app(shop.app):
-        with pytest.raises(q.StepFailed, match=r"ConfigError: the task outer waits for work.*let a workflow execute"):
+        with pytest.raises(q.StepFailed, match=r"ConfigError: the task outer waits for work.*let a workflow"):
             await outer.execute()
         assert shop.begun == []
 
@@ -323,3 +328,34 @@ async def test_full_store_refuses_starts_and_drains():
         await rig.start_worker()
         await shop.queue.resume()
         assert len(set(await results(runs))) == len(runs) > 20
+
+
+@in_event_loop
+async def test_urgent_tasks_with_a_limit_pass_their_place_on(monkeypatch):
+    monkeypatch.setattr(execution, "SPARE_SECONDS", PATIENCE)
+    shop = Shop(concurrency=2, limit={"concurrency": 1})
+    async with run_app(shop.app, workers=1) as rig:
+        async with shop.limit.acquire():
+            urgent = await shop.start("parent", "b", "c", "d", priority=9)
+            await rig.settle()
+            await shop.other.start("long0")
+            await until(lambda: shop.begun, ["long0"])
+        assert await results(urgent) == ["parent", "b", "c", "d"]
+        shop.release.set()
+
+
+@in_event_loop
+async def test_full_group_with_many_priorities_hides_no_other_group():
+    shop = Shop(concurrency=8, limit={"concurrency": 4, "per_group": 1})
+    async with run_app(shop.app, workers=1) as rig:
+        for priority in range(40):
+            await shop.start(f"long{priority}", group="large", priority=priority)
+        assert await results(await shop.start("short", group="small")) == ["short"]
+        shop.release.set()
+        await rig.settle()
+
+
+@pytest.mark.parametrize("limits", [("", "provider"), ("provider", "")])
+def test_dispatcher_assumes_a_limit_that_only_some_workers_declare(limits):
+    offers = [("work", Offer(task=TaskOffer("jobs", limit))) for limit in limits]
+    assert Roster(types.SimpleNamespace(offers=lambda: offers, workers={})).tasks["jobs"]["work"].limit == "provider"

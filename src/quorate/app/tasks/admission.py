@@ -81,10 +81,11 @@ class Admission:
 class TaskPermit:
     """The places of one attempt. It implements ``AttemptPermit``."""
 
-    __slots__ = ("_admission", "_task", "tickets")
+    __slots__ = ("_admission", "_task", "on_release", "tickets")
 
     def __init__(self, admission: Admission, task: str) -> None:
         self.tickets: Sequence[Ticket] = ()
+        self.on_release: Callable[[], None] | None = None
         self._admission: Admission | None = admission
         self._task = task
 
@@ -100,3 +101,5 @@ class TaskPermit:
             for ticket in self.tickets:
                 ticket.release()
             admission.release(self._task)
+            if self.on_release is not None:
+                self.on_release()

@@ -28,6 +28,12 @@ LIMIT_OFFERS_MAX: Final = 16
 """How many tasks of one lane, and of all lanes, may wait at a limit. The others stay in the store."""
 FULL_GROUPS_MAX: Final = 1000
 """How many groups that have reached a limit's ``per_group`` can be passed over."""
+GROUP_LANES: Final = 3
+"""With ``per_group``, a group gets the offers of this many lanes, however many priorities it uses."""
+
+
+def _group_of(lane: bytes) -> bytes:
+    return lane.removeprefix(level_of(lane))
 
 
 @final
@@ -37,9 +43,15 @@ class _LimitOffers:
     def __init__(self) -> None:
         self.by_lane: Final = Counter[bytes]()
         self._by_level = Counter[bytes]()
+        self._by_group = Counter[bytes]()
 
     def count(self, row: TaskRow, change: int) -> None:
-        for counter, prefix in (self.by_lane, lane_of(row.name)), (self._by_level, level_of(row.name)):
+        lane = lane_of(row.name)
+        for counter, prefix in (
+            (self.by_lane, lane),
+            (self._by_level, level_of(lane)),
+            (self._by_group, _group_of(lane)),
+        ):
             counter[prefix] += change
             if not counter[prefix]:
                 del counter[prefix]
@@ -48,7 +60,9 @@ class _LimitOffers:
         lane_max, total_max = min(task.per_group or LANE_OFFERS_MAX, LANE_OFFERS_MAX), LIMIT_OFFERS_MAX
         if task.per_group:  # the offers of full groups must leave room for other groups
             full_groups = FULL_GROUPS_MAX if task.concurrency is None else task.concurrency // task.per_group
-            total_max += lane_max * min(full_groups, FULL_GROUPS_MAX)
+            total_max += GROUP_LANES * lane_max * min(full_groups, FULL_GROUPS_MAX)
+            if self._by_group[_group_of(lane)] >= GROUP_LANES * lane_max:
+                return True
         if self.by_lane[lane] >= lane_max:
             return True
         ahead = sum(count for level, count in self._by_level.items() if level <= level_of(lane))

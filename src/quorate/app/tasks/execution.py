@@ -17,6 +17,7 @@ import asyncio
 import contextlib
 import functools
 import time
+from collections import Counter
 from collections.abc import Callable
 from typing import Final, Literal, NamedTuple, final
 
@@ -39,7 +40,7 @@ from quorate.app.workflows.replay.program import Program
 from quorate.app.workflows.replay.replay import Fault
 from quorate.errors import QuorateError, Rejected
 
-__all__ = ["Execution", "ExecutorParts"]
+__all__ = ["Execution", "ExecutorParts", "SparePlaces"]
 
 GRANT_SECONDS: Final = 0.02
 GRANT_SECONDS_MAX: Final = 1.0
@@ -47,6 +48,37 @@ GRANT_SECONDS_MAX: Final = 1.0
 busy would never have room when the grant arrives."""
 RETRY_SECONDS: Final = 0.5
 """How long a worker keeps an offer that it has failed to take. The tasks behind it go on meanwhile."""
+SPARE_SECONDS: Final = 0.1
+
+
+@final
+class SparePlaces:
+    """Keeps the place of an attempt that has ended, until its limit has passed the permit on to the next task.
+
+    Otherwise a less urgent task without a limit would always be faster, and get that place.
+    """
+
+    def __init__(self, admission: Admission, loop: asyncio.AbstractEventLoop) -> None:
+        self.waiting: Final = Counter[PermitClient]()
+        """How many offers wait at each limit without a place."""
+        self.permits: Final[dict[TaskPermit, PermitClient]] = {}
+        self._admission = admission
+        self._loop = loop
+
+    def keep(self, client: PermitClient, task: str) -> None:
+        """Keep the place that a task has just left for ``SPARE_SECONDS``, if an offer waits at its limit."""
+        if self.waiting[client] > list(self.permits.values()).count(client) and (permit := self._admission.admit(task)):
+            self.permits[permit] = client
+            self._loop.call_later(SPARE_SECONDS, self._free, permit)
+
+    def free_one(self, client: PermitClient) -> None:
+        """Free a place that was kept for a limit, if there is one."""
+        if spare := next((permit for permit, limit in self.permits.items() if limit is client), None):
+            self._free(spare)
+
+    def _free(self, permit: TaskPermit) -> None:
+        self.permits.pop(permit, None)
+        permit.release()
 
 
 class ExecutorParts(NamedTuple):
@@ -58,6 +90,7 @@ class ExecutorParts(NamedTuple):
     programs: dict[str, Program]
     limits: dict[str, PermitClient]
     """The client of each task that has a ``limit=``."""
+    spares: SparePlaces
 
 
 @final
@@ -167,11 +200,15 @@ class Execution:
             if not ticket.is_granted:
                 self.state = "limited"
                 self._release_permit()
+                self._parts.spares.waiting[client] += 1
                 while self._is_wanted and not ticket.is_granted:
                     await self._wait_for_change(None)
+                self._parts.spares.waiting[client] -= 1
+                self._parts.spares.free_one(client)
                 self.state, self._permit = "taking", self._parts.admission.admit(task) if ticket.is_granted else None
             if self._permit is not None:
                 self._permit.tickets = [ticket]
+                self._permit.on_release = functools.partial(self._parts.spares.keep, client, task)
                 on_failure.pop_all()
 
     async def _wait_for_answer(self, client: PermitClient, ticket: Ticket) -> None:
@@ -198,6 +235,8 @@ class Execution:
             if replay.fault is not None:
                 # This worker's version may be too old for the task. If the owner's is too, the run becomes stuck.
                 retry_prevented(entry, f"prevented: {replay.fault.reason}", engine.now())
+                warning = f"cannot execute a task, and leaves it to other workers: {replay.fault.reason}"
+                engine.definitions[program.name].warn_once(warning, about="execute")
                 self.entry = entry
                 return
             assert self._permit is not None, "only a run of this worker gets the permit"

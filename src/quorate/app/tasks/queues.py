@@ -17,7 +17,7 @@ from quorate.app.runtime.slot import OwnedSlot
 from quorate.app.state.store import Entry, IndexStore
 from quorate.app.tasks.admission import CHILDREN, THREADS, Admission, TaskPermit
 from quorate.app.tasks.dispatcher import QueueDispatcher
-from quorate.app.tasks.execution import Execution, ExecutorParts
+from quorate.app.tasks.execution import Execution, ExecutorParts, SparePlaces
 from quorate.app.tasks.link import QueueLink
 from quorate.app.tasks.messenger import Messenger
 from quorate.app.tasks.processes import Processes
@@ -56,7 +56,8 @@ class WorkerQueues:
             for limit in task.step_limits.values()
         }
         programs = {program.name: program for program in tasks}
-        self._parts = ExecutorParts(engine, self._admission, Messenger(engine, self.serve), programs, limits)
+        spares = SparePlaces(self._admission, engine.tasks.loop)
+        self._parts = ExecutorParts(engine, self._admission, Messenger(engine, self.serve), programs, limits, spares)
         self._roster = Roster(self._table)
         self._links: dict[str, QueueLink] = {}
         self._dispatchers: dict[str, QueueDispatcher] = {}
@@ -85,8 +86,10 @@ class WorkerQueues:
     @property
     def is_idle(self) -> bool:
         """Whether no task is on its way to a worker."""
-        return all(link.is_idle for link in self._links.values()) and all(
-            dispatcher.is_idle for dispatcher in self._dispatchers.values()
+        return (
+            not self._parts.spares.permits
+            and all(link.is_idle for link in self._links.values())
+            and all(dispatcher.is_idle for dispatcher in self._dispatchers.values())
         )
 
     # Following the table
@@ -104,6 +107,7 @@ class WorkerQueues:
     def close(self) -> None:
         """Stop polling and dispatching."""
         self._engine.queues = None
+        self._admission.allow(())
         self._keep_only((), ())
 
     def _follow_table(self) -> None:

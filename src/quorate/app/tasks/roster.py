@@ -27,7 +27,9 @@ class Roster:
         """The queues of each task. It has two while a deployment moves it to another queue."""
         for task, offer in table.offers():
             if offer.task is not None:
-                self.tasks.setdefault(offer.task.queue, {})[task] = offer.task
+                tasks = self.tasks.setdefault(offer.task.queue, {})
+                if offer.task.limit or task not in tasks:  # the offers to a worker with a limit must be bounded
+                    tasks[task] = offer.task
                 self.queues.setdefault(task, {})[offer.task.queue] = None
         self.members: Final = [
             worker for worker in table.workers.values() if any(offer.task for offer in worker.offers.values())

@@ -397,7 +397,8 @@ class WorkflowHandle(_Reference, Generic[In, Out]):
         if waiting and awaited and waiting.queue is awaited.queue and waiting.queue.concurrency is not None:
             raise ConfigError(
                 f"the task {context.program.name} waits for {self.definition.name}, and holds a place in their queue "
-                f"{waiting.queue.name} meanwhile: let a workflow execute both, or use another queue"
+                f"{waiting.queue.name} meanwhile: let a workflow that no task awaits execute both, or use another "
+                "queue"
             )
 
     def _decode_result(self, data: bytes) -> Any:
