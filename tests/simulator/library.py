@@ -91,9 +91,16 @@ def traced(function):
     return wrapper
 
 
+def count_as_thread(task):
+    """Let the attempts of an async task take the places of threads, as those of a plain function do."""
+    program = task.workflow.__quorate__.cls.__quorate_program__
+    program.task_step = program.task_step._replace(is_async=False)
+
+
 NAMES = {
     "Bug": Bug, "Declined": Declined, "asyncio": asyncio, "dataclass": dataclasses.dataclass, "each": each,
     "join": join, "q": q, "race": race, "suppress": contextlib.suppress, "traced": traced, "Decimal": decimal.Decimal,
     "BaseModel": pydantic.BaseModel, "Field": pydantic.Field, "random_text": random_text, "enum_member": enum_member,
+    "count_as_thread": count_as_thread,
 }  # fmt: skip
 """The globals of every generated program."""

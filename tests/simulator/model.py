@@ -204,7 +204,7 @@ class Model:
         """
         self._compensations, self._starts, self._restart = [], {}, None
         self._ending_after_late_cancel = None
-        self._is_app_task = segment.history.workflow == program.task
+        self._is_app_task = program.story.workflows[segment.history.workflow].kind == "task"
         self._tasks_with_delayed_cancel = set()
         """The asyncio tasks that were canceled while they awaited a transactional step that then committed.
 
@@ -605,6 +605,7 @@ class _FakeQuorate:
                 limit=ignore, queue=ignore, workflow=lambda **_: lambda cls: cls, task=self._task_decorator
             ),
             "shop": True,
+            "count_as_thread": ignore,
             "declare_accounts": lambda *_, **__: types.SimpleNamespace(at=self._account_reference),
             "Bug": lambda: model.bugs.append(model.position) or library.Bug(),
             "watch": lambda *_, **__: contextlib.nullcontext(),

@@ -28,7 +28,7 @@ class Edit(NamedTuple):
 
 
 class Mutation(NamedTuple):
-    """An old bug, and the ``edits`` that put it back. ``commit`` is the git commit that fixed it.
+    """A bug, and the ``edits`` that introduce it. ``commit`` is the git commit of its fix, or empty if it is invented.
 
     If there are no ``edits``, then ``needs`` says why the bug cannot be put back.
     """

@@ -5,6 +5,7 @@ that fix too. Edits cannot change the compiled core, so a fix there is undone in
 """
 
 from simulator.mutations import Edit, Mutation
+from simulator.planted_bugs import PLANTED_BUGS
 
 ADVANCING = "quorate.app.workflows.machine.advancing"
 ATTEMPTS = "quorate.app.workflows.attempts.attempt"
@@ -810,4 +811,6 @@ OLD_BUGS = (
     *LIMIT_BUGS,
     *MESSAGE_BUGS,
     *OTHER_BUGS,
+    *PLANTED_BUGS,
 )
+"""The whole catalog: the fixed bugs above, and the invented ones of ``planted_bugs.py``."""

@@ -149,7 +149,7 @@ class Program:
         self._add(0, f"async def {name}({connection}order: Order) -> str:")
         self._add(1, f"return await work(None, {name!r}, '0', order.token{body_options})")
         if has_queue and "threads" in self.story.queues:
-            self._add(0, f"{name}._is_async = False  # so that its attempts take the places of threads")
+            self._add(0, f"count_as_thread({name})")
 
     def _write_method(self, name, options):
         keywords, connection, body_options = self._step_source_parts(name, options)

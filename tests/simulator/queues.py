@@ -8,8 +8,10 @@ from simulator.plot import Plot
 from simulator.program import QUEUED_TASKS
 from simulator.story import Event, Node, Story
 
-SEEDS = range(1_000_000, 1_000_040)
+SEEDS = range(1_000_000, 1_000_060)
 """From the first of these seeds on, a story has nothing but queues. Below it, each odd seed has them too."""
+BUSY_SEEDS = range(1_000_040, 2_000_000, 2)
+"""These seeds have a long backlog, and events that aim at the moments in which a task is handed out."""
 KNOBS = {
     "tasks.windows.LANE_ROWS_MAX": 2,
     "tasks.dispatcher.SURVEY_ROWS": 1,
@@ -25,12 +27,52 @@ def draw_story(seed, settings):
     """Return a story with only queues."""
     features = Features(f"{seed}/alone", {"moves": 1})
     settings = settings | {"seed": seed, "seconds": 15.0, "workers": features.one_of(1, 2, 3, 3)}
+    if seed in BUSY_SEEDS:
+        return _draw_busy_story(features, settings)
     settings |= features.maybe(0.4, pool=[{"concurrency": 1}, {"per_group": 1}, {"rate": (2, 1.0)}])
     if features.happens(0.3):
         settings |= {"outbox": {"dialect": "postgresql"}}
         settings["knobs"] |= {"database.relay.IDLE_SECONDS": 0.5}
     events = Plot(features, 15.0).deployments() if features.happens(0.3) else []
     return add_to(Story({}, events, **settings), features.one_of(8, 14, 20), features.one_of(0, 0, 1, 2, 4))
+
+
+def _draw_busy_story(features, settings):
+    """Return a story whose backlog outlasts its faults, because the order is checked only while it is calm."""
+    settings |= {"workers": 2, "latency": features.one_of(0.01, 0.03)}
+    story = add_to(Story({}, [], **settings), run_count=20)
+    for task in QUEUED_TASKS:
+        story.workflows[task].blocks[0][0].options["seconds"] = 2
+        story.workflows[task].options.pop("queue", None)
+    draw_events = features.one_of(_draw_late_starts, _draw_lost_messages, _draw_lost_executor)
+    events = sorted([*story.events, *draw_events(features)], key=lambda event: event.at)
+    return Story(story.workflows, events, **story.settings)
+
+
+def _draw_late_starts(features):
+    """Return starts that arrive when a worker has just got room, but no offer yet."""
+    return [
+        Event(features.between(1.0, 8.0), "start", run=f"{task}/late{number}", cue="attempt ends", of=f"{task}/")
+        for number, task in enumerate([*QUEUED_TASKS] * 3)
+    ]
+
+
+def _draw_lost_messages(features):
+    """Return faults that hold an owner's messages back after it has stored a start, and then drop them."""
+    events = []
+    for number, task in enumerate([*QUEUED_TASKS] * 3):
+        at, run = 2 * number + features.between(1.0, 2.0), f"{task}/late{number}"
+        events += [
+            Event(at, "start", run=run, priority=1),  # in a short lane, so that no read finds its row by chance
+            Event(at, "isolate", seconds=0.6, cue="landed", of=run),
+            Event(at, "reset", cue="landed", of=run, delay=0.5),
+        ]
+    return events
+
+
+def _draw_lost_executor(features):
+    """Return a fault that ends a worker's session in the middle of an attempt."""
+    return [Event(features.between(0.0, 3.0), features.one_of("kill", "end_session"), cue="attempt", delay=1.0)]
 
 
 def add_to(story, run_count=5, fault_count=0):

@@ -7,6 +7,8 @@ import itertools
 import math
 
 from simulator.laws.judge import Violation
+from simulator.laws.queues import hand_out_seconds
+from simulator.program import QUEUED_TASKS
 
 LAW = "cancel"
 ANSWER_SECONDS = 1.0
@@ -25,6 +27,8 @@ def check(judge):
         yield from _check_cancel_has_cause(judge, history, requested_at)
         yield from _check_cancel_overrides_bug(judge, history)
         yield from _check_early_return(judge, history, requested_at)
+        if history.workflow in QUEUED_TASKS:
+            yield from _check_task_is_interrupted(judge, history, requested_at)
         record = next((write.record for write in history.writes if write.status == "running"), None)
         if record and not record.repairs and (record.deadline or math.inf) <= max(record.started, record.admitted):
             yield Violation(LAW, "a deadline ends a run that has not begun", f"{history.name} has begun after it")
@@ -95,6 +99,17 @@ def _check_early_return(judge, history, requested_at):
         is_in_time = margin_seconds > judge.stage.clock_spread + 20 * (judge.story.commit_latency + judge.story.latency)
         if is_in_time and not judge.stage.had_fault(first.ended, segment.entries["cancel"].stored_at):
             yield Violation(LAW, "a run that has returned in time completes", f"{history.name} was canceled afterwards")
+
+
+def _check_task_is_interrupted(judge, history, requested_at):
+    """Check that a stored cancel interrupts a task's running attempt, in whichever worker that is."""
+    stage, due_at = judge.stage, requested_at + hand_out_seconds(judge.story)
+    if stage.had_fault(requested_at, due_at) or stage.had_change_of_workers(requested_at, due_at):
+        return
+    for attempt in judge.witness.attempts:
+        has_gone_on = attempt.began <= requested_at and min(attempt.until, attempt.interrupted_at) > due_at
+        if attempt.history is history and has_gone_on and attempt.has_session(due_at):
+            yield Violation(LAW, "a cancel reaches the executor", f"the {attempt} has gone on after its cancel")
 
 
 def _check_run_is_interrupted(judge, history, acknowledged_at):

@@ -1,0 +1,110 @@
+"""Invented bugs in attempts, dispatchers and tokens. They test the judges of laws that no fixed bug has broken."""
+
+from simulator.mutations import Edit, Mutation
+
+BACKLOG = "quorate.app.tasks.backlog"
+COMMITS = "quorate.app.workflows.machine.commits"
+DETACHED = "quorate.app.workflows.attempts.detached"
+DISPATCHER = "quorate.app.tasks.dispatcher"
+HANDOVER = "quorate.app.workflows.attempts.handover"
+HAPPENINGS = "quorate.app.workflows.machine.happenings"
+LINK = "quorate.app.tasks.link"
+QUEUES = "quorate.app.tasks.queues"
+REQUESTS = "quorate.app.workflows.machine.requests"
+ROWS = "quorate.app.workflows.journal.backlog"
+STEPS = "quorate.app.workflows.machine.steps"
+WINDOWS = "quorate.app.tasks.windows"
+
+
+def _plant(name, symptom, *edits):
+    return Mutation(name, symptom, "", edits)
+
+
+ATTEMPT_BUGS = (
+    _plant(
+        "hand-over-runs-step-twice",
+        "After a run has moved, its step runs on the former owner and on the new one at once.",
+        Edit(HAPPENINGS, "if entry.runner is not None:", "if entry.runner is not None and run.is_task:"),
+    ),
+    _plant(
+        "single-attempt-is-retried",
+        "A step or a task with attempts=1 runs twice.",
+        Edit(STEPS, "entry.attempts < policy.attempts", "entry.attempts < max(policy.attempts, 2)"),
+    ),
+    _plant(
+        "retry-has-no-pause",
+        "A failed attempt is repeated at once.",
+        Edit(STEPS, "now + jitter * backoff(entry.attempts, policy.pause, policy.pause_max)", "now"),
+    ),
+)
+
+DISPATCHER_BUGS = (
+    _plant(
+        "priorities-are-reversed",
+        "The waiting task with the lowest priority begins first.",
+        Edit(ROWS, "PRIORITY_MAX - record.priority", "PRIORITY_MAX + record.priority"),
+    ),
+    _plant(
+        "group-keeps-its-turn",
+        "A group with a backlog starves the other groups of its priority.",
+        Edit(BACKLOG, "self._order.move(*split_lane(lane.prefix))", "pass"),
+    ),
+    _plant(
+        "new-task-overtakes-backlog",
+        "An owner with room executes a new task itself, although older tasks wait.",
+        Edit(QUEUES, "if rival.has_room_for_backlog():", "if False:"),
+    ),
+    _plant(
+        "full-window-drops-row",
+        "The tasks at the end of a long backlog wait for up to ten minutes while workers are idle.",
+        Edit(WINDOWS, "self.unread = self.rows.pop().position", "self.rows.pop()"),
+    ),
+    _plant(
+        "dead-worker-keeps-offers",
+        "A task never begins if a worker dies between getting its offer and taking it.",
+        Edit(DISPATCHER, "self._withdraw_offers(self._pollers.pop(session))", "del self._pollers[session]"),
+    ),
+    _plant(
+        "failed-poll-loses-report",
+        "A task waits for up to ten minutes if its owner has briefly failed to reach the dispatcher.",
+        Edit(LINK, "self._stale |= stale | dict.fromkeys(row.task for row in changes)", "self._stale |= stale"),
+    ),
+)
+
+TOKEN_BUGS = (
+    _plant(
+        "token-is-not-stored",
+        "The death of a task's owner repeats an attempt that runs in another worker.",
+        Edit(REQUESTS, "if event.runner is not None:", "if False:"),
+    ),
+    _plant(
+        "network-error-voids-token",
+        "A task is repeated if its owner briefly cannot reach the executor, whose session is alive.",
+        Edit(
+            HANDOVER,
+            "type=Collected)\n            await self._engine.watcher.change(RETRY_SECONDS)",
+            "type=Collected)\n            return Collected()",
+        ),
+    ),
+    _plant(
+        "fetched-outcome-is-forgotten",
+        "A finished task is repeated if its owner fetches the outcome, but fails to store it.",
+        Edit(DETACHED, "fault = None if", "self.forget(request.token)\n        fault = None if"),
+    ),
+    _plant(
+        "cancel-misses-executor",
+        "A cancel or a deadline does not interrupt a task that runs in another worker than its owner.",
+        Edit(DETACHED, "if request.cancel:", "if False:"),
+    ),
+    _plant(
+        "lost-attempt-loses-position",
+        "A task whose executor has died waits behind all tasks that were started after it.",
+        Edit(
+            COMMITS,
+            '"waiting", (entry and entry.until) or due)',
+            '"waiting", run.now if open_step.is_inherited else (entry and entry.until) or due)',
+        ),
+    ),
+)
+
+PLANTED_BUGS = (*ATTEMPT_BUGS, *DISPATCHER_BUGS, *TOKEN_BUGS)
