@@ -13,6 +13,7 @@ import quorate.app as q
 from app.support.event_loop import in_event_loop
 from app.support.fault_rig import PATIENCE, until
 from quorate import ConfigError, InvalidArgument, Unsupported
+from quorate.app.admin.runs import describe_status
 from quorate.app.core.records.slots import Offer, TaskOffer
 from quorate.app.model.context import current
 from quorate.app.placement.formats import FormatGuard
@@ -266,6 +267,27 @@ async def test_tasks_that_wait_are_dispatched_once_the_app_is_finalized(without_
         assert [(await run.status()).stage for run in runs[1:]] == ["waiting"] * 3
         await shop.work.queue.resume()
         assert await results(runs) == sorted(shop.begun, key=[run.id for run in runs].index)
+
+
+@in_event_loop
+async def test_task_that_waits_for_a_thread_joins_its_queue_once_the_app_is_finalized(without_queues):
+    app, begun, release = q.App("shop"), [], threading.Event()
+
+    @app.task(slots=1)
+    def work(name: str) -> bool:
+        begun.append(name)
+        return release.wait(PATIENCE)
+
+    async with quorate.aio.local() as client, app.run(client, threads=1) as running:
+        runs = [await work.at(timeout=PATIENCE).start(name) for name in "ab"]
+        await until(lambda: begun, ["a"])
+        await FormatGuard("shop", running.client, running.watcher).finalize()
+        await work.queue.pause()
+        release.set()
+        await until(lambda: stage_of(runs[1]), ("running", "waiting"))
+        assert describe_status(await runs[1].status()).startswith("waiting; its queue default is paused")
+        await work.queue.resume()
+        assert (await results(runs), begun) == ([True, True], ["a", "b"])
 
 
 @in_event_loop

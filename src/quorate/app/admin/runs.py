@@ -86,8 +86,9 @@ def control_runs(admin: Admin) -> RunControl:
 
 
 def describe_status(run: WorkflowStatus) -> str:
-    """Return why a run is stuck or has failed, or what it waits for."""
+    """Return why a run is stuck or has failed, or its stage and what it waits for."""
     parts = [
+        run.stage or "",
         f"{run.line}: {run.reason}" if run.line else run.reason,
         "a cancel was requested" if run.is_canceling else "",
         f"waits for {', '.join(run.waits)}" if run.waits and run.status in ("queued", "running") else "",

@@ -21,11 +21,11 @@ from quorate.app.tasks.execution import Execution, ExecutorParts, SparePlaces
 from quorate.app.tasks.link import QueueLink
 from quorate.app.tasks.messenger import Messenger
 from quorate.app.tasks.processes import Processes
-from quorate.app.tasks.reader import RUNNING_RUNS, BacklogReader
+from quorate.app.tasks.reader import QUEUED_RUNS, RUNNING_RUNS, BacklogReader
 from quorate.app.tasks.records import CountQueue, Nudge, Offers, QueueRequest, QueueStatus, TaskRow
 from quorate.app.tasks.roster import Roster, explain_wait, find_pause, may_execute, pause_name
 from quorate.app.workflows.attempts.engine import Engine
-from quorate.app.workflows.journal.backlog import DELAYED, RETRYING, WAITING
+from quorate.app.workflows.journal.backlog import RETRYING, WAITING
 from quorate.app.workflows.replay.program import Program
 from quorate.errors import Moved, QuorateError
 
@@ -217,7 +217,7 @@ class WorkerQueues:
     async def _count(self, queue: str) -> QueueStatus:
         table, tasks = self._table, self._roster.tasks.get(queue, {})
         delayed, waiting, retrying, running = [
-            await self._reader.count(tasks, prefix) for prefix in (DELAYED, WAITING, RETRYING, RUNNING_RUNS)
+            await self._reader.count(tasks, prefix) for prefix in (QUEUED_RUNS, WAITING, RETRYING, RUNNING_RUNS)
         ]
         workers = [one.name for one in self._roster.members if any(may_execute(table, one, task) for task in tasks)]
         return QueueStatus(

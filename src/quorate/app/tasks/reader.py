@@ -14,9 +14,10 @@ from quorate.app.tasks.windows import RangeRead
 from quorate.app.values.terms import encode_part
 from quorate.client.keys import prefix_end
 
-__all__ = ["RUNNING_RUNS", "BacklogReader"]
+__all__ = ["QUEUED_RUNS", "RUNNING_RUNS", "BacklogReader"]
 
 READS_AT_ONCE: Final = 16
+QUEUED_RUNS: Final = index_prefix("by_status", 1) + encode_part("queued")
 RUNNING_RUNS: Final = index_prefix("by_status", 1) + encode_part("running")
 """The prefix of the index rows of the tasks that are waiting, executing or retrying."""
 

@@ -341,8 +341,11 @@ class Attempt(AttemptResult):
         """
         site = self._site
         if self.step.method.uses_thread:
+            had_queues = site.engine.has_queues
             await site.engine.step_pools[site.program].acquire(self.step.name)
             self._acquired_pool = site.engine.step_pools[site.program]
+            if not had_queues and site.program.queued is not None and site.engine.has_queues:
+                return False  # the app was finalized during the wait, so the task joins its queue
         if site.engine.is_stopping or (self._needs_crash_trial() and not await self._begin_crash_trial()):
             return False
         self.entry.started = site.engine.now()

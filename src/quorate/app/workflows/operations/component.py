@@ -247,9 +247,10 @@ class Runs(Component[str]):
 
     def _describe_overdue_thread(self) -> str:
         """Describe a thread of this run that is still running past its time limit, or return an empty string."""
-        if isinstance(attempt := self._driver.attempt_at(self.__quorate_program__.task_key), RemoteAttempt):
+        program = self.__quorate_program__
+        if program.queued and isinstance(attempt := self._driver.attempt_at(program.task_key), RemoteAttempt):
             return attempt.warning
-        return self.engine.runtime.threads.describe_overdue(f"{self.__quorate_program__.name} {self.key!r}")
+        return self.engine.runtime.threads.describe_overdue(f"{program.name} {self.key!r}")
 
     @stream
     async def result(self, seconds: float) -> AsyncIterator[JournalEntry]:
