@@ -205,12 +205,15 @@ def slow(session: nox.Session) -> None:
 
 @stage
 def history(session: nox.Session) -> None:
-    """Replace the running nodes and workers of the releases before the last. Building them takes most of the time."""
+    """Upgrade the releases before the last while they run, and a backlog of 0.5. Building takes most of the time."""
     upgrade_from(session, "6e297ea", "check_upgrade.py", [])
     upgrade_from(session, "0f045d3", "check_mixed.py", [])
     upgrade_from(session, "fb1f381", "check_mixed.py", [], ["--postgres"])
     upgrade_from(session, "735118fa", "check_mixed.py", [], ["--postgres"])
     upgrade_from(session, "825cc110", "check_mixed.py", [], ["--postgres"])
+    with installed_release(session, "d0edf7ed") as old_python:
+        for options in [], ["--postgres"]:
+            run_and_report(session, "python", "tests/nightly/queue_upgrade", old_python, *options)
 
 
 @stage
