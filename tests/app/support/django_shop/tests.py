@@ -259,12 +259,25 @@ class Tasks(TransactionTestCase):
             waiting = [tasks.hold.using(priority=priority).enqueue(priority) for priority in (0, -100, 100, 5)]
             mail = tasks.add.using(queue_name="mail").enqueue(1)
             until(lambda: fresh(mail).is_finished)
-            parking = rig.aio.running.engine.parking
-            until(lambda: sum(len(client.tickets) for client in list(parking._client_of_step.values())) == 5)
+            until(lambda: rig.call(default_task_backend.app.queues["default"].status()).waiting == 4)
+            until(lambda: rig.aio.running.queues.is_idle)
             self.assertEqual({fresh(result).status for result in waiting}, {"READY"})
             tasks.gate.set()
             rig.settle()
         self.assertEqual(tasks.started, ["first", 100, 5, 0, -100])
+
+    @with_options(concurrency=1, retry=q.Retry(attempts=3, pause=0))
+    def test_free_worker_takes_the_tasks_of_a_busy_one_and_records_their_attempts(self):
+        with worker(workers=2):
+            self.addCleanup(tasks.gate.set)
+            first = tasks.hold.enqueue("first")
+            until(lambda: fresh(first).status == "RUNNING")
+            [free] = {"test", "test-2"} - set(first.worker_ids)
+            results = [tasks.fail.enqueue(2) for _ in range(12)]
+            until(lambda: all(fresh(result).is_finished for result in results))
+            tasks.gate.set()
+        for result in results:
+            self.assertEqual((result.status, result.worker_ids, len(result.errors)), ("SUCCESSFUL", [free] * 3, 2))
 
     def test_task_of_a_dead_worker_runs_again(self):
         with worker(workers=2) as rig:
