@@ -6,6 +6,7 @@ import math
 
 import quorate.app as q
 from app.support.large_apps import declare_tasks, is_settled
+from quorate.app.tasks.reader import BacklogReader
 from quorate.store import commands
 from quorate.store.views import Limit
 from simulator import cluster, world
@@ -14,6 +15,7 @@ from simulator.story import Story
 
 PATIENCE_SECONDS = 120.0
 IDLE_SECONDS = 60.0
+QUIET_SECONDS = 3.0
 
 
 class LargeStage(Stage):
@@ -30,6 +32,7 @@ class LargeStage(Stage):
         self._count_calls(cluster.Session, "submit", "writes")
         for name in ("get", "range", "count"):
             self._count_calls(cluster.Backend, name, "reads")
+        self._count_calls(BacklogReader, "_read", "backlog reads")  # these are among the reads
 
     def globals_of(self, version):
         return {"app": self.app}
@@ -54,7 +57,7 @@ class LargeStage(Stage):
 
     def settle(self, table):
         assert self.world.run_until(lambda: is_settled(table, len(self.live_workers())), PATIENCE_SECONDS)
-        self.world.run(1.0)
+        self.world.run(QUIET_SECONDS)
 
 
 def count_traffic(tasks, slots, workers, callers=1):
@@ -80,7 +83,7 @@ def count_traffic(tasks, slots, workers, callers=1):
     with part("kill"):
         stage.workers[1].kill(is_noticed=True)
     with part("idle"):
-        stage.world.run(IDLE_SECONDS - 1.0)
+        stage.world.run(IDLE_SECONDS - QUIET_SECONDS)
     assert all(caller.watcher.table.claims == table.claims for caller in connected)
     assert not stage.world.crashes
     return parts

@@ -92,7 +92,7 @@ def test_rate_counts_a_step_from_the_start_of_its_code(delay, monkeypatch):
             await Campaign.at("delayed").start(None)
             await rig.clock.advance(59)
             with monkeypatch.context() as patch:  # time passes while the step is held up
-                patch.setattr(apps, "find_work", lambda running: "a limit" * running.limit_clients.is_busy)
+                patch.setattr(apps, "find_work", lambda running, _: "a limit" * running.limit_clients.is_busy)
                 await rig.clock.advance(1)
                 await gate.reached()
                 await rig.clock.advance(60)

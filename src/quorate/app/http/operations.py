@@ -12,7 +12,7 @@ from typing import Annotated, Any, Final, Literal, TypeAlias, final, get_args, g
 import msgspec
 
 from quorate.app.application import App
-from quorate.app.core.records.runs import Status
+from quorate.app.core.records.runs import Stage, Status
 from quorate.app.model.allow import RunRequest
 from quorate.app.model.definition import Definition
 from quorate.app.model.members import members_of
@@ -53,6 +53,7 @@ class RunStatus(msgspec.Struct, frozen=True):
     waits: tuple[str, ...]
     group: str | None
     priority: int
+    stage: Stage | None
 
 
 class RunPage(msgspec.Struct, frozen=True):

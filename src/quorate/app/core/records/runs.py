@@ -270,7 +270,7 @@ class RunRecord(RunHead, frozen=True, omit_defaults=True, kw_only=True):
     """Where an open task is; see ``workflows/machine/run.py``. The next three fields are also only for tasks."""
     ticket: int = 0
     """Identifies the task's present stay in the backlog, or is 0 if the task is not there."""
-    due: float = 0.0
+    due: float = 0  # only the default object itself is left out of the stored form, and there is just one 0
     """The time from which the task may be attempted. It is also the task's position within its group."""
     lost_at: float = 0.0
     """When the owner last noticed that an attempt's worker was gone. From then on, attempts are watched for crashes."""

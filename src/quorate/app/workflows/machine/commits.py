@@ -431,7 +431,7 @@ def end(
         status=status, ended=now, reason=reason if error is None else error.message[:500], line=line, waits=(),
         is_waiting=False, parents=parents_left, steps=run.position if run.replay is not None else record.steps,
         timer=now if parents_left else now + run.program.retention if record.version == 1 else None,
-        stage=None, ticket=0, due=0.0,
+        stage=None, ticket=0, due=0,
     )  # fmt: skip
     run.phase = "failed" if status == "failed" else "ended"
     run.alarm, run.permits, run.failing_steps = math.inf, (), NO_FAILING_STEPS

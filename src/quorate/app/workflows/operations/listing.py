@@ -54,7 +54,7 @@ class RunListing(Listing[WorkflowStatus]):
 
 def find_runs(
     cls: type[Workflow[Any, Any]], *, status: Status | None, group: str | None, reverse: bool, limit: int | None,
-    cursor: str | None, stage: Stage | None,
+    cursor: str | None, stage: Stage | None = None,
 ) -> RunListing:  # fmt: skip
     """See :meth:`App.runs`."""
     definition = vars(cls).get("__quorate__") if isinstance(cls, type) and issubclass(cls, Workflow) else None
