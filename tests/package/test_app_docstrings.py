@@ -17,7 +17,7 @@ from quorate.testing import apps
 RETURNED = [BoundIndex, q.Schedules, State, StateMap, SyncRunning, apps.AppRig, apps.ManualClock]
 """Classes whose instances users get from the public ones."""
 NOT_CONSTRUCTED = [q.Component, q.Limit, q.Listing, q.Running, q.WorkflowHandle, q.StateStore, q.IndexStore, *RETURNED]
-NOT_CONSTRUCTED += [q.Database, q.Task, q.TaskHandle]
+NOT_CONSTRUCTED += [q.Database, q.Task, q.TaskHandle, q.TaskQueue]
 """Classes that only Quorate instantiates, or that are only base classes."""
 
 

@@ -266,13 +266,13 @@ async def _find_message(state: KeyState, name: bytes) -> Entry | None:
 
 
 @functools.cache
-def _decoder() -> msgspec.msgpack.Decoder[Any]:
-    return msgspec.msgpack.Decoder(requests.Request)
+def _decoder(type: Any) -> msgspec.msgpack.Decoder[Any]:
+    return msgspec.msgpack.Decoder(type)
 
 
 def _decode(data: bytes) -> requests.Request:
     try:
-        request: requests.Request = _decoder().decode(data)
+        request: requests.Request = _decoder(requests.Request).decode(data)
     except msgspec.DecodeError as error:
         raise Unsupported(f"this worker does not know the request ({error}): upgrade it") from None
     return request
