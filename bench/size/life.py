@@ -217,7 +217,7 @@ def _serve(service: str) -> Iterator[tuple[Path, str, PostgresServer]]:
 
 
 def _measure_queues_on(service: str, options: argparse.Namespace) -> dict[str, str]:
-    figures = {}
+    figures: dict[str, str] = {}
     for part in options.queues or PARTS:
         with _serve(service) as (folder, url, _):
             bench = QueueBench(folder, url, options)
