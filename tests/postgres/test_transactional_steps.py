@@ -17,6 +17,7 @@ from quorate import ConfigError
 from quorate.app.database import marks, relay
 from quorate.app.database.drivers import connection_of, pool_of
 from quorate.app.workflows.attempts.transaction import StepTransaction
+from quorate.app.workflows.journal.commit import RunCommit
 from quorate.testing import replay, run_app
 
 AT_ONCE = q.Retry(attempts=5, pause=0)
@@ -280,10 +281,16 @@ class NeverInterrupted:
 
 
 class StillOwner:
+    """Passes the attempt's entry on to the store, so that only the store's fence can refuse it."""
+
     def __init__(self, site, transaction: StepTransaction):
-        self.stored, self.by_key = site.stored, {transaction.mark.key: transaction._attempt}
+        self.stored, self.key, self.formats = site.stored, transaction.mark.key, site.engine.formats
         self.engine = self.tasks = self
         self.start = asyncio.create_task
+
+    async def store_entry(self, attempt):
+        await self.stored.write(RunCommit(entries=[(self.key, attempt.entry, False)]))
+        return True
 
     def on_error(self, attempt, error):
         pass
