@@ -311,8 +311,6 @@ class App:
         queue: TaskQueue | None = None,
         retention: Duration | None = None,
         slots: int | None = None,
-        where: Sequence[str] | None = None,
-        process: bool | None = None,
         grace: Duration | None = None,
         **options: Any,
     ) -> Any:
@@ -329,6 +327,8 @@ class App:
 
         Raises InvalidArgument for an invalid duration, and ConfigError for another mistake or a name that is taken.
         """
+        # These two have no default in the signature, because `where=()` and `process=False` override those of a queue.
+        where, process = options.pop("where", None), options.pop("process", None)
         if unknown := options.keys() - _STEP_OPTIONS:
             known = sorted([*TaskOptions.__annotations__, "transaction", "isolation"])
             raise ConfigError(f"@app.task has no option {min(unknown)}=: use one of {', '.join(known)}")
