@@ -160,7 +160,7 @@ async def test_large_app_is_finalized_exported_imported_and_removed(url, tmp_pat
 
 
 @in_event_loop
-async def test_task_without_a_worker_for_its_label_hides_no_other_runs():
+async def test_task_without_a_worker_for_its_label_hides_no_other_runs(without_queues):
     app, tasks = large_app(2)
     declare_tasks(app, [7, 8], slots=2, where=["gpu"])
     advice = "no worker has the labels gpu; start one with `quorate app run --label gpu`"

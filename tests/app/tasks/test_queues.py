@@ -6,17 +6,19 @@ import contextlib
 import threading
 import types
 
+import msgspec
 import pytest
 
 import quorate.aio
 import quorate.app as q
 from app.support.event_loop import in_event_loop
 from app.support.fault_rig import PATIENCE, until
-from quorate import ConfigError, InvalidArgument, Unsupported
+from quorate import ConfigError, InvalidArgument, Unreachable, Unsupported
 from quorate.app.admin.runs import describe_status
 from quorate.app.core.records.slots import Offer, TaskOffer
 from quorate.app.model.context import current
 from quorate.app.placement.formats import FormatGuard
+from quorate.app.placement.table import WORKERS, Worker
 from quorate.app.tasks import execution, link
 from quorate.app.tasks.roster import Roster
 from quorate.cli.commands.app.workers import WorkerSettings, worker_command
@@ -201,6 +203,46 @@ async def test_worker_executes_only_its_queues_and_the_status_says_so():
         async with shop.app.run(client, name="jobs", queues=["default, jobs"]) as worker:
             assert (await results([run]), shop.places["one"]) == (["one"], worker)
     assert "--queue=pdf" in worker_command(WorkerSettings("a:b", queues=("pdf",)))
+
+
+@in_event_loop
+async def test_task_waits_for_a_worker_with_its_labels():
+    shop = Shop(where=["gpu"])
+    async with quorate.aio.local() as client, shop.app.run(client, name="web") as web:
+        async with shop.app.run(client, name="ssd", labels=["ssd"], dedicated=True) as dedicated:
+            [run] = await shop.start("one")
+            advice = "no worker executes it: start one with `quorate app run --queue jobs --label gpu`"
+            assert ((await run.status()).reason, dedicated.host.owned) == (advice, {})
+        async with shop.app.run(client, name="gpu", labels=["gpu"], dedicated=True) as gpu:
+            assert (await results([shop.work.at("one")]), shop.places) == (["one"], {"one": gpu})
+        [run] = await shop.start("two")
+        assert (await stage_of(run), shop.begun) == (("running", "waiting"), ["one"])
+        assert web.watcher.table.explain_no_host("work") == ""
+
+
+@in_event_loop
+async def test_task_needs_a_worker_with_its_labels_until_the_app_is_finalized(without_queues):
+    shop = Shop(None, where=["gpu"])
+    async with quorate.aio.local() as client, shop.app.run(client) as web:
+        with pytest.raises(Unreachable, match="needs a worker with the labels gpu"):
+            await shop.work.at(timeout=0.05).start("early")
+        assert not web.watcher.table.workers[web.name].offers["work"].is_standby  # Quorate 0.5 would plan with that
+        await FormatGuard("shop", web.client, web.watcher).finalize()
+        [run] = await shop.start("one")
+        assert (await stage_of(run), shop.begun) == (("running", "waiting"), [])
+
+
+@in_event_loop
+async def test_worker_without_the_labels_executes_nothing_while_an_older_worker_runs():
+    shop = Shop(where=["gpu"])
+    async with quorate.aio.local() as client, shop.app.run(client) as web:
+        await shop.start("one")
+        # Such a worker can join a finalized app if it shares no component with the others.
+        await web.client.put(WORKERS + "old", msgspec.json.encode(Worker("old", "unix:/none", "node", format=5)))
+        await until(lambda: web.engine.format, 5)
+        [run] = await shop.start("two")
+        assert (await stage_of(run), shop.begun) == (("running", "waiting"), [])
+        await web.client.delete(WORKERS + "old")
 
 
 @pytest.mark.parametrize(("functions", "concurrency"), [(12, 3), (1, 40)])

@@ -343,7 +343,7 @@ class Caller(BaseCaller):
             owner = self._table.workers.get(claim.worker)
             return owner is None or not self._peers.is_answering(owner.name, owner.address)
         return any(
-            offer.is_standby or set(offer.where) <= set(worker.labels)
+            self._table.may_host(worker, offer)
             for worker in self._table.workers.values()
             if (offer := worker.offers.get(reference.definition.name)) is not None
         )
@@ -363,7 +363,7 @@ class Caller(BaseCaller):
         if not workers and not reference.definition.is_internal:
             return Unreachable(f"{reference}: only dedicated workers have {name}; start one without --dedicated")
         missing = [sorted(set(worker.offers[name].where) - set(worker.labels)) for worker in workers]
-        if missing and all(missing):
+        if missing and all(missing) and self._table.explain_no_host(name):
             labels = min(missing, key=len)
             return Unreachable(
                 f"{reference}: {name} needs a worker with the labels {', '.join(workers[0].offers[name].where)}, and "

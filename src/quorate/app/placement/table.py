@@ -252,6 +252,8 @@ class Table:
         self._last_changes = OrderedDict[str, int]()
         """The number of each component's last such change, in ascending order."""
         self._plan_changes = 0
+        self._finalized_format, self._finalized_at = 0, -1
+        """A cache of :attr:`finalized_format`, and the value of :attr:`worker_changes` for which it is valid."""
         self._claims_by_folder: dict[bytes, _ComponentClaims] = {}
         self._slot_numbers: dict[bytes, int] = {}
         """Caches for parsing a claim's key: the part before its last slash, and the slot number after it.
@@ -303,10 +305,11 @@ class Table:
         A format has taken effect if no older worker runs, and each component's declaration has the format's marker,
         which keeps older workers from starting.
         """
-        requested = [format for format in FINALIZE if format <= self.requested_format]
-        return max(
-            (format for format in requested if not (self.older_workers(format) or self.unmarked(format))), default=0
-        )
+        if self._finalized_at != self.worker_changes:
+            requested = [format for format in FINALIZE if format <= self.requested_format]
+            in_effect = [format for format in requested if not (self.older_workers(format) or self.unmarked(format))]
+            self._finalized_format, self._finalized_at = max(in_effect, default=0), self.worker_changes
+        return self._finalized_format
 
     @property
     def is_finalized(self) -> bool:
@@ -466,19 +469,31 @@ class Table:
             and (offer := worker.offers.get(component)) is not None
         ]
         workers = [worker for worker, offer in offers if not offer.where or set(offer.where) <= set(worker.labels)]
-        # If no worker qualifies, fall back to the dedicated workers that stand by. Earlier releases lack this fallback,
-        # and find no candidate. That causes no conflicting plans, because only a candidate writes a plan.
-        workers = workers or [worker for worker, offer in offers if offer.is_standby]
+        # If no worker qualifies, fall back to the workers that stand by. Earlier releases lack this fallback, and find
+        # no candidate. That causes no conflicting plans, because only a candidate writes a plan.
+        workers = workers or [worker for worker, offer in offers if self._stands_by(worker, offer)]
         return sorted(workers, key=lambda worker: (worker.joined, worker.name))
+
+    def may_host(self, worker: Worker, offer: Offer) -> bool:
+        """Return whether the labels of a worker let it own slots of a component, at least while no other can."""
+        return set(offer.where) <= set(worker.labels) or self._stands_by(worker, offer)
+
+    def _stands_by(self, worker: Worker, offer: Offer) -> bool:
+        """Return whether a worker that lacks the labels of a component owns its slots as a last resort.
+
+        In an app with queues, an owner only stores a task that it may not execute. The offer does not announce that,
+        because workers of Quorate 0.5 would plan with it before the app is finalized.
+        """
+        if offer.task is None or worker.dedicated:
+            return offer.is_standby
+        return self.finalized_format >= QUEUES_FORMAT
 
     def explain_no_host(self, component: str) -> str:
         """Return which worker to start if the labels of all workers rule out a component, or else an empty string."""
         needs = [
-            (offer, worker.labels)
-            for worker in self.workers.values()
-            if (offer := worker.offers.get(component)) is not None
+            (offer, worker) for worker in self.workers.values() if (offer := worker.offers.get(component)) is not None
         ]
-        if not needs or any(offer.is_standby or set(offer.where) <= set(labels) for offer, labels in needs):
+        if not needs or any(self.may_host(worker, offer) for offer, worker in needs):
             return ""
         where = next((offer.where for offer, _ in needs if offer.where != NOT_DEDICATED), None)
         if where is None:

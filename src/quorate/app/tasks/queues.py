@@ -47,6 +47,7 @@ class WorkerQueues:
         self, engine: Engine, tasks: Sequence[Program], store: IndexStore, clients: LimitClients, threads: int | None
     ) -> None:
         self.offers: Final = {program.name: _describe_task(program) for program in tasks}
+        self.was_finalized = False
         self._engine, self._table = engine, engine.table
         self._reader = BacklogReader(store)
         self._admission = Admission({task.name: self._set_up_bounds(task, threads) for task in tasks}, self._on_room)
@@ -117,6 +118,7 @@ class WorkerQueues:
         self._seen_changes = table.worker_changes
         if table.format < QUEUES_FORMAT:
             return
+        self.was_finalized |= table.finalized_format >= QUEUES_FORMAT
         roster = self._roster = Roster(table)
         worker = table.workers.get(self._engine.worker_name())
         self._admission.allow(

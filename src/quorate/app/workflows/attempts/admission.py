@@ -29,6 +29,10 @@ class AttemptPermit(Protocol):
 class PermitSource(Protocol):
     """The queues of one worker."""
 
+    was_finalized: bool
+    """Whether this worker has seen the app finalized for queues. An older worker that joins later has none of its
+    tasks. So they keep their backlog, without which their owner would execute them even if it lacks their labels."""
+
     def admit_new(self, task: str) -> AttemptPermit | None:
         """Return a permit for a new run, if this worker has room and knows of no task that has to go first."""
 

@@ -149,7 +149,7 @@ class Engine:
     @property
     def has_queues(self) -> bool:
         """Whether tasks wait in the backlog."""
-        return self.queues is not None and self.formats.format >= QUEUES_FORMAT
+        return self.queues is not None and (self.queues.was_finalized or self.formats.format >= QUEUES_FORMAT)
 
     def new_ticket(self) -> int:
         """Return a rising number. It follows the system's clock, so it orders tasks while a test's clock stands."""

@@ -67,7 +67,7 @@ async def list_command(
     """List the runs of WORKFLOW by status and start time.
 
     Without WORKFLOW, the command counts the runs of all workflows by status. It names those that it cannot count yet,
-    such as a task whose labels no worker has ever had.
+    such as a workflow whose labels no worker has ever had.
     """
     from quorate.app.admin.runs import STATUSES, count_all_runs, describe_status, list_runs, to_document
 
