@@ -113,7 +113,7 @@ async def test_worker_needs_the_resource():
 @in_event_loop
 async def test_two_names_for_one_database_relay_each_row_once(open_till, monkeypatch):
     """An app needs two names if it has both plain and async transactional steps."""
-    commit, may_commit = relay.Relay._commit, asyncio.Event()
+    commit, may_commit = relay.OutboxRelay._commit, asyncio.Event()
 
     async def commit_late(self, *arguments):
         if self._name == "db":
@@ -122,7 +122,7 @@ async def test_two_names_for_one_database_relay_each_row_once(open_till, monkeyp
         await commit(self, *arguments)
 
     reading = []
-    monkeypatch.setattr(relay.Relay, "_commit", commit_late)
+    monkeypatch.setattr(relay.OutboxRelay, "_commit", commit_late)
     async with open_till() as till:
         other, anna = till.app.database("other"), till.Account.at("anna")
         async with run_app(till.app, provide={"db": till.team.pool, "other": till.team.pool}) as rig:
@@ -348,13 +348,10 @@ async def test_obstacle_that_a_crashed_relay_has_reported_ends_with_it(open_till
 
 @in_event_loop
 async def test_slow_receivers_hold_up_only_their_own_rows(open_till, monkeypatch):
-    for name, value in {
-        "PAGE_ROWS": 8,
-        "RECEIVER_MESSAGES_MAX": 4,
-        "COMPONENT_MESSAGES_MAX": 10,
-        "SEARCH_PAGES": 2,
-    }.items():
-        monkeypatch.setattr(lanes, name, value)
+    monkeypatch.setattr(lanes, "PAGE_ROWS", 8)
+    monkeypatch.setattr(lanes, "SEARCH_PAGES", 2)
+    monkeypatch.setattr("quorate.app.delivery.relay.RECEIVER_MESSAGES_MAX", 4)
+    monkeypatch.setattr("quorate.app.delivery.relay.COMPONENT_MESSAGES_MAX", 10)
     async with open_till() as till, till.run() as rig:
         entries, slow = [str(number) for number in range(20)], [till.Account.at(f"slow {key}") for key in "abcde"]
         await till.send(*[(account.add, entry) for account in slow for entry in entries])
@@ -371,7 +368,7 @@ async def test_slow_receivers_hold_up_only_their_own_rows(open_till, monkeypatch
 
 @in_event_loop
 async def test_receivers_in_flight_are_bounded_for_each_component(open_till, monkeypatch):
-    monkeypatch.setattr(lanes, "RECEIVERS_MAX", 5)
+    monkeypatch.setattr("quorate.app.delivery.relay.RECEIVERS_MAX", 5)
     async with open_till() as till, till.run() as rig:
         await till.send(*[(till.Account.at(f"slow {number}").add, "x") for number in range(20)])
         assert await (await till.send((till.Checkout.at("o1").start, 5))).result() == 5

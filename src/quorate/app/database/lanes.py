@@ -10,65 +10,21 @@ In both orders, a receiver's oldest row comes first. If a row has to wait, so do
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Callable, Mapping
 from typing import Final, final
 
 from quorate.app.database.drivers import Script
 from quorate.app.database.rows import OutboxRow, OutboxTable
+from quorate.app.delivery.relay import InFlight
 
-__all__ = ["InFlight", "RowSelection"]
+__all__ = ["RowSelection"]
 
 PAGE_ROWS: Final = 256
 """How many rows of the outbox table one query reads."""
 SEARCH_PAGES: Final = 4
 """How many extra pages the relay reads for one component in one poll, to get past the rows of blocked receivers."""
-RECEIVERS_MAX: Final = 2000
-"""How many receivers of one component may have messages that are relayed and not yet delivered."""
-RECEIVER_MESSAGES_MAX: Final = 128
-"""How many relayed and undelivered messages one receiver may have."""
-COMPONENT_MESSAGES_MAX: Final = 4000
-"""Once a component has this many undelivered messages, a row is relayed only if its receiver has no such message."""
 OVERHEAD_BYTES: Final = 128
 """The bytes that a stored message is assumed to need in addition to its row's ``receiver`` and ``message``."""
-
-
-@final
-class InFlight:
-    """Counts the messages that the relay has stored but not yet delivered, by component and receiver."""
-
-    def __init__(self) -> None:
-        self.receivers: dict[str, Counter[bytes]] = {}
-        self.totals = Counter[str]()
-
-    def add(self, component: str, receiver: bytes, count: int) -> None:
-        """Add ``count`` new messages, or subtract delivered ones if ``count`` is negative."""
-        receivers = self.receivers.get(component) or self.receivers.setdefault(component, Counter())
-        count = max(count, -receivers[receiver])
-        receivers[receiver] += count
-        self.totals[component] += count
-        if not receivers[receiver]:
-            del receivers[receiver]
-
-    def copy(self) -> InFlight:
-        """Return a copy, which another thread may use."""
-        copy = InFlight()
-        copy.receivers = {component: receivers.copy() for component, receivers in self.receivers.items()}
-        copy.totals = self.totals.copy()
-        return copy
-
-    def is_full(self, component: str) -> bool:
-        """Return whether a component has ``RECEIVERS_MAX`` receivers with undelivered messages."""
-        return len(self.receivers.get(component, ())) >= RECEIVERS_MAX
-
-    def has_room(self, component: str, receiver: bytes) -> bool:
-        """Return whether a receiver may get another message."""
-        count = self.receivers[component][receiver] if component in self.receivers else 0
-        return (
-            count < RECEIVER_MESSAGES_MAX and self.totals[component] < COMPONENT_MESSAGES_MAX
-            if count
-            else not self.is_full(component)
-        )
 
 
 @final

@@ -1,12 +1,6 @@
 """The singleton that turns the rows of the outbox into ordinary messages, exactly once.
 
-The relay polls the table ``quorate_outbox`` in *rounds*. Each round deletes the rows of the previous round, and reads
-the next rows. It then stores their messages and the rows' ids in the app's store, in one commit. Those ids are the
-singleton's whole state, and the next commit replaces them. So after any crash, each row in the table either has no
-message yet, or is listed in that state and is deleted before anything is read.
-
-A worker that has lost the singleton may still read and delete rows. That is safe: the app's store refuses that worker's
-commit, and the worker deletes only rows whose messages are already stored.
+It polls the table ``quorate_outbox`` in the rounds that ``delivery/relay.py`` describes.
 """
 
 from __future__ import annotations
@@ -22,29 +16,27 @@ from typing import Any, Final, TypeVar, final
 
 import msgspec
 
-from quorate.app.core._core import Changes, new_message_id
+from quorate.app.core._core import new_message_id
 from quorate.app.core.records.messages import StoredMessage, pair_name
 from quorate.app.core.records.slots import Declaration
 from quorate.app.database import tables
 from quorate.app.database.breaker import Breaker
 from quorate.app.database.drivers import Script, SqlPool
-from quorate.app.database.lanes import PAGE_ROWS, InFlight, RowSelection
+from quorate.app.database.lanes import PAGE_ROWS, RowSelection
 from quorate.app.database.marks import DatabaseMarks
 from quorate.app.database.rows import FORMAT, OutboxRow, OutboxTable, RowId, app_column_value, decode_message
 from quorate.app.delivery.outbox import Outbox
+from quorate.app.delivery.relay import COMMIT_BYTES, OVERHEAD_BYTES_MAX, STOP_SECONDS, Relay, Round
 from quorate.app.delivery.work import Absent
 from quorate.app.health.status import Backlog
-from quorate.app.model.component import Component
 from quorate.app.model.definition import Declarer, Definition
 from quorate.app.model.methods import read
-from quorate.app.model.retry import backoff
 from quorate.app.placement.table import Table
-from quorate.app.runtime.activation import Activation
 from quorate.app.runtime.host import Host
-from quorate.app.state.store import Address, Entry
+from quorate.app.state.store import Address
 from quorate.app.stats.problems import first_line
 from quorate.app.workflows.attempts.transaction import StepMark
-from quorate.errors import ConfigError, Moved, Unreachable
+from quorate.errors import ConfigError, Unreachable
 
 __all__ = ["Databases", "define_relay", "is_callable_from_outbox"]
 
@@ -58,8 +50,6 @@ IDLE_SECONDS = 0.1
 
 It is at least ``BUSY_SECONDS`` and at most ``IDLE_SECONDS``.
 """
-RETRY_SECONDS: Final = 0.1
-RETRY_SECONDS_MAX: Final = 5.0
 TIMEOUT_SECONDS = 30.0
 """The time limit for the SQL statements of one call of :meth:`Databases.run`."""
 SILENCE_SECONDS = 5.0
@@ -70,16 +60,6 @@ SWEEP_SECONDS = 30.0
 """The interval between two searches for rows of ``quorate_marks`` that are no longer needed."""
 NEEDS_MARK_TIMEOUT_SECONDS: Final = 5.0
 """The timeout for asking a run whether it still needs a step's row in ``quorate_marks``."""
-STOP_SECONDS: Final = 1.0
-"""The time limit of each wait during a shutdown."""
-RECOUNT_SECONDS: Final = 1.0
-"""The shortest time between two counts of the relay's undelivered messages."""
-RECOUNT_ENTRIES: Final = 100
-"""How many undelivered messages the relay reads at a time when it counts them."""
-COMMIT_BYTES: Final = 1 << 20
-"""The most bytes of messages that the relay stores in one commit."""
-OVERHEAD_BYTES_MAX: Final = 512
-"""The most bytes that a stored message needs in addition to its row's ``receiver`` and ``message``."""
 
 _log = logging.getLogger("quorate.app")
 
@@ -125,7 +105,7 @@ class Databases:
     ) -> None:  # fmt: skip
         self.app: Final = app
         self.pools: Final = pools
-        self.relays: Final[dict[str, Relay]] = {}
+        self.relays: Final[dict[str, OutboxRelay]] = {}
         self.outbox: Final = outbox
         self._definitions = definitions
         self._storage = host.storage
@@ -239,38 +219,24 @@ class Databases:
             raise ValueError(f"{row.receiver!r} is not a key of {row.component}")
 
 
-class Relay(Component[None]):
+class OutboxRelay(Relay):
     """Turns the outbox rows of one database into messages, and deletes its leftover rows in ``quorate_marks``."""
 
     databases: Databases
-    _activation: Activation = None  # type: ignore[assignment]
 
     async def on_activate(self) -> None:
         """Start polling the outbox table, and sweeping ``quorate_marks``."""
-        activation, databases = self._activation, self.databases
-        self._name = activation.owned.definition.name.removeprefix(PREFIX)
-        self._key, self._pool = activation.state.key, databases.pools[self._name]
-        self._table = OutboxTable(app_column_value(databases.app, self._name), self._pool.dialect)
-        self._in_flight, self._counted_at = InFlight(), -math.inf
+        databases, name = self.databases, self._activation.owned.definition.name.removeprefix(PREFIX)
+        self._pool = databases.pools[name]
+        self._table = OutboxTable(app_column_value(databases.app, name), self._pool.dialect)
         self._deleted_row_ids: list[RowId] | None = None
         """The relayed rows that are known to be deleted from the table. None before the first round."""
         self._search_positions: dict[str, bytes] = {}
         """The last :attr:`RowSelection.positions`: for each component, the receiver where the next poll reads on."""
-        self._obstacles: dict[str, str] = {}
-        """For each component whose rows cannot be delivered, the reason."""
-        self._error, self._failures = "", 0
-        self._last_activity_at = -math.inf
-        self._waiters: list[asyncio.Future[None]] = []
-        self.wake = asyncio.Event()
-        # If the previous instance is still registered, it ended without on_deactivate(), so stop it now.
-        if (former := databases.relays.get(self._name)) is not None:
-            former._stop()
-        databases.relays[self._name] = self
-        databases.outbox.relays[PREFIX + self._name] = self._note_delivery
-        self._poll_task = activation.environment.tasks.repeat(self._poll, wake=self.wake)
+        self._start(name, databases.relays, databases.outbox, f"the rows of the database {name}")
         self._remaining_marks: set[str] = set()
         """The step ids of the rows that remained in ``quorate_marks`` after the last sweep."""
-        self._sweep_task = activation.environment.tasks.repeat(self._sweep, after=SWEEP_SECONDS)
+        self._sweep_task = self._activation.environment.tasks.repeat(self._sweep, after=SWEEP_SECONDS)
 
     async def _sweep(self) -> float:
         try:
@@ -281,24 +247,9 @@ class Relay(Component[None]):
             _log.info("cannot look for unneeded marks in the database %s: %r", self._name, error)
         return SWEEP_SECONDS
 
-    async def on_deactivate(self, reason: str, deadline: float) -> None:
-        """Let the current poll finish. Interrupting it could make the database driver drop its connection."""
-        self.wake.set()
-        await asyncio.wait([self._poll_task], timeout=STOP_SECONDS)
-        self._stop()
-
     def _stop(self) -> None:
-        self._poll_task.cancel()
         self._sweep_task.cancel()
-        self._release_waiters(len(self._waiters))
-        if self.databases.relays.get(self._name) is self:
-            self._report_obstacles({})
-            del self.databases.relays[self._name], self.databases.outbox.relays[PREFIX + self._name]
-
-    async def health(self) -> None:
-        """Raise if at least two polls in a row have failed. A single failure may be just a stale connection."""
-        if self._failures > 1:
-            raise Unreachable(f"cannot relay the rows of the database {self._name}: {self._error}")
+        super()._stop()
 
     @read
     async def first_message(self, component: str, key: bytes) -> bytes | None:
@@ -308,54 +259,22 @@ class Relay(Component[None]):
         entries = await self._key.messages_of(name_prefix, 1)
         return msgspec.msgpack.decode(entries[0].value or b"", type=StoredMessage).arguments if entries else None
 
-    async def catch_up(self) -> None:
-        """For tests: wait until a poll that starts after this call has failed, or has found nothing to relay."""
-        if self.databases.relays.get(self._name) is self:
-            self._waiters.append(waiter := asyncio.get_running_loop().create_future())
-            self.wake.set()
-            await waiter
-
-    def _release_waiters(self, count: int) -> None:
-        for waiter in self._waiters[:count]:
-            if not waiter.done():
-                waiter.set_result(None)
-        del self._waiters[:count]
-
-    def _note_delivery(self, receiver: Address, count: int) -> None:
-        daemon_host = receiver.slot.encode() if isinstance(receiver.slot, str) else b""
-        self._in_flight.add(receiver.component, daemon_host or receiver.key, -count)
-        self._last_activity_at = time.monotonic()
-
-    async def _poll(self) -> float:
-        """Relay one batch of rows, and return the pause before the next poll, in seconds."""
-        started_at, waiter_count = time.monotonic(), len(self._waiters)
-        if self._activation.ending is not None:
-            self._stop()
-            return math.inf
-        try:
-            selection = await self._relay_one_round()
-        except Exception as error:  # each driver has its own exception classes
-            text = first_line(f"{type(error).__name__}: {error}", 400)
-            if text != self._error and not isinstance(error, Moved):
-                _log.warning("cannot relay the rows of the database %s: %s", self._name, text)
-            self._error, self._failures = text, self._failures + 1
+    async def _relay_one_round(self) -> Round:
+        started_at = time.monotonic()
+        if self._failures:
             self._deleted_row_ids = self._deleted_row_ids and []  # repeat the deletion, to be safe; None stays None
-            self._release_waiters(waiter_count)
-            return backoff(self._failures, RETRY_SECONDS, RETRY_SECONDS_MAX)
-        self._error, self._failures, now = "", 0, time.monotonic()
+        selection, now = await self._relay_next_rows(), time.monotonic()
         if selection is not None and selection.rows:
-            self._last_activity_at = now
             # Poll again at once only if more rows are waiting. Otherwise pause: the next poll deletes the relayed rows,
             # and that work would compete with the delivery of their messages.
-            return 0.0 if selection.is_commit_full else BUSY_SECONDS
+            return Round(0.0 if selection.is_commit_full else BUSY_SECONDS)
         # The poll found only blocked rows, but has not read all rows yet. Pause three times as long as the poll took,
         # so that the search for deliverable rows uses at most a quarter of the time.
         if selection is not None and selection.has_unfinished_search:
-            return 3 * (now - started_at)
-        self._release_waiters(waiter_count)
-        return min(max((now - self._last_activity_at) / 10, BUSY_SECONDS), IDLE_SECONDS)
+            return Round(3 * (now - started_at))
+        return Round(min(max((now - self._last_activity_at) / 10, BUSY_SECONDS), IDLE_SECONDS), is_idle=True)
 
-    async def _relay_one_round(self) -> RowSelection | None:
+    async def _relay_next_rows(self) -> RowSelection | None:
         key, databases, store = self._key, self.databases, self._key.slot.storage.store
         await key.load()
         state = key.committed.value
@@ -382,7 +301,8 @@ class Relay(Component[None]):
                 "a deleted row of quorate_outbox is still there: remove the table's policies and triggers"
             )
         if rows := [row for row in selection.rows.values() if row[:2] in messages]:
-            await self._commit(state, rows, messages)
+            numbered = [(self._message_of(row, messages[row[:2]]), row.id) for row in rows]
+            await self._commit(state, [row[:2] for row in rows], numbered)
         return selection
 
     def _delete_and_select_rows(self, to_delete: list[RowId], selection: RowSelection) -> Script[dict[RowId, bytes]]:
@@ -395,42 +315,9 @@ class Relay(Component[None]):
         rows = [*to_delete, *selection.rows.values()]
         return (yield from self._table.messages(rows)) if rows else {}
 
-    async def _commit(self, state: object, rows: list[OutboxRow], encoded_messages: Mapping[RowId, bytes]) -> None:
-        """Commit the messages of ``rows``, and the rows' ids as the relay's new state.
-
-        ``state`` is the relay's state from before the rows were read. Raises Moved if it has changed since.
-        """
-        key, storage = self._key, self._key.slot.storage
-        if not storage.formats.is_ready_for_messages:
-            await storage.formats.prepare_message()
-            await storage.formats.require("the outbox of a database")
-        while key.latest.is_erasing:  # finish erasing old state, or that would delete the new "failed" entries too
-            await key.unbundle()
-        if self._activation.ending is not None or not key.is_loaded or key.latest.value != state:
-            raise Moved("another instance of the relay may have taken these rows")
-        changes = Changes(schema=1, value=(msgspec.Raw(msgspec.msgpack.encode([row[:2] for row in rows])),))
-        undecodable = []
-        for row in rows:
-            message = self._message_of(row, encoded_messages[row[:2]], storage.clock.now())
-            if message.error:
-                name_prefix = pair_name(key.address, message.component, message.key, message.place, row.id)
-                changes.add(Entry("failed", b"%b%016x" % (name_prefix, 1), message.encode()))
-                undecodable.append(message)
-            else:
-                changes.messages.append(message)
-                self._in_flight.add(row.component, row.receiver, 1)
-        await key.submit(changes).wait()
-        problems, definition = self._activation.environment.problems, self._activation.owned.definition
-        for message in undecodable:
-            problems.count("set aside", definition, key.shown, f"{message.component}.{message.method}", message.error)
-
-    def _message_of(self, row: OutboxRow, data: bytes, now: float) -> StoredMessage:
-        """Convert a row to a message. If the row cannot be decoded, the message's ``error`` says why.
-
-        The message's send time is ``now``, not the row's ``sent_at``. A message that was sent before its worker took
-        over is suspected of having crashed the previous worker; see ``delivery/poison.py``.
-        """
-        receiver = self.databases.address_of(row)
+    def _message_of(self, row: OutboxRow, data: bytes) -> StoredMessage:
+        """Convert a row to a message. If the row cannot be decoded, the message's ``error`` says why."""
+        receiver, now = self.databases.address_of(row), self._key.slot.storage.clock.now()
         daemon_host = receiver.slot if isinstance(receiver.slot, str) else ""
         fields = new_message_id(), row.component, receiver.key, daemon_host, row.method
         try:
@@ -440,36 +327,7 @@ class Relay(Component[None]):
             return StoredMessage(*fields, data, now, None, 1, first_line(f"the row cannot be decoded: {error}"))
         return StoredMessage(*fields, arguments, now, headers, signature=signature)
 
-    async def _recount_in_flight(self) -> None:
-        """Rebuild ``_in_flight`` from the relay's undelivered messages, if its total no longer matches their count.
-
-        The total can be wrong after the relay has moved, a commit has failed, or an operator has changed the messages.
-        """
-        unsent = self._key.latest.unsent
-        if unsent == self._in_flight.totals.total() or (
-            unsent and time.monotonic() < self._counted_at + RECOUNT_SECONDS
-        ):
-            return
-        in_flight, start = InFlight(), b""
-        while unsent and (entries := await self._key.scan("message", start, b"\xff", RECOUNT_ENTRIES)):
-            for entry in entries:
-                message = msgspec.msgpack.decode(entry.value or b"", type=StoredMessage)
-                in_flight.add(message.component, message.place.encode() or message.key, 1)
-            start = entries[-1].name + b"\0"
-        self._in_flight, self._counted_at = in_flight, time.monotonic()
-
-    def _report_obstacles(self, obstacles: dict[str, str]) -> None:
-        """Let ``quorate app status`` say why rows wait."""
-        problems, owned_slot = self._activation.environment.problems, self._activation.owned
-        for component in self._obstacles:
-            if component not in obstacles:
-                problems.remove(owned_slot, b"", f"relay to {component}")
-        for component, obstacle in obstacles.items():
-            if obstacle != self._obstacles.get(component):
-                problems.add(owned_slot, b"", f"relay to {component}", obstacle, failures=1)
-        self._obstacles = obstacles
-
 
 def define_relay(app: Declarer, database: str) -> Definition:
     """Return the definition of the internal singleton that relays the outbox of a database."""
-    return Definition(app, type(PREFIX + database, (Relay,), {}), Declaration("singleton"), is_internal=True)
+    return Definition(app, type(PREFIX + database, (OutboxRelay,), {}), Declaration("singleton"), is_internal=True)

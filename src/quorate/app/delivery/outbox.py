@@ -89,7 +89,7 @@ class Outbox(WorkKind):
         self._lost_at: dict[str, float] = {}
         """When a worker of each component last vanished during a delivery."""
         self.relays: Final[dict[str, Callable[[Address, int], None]]] = {}
-        """Callbacks of the database relays, by component name. Each is called with a receiver, and with the number of
+        """Callbacks of the relays, by component name. Each is called with a receiver, and with the number of
         its messages that have left the outbox."""
 
     def receiver_of(self, entry: Entry) -> Address:
@@ -240,7 +240,7 @@ class Outbox(WorkKind):
             return Prevented(error, owner if is_transient(error) else None)
         policy = self._definitions[message.component].methods[message.method].retry or RETRY
         is_final = isinstance(error, InvalidArgument) and not isinstance(error, NoSuchRun)
-        # An invalid message from a database's outbox is not retried, so count this failure as its last attempt.
+        # An invalid message from a relay is not retried, so count this failure as its last attempt.
         if is_final and policy.attempts and state.address.component in self.relays:
             message = msgspec.structs.replace(message, failures=max(message.failures, policy.attempts - 1))
         failures = message.failures + 1
