@@ -29,6 +29,8 @@ LAYERS = [
     {"cli", "__main__"},
 ]
 LAYER = {package: number for number, packages in enumerate(LAYERS) for package in packages}
+DJANGO_COMMANDS = Path("app/django/management/commands")
+"""These belong to the command line, but Django looks for them only in this folder."""
 NOT_FOR_RAFT = {"storage", "engine", "node", "client", "store"}
 
 CYTHON_IMPORT = re.compile(
@@ -92,9 +94,12 @@ def test_modules_import_nothing_from_higher_layers(path: Path) -> None:
     assert package in LAYER, f"add {package} to LAYERS"
     for module, at_top in imports_of(path):
         other = package_of(module)
+        assert not module.startswith("quorate.app.django.management"), f"{relative} imports a command of Django"
         if other == "testing":
             assert package == "cli", f"{relative} imports {module}; only cli may import testing"
             assert not at_top, f"{relative} imports {module} at the top; import testing inside a function"
+            continue
+        if other == "cli" and relative.parent == DJANGO_COMMANDS:
             continue
         assert LAYER[other] <= LAYER[package], f"{relative} imports {module} from a higher layer"
         if LAYER[other] == LAYER[package] and {package, other} == {"ring", "raft"}:

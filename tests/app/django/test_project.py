@@ -3,6 +3,7 @@
 import ast
 import contextlib
 import hashlib
+import json
 import socket
 import subprocess
 from pathlib import Path
@@ -68,7 +69,7 @@ def test_two_settings_and_two_commands_run_a_task(project):
 
 
 def test_worker_starts_its_node_although_the_environment_names_that_node(project):
-    """The manual exports this URL for the command ``quorate``, and the same shell may then start a worker."""
+    """A user may export this URL for the command ``quorate``, and the same shell may then start a worker."""
     project.configure(TWO_SETTINGS)
     project.manage("migrate")
     url = project.manage("shell", "-v0", "-c", "import quorate.app.django as d; print(d.url())").strip()
@@ -116,6 +117,42 @@ def test_workers_take_their_queues_and_run_the_own_app(project):
         with project.worker("--queue=mail", "--name=mailer"):
             wait_for_status(shell, "mail", "SUCCESSFUL")
             assert shell("mail.worker_ids") == "['mailer']"
+
+
+def test_supervisor_serves_probes_and_reloads_its_workers_and_commands_find_them(project):
+    project.configure(f'{TWO_SETTINGS}QUORATE_APP = "shop.flows:app"')
+    make_immediate(project)
+    project.manage("migrate")
+    log, tasks = project.folder / "log", project.folder / "shop/tasks.py"
+
+    def logged(message):
+        lines = [json.loads(line) for line in log.read_text().split("\n")[:-1]]
+        return [line for line in lines if line["message"] == message]
+
+    options = "--workers=2", "--reload", "--http=127.0.0.1:0", "--log-format=json", "--name=w"
+    with log.open("w") as file, project.worker(*options, stderr=file), project.shell() as shell:
+        until(lambda: len(logged("worker started")) == 4, PATIENCE)
+        started = {(line["app"], line["worker"]) for line in logged("worker started")}
+        assert started == {(app, name) for app in ("django", "shop") for name in ("w-1", "w-2")}
+        with httpx.Client(base_url=f"http://{logged('serving HTTP')[0]['address']}", trust_env=False) as web:
+            until(lambda: web.get("/ready", timeout=PATIENCE).is_success, PATIENCE)
+            metrics = web.get("/metrics", timeout=PATIENCE).text
+        assert 'app="django"' in metrics
+        assert 'app="shop"' in metrics
+        tasks.write_text(tasks.read_text().replace("return a + b", "return a - b"))
+        until(lambda: len(logged("worker started")) >= 8, PATIENCE)
+        id = shell("(result := add.enqueue(1, b=2)).id").strip("'")
+        wait_for_status(shell, "result", "SUCCESSFUL")
+        assert shell("result.return_value") == "-1"
+        assert "completed" in project.manage("quorate", "app", "runs", "show", "django", "queue-default", id)
+
+
+def test_command_quorate_needs_no_worker_and_keeps_its_exit_codes(project):
+    project.configure(TWO_SETTINGS)
+    project.manage("quorate", "put", "color", "red")
+    assert project.manage("quorate", "get", "color") == "red"
+    with project.start("manage.py", "quorate", "get", "--absent") as command:
+        assert command.wait(PATIENCE) == 2
 
 
 @pytest.mark.slow

@@ -50,9 +50,9 @@ class Project:
                     os.killpg(child.pid, signal.SIGKILL)
 
     @contextlib.contextmanager
-    def worker(self, *options):
+    def worker(self, *options, **streams):
         """Run a worker, which has to stop on SIGTERM unless the test has killed it."""
-        with self.start("manage.py", "quorate_worker", *options) as child:
+        with self.start("manage.py", "quorate_worker", *options, **streams) as child:
             self._workers.append(child)
             yield child
             self._workers.remove(child)

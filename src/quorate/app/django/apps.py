@@ -14,7 +14,7 @@ __all__ = ["QuorateConfig"]
 
 
 class QuorateConfig(AppConfig):  # type: ignore[misc]
-    """Provides the migrations of Quorate's tables, and the command ``quorate_worker``."""
+    """Provides the migrations of Quorate's tables, and the commands ``quorate_worker`` and ``quorate``."""
 
     name = "quorate.app.django"
     label = "quorate"

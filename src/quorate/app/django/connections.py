@@ -5,21 +5,24 @@ from __future__ import annotations
 import contextlib
 import functools
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any, Final
 from urllib.parse import urlencode
 
 from django.conf import settings
 from django.db import close_old_connections, connections, reset_queries
 
+from quorate import Node
 from quorate.api.sharing import socket_path
 from quorate.app import App, CallInfo, Database
 from quorate.app.database.drivers import Dialect, pool_of
 from quorate.client.urls import VARIABLE
 from quorate.errors import ConfigError
 
-__all__ = ["database", "dialect_of", "manage_connections", "node_directory", "url"]
+__all__ = ["OPTION_VARIABLE", "database", "dialect_of", "embedded_node", "manage_connections", "url"]
 
+OPTION_VARIABLE: Final = "_QUORATE_URL_OPTION"
+"""Passes ``quorate_worker --url``, which overrides the settings, on to the command's child processes."""
 _PARAMETERS: Final = {"NAME": "dbname", "USER": "user", "PASSWORD": "password", "HOST": "host", "PORT": "port"}
 """Maps the keys of an entry in ``DATABASES`` to the parameters of a PostgreSQL URL."""
 _DJANGO_ONLY_OPTIONS: Final = (
@@ -81,7 +84,7 @@ def _usable_alias(alias: str) -> str:
 
 
 def _configured_url() -> str | None:
-    return getattr(settings, VARIABLE, None) or os.environ.get(VARIABLE)
+    return os.environ.get(OPTION_VARIABLE) or getattr(settings, VARIABLE, None) or os.environ.get(VARIABLE)
 
 
 def _directory_beside(alias: str) -> str:
@@ -90,7 +93,7 @@ def _directory_beside(alias: str) -> str:
     return f"{os.path.realpath(path)}.quorate"
 
 
-def node_directory(alias: str) -> str | None:
+def _node_directory(alias: str) -> str | None:
     """Return the data directory of the Quorate node that runs inside a worker, or None if no such node is needed.
 
     Only SQLite needs the node, and only if QUORATE_URL is not set, or is what ``url()`` would return without it.
@@ -101,6 +104,17 @@ def node_directory(alias: str) -> str | None:
     if alias in connections and configured.partition("?")[0] == f"unix:{_directory_beside(alias)}/socket":
         return _directory_beside(alias)
     return None
+
+
+@contextlib.contextmanager
+def embedded_node(alias: str) -> Iterator[None]:
+    """Run the node beside an SQLite file, if the database needs one. Of several processes, one runs it at a time."""
+    if (directory := _node_directory(alias)) is None:
+        yield
+        return
+    with Node("django", data_dir=directory, shared=True) as node:
+        node.wait_ready()
+        yield
 
 
 def url(alias: str = "default") -> str:
@@ -114,7 +128,7 @@ def url(alias: str = "default") -> str:
     """
     if configured := _configured_url():
         return configured
-    if (directory := node_directory(alias)) is not None:
+    if (directory := _node_directory(alias)) is not None:
         with contextlib.suppress(ConfigError):
             if not {",", "?"} & set(directory):
                 return f"unix:{socket_path(directory)}"

@@ -16,7 +16,7 @@ from quorate.app.django.pools import THREADS, count_connections, find_small_pool
 from quorate.client.urls import is_postgres
 from quorate.errors import ConfigError
 
-__all__ = ["check_project", "find_backends", "find_configured_app"]
+__all__ = ["check_project", "find_aliases", "find_backends", "find_configured_app"]
 
 
 def find_backends() -> list[Any]:
@@ -42,6 +42,13 @@ def find_configured_app() -> App | None:
         raise ConfigError(f"invalid QUORATE_APP={target!r}: {advice}")
     manage_connections(app)  # the app may use the ORM without declaring a database
     return app
+
+
+def find_aliases() -> dict[App, str]:
+    """Return the project's apps, each with the alias of the database from which its URL follows. Raises ConfigError."""
+    aliases = {backend.app: backend._task_app.database.name for backend in find_backends()}
+    project_app = find_configured_app()
+    return aliases if project_app is None else aliases | {project_app: "default"}
 
 
 def check_project(**kwargs: Any) -> list[Any]:

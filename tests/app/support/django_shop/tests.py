@@ -27,6 +27,8 @@ from quorate.app.django.management.commands import quorate_worker
 from quorate.app.django.models import WaitingRow
 from quorate.app.django.project import find_configured_app
 from quorate.app.django.queues import Enqueued
+from quorate.cli.commands.app.run import run
+from quorate.cli.commands.app.workers import apply_options
 from quorate.errors import ConfigError, LimitExceeded, StepFailed
 from quorate.testing import run_app_sync
 
@@ -45,6 +47,14 @@ def with_options(queues=("default",), **options):
 
 def worker(**options):
     return run_app_sync(default_task_backend.app, **options)
+
+
+def plan(*arguments):
+    """Return the settings of each app that `quorate_worker` would run with these arguments."""
+    parser = quorate_worker.Command().create_parser("manage.py", "quorate_worker")
+    options = quorate_worker.parse_options(vars(parser.parse_args(arguments)))
+    del options["reload"], options["with_console"]
+    return list(quorate_worker.plan_workers(apply_options(**options)).values())
 
 
 def fresh(result):
@@ -477,10 +487,9 @@ class Settings(SimpleTestCase):
 
     @only_on_postgres
     def test_worker_runs_no_more_threads_than_its_pool_allows(self):
-        options = vars(quorate_worker.Command().create_parser("manage.py", "quorate_worker").parse_args([]))
         with self.database(OPTIONS={"pool": {"max_size": 5}}):
             self.assert_finds("W002", '"max_size" to 17')
-            self.assertEqual([worker._options.threads for worker, _ in quorate_worker._create_workers(options)], [4])
+            self.assertEqual([settings.threads for settings in plan()], [4])
 
     def test_check_finds_wrong_settings(self):
         for changes, text in [
@@ -500,7 +509,6 @@ class Settings(SimpleTestCase):
 
     @with_options(concurrency=20, queues=["default", "mail"])
     def test_worker_has_a_thread_for_each_task_that_it_may_run(self):
-        parser = quorate_worker.Command().create_parser("manage.py", "quorate_worker")
         for arguments, counts in [
             ([], [40, 16]),
             (["--queue=mail"], [20, 16]),
@@ -508,8 +516,30 @@ class Settings(SimpleTestCase):
             (["--queue=default, mail"], [40, 16]),
         ]:
             with self.subTest(arguments), override_settings(QUORATE_APP="shop.flows:app"):
-                workers = quorate_worker._create_workers(vars(parser.parse_args(arguments)))
-                self.assertEqual([worker._options.threads for worker, _ in workers], counts)
+                self.assertEqual([settings.threads for settings in plan(*arguments)], counts)
+
+    @override_settings(QUORATE_APP="shop.flows:app")
+    def test_worker_gives_each_app_its_queues_and_labels(self):
+        for arguments, expected in [
+            (["--queue=default"], [(("queue-default",), (), False), ((), (), False)]),
+            (["--queue=pdf"], [((), ("pdf",), False)]),
+            (["--queue=pdf,default"], [(("queue-default",), (), False), ((), ("default", "pdf"), False)]),
+            (["--label=gpu", "--dedicated"], [(("queue-default",), (), False), (("gpu",), (), True)]),
+        ]:
+            with self.subTest(arguments), mock.patch.dict(flows.app.queues, pdf=None):
+                self.assertEqual([(one.labels, one.queues, one.dedicated) for one in plan(*arguments)], expected)
+
+    def test_worker_has_all_options_of_the_command_quorate_and_its_checks(self):
+        text = quorate_worker.Command().create_parser("manage.py", "quorate_worker").format_help()
+        self.assertEqual([one.name for one in run.params if one.opts[0] not in text], ["target", "parent"])
+        for options, error in [
+            ({"workers": 0}, "'--workers': 0 is not in the range"),
+            ({"stop_seconds": "soon"}, "'soon' is not a valid float"),
+            ({"queue": ["mail"]}, "unknown queue 'mail'"),
+            ({"workers": 2, "advertise": "host:1"}, "omit the port"),
+        ]:
+            with self.subTest(options), self.assertRaisesMessage(CommandError, error):
+                call_command("quorate_worker", **options)
 
     def test_url_of_the_settings_comes_first(self):
         with mock.patch.dict("os.environ", QUORATE_URL="unix:/environment"):

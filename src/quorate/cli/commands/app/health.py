@@ -30,8 +30,8 @@ LOOP_SECONDS: Final = 3.0
 REQUEST_SECONDS: Final = LOOP_SECONDS + 1.0
 
 
-def worker_server(address: str, running: Running) -> Health:
-    """Return the server of the worker in the current event loop."""
+def worker_server(address: str, workers: Sequence[Running]) -> Health:
+    """Return the server of the workers in the current event loop, one for each app."""
     loop = asyncio.get_running_loop()
 
     def live() -> bool:
@@ -40,7 +40,7 @@ def worker_server(address: str, running: Running) -> Health:
         return answered.wait(LOOP_SECONDS)
 
     def ready(timeout: float) -> None:
-        if not running.is_ready:
+        if not all(worker.is_ready for worker in workers):
             raise Unreachable("the worker is starting, is stopping, or has lost contact with the cluster")
 
     return Health(address, live=live, ready=ready, metrics=lambda: _prometheus().generate_latest())

@@ -5,10 +5,10 @@ from __future__ import annotations
 import os
 import sys
 from pathlib import Path
+from typing import Any
 
 import click
 
-from quorate._system import die_with_parent
 from quorate.cli.data.cluster_directory import DEFAULT_DIRECTORY, ClusterDirectory
 from quorate.cli.inputs.local_cluster import local_url
 from quorate.cli.inputs.options import console_option
@@ -83,29 +83,7 @@ __all__ = ["run"]
 )  # fmt: skip
 @console_option
 @click.option("--parent", type=int, hidden=True)
-def run(
-    target: str,
-    url: str | None,
-    workers: int,
-    queues: tuple[str, ...],
-    threads: int | None,
-    processes: int | None,
-    child_tasks: int | None,
-    reload: bool,
-    name: str,
-    listen: str | None,
-    advertise: str | None,
-    zone: str | None,
-    labels: tuple[str, ...],
-    dedicated: bool,
-    store: str | None,
-    stop_seconds: float,
-    http: str | None,
-    log_level: str,
-    log_format: str,
-    with_console: bool,
-    parent: int | None,
-) -> None:
+def run(url: str | None, reload: bool, with_console: bool, **options: Any) -> None:
     """Run workers of the app APP in MODULE.
 
     On SIGTERM or Ctrl-C, they hand their keys over to other workers and exit.
@@ -114,35 +92,23 @@ def run(
 
     Exit codes: 0 after a signal; 1 a worker failed; 2 the app or an option is invalid.
     """
-    from quorate.app.core.durations import to_seconds
-    from quorate.app.transport.addresses import split_advertised
     from quorate.cli.commands.app.loading import load
-    from quorate.cli.commands.app.workers import WorkerSettings, run_worker, supervise, worker_command
+    from quorate.cli.commands.app.workers import apply_options, run_worker, supervise, worker_command
 
-    if parent is not None:
-        die_with_parent(parent)
-    if store is not None:  # children inherit it, which keeps the password off their command lines
-        os.environ["QUORATE_APP_STORE"] = store
-    configure_logging(sys.stderr, level=log_level, log_format=log_format)
-    if advertise and split_advertised(advertise)[1] and workers > 1:
-        raise ConfigError(f"invalid --advertise {advertise!r} for {workers} workers: omit the port")
-    stop_seconds = to_seconds(stop_seconds, "--stop-seconds")
-    settings = WorkerSettings(
-        target, url or local_url(), name, listen, advertise, zone, labels, http, log_level, log_format, stop_seconds,
-        dedicated, threads, processes, child_tasks, queues,
-    )  # fmt: skip
+    configure_logging(sys.stderr, level=options["log_level"], log_format=options["log_format"])
+    settings, workers = apply_options(url=url or local_url(), **options), options["workers"]
     if settings.url is None:
         from quorate.cli.commands.up import run_cluster
 
-        load(target)  # report a broken app before starting a cluster
-        options = [f"--workers={workers}", *(["--reload"] if reload else [])]
+        load(settings.target)  # report a broken app before starting a cluster
+        words = [f"--workers={workers}", *(["--reload"] if reload else [])]
         try:
             directory = ClusterDirectory(Path(DEFAULT_DIRECTORY), nodes=None, port=None)
         except ConfigError as error:
             raise ConfigError(
                 f"cannot start a cluster with `quorate up`: {error}; or set --url to use a running one"
             ) from None
-        code = run_cluster(directory, worker_command(settings, *options), with_console=with_console)
+        code = run_cluster(directory, worker_command(settings, *words), with_console=with_console)
         raise SystemExit(0 if code == 130 else code)  # Ctrl-C is the normal way to stop
     os.environ[VARIABLE] = settings.url  # like the store
     if with_console:

@@ -1,4 +1,4 @@
-"""The processes of ``quorate app run``: a worker, and a supervisor of several workers."""
+"""The processes of ``quorate app run`` and ``manage.py quorate_worker``: a worker, and a supervisor of several."""
 
 from __future__ import annotations
 
@@ -11,22 +11,27 @@ import os
 import signal
 import subprocess
 import tempfile
-from collections.abc import Coroutine, Iterator
+from collections.abc import Coroutine, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
-from quorate.app import App
+from quorate._system import die_with_parent
+from quorate.app import App, Running
+from quorate.app.core.durations import to_seconds
 from quorate.app.core.exiting import force_exit_soon
+from quorate.app.transport.addresses import split_advertised
 from quorate.cli.commands.app.health import supervisor_server, worker_server
 from quorate.cli.commands.app.loading import load
 from quorate.cli.commands.app.reload import watch_files
 from quorate.cli.processes.children import Child, signal_name, stop_all
 from quorate.cli.processes.signals import Signals
 from quorate.engine.python import python_module
-from quorate.errors import CallFailed
+from quorate.errors import CallFailed, ConfigError
 from quorate.node.health import Health
 
-__all__ = ["WorkerSettings", "run_worker", "supervise", "worker_command"]
+__all__ = [
+    "GC_THRESHOLDS", "WorkerSettings", "apply_options", "run_apps", "run_worker", "supervise", "worker_command",
+]  # fmt: skip
 
 POLL_SECONDS: Final = 0.2
 """Seconds between checks of workers and files."""
@@ -46,9 +51,9 @@ _log = logging.getLogger("quorate.cli")
 
 @dataclass(frozen=True)
 class WorkerSettings:
-    """The settings of a worker."""
+    """The settings of a worker. Most fields are the options of the same names."""
 
-    target: str
+    target: str = ""
     url: str | None = None
     name: str = ""
     listen: str | None = None
@@ -56,14 +61,16 @@ class WorkerSettings:
     zone: str | None = None
     labels: tuple[str, ...] = ()
     http: str | None = None
-    log_level: str = "info"
-    log_format: str = "text"
+    log_level: str | None = "info"
+    log_format: str | None = "text"
     stop_seconds: float = 30.0
     dedicated: bool = False
     threads: int | None = None
     processes: int | None = None
     child_tasks: int | None = None
     queues: tuple[str, ...] = ()
+    program: tuple[str, ...] = ()
+    """The command that takes these options and runs a worker, if that is not ``quorate app run``."""
 
     def numbered(self, number: int) -> WorkerSettings:
         """Return the settings of one of several workers, with a different name and port."""
@@ -76,21 +83,50 @@ class WorkerSettings:
                 fields["listen"] = f"{host}:{int(port) + number}"
         return WorkerSettings(**fields)
 
+    def create_worker(self, app: App) -> Running:
+        """Return a worker of an app, which has not started yet."""
+        return app.run(
+            self.url, name=self.name, listen=self.listen, advertise=self.advertise, zone=self.zone, labels=self.labels,
+            dedicated=self.dedicated, stop_seconds=self.stop_seconds, threads=self.threads, processes=self.processes,
+            child_tasks=self.child_tasks, queues=self.queues or None,
+        )  # fmt: skip
+
+
+def apply_options(*, parent: int | None, store: str | None, **options: Any) -> WorkerSettings:
+    """Apply the options that concern this process, and return the others as settings. Raises ConfigError."""
+    if parent is not None:
+        die_with_parent(parent)
+    if store is not None:  # children inherit it, which keeps the password off their command lines
+        os.environ["QUORATE_APP_STORE"] = store
+    count, advertise = options.pop("workers"), options["advertise"]
+    if advertise and split_advertised(advertise)[1] and count > 1:
+        raise ConfigError(f"invalid --advertise {advertise!r} for {count} workers: omit the port")
+    return WorkerSettings(**options | {"stop_seconds": to_seconds(options["stop_seconds"], "--stop-seconds")})
+
 
 def run_worker(settings: WorkerSettings) -> None:
-    """Run a worker until SIGTERM or SIGINT, then hand over its keys."""
+    """Import the app that the settings name, and run its worker."""
     gc.set_threshold(*GC_THRESHOLDS)  # before the import, so that the program may set others
     app = load(settings.target)
     # After the import, so that this does nothing if the program configures logging itself.
-    logging.basicConfig(level=settings.log_level.upper(), handlers=logging.getLogger("quorate").handlers)
-    if settings.http is not None:
-        with contextlib.suppress(ImportError):  # /metrics says what to install
-            app.enable_metrics(importlib.import_module("prometheus_client").REGISTRY)
+    logging.basicConfig(level=logging.getLogger("quorate").level, handlers=logging.getLogger("quorate").handlers)
     try:
-        _run(_work(app, settings))
+        run_apps({app: settings}, settings.http)
     except CallFailed as error:  # a lifespan hook failed
         _log.error("%s", error, exc_info=error.__cause__)
         raise SystemExit(1) from None
+
+
+def run_apps(apps: Mapping[App, WorkerSettings], http: str | None, *, forces_exit: bool = True) -> None:
+    """Run a worker of each app until SIGTERM or SIGINT, or until one fails. Then they all hand over their keys.
+
+    With ``forces_exit``, the process ends a few seconds later, even if code of an app still runs.
+    """
+    if http is not None:
+        with contextlib.suppress(ImportError):  # /metrics says what to install
+            for app in apps:
+                app.enable_metrics(importlib.import_module("prometheus_client").REGISTRY)
+    _run(_work(apps, http, forces_exit))
 
 
 def _run(main: Coroutine[Any, Any, None]) -> None:
@@ -100,23 +136,43 @@ def _run(main: Coroutine[Any, Any, None]) -> None:
     module.run(main)
 
 
-async def _work(app: App, settings: WorkerSettings) -> None:
+async def _work(apps: Mapping[App, WorkerSettings], http: str | None, forces_exit: bool) -> None:
     with contextlib.suppress(asyncio.CancelledError), _cancel_on_signal(), contextlib.ExitStack() as stack:
-        running = app.run(
-            settings.url, name=settings.name, listen=settings.listen, advertise=settings.advertise, zone=settings.zone,
-            labels=settings.labels, dedicated=settings.dedicated, stop_seconds=settings.stop_seconds,
-            threads=settings.threads, processes=settings.processes, child_tasks=settings.child_tasks,
-            queues=settings.queues or None,
-        )  # fmt: skip
-        if settings.http is not None:
-            _log_address(stack.enter_context(worker_server(settings.http, running)))
-        async with running:
-            _log.info("worker started", extra={"fields": {"app": app.name, "worker": running.name, "pid": os.getpid()}})
-            try:
-                await asyncio.get_running_loop().create_future()
-            finally:
+        workers = [settings.create_worker(app) for app, settings in apps.items()]
+        if http is not None:
+            _log_address(stack.enter_context(worker_server(http, workers)))
+        has_started = asyncio.Event()
+        try:
+            await _serve_together(workers, has_started)
+        finally:
+            if forces_exit and has_started.is_set():
                 stack.push(_exit_after_stop)
-                _log.info("worker stopping", extra={"fields": {"app": app.name, "worker": running.name}})
+
+
+async def _serve_together(workers: Sequence[Running], has_started: asyncio.Event) -> None:
+    """Serve until a cancel or the first error. The workers stop concurrently, so each gets the full stop time."""
+    tasks = [asyncio.create_task(_serve(worker, has_started)) for worker in workers]
+    try:
+        await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+    finally:
+        for task in tasks:
+            task.cancel()
+        with contextlib.suppress(asyncio.CancelledError):  # a signal may follow an error
+            await asyncio.wait(tasks)
+        for outcome in await asyncio.gather(*tasks, return_exceptions=True):
+            if outcome is not None and not isinstance(outcome, asyncio.CancelledError):
+                raise outcome
+
+
+async def _serve(worker: Running, has_started: asyncio.Event) -> None:
+    async with worker:
+        has_started.set()
+        fields = {"app": worker.app.name, "worker": worker.name}
+        _log.info("worker started", extra={"fields": fields | {"pid": os.getpid()}})
+        try:
+            await asyncio.get_running_loop().create_future()
+        finally:
+            _log.info("worker stopping", extra={"fields": fields})
 
 
 def _exit_after_stop(error_class: type[BaseException] | None, *_: object) -> None:
@@ -153,7 +209,7 @@ def _cancel_on_signal() -> Iterator[None]:
 
 
 def worker_command(settings: WorkerSettings, *extra: str) -> list[str]:
-    """Return the command that starts ``quorate app run`` with these settings. It dies with this process."""
+    """Return the command that starts a worker with these settings. It dies with this process."""
     options = {
         "--url": None if settings.url == os.environ.get("QUORATE_URL") else settings.url,  # it may have a password
         "--name": settings.name or None,
@@ -171,7 +227,10 @@ def worker_command(settings: WorkerSettings, *extra: str) -> list[str]:
     words = [f"{name}={value}" for name, value in options.items() if value is not None]
     words += [f"--queue={queue}" for queue in settings.queues]
     words += [f"--label={label}" for label in settings.labels] + ["--dedicated"] * settings.dedicated
-    return [*python_module("quorate"), "app", "run", *words, *extra, f"--parent={os.getpid()}", "--", settings.target]
+    words += [*extra, f"--parent={os.getpid()}"]
+    if settings.program:
+        return [*settings.program, *words]
+    return [*python_module("quorate"), "app", "run", *words, "--", settings.target]
 
 
 class _Worker(Child):

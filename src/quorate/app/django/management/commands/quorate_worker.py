@@ -1,29 +1,46 @@
-"""``manage.py quorate_worker``: runs the app of each task backend, and the app in ``QUORATE_APP``, in one process."""
+"""``manage.py quorate_worker``: runs the app of each task backend, and the app in ``QUORATE_APP``, in one process.
+
+The options and the processes are those of ``quorate app run``. This file only finds the apps in Django's settings.
+"""
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
+import gc
 import logging
-import signal
-from argparse import ArgumentParser
+import os
+import sys
+from argparse import SUPPRESS, ArgumentParser
+from dataclasses import replace
 from typing import Any, Final
 
+import click
 from django.core.management.base import BaseCommand, CommandError
 
-from quorate import Node
-from quorate.app import App, Running
-from quorate.app.core.exiting import force_exit_soon
-from quorate.app.django.connections import node_directory, url
+from quorate.app import App
+from quorate.app.django.connections import OPTION_VARIABLE, embedded_node, url
 from quorate.app.django.pools import THREADS, fit_to_pools, grow_pools
-from quorate.app.django.project import find_backends, find_configured_app
+from quorate.app.django.project import find_aliases, find_backends, find_configured_app
+from quorate.cli.commands.app.run import run
+from quorate.cli.commands.app.workers import GC_THRESHOLDS, WorkerSettings, apply_options, run_apps, supervise
+from quorate.cli.output.logs import configure_logging
+from quorate.cli.processes.console import console_process
 from quorate.errors import ConfigError, QuorateError
 
 __all__ = ["Command"]
 
-_SHARED_OPTIONS: Final = ("name", "advertise", "listen", "stop_seconds", "processes", "child_tasks")
-
-_log = logging.getLogger("quorate.app")
+_OPTIONS: Final = {
+    option.opts[0].removeprefix("--").replace("-", "_"): option
+    for option in run.params
+    if isinstance(option, click.Option)
+}
+"""The options of ``quorate app run``, by the names that ``call_command()`` takes."""
+_OWN_HELP: Final = {
+    "url": "The URL of the cluster or service.  [default: QUORATE_URL, or the project's database]",
+    "queue": "Take only these queues, separated by commas. Can be repeated.  [default: all queues]",
+    "threads": "How many plain functions of each app run at a time.  [default: 16 for each queue]",
+    "label": "Label that QUORATE_APP can require. Can be repeated.",
+}
 
 
 class Command(BaseCommand):  # type: ignore[misc]
@@ -32,96 +49,116 @@ class Command(BaseCommand):  # type: ignore[misc]
     help = "Run Django's tasks, and the app in the setting QUORATE_APP, until SIGTERM or Ctrl-C."
 
     def add_arguments(self, parser: ArgumentParser) -> None:
-        """Declare the options."""
-        add = parser.add_argument
-        add(
-            "--queue", action="append", default=[], help="Take only these queues, separated by commas. Can be repeated."
-        )
-        add("--threads", type=int, help="How many plain functions of each app run at a time (16 for each queue).")
-        add("--processes", type=int, help="Children for the tasks of QUORATE_APP with process=True (one per core).")
-        add("--child-tasks", type=int, help="Replace such a child after this many attempts (never).")
-        add("--label", action="append", default=[], help="Label that QUORATE_APP can require. Can be repeated.")
-        add("--name", default="", help="Name of the worker (host name and number).")
-        add("--advertise", metavar="HOST", help="Address where other processes reach this worker.")
-        add("--listen", metavar="HOST:0", help="Address where the worker listens. Each app needs a port of its own.")
-        add("--stop-seconds", type=float, default=30.0, help="How long running tasks may delay a stop (30).")
+        """Declare the options. Their values stay text here, because click checks them."""
+        for name, option in _OPTIONS.items():
+            text = SUPPRESS if option.hidden else _OWN_HELP.get(name, option.help)
+            if option.is_flag:
+                parser.add_argument(*option.opts, action="store_true", help=text)
+                continue
+            if option.show_default:
+                text = f"{text}  [default: {option.default}]"
+            metavar = "|".join(option.type.choices) if isinstance(option.type, click.Choice) else option.metavar
+            action = "append" if option.multiple else "store"
+            parser.add_argument(*option.opts, action=action, metavar=metavar, help=text)
 
-    def handle(self, *arguments: Any, **options: Any) -> None:
-        """Run the worker."""
-        if not _log.hasHandlers():  # the project has not configured Quorate's logs
-            handler = logging.StreamHandler()
-            handler.setFormatter(logging.Formatter("%(asctime)s %(levelname)s %(message)s"))
-            logging.getLogger("quorate").addHandler(handler)
-            logging.getLogger("quorate").setLevel(logging.INFO if options["verbosity"] else logging.WARNING)
+    def handle(self, *arguments: Any, **given: Any) -> None:
+        """Run the worker, or a supervisor of several."""
         try:
             with contextlib.ExitStack() as stack:
-                workers = _create_workers(options)
-                for directory in {node_directory(alias) for _, alias in workers} - {None}:
-                    stack.enter_context(Node("django", data_dir=directory, shared=True)).wait_ready()
-                asyncio.run(self._serve_and_exit([worker for worker, _ in workers], stack))
+                self._run(given, stack)
         except QuorateError as error:
             raise CommandError(str(error), returncode=2 if isinstance(error, ConfigError) else 1) from error
 
-    async def _serve_and_exit(self, workers: list[Running], stack: contextlib.ExitStack) -> None:
-        exit_code = 1
-        try:
-            await _serve(workers)
-            exit_code = 0
-        finally:
-            timer = force_exit_soon(exit_code)
-            if not self._called_from_command_line:  # the program goes on after call_command()
-                stack.callback(timer.cancel)
+    def _run(self, given: dict[str, Any], stack: contextlib.ExitStack) -> None:
+        options = parse_options(given)
+        reload, with_console = options.pop("reload"), options.pop("with_console")
+        if given_url := options.pop("url"):
+            os.environ[OPTION_VARIABLE] = given_url
+            stack.callback(os.environ.pop, OPTION_VARIABLE)
+        settings = apply_options(**options)
+        _configure_logging(settings, given["verbosity"])
+        apps = plan_workers(settings)
+        aliases = list(dict.fromkeys(alias for app, alias in find_aliases().items() if app in apps))
+        # A supervisor takes part in the node too. So the node stays while workers restart, and until all have stopped.
+        for alias in aliases:
+            stack.enter_context(embedded_node(alias))
+        if with_console:
+            self.stderr.write(f"console: {stack.enter_context(console_process(url(aliases[0])))}", str)
+        if options["workers"] > 1 or reload:
+            settings = replace(settings, program=self._find_program(given))
+            if exit_code := supervise(settings, options["workers"], reload=reload):
+                raise CommandError("a worker cannot start: see its error above", returncode=exit_code)
+            return
+        if self._called_from_command_line:
+            gc.set_threshold(*GC_THRESHOLDS)
+        grow_pools([one.threads or THREADS for one in apps.values()])
+        run_apps(apps, settings.http, forces_exit=self._called_from_command_line)
+
+    def _find_program(self, given: dict[str, Any]) -> tuple[str, ...]:
+        """Return the command that runs one worker of this project. The settings module is in the environment."""
+        words = ["quorate_worker", "--skip-checks", f"--verbosity={given['verbosity']}"]
+        if given.get("pythonpath"):
+            words.append(f"--pythonpath={given['pythonpath']}")
+        count = len(sys.argv) - 1
+        if self._called_from_command_line and count and sys.orig_argv[-count:] == sys.argv[1:]:
+            return sys.executable, *sys.orig_argv[1:-count], *words  # manage.py may prepare the environment
+        code = f"import sys; sys.path = {sys.path!r}; import django.core.management as m; m.execute_from_command_line()"
+        return sys.executable, "-c", code, *words
 
 
-def _create_workers(options: dict[str, Any]) -> list[tuple[Running, str]]:
-    """Return each worker, with the alias of the database from which its URL is derived."""
+def parse_options(given: dict[str, Any]) -> dict[str, Any]:
+    """Return the options as ``quorate app run`` gets them. The URL and the log options are None unless given."""
+    words = []
+    for name, option in _OPTIONS.items():
+        if option.is_flag:
+            words += option.opts * bool(given[name])
+        elif given[name] is not None:
+            values = given[name] if isinstance(given[name], (list, tuple)) else [given[name]]
+            words += [f"{option.opts[0]}={value}" for value in values]
+    try:
+        options = run.make_context("quorate_worker", [*words, "--", ""]).params
+    except click.UsageError as error:
+        raise ConfigError(error.format_message()) from None
+    return options | {name: None for name in ("url", "log_level", "log_format") if given[name] is None}
+
+
+def _configure_logging(settings: WorkerSettings, verbosity: int) -> None:
+    """Log to standard error, unless the project has its own handlers. The log options override those."""
+    log, level = logging.getLogger("quorate"), settings.log_level or ("info" if verbosity else "warning")
+    if settings.log_format is not None or not logging.getLogger("quorate.app").hasHandlers():
+        configure_logging(sys.stderr, level=level, log_format=settings.log_format or "text")
+    if settings.log_level is not None:
+        log.setLevel(level.upper())
+    if (settings.log_level or settings.log_format) and log.handlers and not log.propagate:
+        logging.basicConfig(level=level.upper(), handlers=log.handlers)  # for the loggers of the project
+
+
+def plan_workers(settings: WorkerSettings) -> dict[App, WorkerSettings]:
+    """Return the apps to run, each with its own URL, labels, queues and threads. Raises ConfigError."""
     task_apps, project_app = [backend._task_app for backend in find_backends()], find_configured_app()
     queues = {queue for task_app in task_apps for queue in task_app.queues}
-    chosen_queues = {name for text in options["queue"] for name in text.replace(",", " ").split() or [text]}
-    if unknown := chosen_queues - queues:
-        raise ConfigError(f"unknown queue {min(unknown)!r}: TASKS has {', '.join(sorted(queues)) or 'none'}")
-    plans: list[tuple[App, str, list[str]]] = []
-    threads = []
+    own_queues = set() if project_app is None else project_app.queues.keys()
+    chosen = {name for text in settings.queues for name in text.replace(",", " ").split() or [text]}
+    if unknown := chosen - queues - own_queues:
+        also = f", and QUORATE_APP has {', '.join(sorted(own_queues))}" if own_queues else ""
+        raise ConfigError(f"unknown queue {min(unknown)!r}: TASKS has {', '.join(sorted(queues)) or 'none'}{also}")
+    plans, threads = {}, []
     for task_app in task_apps:
         for problem in task_app.import_tasks():
             raise problem
-        names = sorted(task_app.queues.keys() & (chosen_queues or queues))
-        if labels := [task_app.queues[name].__quorate__.name for name in names]:
-            plans.append((task_app.app, task_app.database.name, labels))
+        if names := sorted(task_app.queues.keys() & (chosen or queues)):
+            labels = tuple(task_app.queues[name].__quorate__.name for name in names)
+            plans[task_app.app] = replace(settings, labels=labels, queues=(), dedicated=False)
             threads.append((task_app.concurrency or THREADS) * len(labels))  # so that no queue delays another
     if project_app is not None:
-        plans.append((project_app, "default", options["label"]))
+        # Only a name that TASKS lacks restricts this app, so a worker for one of Django's queues still runs all of it.
+        plans[project_app] = replace(settings, queues=tuple(sorted(chosen & own_queues)) if chosen - queues else ())
         threads.append(THREADS)
     if not plans:
         raise ConfigError('there is nothing to run: name "quorate.app.django.Backend" in TASKS, or set QUORATE_APP')
-    threads = fit_to_pools(threads) if options["threads"] is None else [options["threads"]] * len(plans)
-    grow_pools(threads)
-    shared = {name: options[name] for name in _SHARED_OPTIONS}
-    return [
-        (app.run(url(alias), labels=labels, threads=count, **shared), alias)
-        for (app, alias, labels), count in zip(plans, threads, strict=True)
-    ]
-
-
-async def _serve(workers: list[Running]) -> None:
-    """Run the workers until a signal arrives or one fails. They stop concurrently, so each gets the full stop time."""
-    loop, stop = asyncio.get_running_loop(), asyncio.Event()
-
-    def on_signal() -> None:
-        stop.set()
-        signal.signal(signal.SIGINT, signal.SIG_DFL)  # a further Ctrl-C exits at once
-
-    async def serve(worker: Running) -> None:
-        try:
-            async with worker:
-                _log.info("worker %s of the app %s has started", worker.name, worker.app.name)
-                await stop.wait()
-                _log.info("worker %s of the app %s is stopping", worker.name, worker.app.name)
-        finally:
-            stop.set()
-
-    for number in (signal.SIGTERM, signal.SIGINT):
-        loop.add_signal_handler(number, on_signal)
-    for outcome in await asyncio.gather(*map(serve, workers), return_exceptions=True):
-        if outcome is not None:
-            raise outcome
+    threads = fit_to_pools(threads) if settings.threads is None else [settings.threads] * len(plans)
+    aliases = find_aliases()
+    return {
+        app: replace(plan, url=url(aliases[app]), threads=count)
+        for (app, plan), count in zip(plans.items(), threads, strict=True)
+    }
