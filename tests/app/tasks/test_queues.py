@@ -12,14 +12,14 @@ import pytest
 import quorate.aio
 import quorate.app as q
 from app.support.event_loop import in_event_loop
-from app.support.fault_rig import PATIENCE, until
+from app.support.fault_rig import PATIENCE, Link, until
 from quorate import ConfigError, InvalidArgument, Unreachable, Unsupported
 from quorate.app.admin.runs import describe_status
 from quorate.app.core.records.slots import Offer, TaskOffer
 from quorate.app.model.context import current
 from quorate.app.placement.formats import FormatGuard
 from quorate.app.placement.table import WORKERS, Worker
-from quorate.app.tasks import execution, link
+from quorate.app.tasks import execution, link, messenger
 from quorate.app.tasks.roster import Roster
 from quorate.cli.commands.app.workers import WorkerSettings, worker_command
 from quorate.testing import run_app
@@ -164,6 +164,32 @@ async def test_only_the_death_of_its_executor_repeats_an_attempt(victim, attempt
         shop.release.set()
         assert (await results([run]), shop.begun.count(run.id)) == ([run.id], attempts)
         await until(lambda: [worker.engine.detached.attempts for worker in rig.workers], [{}, {}])
+
+
+@in_event_loop
+async def test_tasks_of_a_frozen_owner_hold_up_no_others(monkeypatch):
+    monkeypatch.setattr(messenger, "OWNER_SECONDS", 10 * PATIENCE)
+    monkeypatch.setattr(link, "TAKES_MAX", 2)
+    shop = Shop()
+    async with quorate.aio.local() as client, Link() as relay:
+        behind_relay = {"listen": relay.listen, "advertise": relay.advertise}
+        async with (
+            shop.app.run(client, name="frozen", queues=["default"], ttl=PATIENCE, **behind_relay),
+            shop.app.run(client, name="w1", ttl=PATIENCE) as worker,
+        ):
+            table = worker.watcher.table
+            assert Roster(table).dispatcher_of("jobs").name == "w1"
+            await until(
+                lambda: sorted(one.worker for one in table.claims["work"].values()), ["frozen"] * 2 + ["w1"] * 2
+            )
+            await shop.queue.pause()
+            runs = await shop.start(*map(str, range(24)))
+            free = [run.id for run in runs if table.claim("work", run.slot).worker == "w1"]
+            relay.flowing.clear()
+            await shop.queue.resume()
+            await until(lambda: sorted(shop.begun), sorted(free))
+            relay.flowing.set()
+            assert sorted(await results(runs)) == sorted(shop.begun)
 
 
 @in_event_loop

@@ -337,6 +337,11 @@ class Caller(BaseCaller):
         """Move the deadline of a call with a default timeout toward ``wanted``, as far as such a timeout may grow."""
         return max(deadline, _within_invocation(min(wanted, first_deadline + self._watcher.replacement_seconds)))
 
+    def is_silent(self, name: str) -> bool:
+        """Return whether a worker is in the table, but is not connected or answers no pings."""
+        worker = self._table.workers.get(name)
+        return worker is not None and not self._peers.is_answering(worker.name, worker.address)
+
     def _awaits_owner(self, reference: Reference, claim: Claim | None) -> bool:
         """Return whether a slot awaits an owner: its owner is unreachable, or it has none but a worker can claim it."""
         if claim is not None:

@@ -4,6 +4,7 @@
 
     taking ──the owner has stored this worker's token──▶ executing ──▶ ended ──the result is stored──▶ forgotten
      ▲  │ └─ this worker is the owner, and its run uses the permit ─▶ ended
+     │  ├─ the owner does not answer ─▶ stalled: keeps the offer for a while, without room ─▶ ended
      │  ▼
     limited: waits at the task's limit, without room in this worker
 
@@ -104,7 +105,7 @@ class Execution:
         self, parts: ExecutorParts, worker: Worker, row: TaskRow, permit: TaskPermit,
         on_answer: Callable[[TaskRow, bool], None], *, expects_grant: bool,
     ) -> None:  # fmt: skip
-        self.state: Literal["taking", "limited", "executing", "ended"] = "taking"
+        self.state: Literal["taking", "limited", "stalled", "executing", "ended"] = "taking"
         self.entry: JournalEntry | None = None
         self.fault: Fault | None = None
         self._parts, self._engine = parts, parts.engine
@@ -182,8 +183,10 @@ class Execution:
                 definition = self._engine.definitions[self._row.task]
                 definition.warn_once(f"cannot take a waiting task, and will try again: {error}", about="take")
             self._engine.detached.forget(self._token)
+            if (silence := self._parts.messenger.find_silence(self._row)) is not None:
+                self.state = "stalled"
             self._release_permit()
-            await asyncio.sleep(RETRY_SECONDS)
+            await (asyncio.sleep(RETRY_SECONDS) if silence is None else asyncio.wait([silence]))
         finally:
             self._on_answer(self._row, is_gone)
         return lease

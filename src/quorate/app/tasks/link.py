@@ -25,6 +25,8 @@ __all__ = ["QueueLink"]
 
 TAKES_MAX: Final = 64
 """How many tasks a worker is taking from their owners at a time."""
+STALLED_MAX: Final = 512
+"""How many offers a worker keeps whose owners do not answer, so that it gets the tasks behind them."""
 CHANGES_MAX: Final = 2000
 """How many changed rows wait for the next poll. Beyond this number, their tasks are reported as stale instead."""
 REMOVAL_SECONDS: Final = 0.2
@@ -69,7 +71,7 @@ class QueueLink:
     @property
     def is_idle(self) -> bool:
         """Whether nothing happens until an attempt ends, a limit grants a permit, or a dispatcher nudges."""
-        return not (self._wake.is_set() or self._is_polling or self._changes or self._count_takes())
+        return not (self._wake.is_set() or self._is_polling or self._changes or self._count("taking", "stalled"))
 
     def close(self) -> None:
         """Stop polling, and give the offers up."""
@@ -99,7 +101,7 @@ class QueueLink:
     def note_room(self) -> None:
         """Poll if a waiting task fits into this worker now."""
         may_poll = self._waiting and not self._wake.is_set()
-        if may_poll and self.has_room_for_backlog() and self._count_takes() < TAKES_MAX:
+        if may_poll and self.has_room_for_backlog() and self._count_wanted_offers() > 0:
             self._wake.set()
 
     def note_waiting(self, tasks: Iterable[str]) -> None:
@@ -132,8 +134,11 @@ class QueueLink:
             self._wake.set()
         self.note_room()
 
-    def _count_takes(self) -> int:
-        return sum(execution.state == "taking" for execution in self._held.values())
+    def _count(self, *states: str) -> int:
+        return sum(execution.state in states for execution in self._held.values())
+
+    def _count_wanted_offers(self) -> int:
+        return min(TAKES_MAX - self._count("taking"), STALLED_MAX - self._count("taking", "stalled"))
 
     # Polling
 
@@ -162,7 +167,7 @@ class QueueLink:
             self._removal_timer.cancel()
         changes, stale, number = self._changes, self._stale, next(_poll_numbers)
         self._changes, self._stale, self._removal_timer = {}, {}, None
-        room = self._admission.describe(self._queue, self._waiting, TAKES_MAX - self._count_takes())
+        room = self._admission.describe(self._queue, self._waiting, self._count_wanted_offers())
         added, removed = ([row for row in changes if changes[row] is exists] for exists in (True, False))
         poll = Poll(self._queue, worker.session, number, room, list(self._held), added, removed, list(stale))
         try:

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import asyncio
 import functools
+import time
 from collections.abc import Awaitable, Callable
 from typing import Any, Final, NoReturn, final
 
 import msgspec
 
 from quorate.app.calling.caller import Caller
+from quorate.app.core._core import slot_of
 from quorate.app.core.records.runs import AttemptToken, JournalEntry
 from quorate.app.core.records.slots import Declaration
 from quorate.app.core.records.wire import ADMIN, Call, Reply
@@ -25,6 +28,10 @@ __all__ = ["Messenger", "ask_worker"]
 WORKER_SECONDS: Final = 5.0
 OWNER_SECONDS: Final = 10.0
 """The timeout of a request to an owner. It allows for a failover."""
+CHECK_SECONDS: Final = 0.2
+"""How often a worker that waits for an owner checks whether that owner is connected, and answers pings."""
+SILENCE_SECONDS: Final = 2.0
+"""How long an owner that has failed that check is not asked for tasks, unless it answers or leaves earlier."""
 
 
 async def ask_worker(caller: Caller, worker: str, request: QueueRequest, result: Any, seconds: float) -> Any:
@@ -41,6 +48,8 @@ class Messenger:
     def __init__(self, engine: Engine, serve: Callable[[QueueRequest], Awaitable[Any]]) -> None:
         self._engine = engine
         self._serve = serve
+        self._silences: dict[str, asyncio.Task[None]] = {}
+        """For each owner that does not answer, an asyncio task that ends when it may be asked again."""
 
     async def ask(self, worker: str, request: QueueRequest, result: Any) -> Any:
         """Send a request to a worker, and return its answer as the type ``result``."""
@@ -49,9 +58,38 @@ class Messenger:
         return await ask_worker(self._engine.caller, worker, request, result, WORKER_SECONDS)
 
     async def take(self, row: TaskRow, runner: AttemptToken) -> Lease | None:
-        """See :meth:`TaskRuns.take`."""
-        lease: Lease | None = await self._call_owner(row, "take", row.name, runner)
-        return lease
+        """See :meth:`TaskRuns.take`. Does not wait for a frozen or dead owner, because the sender keeps room free."""
+        if self.find_silence(row) is None:
+            request: asyncio.Task[Lease | None] = asyncio.ensure_future(self._call_owner(row, "take", row.name, runner))
+            try:
+                while self.find_silence(row) is None:
+                    await asyncio.wait([request], timeout=CHECK_SECONDS)
+                    if request.done():
+                        return request.result()
+                    self._check_owner(self._owner_of(row))
+            finally:
+                request.cancel()
+        raise Unreachable(f"the worker that stores {row.task} {row.key.decode()!r} does not answer: try again")
+
+    def find_silence(self, row: TaskRow) -> asyncio.Task[None] | None:
+        """If the owner of a row does not answer, return an asyncio task that ends when it may be asked again."""
+        return self._silences.get(self._owner_of(row)) if self._silences else None
+
+    def _owner_of(self, row: TaskRow) -> str:
+        table = self._engine.table
+        declaration = table.declarations.get(row.task)
+        claim = None if declaration is None else table.claim(row.task, slot_of(row.key, declaration.slots))
+        return "" if claim is None else claim.worker
+
+    def _check_owner(self, owner: str) -> None:
+        if owner not in self._silences and self._engine.caller.is_silent(owner):
+            silence = self._silences[owner] = self._engine.tasks.start(self._wait_for_end_of_silence(owner))
+            silence.add_done_callback(lambda _: self._silences.pop(owner))
+
+    async def _wait_for_end_of_silence(self, owner: str) -> None:
+        until = time.monotonic() + SILENCE_SECONDS
+        while time.monotonic() < until and self._engine.caller.is_silent(owner):
+            await self._engine.watcher.change(CHECK_SECONDS)
 
     async def check_times(self, row: TaskRow) -> bool:
         """See :meth:`TaskRuns.check_times`."""
