@@ -9,13 +9,21 @@ from quorate.app.core.records.runs import JournalEntry
 from quorate.app.workflows.journal.kept import reuse
 from quorate.app.workflows.machine import repairing
 from quorate.app.workflows.machine.commits import (
+    find_foreign_step,
     find_unadmitted_step,
     is_cancel_due,
     must_leave_limit,
     set_position,
     store_results,
 )
-from quorate.app.workflows.machine.decision import DeliverReminder, Detach, StartAttempt, StoreItems, Warn
+from quorate.app.workflows.machine.decision import (
+    AbandonAttempt,
+    DeliverReminder,
+    Detach,
+    StartAttempt,
+    StoreItems,
+    Warn,
+)
 from quorate.app.workflows.machine.run import ASK_FOR_TURN, RunState, phase_of
 from quorate.app.workflows.machine.steps import OpenStep, OpenSteps
 from quorate.app.workflows.machine.waits import Waits
@@ -104,6 +112,9 @@ def _run(run: RunState) -> None:
     assert replay is not None, "the run is loaded"
     if replay.emitted and replay.fault is None:
         _store_items(run, replay)
+    elif replay.fault is not None and steps.running and find_foreign_step(run, replay) is not None:
+        if run.record.cancel:
+            run.actions.append(AbandonAttempt(run.program.task_key))
     elif replay.fault is not None or replay.has_new_patches():
         run.wait_for(ASK_FOR_TURN)
     elif (

@@ -29,6 +29,7 @@ from quorate.app.workflows.machine.waits import entry_of_wait
 from quorate.app.workflows.replay.replay import Fault, Replay
 
 __all__ = [
+    "adopt_task_outcome",
     "become_stuck",
     "begin_to_wait",
     "commit_turn",
@@ -37,6 +38,7 @@ __all__ = [
     "enqueue",
     "enter_backlog",
     "erasure_time",
+    "find_foreign_step",
     "find_unadmitted_step",
     "is_cancel_due",
     "leave_backlog",
@@ -81,6 +83,8 @@ def commit_turn(run: RunState, replay: Replay, turn: Turn) -> None:
     if ending is not None and ending.size > run.value_max:
         reason = f"the result, error or new input has over {run.value_max:,} bytes: store the data elsewhere"
         replay.refuse(reason, run.program.first_line)
+    if replay.fault is not None and run.is_task and _follow_executor(run, replay, turn.rows):
+        return
     if replay.fault is not None and not (
         is_cancel_due(run, replay) and run.surroundings.is_finalized and replay.can_cancel_bug()
     ):
@@ -354,6 +358,49 @@ def leave_backlog(run: RunState, stage: Stage | None) -> None:
     commit = run.change(stage=stage, ticket=0, is_waiting=False, waits=(), epoch=run.epoch)
     if run.record.deadline is not None and not run.record.cancel:
         commit.reminders += ((DEADLINE, run.record.deadline),)
+
+
+# Tasks that their executor understands, and their owner does not, because they run different versions of the app
+
+
+def find_foreign_step(run: RunState, replay: Replay) -> OpenStep | None:
+    """Return the step of a task if another worker has taken it, although ``run()`` raises here before that step."""
+    if not run.is_task or replay.fault is None or replay.fault.error is None:
+        return None
+    open_step = run.steps.by_key.get(run.program.task_key)
+    return open_step if open_step is not None and open_step.step is None else None
+
+
+def adopt_task_outcome(run: RunState, replay: Replay, entry: JournalEntry | None) -> None:
+    """If ``run()`` of a task cannot take the outcome of its step, prepare to end the run with it as it is stored."""
+    if replay.fault is not None and entry is not None and entry.position and not replay.can_cancel_bug():
+        replay.ending = replay.ending or Ending(entry.value, error=entry.error)
+
+
+def _follow_executor(run: RunState, replay: Replay, rows: ReadRows) -> bool:
+    """Store the progress of a task whose ``run()`` cannot go on. Returns False if it has to become stuck."""
+    ending, open_step = replay.ending, find_foreign_step(run, replay)
+    if ending is not None and ending.size <= run.value_max:
+        has_committed = run.program.is_transaction and ending.error is None
+        if run.has_pending_cancel(run.now) and not has_committed:
+            run.change(cancel="raised")
+            ending = Ending(error=Error("Canceled", f"{run.shown} was canceled"))
+        _end_after_run_method(run, replay, ending, rows)
+    elif open_step is None:
+        return False
+    elif open_step.state == "running":
+        run.change(status="running", reason="", line="", epoch=run.epoch)
+        run.phase = "running"
+    elif open_step.entry.ended is not None:
+        store_results(run)
+    elif run.record.cancel:
+        return False
+    else:
+        if run.steps.finished:
+            store_results(run)
+            run.steps.pause(open_step, open_step.entry)
+        _return_to_backlog(run, open_step)
+    return True
 
 
 # Restarting and ending

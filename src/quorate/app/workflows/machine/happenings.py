@@ -16,7 +16,14 @@ from quorate.app.workflows.journal.output_log import TOO_MANY_ITEMS
 from quorate.app.workflows.journal.records import CHILD
 from quorate.app.workflows.machine import repairing
 from quorate.app.workflows.machine.advancing import advance, is_code_behind, leave, waits_of
-from quorate.app.workflows.machine.commits import commit_turn, drop_steps, is_cancel_due, store_cancel
+from quorate.app.workflows.machine.commits import (
+    adopt_task_outcome,
+    commit_turn,
+    drop_steps,
+    find_foreign_step,
+    is_cancel_due,
+    store_cancel,
+)
 from quorate.app.workflows.machine.decision import (
     ForgetAttempt,
     LoadReplay,
@@ -146,6 +153,8 @@ def _act_on_commit(run: RunState, event: Committed) -> None:
         for key, entry in outcomes:
             if replay.fault is None or replay.can_cancel_bug():
                 replay.deliver(key, entry)
+    if run.is_task and run.replay is not None and run.replay.fault is not None:
+        adopt_task_outcome(run, run.replay, dict(outcomes).get(run.program.task_key))
     advance(run)
 
 
@@ -207,6 +216,8 @@ def _continue_from_replay(run: RunState, event: Loaded) -> None:
     run.phase = "retrying" if run.record.status == "stuck" else "resuming"
     run.position = run.loaded_position = max(entry.position for entry in entries.values())
     _restore_steps(run, replay, entries)
+    if run.is_task:
+        adopt_task_outcome(run, replay, entries.get(run.program.task_key))
     for name, entry in entries.items():
         if name.startswith(CHILD):
             waits_of(run).add_child(name[len(CHILD) :], entry)
@@ -272,6 +283,12 @@ def _note_attempt_results(run: RunState, event: AttemptsEnded) -> None:
 
 def _note_attempt_result(run: RunState, open_step: OpenStep, result: AttemptResult) -> None:
     steps, entry, fault = run.steps, result.entry, result.fault
+    if run.is_task and run.replay is not None and find_foreign_step(run, run.replay) is not None:
+        # The run becomes stuck after all if its executor says so, or has not understood the task either.
+        if fault is None and entry.prevented > open_step.entry.prevented:
+            fault = run.replay.fault
+        if fault is not None:
+            run.replay.fault = None
     if fault is not None and run.replay is not None:
         run.replay.refuse(fault.reason, fault.line)
     if result.has_result:
