@@ -82,6 +82,15 @@ def test_group_keeps_its_turn_while_its_task_has_no_room():
     assert desk.take() == "c1 b2 a4"
 
 
+def test_frequent_changes_of_the_dispatcher_starve_no_group():
+    desk, ids = Desk(), []
+    desk.start("mail", "a1 z1 a2 a3 a4")
+    for _ in range(5):
+        desk.take_over()
+        ids.append(desk.take(1))
+    assert ids == ["a1", "z1", "a2", "a3", "a4"]
+
+
 def test_offer_that_comes_back_is_next():
     desk = Desk()
     desk.start("mail", "a1 a2 b1")

@@ -84,11 +84,14 @@ class QueueBacklog:
         """For each priority and group, the open lane of each task."""
         self._changed_lanes: dict[LaneWindow, None] = {}
         """The lanes that may have no rows in memory."""
+        self._reread_groups: dict[tuple[int, str], None] | None = None
+        """From a :meth:`reset` until the next choice, the priorities and groups that have joined the order."""
 
     # Rows
 
     def reset(self, task: str, *, is_empty: bool) -> None:
         """Forget the rows of a task. Unless it ``is_empty``, they are read again."""
+        self._reread_groups = self._reread_groups or {}
         if task in self._windows:
             for lane in list(self._windows[task].lanes.values()):
                 self._close(lane)
@@ -139,6 +142,8 @@ class QueueBacklog:
         priority, group = split_lane(lane.prefix)
         if (lanes := self._order.get(priority, group)) is None:
             self._order.add(priority, group, lanes := {})
+            if self._reread_groups is not None:
+                self._reread_groups[priority, group] = None
         lanes[lane.task], self._changed_lanes[lane] = lane, None
 
     def _close(self, lane: LaneWindow) -> None:
@@ -148,6 +153,8 @@ class QueueBacklog:
         self._changed_lanes.pop(lane, None)
         if not lanes:
             self._order.remove(priority, group)
+            if self._reread_groups:
+                self._reread_groups.pop((priority, group), None)
         if lane.rows or lane.unread is not None:
             window.note_hidden(lane.prefix)
 
@@ -184,8 +191,19 @@ class QueueBacklog:
         """Return the tasks that a worker with room would get."""
         return [task for task, window in self._windows.items() if not all(map(self._is_limited, window.lanes.values()))]
 
+    def _begin_turns_anew(self) -> None:
+        """Sort the groups that were read again by age. In the order of the index, the first names would always win."""
+
+        def oldest_row(place: tuple[int, str]) -> bytes:
+            return min(order_of(lane.rows[0].name) for lane in (self._order.get(*place) or {}).values())
+
+        for priority, group in sorted(self._reread_groups or (), key=oldest_row):
+            self._order.move(priority, group)
+        self._reread_groups = None
+
     def choose(self, room: Room) -> TaskRow | None:
         """Offer the next task that fits into a worker's room, and count it there. Returns None if there is none."""
+        self._begin_turns_anew()
         if room.free[OFFERS] <= 0 or not any(map(room.fits, self._windows)):
             return None
         for lanes in itertools.chain.from_iterable(self._order.levels()):
