@@ -64,6 +64,18 @@ def test_pages_list_runs_and_show_their_values_as_text(url, start, monkeypatch):
         assert [http.get(f"/runs?{query}").status_code for query in ("status=x", "workflow=x")] == [400, 400]
 
 
+def test_page_shows_the_last_traceback_and_the_worker_of_a_failure(url, shell, start):
+    admin_workflow_app.broken.add(MARKUP)
+    start("a", "flaky", MARKUP)
+    ends_as(shell, "a", "stuck")
+    with visit(url) as http:
+        response = http.get("/runs?id=a")
+        assert f"raise ValueError(word) ValueError: {MARKUP}" in words(response).partition("Last traceback")[2]
+        assert MARKUP not in response.text
+        assert ", in w1 OSError: no connection" in words(response)
+        assert 'raise OSError("no connection")' in words(http.get(target(response, "Show in full")))
+
+
 def test_actions_steer_runs(url, shell, start):
     admin_workflow_app.broken.add("bug")
     for id, word in ("a", "bug"), ("b", "wait"), ("c", "wait"), ("d", "wait"):

@@ -14,7 +14,7 @@ from simulator.program import Program
 FIXED_PROGRAM_FILES = ("accounts.py", "callers.py", "library.py", "outbox.py", "schedules.py", "stage.py", "witness.py")
 """The files with handwritten code that uses the API in a simulation, in addition to the generated programs."""
 NOT_GENERATED = {
-    "needs a thread": "wait App.connect_sync App.thread_middleware",
+    "needs a thread": "wait App.connect_sync App.thread_middleware step(keep_late)",
     "needs a child process": "App.task(process) App.task(grace) App.run(processes) App.run(child_tasks)",
     "needs a real socket, a signal or TLS": (
         "App(encrypt) App.replace_certificate App.run(advertise) Running.wait_for_signal"
@@ -35,6 +35,7 @@ NOT_GENERATED = {
     "is about the tables, or a sync driver": (
         "Database.schema Database.create_tables Database.create_tables_sync Database.tables Database.send_sync"
     ),
+    "is tested in tests/app/workflows/test_last_failure.py": "Retry(on)",
     "stores nothing": "App.sharded(state) Running.health",
     "is fixed, because the laws' bounds follow from it": "App.run(ttl)",
 }
@@ -50,7 +51,7 @@ SAME_NAME_AS_ANOTHER = (
     "wait",
 )
 """Names that count as unused even if the source has them, because it calls a method of that name on another class."""
-INTERNAL = {"WorkflowStatus": ("of", "for_any_caller"), "Retry": ("pause_after",), "Running": ("provide",)}
+INTERNAL = {"WorkflowStatus": ("of", "for_any_caller"), "Retry": ("pause_after", "covers"), "Running": ("provide",)}
 """Methods without an underscore that only Quorate itself calls."""
 
 

@@ -155,6 +155,8 @@ class Witness(logging.Handler):
             self.log_lines.append(
                 (self.world.now, self.world.current, f"{record.workflow}/{record.run_id}", record.getMessage())
             )
+        elif hasattr(record, "run_id"):
+            pass  # a step has failed for good, or a run is stuck: the laws judge that from the store
         elif error and not (isinstance(error, _INJECTED_ERRORS) or self.world.current.is_dead):
             self.world.crashes.append((self.world.now, record.getMessage()[:200], error))
 

@@ -54,11 +54,22 @@ def test_runs_are_counted_listed_and_shown(shell, start):
 
     (step,) = shell.json("runs show trips Trip b")["steps"]
     assert (step["name"], step["attempts"], step["value"]) == ("book", 2, "flaky")
-    assert "no connection" in shell.run("runs show trips Trip b").stdout
+    assert [failure["worker"] for failure in step["failures"]] == ["w1"]
+    assert step["traceback"].endswith("OSError: no connection\n")
+    assert "no connection (in w1)" in " ".join(shell.run("runs show trips Trip b").stdout.split())
     failed = " ".join(shell.run("runs show trips Trip d").stdout.split())
     assert "SoldOut: sold out" in failed
     assert "2 undo refund completed" in failed
     asyncio.run(replay(Trip, shell.run("runs journal trips Trip c").stdout_bytes))
+
+
+def test_last_traceback_is_shown_as_text(shell, start):
+    admin_workflow_app.broken.add(ESCAPE)
+    start("a", "flaky", ESCAPE)
+    ends_as(shell, "a", "stuck")
+    assert shell.json("runs show trips Trip a")["traceback"].endswith(f"ValueError: {ESCAPE}\n")
+    shown = shell.run("runs show trips Trip a").stdout.partition("last traceback:")[2]
+    assert shown.endswith("raise ValueError(word)\n  ValueError: \\x1b[2J\\x9b[red]\n")
 
 
 def test_signal_is_checked_and_sent_once(shell, start):

@@ -309,12 +309,12 @@ async def test_queues_take_turns_at_the_threads_of_a_worker():
 async def test_task_cannot_wait_for_its_own_declared_queue():
     shop = Shop()
 
-    @shop.app.task(queue=shop.queue, retry=q.Retry(attempts=1))
+    @shop.app.task(queue=shop.queue, retry=q.Retry(pause=0))
     async def outer() -> str:
         return await shop.work.execute("inner")
 
     async with run_app(shop.app):
-        with pytest.raises(q.StepFailed, match=r"ConfigError: the task outer waits for work.*let a workflow"):
+        with pytest.raises(q.StepFailed, match=r"1 attempt: ConfigError: the task outer waits for work.*a workflow"):
             await outer.execute()
         assert shop.begun == []
 

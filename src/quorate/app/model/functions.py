@@ -6,6 +6,7 @@ import asyncio
 import contextvars
 import functools
 import inspect
+import sys
 from collections.abc import Awaitable, Callable, Coroutine
 from concurrent import futures
 from datetime import datetime, timezone
@@ -21,7 +22,7 @@ from quorate.app.model.threads import LateThread, current_place
 from quorate.app.values.exceptions import free_locals
 from quorate.errors import ConfigError
 
-__all__ = ["call_function", "now", "resolve", "wait"]
+__all__ = ["KEEP_LATE", "call_function", "now", "resolve", "wait"]
 
 T = TypeVar("T")
 
@@ -30,6 +31,8 @@ LEND_PLACE_AFTER_SECONDS: Final = 0.02
 
 A read of a component's state ends sooner, so the function keeps its place during such a read.
 """
+KEEP_LATE: Final = "the step has timed out, but keeps a late result"
+"""The message of a cancel that only keeps a plain function from beginning. If it has begun, its outcome counts."""
 
 
 async def call_function(function: Callable[..., Any], /, *arguments: Any, **named: Any) -> Any:
@@ -89,8 +92,11 @@ async def _run_in_thread(function: Callable[[], Any]) -> Any:
                 await ended.wait()
             except asyncio.CancelledError as error:  # noqa: PERF203
                 # Keep the first CancelledError, because AnyIO recognizes its own cancellations by their message.
-                cancellation = cancellation or error
-                if not outcome.cancel() and context.deadline is not None:
+                if outcome.cancel() or error.args != (KEEP_LATE,):
+                    cancellation = cancellation or error
+                elif sys.version_info >= (3, 11) and (task := asyncio.current_task()) is not None:
+                    task.uncancel()
+                if not outcome.cancelled() and context.deadline is not None:
                     threads.canceled[place] = LateThread(
                         component, _subject_of(context), context.name, context.deadline
                     )

@@ -140,13 +140,18 @@ def call(
     * ``retention``: how long the result of a call with an ``idempotency_key`` is kept.
     * ``retry``: what happens to a message for this method if the method fails; see :class:`Retry`.
 
-    Raises ConfigError if the method yields or has ``retry`` without ``idempotent``, and InvalidArgument for an invalid
-    duration.
+    Raises ConfigError if the method yields, or has ``retry`` without ``idempotent`` or with ``on=``. Raises
+    InvalidArgument for an invalid duration.
     """
     if retry is not None and not isinstance(retry, Retry):
         raise ConfigError(f"invalid retry={retry!r}: write retry=q.Retry(attempts=10)")
     if retry is not None and not idempotent:
         raise ConfigError("retry= applies to messages, which only an idempotent method receives: add idempotent=True")
+    if retry is not None and retry.on is not None:
+        raise ConfigError(
+            "Retry(on=) applies only to steps and tasks, because the sender retries a message or a run's call, and "
+            "does not have the error's class: remove on=, and catch the other errors in the method"
+        )
     limit = None if timeout is None else to_seconds(timeout, "timeout")
     mark = Mark("call", idempotent, limit, to_seconds(retention, "retention"), retry)
     return functools.partial(_mark, mark=mark) if function is None else _mark(function, mark)

@@ -2,17 +2,22 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass
-from typing import Final, final
+from typing import Final, TypeVar, final
 
 from quorate.app.core.durations import Duration, to_seconds
 from quorate.app.core.entropy import random_fraction
 from quorate.app.model.clock import Clock
+from quorate.app.values.exceptions import members_of
 from quorate.errors import InvalidArgument
 
-__all__ = ["GiveUp", "Interrupted", "Retry", "RetryAfter", "backoff", "draw_jitter"]
+__all__ = ["GiveUp", "Interrupted", "Retry", "RetryAfter", "backoff", "draw_jitter", "mark_retried"]
+
+E = TypeVar("E", bound=BaseException)
 
 JITTER: Final = 0.2
+_IS_RETRIED: Final = "__quorate_is_retried__"
 
 
 def backoff(failures: int, first: float, longest: float) -> float:
@@ -29,6 +34,12 @@ def draw_jitter(clock: Clock) -> float:
     return 1.0 if clock.is_manual else 1 - JITTER * random_fraction()
 
 
+def mark_retried(error: E, is_retried: bool) -> E:
+    """Say whether a step that raises this error may be retried, regardless of ``Retry.on``. Returns the error."""
+    vars(error)[_IS_RETRIED] = is_retried
+    return error
+
+
 @final
 @dataclass(frozen=True, init=False)
 class Retry:
@@ -39,6 +50,9 @@ class Retry:
     * ``pause``: the pause after the first failure. It doubles with each further one, up to ``pause_max``.
     * ``pause_max``: by default 60 seconds, or ``pause`` if that is longer. So a ``pause`` of a minute or more never
       doubles unless you pass this too.
+    * ``on``: an exception class, or several. A step or a task is then retried only after these errors and their
+      subclasses, and any other error acts as :class:`GiveUp` does. A timeout is a ``TimeoutError``. The death of a
+      child process or a worker is always retried. Messages cannot have this option.
 
     Each pause is shortened at random by up to a fifth, so that work that failed together does not return together.
 
@@ -48,8 +62,12 @@ class Retry:
     attempts: int | None
     pause: float
     pause_max: float
+    on: tuple[type[BaseException], ...] | None
 
-    def __init__(self, *, attempts: int | None = 10, pause: Duration = 1.0, pause_max: Duration | None = None) -> None:
+    def __init__(
+        self, *, attempts: int | None = 10, pause: Duration = 1.0, pause_max: Duration | None = None,
+        on: type[BaseException] | Iterable[type[BaseException]] | None = None,
+    ) -> None:  # fmt: skip
         if attempts is not None and (type(attempts) is not int or attempts < 1):
             raise InvalidArgument(
                 f"invalid attempts={attempts!r}: expected a whole number of at least 1, or None for no limit"
@@ -63,6 +81,20 @@ class Retry:
         object.__setattr__(self, "attempts", attempts)
         object.__setattr__(self, "pause", first)
         object.__setattr__(self, "pause_max", longest)
+        object.__setattr__(self, "on", None if on is None else _to_classes(on))
+
+    def covers(self, error: BaseException) -> bool:
+        """Return whether a step that has raised ``error`` may be retried. A group is covered if all its members are.
+
+        :meta private:
+        """
+        if (is_retried := vars(error).get(_IS_RETRIED)) is not None:
+            return bool(is_retried)
+        if isinstance(error, GiveUp):
+            return False
+        if self.on is None or isinstance(error, self.on):
+            return True
+        return bool(members := members_of(error)) and all(map(self.covers, members))
 
     def pause_after(self, failures: int, clock: Clock) -> float:
         """Return the seconds until the next attempt.
@@ -73,6 +105,14 @@ class Retry:
         :meta private:
         """
         return backoff(failures, self.pause, self.pause_max) * draw_jitter(clock)
+
+
+def _to_classes(on: object) -> tuple[type[BaseException], ...]:
+    classes = tuple(on) if isinstance(on, Iterable) and not isinstance(on, (str, bytes, type)) else (on,)
+    for cls in classes:
+        if not (isinstance(cls, type) and issubclass(cls, BaseException)):
+            raise InvalidArgument(f"invalid {cls!r} in on=: expected an exception class, as in on=(OSError, KeyError)")
+    return classes
 
 
 class RetryAfter(Exception):

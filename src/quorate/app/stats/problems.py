@@ -144,7 +144,7 @@ class Problems:
             self.changed.set()
 
     def count(self, event: str, definition: Definition, subject: str, method: str, reason: str) -> None:
-        """Log and count work that is not tried again: ``event`` is "interrupted", "dropped" or "set aside"."""
+        """Log and count a mishap of some work: ``event`` is "interrupted", "late", "dropped" or "set aside"."""
         _log.warning("%s: %s() was %s: %s", subject, method, event, reason)
         definition.extensions.count(event, definition.name)
         id = (definition.name, f"{method}() {event}")

@@ -23,7 +23,6 @@ import signal
 import socket
 import struct
 import sys
-import traceback
 from collections.abc import Callable
 from typing import Any, Final, Literal, NamedTuple, NoReturn, final
 
@@ -39,8 +38,10 @@ from quorate.app.model.context import Runtime
 from quorate.app.model.extensions import CallInfo
 from quorate.app.model.functions import resolve
 from quorate.app.model.retry import GiveUp, Interrupted, RetryAfter
-from quorate.app.stats.sentry import fork_sentry_scopes
-from quorate.app.values.exceptions import free_locals
+from quorate.app.stats.sentry import export_sentry_scope, fork_sentry_scopes
+from quorate.app.values.codec import Codec
+from quorate.app.values.exceptions import Exceptions, free_locals
+from quorate.app.values.tracebacks import format_traceback
 from quorate.errors import CallFailed, ConfigError
 
 __all__ = ["LENGTH", "LOG_RECORD_BYTES_MAX", "AttemptOutcome", "AttemptRequest", "ChildSettings", "serve", "to_frame"]
@@ -88,6 +89,9 @@ class AttemptOutcome(NamedTuple):
     """Whether the child has got a SIGTERM during the attempt."""
     has_left_programs: bool = False
     """Whether the attempt has failed, and other processes of the child's group still run."""
+    is_retried: bool = True
+    """Whether the task's ``Retry(on=)`` covers the error. Only the child has the error's class."""
+    sentry_scope: bytes = b""
 
 
 class ChildSettings(NamedTuple):
@@ -265,11 +269,21 @@ def _call(function: Callable[[], Any]) -> Any:
             os._exit(exit_code)
 
 
+def _describe_error(error: BaseException, program: Any) -> AttemptOutcome:
+    exceptions = program.extensions.exceptions
+    return AttemptOutcome(
+        "error", b"", type(error).__name__, exceptions.text_of(error), format_traceback(error, exceptions),
+        is_retried=program.task_step.policy.retry.covers(error), sentry_scope=export_sentry_scope(),
+    )  # fmt: skip
+
+
 def _run_attempt(request: AttemptRequest) -> AttemptOutcome:
     try:
         task = getattr(importlib.import_module(request.module), request.attribute)
     except Exception as error:
-        return AttemptOutcome("error", b"", type(error).__name__, str(error), traceback.format_exc())
+        return AttemptOutcome(
+            "error", b"", type(error).__name__, str(error), format_traceback(error, Exceptions(Codec()))
+        )
     program, name = task.workflow.__quorate__.cls.__quorate_program__, task.method.component
     extensions, context = program.extensions, StepContext(name)
     unused: Any = None
@@ -280,7 +294,7 @@ def _run_attempt(request: AttemptRequest) -> AttemptOutcome:
         request.step,
         request.attempt,
     )
-    fork_sentry_scopes()
+    fork_sentry_scopes(is_child=True)
     current.set(context)
     current_headers.set(request.headers)
     call = CallInfo("step", name, request.run_id, name, request.headers)
@@ -289,14 +303,14 @@ def _run_attempt(request: AttemptRequest) -> AttemptOutcome:
     except RetryAfter as error:
         return AttemptOutcome("retry_after", error.seconds)
     except GiveUp as error:
-        return AttemptOutcome("give_up", str(error))
+        return _describe_error(error, program)._replace(kind="give_up", value=str(error))
     except BaseException as error:
         exceptions, error_name = extensions.exceptions, type(error).__name__
         if not (encoded_error := exceptions.encode(error)) and exceptions.is_declared(error):
             return AttemptOutcome(
                 "mistake", f"{name} raised {error_name}, which cannot be stored: correct its attributes"
             )
-        return AttemptOutcome("error", encoded_error, error_name, exceptions.text_of(error), traceback.format_exc())
+        return _describe_error(error, program)._replace(value=encoded_error)
     finally:
         sys.stdout.flush()  # a child that is killed later would lose buffered output
         # Close stale Django connections here. In a worker, Quorate's Django middleware does this, but a child process

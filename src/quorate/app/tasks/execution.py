@@ -237,7 +237,7 @@ class Execution:
             replay.begin_with({INPUT: lease.input, key: entry})
             if replay.fault is not None:
                 # This worker's version may be too old for the task. If the owner's is too, the run becomes stuck.
-                retry_prevented(entry, f"prevented: {replay.fault.reason}", engine.now())
+                retry_prevented(entry, f"prevented: {replay.fault.reason}", engine.now(), self._worker.name)
                 warning = f"cannot execute a task, and leaves it to other workers: {replay.fault.reason}"
                 engine.definitions[program.name].warn_once(warning, about="execute")
                 self.entry = entry

@@ -30,7 +30,8 @@ import msgspec
 
 from quorate._system import ChildGuard, count_cores
 from quorate.app.core.variables import current, current_headers
-from quorate.app.model.retry import GiveUp, RetryAfter
+from quorate.app.model.retry import GiveUp, RetryAfter, mark_retried
+from quorate.app.stats.sentry import add_to_sentry_scope
 from quorate.app.tasks.child_process import (
     LENGTH,
     LOG_RECORD_BYTES_MAX,
@@ -41,6 +42,7 @@ from quorate.app.tasks.child_process import (
     to_frame,
 )
 from quorate.app.transport.waiting import wait_for
+from quorate.app.values.tracebacks import ChildTraceback
 from quorate.errors import CallFailed, ConfigError
 
 __all__ = ["GRACE_SECONDS", "Processes", "run_in_process"]
@@ -61,6 +63,10 @@ class ProcessDied(Exception):
     """The child process has ended during an attempt."""
 
     returncode: int | None = None
+
+    def __init__(self, text: str) -> None:
+        super().__init__(text)
+        mark_retried(self, True)  # the task's code has not raised it, so ``Retry(on=)`` does not apply
 
 
 @final
@@ -297,18 +303,21 @@ async def run_in_process(task: Any, input: bytes, grace_seconds: float) -> Any:
     if outcome.kind == "mistake":
         context.mistake = (outcome.value, "")
         return None
-    if outcome.kind != "error":
-        raise (RetryAfter if outcome.kind == "retry_after" else GiveUp)(outcome.value)
-    raise _restore_error(outcome, context) from Exception(f"in the child process:\n{outcome.traceback}")
+    if outcome.kind == "retry_after":
+        raise RetryAfter(outcome.value)
+    add_to_sentry_scope(outcome.sentry_scope)
+    raise _restore_error(outcome, context) from ChildTraceback(outcome.traceback)
 
 
 def _restore_error(outcome: AttemptOutcome, context: Any) -> Exception:
     """Return the declared error of an outcome, or else an exception with the same name and text."""
+    if outcome.kind == "give_up":
+        return GiveUp(outcome.value)
     failure = CallFailed(outcome.text, type=outcome.type, text=outcome.text)
     failure._declared = outcome.value
     attributes = {"returncode": -signal.SIGTERM} if outcome.was_signaled else {}  # see is_from_stop_signal()
     declared: Exception | None = context.runtime.extensions.exceptions.restore(failure)
-    return declared or type(outcome.type, (Exception,), attributes)(outcome.text)
+    return declared or mark_retried(type(outcome.type, (Exception,), attributes)(outcome.text), outcome.is_retried)
 
 
 def _describe_exit(code: int) -> ProcessDied:

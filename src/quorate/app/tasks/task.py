@@ -399,6 +399,7 @@ class TaskDefaults(TypedDict, total=False):
     timeout: Duration
     limit: Limit | None
     on_exhausted: Literal["fail", "stuck"]
+    keep_late: bool
 
 
 class TaskOptions(TaskDefaults, total=False):

@@ -48,7 +48,7 @@ from quorate.mapping import models
 if sys.version_info >= (3, 14):
     import annotationlib
 
-__all__ = ["Exceptions", "free_locals", "is_from_stop_signal", "is_outage_or_refusal", "members_of"]
+__all__ = ["Exceptions", "free_locals", "is_from_stop_signal", "is_outage_or_refusal", "log_traceback", "members_of"]
 
 DECLARED_BYTES_MAX: Final = VALUE_BYTES_MAX // 4
 """The size limit of an encoded ``@app.error`` exception.
@@ -181,12 +181,14 @@ class Exceptions:
         return {name: getattr(error, name) for name in (*slots, *vars(error)) if hasattr(error, name)}
 
     def capture(self, error: BaseException, where: str, *, has_caller: bool = False) -> CallFailed:
-        """Wrap an exception of user code in a ``CallFailed``, and log it.
+        """Call :meth:`wrap` and :meth:`warn` for an exception of user code, and free the variables that it holds."""
+        failure = self.wrap(error, where)
+        self.warn(failure, error, has_caller=has_caller)
+        free_locals(error)
+        return failure
 
-        An ``@app.error`` exception is not logged if a caller receives it (``has_caller``).
-
-        A KeyboardInterrupt is raised again if Ctrl-C may have caused it.
-        """
+    def wrap(self, error: BaseException, where: str) -> CallFailed:
+        """Return the ``CallFailed`` for an exception. Raises a KeyboardInterrupt again if Ctrl-C may have caused it."""
         if isinstance(error, KeyboardInterrupt) and _can_be_ctrl_c():
             raise error
         name, text = type(error).__name__, self.text_of(error)
@@ -198,18 +200,20 @@ class Exceptions:
         else:
             failure._declared = self.encode(error)
             failure._is_outage, failure._is_prevented = is_transient(error), is_outage_or_refusal(error)
+        return failure
+
+    def warn(self, failure: CallFailed, error: BaseException, *, has_caller: bool) -> None:
+        """Log a wrapped exception, unless it is declared with ``@app.error`` and a caller receives it."""
         log_text = _shortened(str(failure))
         # Log an outage at most once a second, because it makes every call fail in the same way.
         if failure._is_outage:
             if time.monotonic() >= self._outage_logged_at + 1.0:
                 self._outage_logged_at = time.monotonic()
                 _log.warning("%s", log_text)
-        elif not failure._declared and self._may_log_traceback(name):
-            _log_traceback(log_text, error)
+        elif not failure._declared and self._may_log_traceback(failure.type):
+            log_traceback(logging.WARNING, error, "%s", log_text)
         elif not (failure._declared and has_caller):
             _log.warning("%s", log_text)
-        free_locals(error)
-        return failure
 
     def _may_log_traceback(self, name: str) -> bool:
         if (second := int(time.monotonic())) != self._current_second:
@@ -493,14 +497,18 @@ def _can_be_ctrl_c() -> bool:
     )
 
 
-def _log_traceback(message: str, error: BaseException) -> None:
-    if not _log.isEnabledFor(logging.WARNING):
+def log_traceback(
+    level: int, error: BaseException | None, template: str, *arguments: str, extra: dict[str, str] | None = None
+) -> None:
+    """Log a message with the traceback of ``error``, whose texts are shortened if they are very long."""
+    if not _log.isEnabledFor(level):
         return
-    pieces = traceback.format_exception(error)
-    if max(map(len, pieces)) <= LOGGED_CHARACTERS_MAX:
-        _log.warning("%s", message, exc_info=error)
+    pieces = [] if error is None else traceback.format_exception(error)
+    if max(map(len, pieces), default=0) <= LOGGED_CHARACTERS_MAX:
+        _log.log(level, template, *arguments, exc_info=error, extra=extra)
     else:  # with `exc_info`, the handler would write the whole text of the error and of its causes
-        _log.warning("%s\n%s", message, "\n".join(_shortened(piece.rstrip("\n")) for piece in pieces))
+        text = "\n".join(_shortened(piece.rstrip("\n")) for piece in pieces)
+        _log.log(level, template + "\n%s", *arguments, text, extra=extra)
 
 
 def _shortened(text: str) -> str:

@@ -27,7 +27,7 @@ from quorate.app.model.clock import outside_clock
 from quorate.app.model.context import current
 from quorate.app.model.listing import Listing
 from quorate.app.model.methods import Method, read
-from quorate.app.model.retry import backoff
+from quorate.app.model.retry import backoff, mark_retried
 from quorate.app.state.view import StateView
 from quorate.app.values.codec import Codec
 from quorate.app.workflows.journal.records import StartOptions, WorkflowStatus, restore_error
@@ -395,11 +395,12 @@ class WorkflowHandle(_Reference, Generic[In, Out]):
         """Raise ConfigError if a task waits for a task of its declared queue. Such waits could fill the queue."""
         waiting, awaited = context.program.task, self._program.task
         if waiting and awaited and waiting.queue is awaited.queue and waiting.queue.concurrency is not None:
-            raise ConfigError(
+            error = ConfigError(
                 f"the task {context.program.name} waits for {self.definition.name}, and holds a place in their queue "
                 f"{waiting.queue.name} meanwhile: let a workflow that no task awaits execute both, or use another "
                 "queue"
             )
+            raise mark_retried(error, False)  # each attempt would end in the same way
 
     def _decode_result(self, data: bytes) -> Any:
         return self._decode(data, self._program.result_type, "the result")

@@ -199,6 +199,7 @@ def step(
     concurrency: int | None = None,
     limit: Limit | None = None,
     on_exhausted: Literal["fail", "stuck"] = "fail",
+    keep_late: bool = False,
 ) -> Decorator: ...
 @overload
 def step(
@@ -220,6 +221,7 @@ def step(
     concurrency: int | None = None,
     limit: Limit | None = None,
     on_exhausted: Literal["fail", "stuck"] = "fail",
+    keep_late: bool = False,
     transaction: Transactions | None = None,
     isolation: Isolation | None = None,
 ) -> Any:
@@ -233,6 +235,7 @@ def step(
       count toward ``timeout``.
     * ``on_exhausted``: after the last attempt, "fail" raises StepFailed in ``run()``. "stuck" lets the run wait for a
       fix, and gives the step fresh attempts when the run is resumed.
+    * ``keep_late``: a plain ``def`` that returns after its ``timeout`` has succeeded. By default that attempt fails.
     * ``transaction``: a :class:`Database`. The parameter after ``self`` receives a connection with an open transaction.
       Even if the step is retried, the transaction of at most one attempt commits.
     * ``isolation``: "read committed", "repeatable read" or "serializable". Defaults to the connection pool's level.
@@ -249,6 +252,13 @@ def step(
         raise ConfigError(f'invalid on_exhausted={on_exhausted!r}: expected "fail" or "stuck"')
     if transaction is not None and not hasattr(transaction, "create_tables"):
         raise ConfigError(f"invalid transaction= of type {type(transaction).__name__}: pass app.database(NAME)")
+    if type(keep_late) is not bool:
+        raise ConfigError(f"invalid keep_late={keep_late!r}: expected True or False")
+    if keep_late and transaction is not None:
+        raise ConfigError(
+            "keep_late=True excludes transaction=, because a transaction is rolled back at its timeout: pass "
+            "keep_late=False, and a longer timeout="
+        )
     level: Any = isolation.lower().replace("_", " ") if isinstance(isolation, str) else isolation
     if level is not None and (transaction is None or level not in get_args(Isolation)):
         levels = ", ".join(map(repr, get_args(Isolation)))
@@ -261,7 +271,11 @@ def step(
         is_async = inspect.iscoroutinefunction(inspect.unwrap(function, stop=inspect.iscoroutinefunction))
         transaction_policy = None if transaction is None else TransactionPolicy(transaction, level, is_async)
         method = call(function) if transaction_policy is None else in_transaction(function)
-        policy = StepPolicy(method, retry, seconds, concurrency, on_exhausted, limit, transaction_policy)
+        is_plain = not is_async
+        policy = StepPolicy(
+            method, retry, seconds, concurrency, on_exhausted, limit, transaction_policy, is_plain,
+            keep_late and is_plain,
+        )  # fmt: skip
         action = f"the step {function.__name__}()"
 
         @functools.wraps(function, updated=())

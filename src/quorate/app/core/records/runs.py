@@ -72,6 +72,8 @@ class AttemptFailure(msgspec.Struct, frozen=True, array_like=True):
     started: float
     ended: float
     text: str
+    worker: str = ""
+    """The worker that made the attempt. Quorate 0.5 ignores this item."""
 
 
 class AttemptToken(msgspec.Struct, frozen=True, array_like=True):
@@ -139,11 +141,14 @@ class JournalEntry(msgspec.Struct, omit_defaults=True, gc=False):
 
     They locate the step's row in ``quorate_marks``, which exists if the transaction has committed.
     """
+    traceback: str = ""
+    """The traceback of the last attempt that has raised an undeclared error; see ``values/tracebacks.py``."""
 
     @property
     def size(self) -> int:
         """An upper bound on the size of the stored entry, in bytes."""
-        failures = sum(len(failure.text) for failure in self.failures) if self.failures else 0
+        failures = sum(len(failure.text) + len(failure.worker) for failure in self.failures) if self.failures else 0
+        failures += len(self.traceback.encode()) if self.traceback else 0
         error = 0 if self.error is None else len(self.error.declared) + 2 * len(self.error.message)
         return len(self.value) + len(self.arguments) + len(self.shape) + failures + error + 500
 
@@ -274,6 +279,8 @@ class RunRecord(RunHead, frozen=True, omit_defaults=True, kw_only=True):
     """The time from which the task may be attempted. It is also the task's position within its group."""
     lost_at: float = 0.0
     """When the owner last noticed that an attempt's worker was gone. From then on, attempts are watched for crashes."""
+    traceback: str = ""
+    """Set while the run is stuck because ``run()`` has raised an error."""
 
 
 def is_for_next_owner(name: bytes, due: float | None) -> bool:

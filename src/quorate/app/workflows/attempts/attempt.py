@@ -26,12 +26,14 @@ from quorate.app.delivery.step_calls import DIFFERENT, ERASED, SKIPPED, verdict_
 from quorate.app.limits.client import Ticket
 from quorate.app.model.context import current
 from quorate.app.model.extensions import Finish, Proceed
-from quorate.app.model.functions import resolve
+from quorate.app.model.functions import KEEP_LATE, resolve
 from quorate.app.model.retry import GiveUp, Retry, RetryAfter, draw_jitter
 from quorate.app.placement.signals import refused_signal
 from quorate.app.runtime.activation import Activation
 from quorate.app.state.runs import HOLD_SECONDS, caller_of
+from quorate.app.stats.run_errors import log_run_error
 from quorate.app.values.exceptions import free_locals, is_from_stop_signal
+from quorate.app.values.tracebacks import format_traceback
 from quorate.app.workflows.attempts.admission import AttemptPermit
 from quorate.app.workflows.attempts.emitter import Emitter
 from quorate.app.workflows.attempts.engine import Engine
@@ -299,27 +301,42 @@ class Attempt(AttemptResult):
             "fit: store the data elsewhere, and return a reference to it"
         )
 
-    def _make_stuck(self, reason: str, line: str = "") -> None:
+    def _make_stuck(self, reason: str, line: str = "", raised: BaseException | None = None) -> None:
         self.fault = Fault(reason, line or self.step.line)
+        log_run_error(self._site.program.name, self.instance.id, f"cannot go on: {shorten(reason)}", raised)
 
     def _record_prevented_attempt(self, error: QuorateError | Obstacle) -> None:
         engine = self._site.engine
         text = f"{BLOCKED}{error}" if isinstance(error, Obstacle) else f"prevented: {error}"
-        retry_prevented(self.entry, text, engine.now())
+        retry_prevented(self.entry, text, engine.now(), engine.worker_name())
         if engine.probe is not None and self.entry.prevented == 1:
             # A test is injecting faults. Retry at once: the test does not know of the pause, so it would never advance
             # its manual clock to the time of the retry.
             self.entry.until = engine.now()
 
-    def _fail(self, error: CallFailed, policy: Retry, *, is_last: bool = False, is_declared: bool = False) -> None:
-        """Count a failed attempt. ``is_declared`` says that the app has declared the exception's class."""
-        step, site, declared = self.step, self._site, None
-        if is_declared or error._declared:
+    def _fail(self, error: CallFailed, policy: Retry, raised: BaseException | None = None) -> bool:
+        """Count a failed attempt, in which the step's code may have ``raised`` an exception.
+
+        The last failure is logged as an error. Returns whether this was that failure.
+        """
+        step, site, exceptions = self.step, self._site, self._site.extensions.exceptions
+        declared, traceback = None, ""
+        if error._declared or (raised is not None and exceptions.is_declared(raised)):
             declared = error._declared if len(error._declared) <= site.value_max else b""
-        failure = FailedAttempt(error.original.type, shorten(error.original.text), site.engine.now(), is_last, declared)
+        if raised is not None and (declared is None or step.is_compensation):
+            traceback = format_traceback(raised, exceptions)
+        failure = FailedAttempt(
+            error.original.type, shorten(error.original.text), site.engine.now(), site.engine.worker_name(),
+            raised is not None and not policy.covers(raised), declared, traceback,
+        )  # fmt: skip
         may_fail = step.kind != "step" or step.policy.on_exhausted == "fail" or self._is_abandoned
         if reason := count_failure(self.entry, failure, policy, draw_jitter(site.engine.clock), may_fail=may_fail):
-            self._make_stuck(reason)
+            self._make_stuck(reason, "", raised)
+            return True
+        if self.entry.error is None or declared is not None or self.is_stopped:  # a stopped attempt is repeated
+            return False
+        log_run_error(site.program.name, self.instance.id, f"gives up: {self.entry.error.message}", raised)
+        return True
 
     # Steps
 
@@ -450,9 +467,9 @@ class Attempt(AttemptResult):
 
     def _record_error(self, context: StepContext, error: BaseException) -> None:
         """Record the error that the step's code has raised. If the attempt was interrupted, raise the error again."""
-        step, program, engine = self.step, self._site.program, self._site.engine
+        step, program = self.step, self._site.program
         where = f"{program.name} {self.instance.id!r}: the step {step.name}()"
-        failure, is_declared = None, False
+        failure = None
         try:
             if isinstance(error, GeneratorExit):
                 raise error
@@ -460,29 +477,37 @@ class Attempt(AttemptResult):
                 failure = CallFailed(f"{where} was interrupted", type="CancelledError")
                 raise error
             if isinstance(error, asyncio.CancelledError) and self._has_timed_out:
-                error = TimeoutError(f"it took longer than {step.policy.timeout:g} s")
+                # The traceback of the cancel shows what the code was waiting for.
+                error = TimeoutError(self._describe_timeout()).with_traceback(error.__traceback__)
             if isinstance(error, (RetryAfter, GiveUp)):
                 failure = CallFailed(str(error), type=type(error).__name__, text=str(error))
-                free_locals(error)
             else:
-                failure = program.extensions.exceptions.capture(error, where, has_caller=True)
-                is_declared = program.extensions.exceptions.is_declared(error)
+                failure = program.extensions.exceptions.wrap(error, where)
         finally:
             self._close_context(context, failure)
         current.set(None)
+        if not (self._judge_error(context, error, failure) or isinstance(error, (RetryAfter, GiveUp))):
+            program.extensions.exceptions.warn(failure, error, has_caller=True)
+        free_locals(error)
+
+    def _judge_error(self, context: StepContext, error: BaseException, failure: CallFailed) -> bool:
+        """Note in the entry what follows an error of the step's code. Return whether it was logged as an error."""
+        step, program, engine = self.step, self._site.program, self._site.engine
         if context.mistake is not None:
-            self._make_stuck(*context.mistake)
-        elif isinstance(error, Obstacle):
+            self._make_stuck(*context.mistake, error)
+            return True
+        if isinstance(error, Obstacle):
             self._record_prevented_attempt(error)
         elif isinstance(error, RetryAfter):
             self.entry.until = engine.now() + error.seconds
         elif failure._is_prevented or (engine.is_stopping and is_from_stop_signal(error)):
             self._record_prevented_attempt(failure)
         else:
-            if not (is_declared or failure._declared):
+            if not (failure._declared or program.extensions.exceptions.is_declared(error)):
                 text = f"{step.name}: {failure.original.type}: {failure.original.text}"
                 engine.step_failures[program].add(shorten(text), engine.now())
-            self._fail(failure, step.policy.retry, is_last=isinstance(error, GiveUp), is_declared=is_declared)
+            return self._fail(failure, step.policy.retry, error)
+        return False
 
     def _start_code(self, context: StepContext) -> Awaitable[Any]:
         site, step = self._site, self.step
@@ -520,11 +545,20 @@ class Attempt(AttemptResult):
         return proceed()
 
     def _time_out(self) -> None:
-        site, self._has_timed_out = self._site, True
-        reason = f"it ran past its limit of {self.step.policy.timeout:g} s at {self.step.line}"
+        site, step, self._has_timed_out = self._site, self.step, True
+        reason = f"it ran past its limit of {step.policy.timeout:g} s at {step.line}{self._advise_keep_late()}"
         definition, shown = site.program.cls.__quorate__, f"{site.program.name} {self.instance.id!r}"
-        site.engine.environment.problems.count("interrupted", definition, shown, self.step.name, reason)
-        self.task.cancel()
+        event = "late" if step.policy.keeps_late else "interrupted"
+        site.engine.environment.problems.count(event, definition, shown, step.name, reason)
+        self.task.cancel(KEEP_LATE if step.policy.keeps_late else None)
+
+    def _describe_timeout(self) -> str:
+        return f"it took longer than {self.step.policy.timeout:g} s{self._advise_keep_late()}"
+
+    def _advise_keep_late(self) -> str:
+        policy = self.step.policy
+        is_discarded = policy.is_plain and not policy.keeps_late and policy.transaction is None
+        return "; to keep the result of a plain function that returns late, set keep_late=True" if is_discarded else ""
 
     def encode_result(self, result: Any) -> bytes:
         """Return the stored form of a result. Raises StepMistake if the result cannot be stored."""

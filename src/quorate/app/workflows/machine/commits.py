@@ -224,7 +224,7 @@ def _store_progress(run: RunState, replay: Replay, queued: Sequence[JournalEntry
     is_waiting = not (run.outcomes or steps.has_work())
     fields: dict[str, Any] = {
         "status": "running", "is_waiting": False, "waits": (), "timer": None,
-        "reason": warning.reason, "line": warning.line,
+        "reason": warning.reason, "line": warning.line, "traceback": "",
     }  # fmt: skip
     if is_waiting:
         fields |= _describe_waits(run, replay, queued)
@@ -273,10 +273,13 @@ def _describe_waits(run: RunState, replay: Replay, queued: Sequence[JournalEntry
 def become_stuck(run: RunState, fault: Fault) -> None:
     """Store why the run cannot go on, and stop its steps. Results that still arrive are stored."""
     record, steps = run.record, run.steps
-    run.actions.append(LogStuck(fault))
+    # Each new owner tries a stuck run again. A deployment may move the line, and a reason may contain an address.
+    is_known = record.status == "stuck" and (record.reason == fault.reason or record.line == fault.line)
+    run.actions.append(LogStuck(fault, not (is_known or fault.is_logged)))
     commit = run.change(
         status="stuck", reason=fault.reason, line=fault.line, is_waiting=False, steps=run.position, epoch=run.epoch,
         timer=None, waits=(), stuck_at=record.stuck_at if record.status == "stuck" else run.now,
+        traceback=fault.traceback,
     )  # fmt: skip
     # Store a compensation's entry even without an outcome, so that resume() sees it and rewinds only to step 1.
     for open_step in steps.finished:
@@ -331,7 +334,7 @@ def begin_to_wait(run: RunState) -> None:
 def _return_to_backlog(run: RunState, open_step: OpenStep) -> None:
     """Unload a task until its turn comes. The caller must have exclusive access to the run."""
     record, entry = run.record, open_step.entry
-    commit = run.change(status="running", reason="", line="", timer=None, epoch=run.epoch, passed=0)
+    commit = run.change(status="running", reason="", line="", traceback="", timer=None, epoch=run.epoch, passed=0)
     if open_step not in run.storing:  # no attempt has left a result
         if open_step.is_inherited:
             run.change(lost_at=run.now)
@@ -415,7 +418,7 @@ def _restart(run: RunState, input: bytes, rows: ReadRows) -> None:
         earlier=keep_earlier_outcomes(run.write(), record.earlier, rows.children), status="running",
         is_waiting=False, steps=0, passed=-1, patches=(),
         known_patches=run.program.patches, cancel="requested" if record.cancel == "requested" else "", timer=None,
-        waits=(), reason="", line="", patch_marks={}, generation=0, repairs=(), left_limit_at=None,
+        waits=(), reason="", line="", traceback="", patch_marks={}, generation=0, repairs=(), left_limit_at=None,
         has_ignored_cancel=record.has_ignored_cancel or record.cancel == "raised",
         waits_for_clean_up=format >= TASKS_FORMAT, format=format if format > TASKS_FORMAT else 0,
     )  # fmt: skip
@@ -473,12 +476,12 @@ def end(
     if parents and outcome.size < run.value_max // 2:
         parents_left -= notify_parents(run, parents, outcome)
     status = "completed" if error is None else "canceled" if error.kind == "Canceled" and record.cancel else "failed"
-    reason, line, _ = note or _NO_WARNING
+    reason, line, *_ = note or _NO_WARNING
     run.change(
         status=status, ended=now, reason=reason if error is None else error.message[:500], line=line, waits=(),
         is_waiting=False, parents=parents_left, steps=run.position if run.replay is not None else record.steps,
         timer=now if parents_left else now + run.program.retention if record.version == 1 else None,
-        stage=None, ticket=0, due=0,
+        stage=None, ticket=0, due=0, traceback="",
     )  # fmt: skip
     run.phase = "failed" if status == "failed" else "ended"
     run.alarm, run.permits, run.failing_steps = math.inf, (), NO_FAILING_STEPS

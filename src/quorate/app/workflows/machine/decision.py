@@ -221,9 +221,10 @@ class DeliverReminder(Action):
 
 
 class LogStuck(Action):
-    """Log why the run is stuck."""
+    """Log why the run is stuck: as an error if that ``is_new``, and otherwise as a warning."""
 
     fault: Fault
+    is_new: bool
 
 
 class Warn(Action):

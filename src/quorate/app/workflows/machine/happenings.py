@@ -290,7 +290,7 @@ def _note_attempt_result(run: RunState, open_step: OpenStep, result: AttemptResu
         if fault is not None:
             run.replay.fault = None
     if fault is not None and run.replay is not None:
-        run.replay.refuse(fault.reason, fault.line)
+        run.replay.refuse(fault.reason, fault.line, is_logged=True)
     if result.has_result:
         steps.finish(open_step, entry)
         if entry.failures:

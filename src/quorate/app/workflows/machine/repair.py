@@ -263,7 +263,7 @@ def _plan_entry_change(key: str, entry: JournalEntry, retries: Retries, record: 
         if entry.kind == "step":
             batch.entries[key] = JournalEntry(
                 entry.kind, entry.name, entry.started, entry.line, entry.digest, entry.arguments,
-                failures=entry.failures, shape=entry.shape, generation=entry.generation,
+                failures=entry.failures, shape=entry.shape, generation=entry.generation, traceback=entry.traceback,
             )  # fmt: skip
     elif is_subscription(entry) and entry.value and (step is None or is_workflow(step.reference)):
         # This call started a child or subscribed to its outcome, and the child may have been erased since. So do not

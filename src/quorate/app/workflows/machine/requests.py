@@ -562,7 +562,8 @@ def _repair_waiting_run(run: RunState, event: Resume) -> None:
 def _resume_stuck(run: RunState, event: Resume) -> None:
     if event.from_step is None:
         _move_deadline(run, event)
-        run.change(repairs=_append_repair(run, None, run.record.steps + 1), status="running", reason="", line="")
+        repairs = _append_repair(run, None, run.record.steps + 1)
+        run.change(repairs=repairs, status="running", reason="", line="", traceback="")
     else:
         _begin_repair(run, event)
     if run.phase == "stuck":
@@ -619,7 +620,7 @@ def _begin_repair(run: RunState, event: Resume) -> None:
         marks = {name: mark for name, mark in marks.items() if mark.position < position}
     commit = run.change(
         repairs=_append_repair(run, event.from_step, position), is_repairing=True, generation=record.generation + 1,
-        status="running", ended=None, timer=None, reason="", line="", patch_marks=marks,
+        status="running", ended=None, timer=None, reason="", line="", traceback="", patch_marks=marks,
     )  # fmt: skip
     if record.ended is not None:
         commit.replaced += ((END, None),)

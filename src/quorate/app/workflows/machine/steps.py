@@ -191,20 +191,22 @@ class OpenSteps:
 
 
 class FailedAttempt(NamedTuple):
-    """The exception of an attempt, and when it was raised. ``is_last`` forbids a retry."""
+    """The exception of an attempt, and when and where it was raised. ``is_last`` forbids a retry."""
 
     type: str
     text: str
     at: float
+    worker: str
     is_last: bool = False
     declared: bytes | None = None
     """The stored form of an exception that the app has declared, or empty bytes if it cannot be stored."""
+    traceback: str = ""
 
 
-def retry_prevented(entry: JournalEntry, text: str, now: float) -> None:
+def retry_prevented(entry: JournalEntry, text: str, now: float, worker: str) -> None:
     """Schedule a retry after an error that the step's code did not cause. It does not count as a failed attempt."""
     entry.prevented += 1
-    _list_failure(entry, text, now)
+    _list_failure(entry, text, now, worker)
     entry.until = now + backoff(entry.prevented, 1.0, PREVENTED_ATTEMPT_BACKOFF_SECONDS_MAX)
 
 
@@ -213,7 +215,7 @@ def count_failure(entry: JournalEntry, failure: FailedAttempt, policy: Retry, ji
 
     Unless the step ``may_fail``, its last attempt makes the run stuck. A pause is multiplied by ``jitter``.
     """
-    name, text, now, is_last, declared = failure
+    name, text, now, worker, is_last, declared, traceback = failure
     if declared == b"" and not entry.is_compensation:
         # Do not retry: another attempt would repeat the step's effects, and raise the same error.
         return (
@@ -221,6 +223,7 @@ def count_failure(entry: JournalEntry, failure: FailedAttempt, policy: Retry, ji
             "or cannot be encoded: correct them, and resume the run"
         )
     entry.attempts += 1
+    entry.traceback = traceback or entry.traceback
     if (declared is not None or is_last) and entry.is_compensation:
         # Set ``until``, so that the entry is stored although the step has no outcome. The stored entry tells a later
         # resume() that a compensation has run.
@@ -229,7 +232,7 @@ def count_failure(entry: JournalEntry, failure: FailedAttempt, policy: Retry, ji
     if declared is not None:
         entry.error = Error("declared", f"{name}: {text}", name, text, declared)
         return ""
-    _list_failure(entry, f"{name}: {text}", now)
+    _list_failure(entry, f"{name}: {text}", now, worker)
     if entry.is_compensation:
         policy = Retry(attempts=None, pause=policy.pause or 1.0, pause_max=policy.pause_max or 60.0)
     if not is_last and (policy.attempts is None or entry.attempts < policy.attempts):
@@ -243,6 +246,6 @@ def count_failure(entry: JournalEntry, failure: FailedAttempt, policy: Retry, ji
     return f"{message}; remove the cause, and resume the run"
 
 
-def _list_failure(entry: JournalEntry, text: str, now: float) -> None:
-    failure = AttemptFailure(entry.started, now, shorten(text)[:500])
+def _list_failure(entry: JournalEntry, text: str, now: float, worker: str) -> None:
+    failure = AttemptFailure(entry.started, now, shorten(text)[:500], worker)
     entry.failures = (*entry.failures[1 - FAILURES_KEPT_MAX :], failure)

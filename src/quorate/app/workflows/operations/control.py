@@ -50,6 +50,8 @@ class AttemptReport(msgspec.Struct, frozen=True):
     started: datetime
     ended: datetime
     error: str
+    worker: str = ""
+    """Empty if a worker of Quorate 0.5 has stored the attempt."""
 
 
 class StepReport(msgspec.Struct, frozen=True):
@@ -75,6 +77,8 @@ class StepReport(msgspec.Struct, frozen=True):
     """None for a wait, and for arguments larger than 2 KiB."""
     value: Any
     error: str
+    traceback: str = ""
+    """The traceback of the last attempt that has raised an undeclared error."""
 
 
 class RepairReport(msgspec.Struct, frozen=True):
@@ -103,6 +107,8 @@ class RunReport(msgspec.Struct, frozen=True):
     steps: list[StepReport]
     repairs: list[RepairReport]
     deadline: datetime | None = None
+    traceback: str = ""
+    """The run's last traceback: that of the bug at which it is stuck, or else that of the step that has failed last."""
 
 
 def workflows_of(table: Table) -> list[str]:
@@ -187,6 +193,7 @@ class RunControl:
             steps,
             [RepairReport(to_datetime(one.at), one.status, one.from_step, one.position) for one in record.repairs],
             None if record.deadline is None or record.deadline > _LATEST_TIMESTAMP else to_datetime(record.deadline),
+            record.traceback or _find_last_traceback(steps),
         )
 
     async def outputs(self, workflow: str, id: str, count: int) -> dict[str, list[tuple[int, Any]]]:
@@ -240,6 +247,14 @@ class RunControl:
         await self._reference(workflow, id).terminate()
 
 
+def _find_last_traceback(steps: list[StepReport]) -> str:
+    def failed_at(step: StepReport) -> datetime:
+        return step.failures[-1].ended if step.failures else step.started
+
+    last = max((step for step in reversed(steps) if step.traceback), key=failed_at, default=None)
+    return "" if last is None else last.traceback
+
+
 def _steps_of(journal: Journal, under_way: dict[str, JournalEntry]) -> Iterator[StepReport]:
     finished_entries = {key: entry for key, entry in journal.entries.items() if entry.position}
     for entry in sorted(finished_entries.values(), key=lambda entry: entry.position):
@@ -263,7 +278,7 @@ def _report_of(entry: JournalEntry, state: Any) -> StepReport:
         None if time is None or time > _LATEST_TIMESTAMP else to_datetime(time) for time in (entry.ended, entry.until)
     )
     failures = tuple(
-        AttemptReport(to_datetime(one.started), to_datetime(one.ended), one.text) for one in entry.failures
+        AttemptReport(to_datetime(one.started), to_datetime(one.ended), one.text, one.worker) for one in entry.failures
     )
     arguments = entry.arguments
     if arguments and entry.kind == "call" and entry.name.endswith((".start", ".follow")):
@@ -271,7 +286,7 @@ def _report_of(entry: JournalEntry, state: Any) -> StepReport:
     return StepReport(
         entry.position, entry.kind, entry.name, state, entry.line, entry.is_compensation, to_datetime(entry.started),
         ended, until, entry.attempts, failures, _to_plain_data(arguments), _to_plain_data(entry.value),
-        "" if entry.error is None else entry.error.message,
+        "" if entry.error is None else entry.error.message, entry.traceback,
     )  # fmt: skip
 
 

@@ -24,6 +24,7 @@ from quorate.app.core.records.runs import INPUT, RUNNING, TIMER, JournalEntry
 from quorate.app.model.clock import Alarm
 from quorate.app.runtime.activation import Activation
 from quorate.app.runtime.invocation import Hold
+from quorate.app.stats.run_errors import log_run_error
 from quorate.app.workflows.attempts.admission import AttemptPermit
 from quorate.app.workflows.attempts.engine import Engine
 from quorate.app.workflows.attempts.handover import forget_attempt
@@ -571,8 +572,11 @@ class Driver:
         self.stored.state.definition.warn_once(f"{fault.line or self.run.shown}: {fault.reason}")
 
     def _log_stuck(self, action: actions.LogStuck) -> None:
-        reason, line, error = action.fault
-        _log.warning("%s is stuck at %s: %s", self.run.shown, line, reason, exc_info=error)
+        fault, run = action.fault, self.run
+        if action.is_new:
+            log_run_error(run.program.name, run.id, f"is stuck at {fault.line}: {fault.reason}", fault.error)
+        else:
+            _log.warning("%s is stuck at %s: %s", run.shown, fault.line, fault.reason, exc_info=fault.error)
 
     def _release_logs(self, action: actions.ReleaseLogs) -> None:
         """Write the log records of ``run()`` that were held back until a commit was durable."""

@@ -12,6 +12,7 @@ from typing import Any, Final
 import msgspec
 
 from quorate.app.values.exceptions import members_of
+from quorate.app.values.tracebacks import format_traceback
 from quorate.app.workflows.journal.records import shorten, to_stored_error
 from quorate.app.workflows.replay.loop import RunLoop, is_cancellation
 from quorate.app.workflows.replay.program import Program
@@ -59,7 +60,7 @@ def describe_bug(program: Program, error: BaseException, subject: str) -> Fault:
         )
     if type(error) is RuntimeError and _is_from_asyncio(error):
         reason += "; if it awaits an object of the worker's event loop, move that into a @q.step"
-    return Fault(shorten(reason), line or program.first_line, error)
+    return Fault(shorten(reason), line or program.first_line, error, format_traceback(error, exceptions))
 
 
 def _is_from_asyncio(error: BaseException) -> bool:

@@ -80,6 +80,10 @@ class StepPolicy(NamedTuple):
     on_exhausted: Literal["fail", "stuck"]
     limit: Limit | None
     transaction: TransactionPolicy | None = None
+    is_plain: bool = False
+    """Whether the method is a plain ``def``, which runs in a thread."""
+    keeps_late: bool = False
+    """Whether it is plain, and has ``keep_late=True``."""
 
 
 class QueuedStep(NamedTuple):

@@ -597,10 +597,10 @@ class Replay(BaseReplay):
         """Return the line of the user's code that is running."""
         return self.program.line_at(sys._getframe(), self.loop.outer_frame)
 
-    def refuse(self, reason: str, line: str = "") -> None:
+    def refuse(self, reason: str, line: str = "", *, is_logged: bool = False) -> None:
         """Make the run stuck. From now on no step begins."""
         if self.fault is None and not self.is_unloaded:
-            self.fault = Fault(shorten(reason), line or self.line() or self._find_waiting_line())
+            self.fault = Fault(shorten(reason), line or self.line() or self._find_waiting_line(), is_logged=is_logged)
 
     def stop(self, reason: str) -> NoReturn:
         """Make the run stuck, and interrupt its code by raising CancelledError.

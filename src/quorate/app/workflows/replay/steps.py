@@ -28,6 +28,9 @@ class Fault(NamedTuple):
     reason: str
     line: str
     error: BaseException | None = None
+    traceback: str = ""
+    is_logged: bool = False
+    """Whether an attempt has already logged it as an error, in the worker and the context in which it happened."""
 
 
 def is_workflow(reference: Reference) -> bool:

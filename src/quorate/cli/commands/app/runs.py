@@ -106,7 +106,7 @@ def _print_counts(results: dict[str, dict[str, int] | str], statuses: list[str],
 @client_options
 @asynchronous
 async def show(workflow: str, id: str, as_json: bool, **target: Any) -> None:
-    """Show a run with its input, steps, failed attempts, repairs and outcome."""
+    """Show a run with its input, steps, failed attempts, repairs, outcome and last traceback."""
     from quorate.app.admin.runs import control_runs, to_document
 
     async with connect_admin(**target) as admin:
@@ -138,7 +138,7 @@ def _print_report(report: RunReport) -> None:
     for step in report.steps:
         rows += [
             ["", "", step.name, "attempt", _time(attempt.started), _seconds(attempt.started, attempt.ended), "", "",
-             attempt.error]
+             f"{attempt.error} (in {attempt.worker})" if attempt.worker else attempt.error]
             for attempt in step.failures
         ]  # fmt: skip
         rows.append([
@@ -152,6 +152,10 @@ def _print_report(report: RunReport) -> None:
         click.echo()
         spare = ("started", "line", "attempts", "seconds")
         out.print(fitted(out, columns, cells, left=len(columns), spare=spare, wrapped="outcome"))
+    if report.traceback:
+        click.echo("\nlast traceback:")
+        for line in report.traceback.rstrip("\n").split("\n"):
+            click.echo(f"  {visible(line)}")  # indented, so that an error's text cannot pass for another fact
 
 
 def _outcome(step: StepReport) -> str:
