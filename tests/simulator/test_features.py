@@ -15,7 +15,7 @@ FIXED_PROGRAM_FILES = ("accounts.py", "callers.py", "library.py", "outbox.py", "
 """The files with handwritten code that uses the API in a simulation, in addition to the generated programs."""
 NOT_GENERATED = {
     "needs a thread": "wait App.connect_sync App.thread_middleware step(keep_late)",
-    "needs a child process": "App.task(process) App.task(grace) App.run(processes) App.run(child_tasks)",
+    "needs a child process": "App.task(grace) App.run(processes) App.run(child_tasks)",
     "needs a real socket, a signal or TLS": (
         "App(encrypt) App.replace_certificate App.run(advertise) Running.wait_for_signal"
     ),
@@ -25,7 +25,7 @@ NOT_GENERATED = {
     ),
     "only decides or says where a slot is": (
         "App.run(node) App.run(zone) App.run(weight) App.run(labels) App.sharded(where) App.workflow(where) "
-        "App.run(dedicated) App.task(where) Component.at(node)"
+        "App.run(dedicated) Component.at(node)"
     ),
     "only supplies or converts values": "App.codec App.settings App.lifespan Component.upgrade Task.input resource",
     "only exports the data that statistics() and middleware also get, and both are generated": (
