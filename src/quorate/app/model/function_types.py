@@ -9,8 +9,8 @@ from __future__ import annotations
 import inspect
 import logging
 from collections.abc import Callable, Sequence
-from types import SimpleNamespace
-from typing import Any, Final, final, get_args, get_type_hints
+from types import GenericAlias, SimpleNamespace
+from typing import Any, Final, ParamSpecArgs, ParamSpecKwargs, final, get_args, get_origin, get_type_hints
 
 from quorate.app.values.annotations import NO_DEFAULT, Field, ambiguities
 from quorate.app.values.codec import Codec
@@ -25,15 +25,16 @@ _log = logging.getLogger("quorate.app")
 class FunctionTypes:
     """The resolved annotations of a function, with their decoders. Raises ConfigError if a type has no decoder.
 
-    ``shown`` names the function in messages. ``sent`` are the parameters that callers pass.
+    ``shown`` names the function in messages. ``sent`` are the parameters that callers pass. With
+    ``may_be_variadic``, ``*args`` becomes one parameter that takes a tuple, and ``**kwargs`` one that takes a dict.
     """
 
     def __init__(
         self, shown: str, function: Callable[..., Any], sent: Sequence[inspect.Parameter], codec: Codec,
-        *, is_stream: bool = False,
+        *, is_stream: bool = False, may_be_variadic: bool = False,
     ) -> None:  # fmt: skip
         for parameter in sent:
-            if parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD):
+            if parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD) and not may_be_variadic:
                 raise ConfigError(f"{shown} takes *{parameter.name}: name each parameter, because they are typed")
         self.shown: Final = shown
         self._codec = codec
@@ -43,8 +44,7 @@ class FunctionTypes:
         except (NameError, TypeError) as error:
             raise self.unusable(error) from error
         self.parameters: Final = [
-            Field(one.name, position, hints.get(one.name, Any), NO_DEFAULT if one.default is one.empty else one.default)
-            for position, one in enumerate(sent)
+            _to_field(one, position, hints.get(one.name, Any)) for position, one in enumerate(sent)
         ]
         result = hints.get("return", Any)
         self.result: Final[Any] = (get_args(result) or (Any,))[0] if is_stream else result
@@ -99,6 +99,19 @@ class FunctionTypes:
             except (NameError, TypeError, RuntimeError) as error:  # noqa: PERF203
                 problems.append(f"{self.shown}, {part}: {error}")
         return problems
+
+
+def _to_field(parameter: inspect.Parameter, position: int, hint: Any) -> Field:
+    name = parameter.name
+    if parameter.kind not in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD):
+        return Field(name, position, hint, NO_DEFAULT if parameter.default is parameter.empty else parameter.default)
+    if getattr(get_origin(hint), "_name", None) == "Unpack":  # of typing, or of typing_extensions
+        return Field(name, position, get_args(hint)[0], NO_DEFAULT)
+    if isinstance(hint, (ParamSpecArgs, ParamSpecKwargs)):
+        hint = Any
+    if parameter.kind is parameter.VAR_POSITIONAL:
+        return Field(name, position, GenericAlias(tuple, (hint, ...)), ())
+    return Field(name, position, GenericAlias(dict, (str, hint)), {})
 
 
 def _type_hints(function: Callable[..., Any], names: list[str]) -> dict[str, Any]:

@@ -38,6 +38,7 @@ from quorate.app.model.resources import RESOURCE
 from quorate.app.model.retry import Retry
 from quorate.app.tasks.processes import GRACE_SECONDS, run_in_process
 from quorate.app.tasks.queue import TaskQueue
+from quorate.app.tasks.variadic import VariadicParameters, is_variadic
 from quorate.app.values.annotations import NO_DEFAULT, Field
 from quorate.app.values.codec import Codec
 from quorate.app.values.shapes import has_default
@@ -102,7 +103,7 @@ class Task(Generic[P, R]):
         self._resource_names: Final = [parameter.name for parameter in parameters if parameter.default is RESOURCE]
         if "self" in (parameter.name for parameter in parameters):
             raise ConfigError(f"the task {name} takes self, but no worker has that instance: write a plain function")
-        if has_connection and not parameters:
+        if has_connection and (not parameters or is_variadic(parameters[0])):
             raise ConfigError(f"the task {name} has transaction=, so its first parameter must take the connection")
         if in_process and (has_connection or self._resource_names):
             raise ConfigError(
@@ -116,9 +117,15 @@ class Task(Generic[P, R]):
             one.name for one in parameters if one.kind is one.POSITIONAL_ONLY and one.name not in injected_names
         ]
         sent = [parameter for parameter in parameters if parameter.name not in injected_names]
-        self._types: Final = FunctionTypes(f"{name}.start()", function, sent, codec)
+        self._types: Final = FunctionTypes(f"{name}.start()", function, sent, codec, may_be_variadic=True)
         fields = list(map(_input_field, self._types.parameters, self._types.adapted))
-        self._input_type: Final = msgspec.defstruct(name, fields, array_like=True, kw_only=True)
+        variadic = VariadicParameters(name, parameters, injected_names) if any(map(is_variadic, sent)) else None
+        self._variadic: Final = variadic
+        self._input_type: Final = (
+            variadic.define_input(fields)
+            if variadic
+            else msgspec.defstruct(name, fields, array_like=True, kw_only=True)
+        )
         self.workflow: Final = self._create_workflow(name, codec, step, has_connection)
         """The one-step workflow that implements this task."""
 
@@ -162,9 +169,12 @@ class Task(Generic[P, R]):
     def _call_function(self, input: bytes, connection: tuple[Any, ...], resources: dict[str, Any]) -> Any:
         """Call the function with an encoded input."""
         named = msgspec.structs.asdict(self._codec.decode(input, self._input_type))
+        if self._variadic is not None:
+            arguments, named = self._variadic.unpack(named)
+            return self.function(*connection, *arguments, **named, **resources)
         return self.function(*connection, *map(named.pop, self._positional_names), **named, **resources)
 
-    def __call__(self, *arguments: Any, **named: Any) -> Any:
+    def __call__(self, /, *arguments: Any, **named: Any) -> Any:
         """Call the function."""
         return self.function(*arguments, **named)
 
@@ -174,6 +184,8 @@ class Task(Generic[P, R]):
             raise InvalidArgument(
                 f"{self.method.shown}: {name!r} is a resource, which the worker provides: leave it out"
             )
+        if self._variadic is not None:
+            return self._input_type(**self.method.check_arguments((), self._variadic.pack(arguments, named)))
         return self._input_type(**self.method.check_arguments(arguments, named))
 
     def _input_from_checked_arguments(self, arguments: dict[str, Any]) -> Any:
@@ -217,7 +229,7 @@ class Task(Generic[P, R]):
         return self.at()._create_start_message(sender, *arguments, **named)
 
     start.__quorate_message__ = _create_start_message  # type: ignore[attr-defined]
-    start.__quorate_call__ = lambda self, *arguments, **named: self.at()._workflow_start_call(arguments, named)  # type: ignore[attr-defined]
+    start.__quorate_call__ = lambda self, /, *arguments, **named: self.at()._workflow_start_call(arguments, named)  # type: ignore[attr-defined]
 
     def __repr__(self) -> str:
         return f"<Task {self.workflow.__name__}>"
@@ -332,7 +344,7 @@ class TaskHandle(Generic[P, R]):
         return run.start, (input,), self._options
 
     start.__quorate_message__ = _create_start_message  # type: ignore[attr-defined]
-    start.__quorate_call__ = lambda self, *arguments, **named: self._workflow_start_call(arguments, named)  # type: ignore[attr-defined]
+    start.__quorate_call__ = lambda self, /, *arguments, **named: self._workflow_start_call(arguments, named)  # type: ignore[attr-defined]
 
     def __repr__(self) -> str:
         return f"<TaskHandle {self._run or self._task.method.component!r}>"

@@ -89,6 +89,10 @@ def resize(path: str, width: int = 800, *, bucket: Payment = q.resource()) -> st
     return path
 
 
+@app.task(keep_late=True, retry=q.Retry(on=[OSError, KeyError]))
+def notify(*users: int, **texts: str) -> None: ...
+
+
 @app.task(transaction=shop, timeout=5)
 async def book(connection: object, cents: int) -> int:
     return cents
@@ -112,6 +116,9 @@ class Booking(q.Workflow[int, int]):
 async def use_tasks(connection: object) -> str:
     await mail("anna")
     resize("a.png").upper()
+    await notify.start(1, 2, subject="Hello")
+    await notify.start(1, "2")  # wrong: each user is a number
+    await notify.start(subject=5)  # wrong: each text is text
     resize(1)  # wrong: a direct call is checked too
     await resize.start("a.png", width="wide")  # wrong: the width is a number
     await resize.at("a", after=60).start()  # wrong: the path is missing
