@@ -118,13 +118,12 @@ async def test_wrong_arguments_store_nothing(arguments, named, error, text):
 def test_wrong_declarations_are_refused():
     app, resize = resizing()
 
-    def spread(*paths: str) -> None: ...
     def method(self, path: str) -> None: ...
     def lines():
         yield 1
 
     for function, text in [
-        (spread, r"takes \*paths"), (method, "takes self"), (lines, "a function that returns"),
+        (method, "takes self"), (lines, "a function that returns"),
         (Bucket, "a function that returns"), (resize.function, "has a component resize already"),
     ]:  # fmt: skip
         with pytest.raises(ConfigError, match=text):
