@@ -95,6 +95,7 @@ def free_locals(error: BaseException) -> None:
             if not _may_be_suspended(frame):
                 with contextlib.suppress(RuntimeError):  # the function is still running
                     frame.clear()
+                    frame.f_locals  # noqa: B018  # before Python 3.13, this empties the copy that Sentry has made
 
 
 def _may_be_suspended(frame: FrameType) -> bool:
