@@ -273,12 +273,10 @@ class Running:
         finalizer, is_external = Finalizer(guard, self.watcher, binding), not isinstance(self.store, ClusterStore)
         if is_external:
             await guard.require("store=")
-        process_programs = [
-            program for program in programs_of(definitions) if program.task and program.task._in_process
-        ]
+        process_programs = [program for program in programs_of(definitions) if program.queued and program.queued.child]
         if process_programs:
             processes = Processes(
-                [program.task for program in process_programs], options.processes, options.child_tasks
+                [program.task_step.child for program in process_programs], options.processes, options.child_tasks
             )
             stack.push_async_callback(processes.close)
         if uses_sentry():

@@ -9,8 +9,7 @@ import importlib
 import json
 import os
 import re
-from collections.abc import Coroutine
-from datetime import timedelta
+from collections.abc import Coroutine, Iterable
 from typing import Any, Final, TypeVar, final
 
 from django.apps import apps
@@ -21,27 +20,24 @@ from django.utils.module_loading import module_has_submodule
 import quorate.app as q
 from quorate.app.core.durations import CALL_TIMEOUT
 from quorate.app.core.entropy import random_id
-from quorate.app.core.records.runs import END, INPUT
 from quorate.app.database.drivers import connection_of
 from quorate.app.database.rows import app_column_value, first_message
 from quorate.app.database.tables import explaining_missing_tables
+from quorate.app.django.calls import ChildQueue, TaskCaller
 from quorate.app.django.connections import database, dialect_of, url
-from quorate.app.django.queues import VERSION, AttemptRunner, Enqueued, TaskState, define_queue, read_attempts
+from quorate.app.django.options import QUEUE_PATTERN, parse_options
+from quorate.app.django.pools import THREADS
+from quorate.app.django.queues import define_queue
+from quorate.app.django.results import VERSION, Enqueued, TaskState, read_state
 from quorate.app.django.task_api import BaseTaskBackend, InvalidTask, base, exceptions, normalize_json, signals
 from quorate.app.sync import SyncRunning
-from quorate.app.workflows.operations.control import read_journal
-from quorate.errors import ConfigError, InvalidArgument, NoQuorum, Unreachable
+from quorate.errors import ConfigError, NoQuorum, Unreachable
 
 __all__ = ["Backend", "TaskApp"]
 
 T = TypeVar("T")
 
-DEFAULTS: Final[dict[str, Any]] = {
-    "name": "django", "database": "default", "modules": (), "concurrency": 16, "retry": 1, "timeout": 600.0,
-    "retention": timedelta(days=7), "exclude": (),
-}  # fmt: skip
-_QUEUE_PATTERN: Final = r"[A-Za-z0-9_-]{1,32}"
-_ID_PATTERN: Final = re.compile(rf"({_QUEUE_PATTERN})-[0-9a-f]{{30}}")
+_ID_PATTERN: Final = re.compile(rf"({QUEUE_PATTERN})-[0-9a-f]{{30}}")
 """A task's id begins with the name of its queue, and has fewer than 64 characters."""
 
 _apps: Final[dict[str, TaskApp]] = {}
@@ -114,7 +110,7 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]
             return [checks.Error(text, obj=f'TASKS["{self.alias}"]', id="quorate.E002")]
         # These are only warnings, because an error would also block `migrate`.
         warnings = [("W004", f"workers {problem}") for problem in import_problems]
-        if self.options.get("retry", 1) is None:
+        if any(own.get("retry", 1) is None for own in (self.options, *self.options.get("queues", {}).values())):
             advice = "write 1 for no retries, or q.Retry(attempts=None) if you mean that"
             warnings.append(("W003", f'"retry": None repeats a failing task forever: {advice}'))
         return [checks.Warning(text, obj=f'TASKS["{self.alias}"]', id=f"quorate.{id}") for id, text in warnings]
@@ -125,34 +121,25 @@ class TaskApp:
     """The Quorate app of one backend, its declared tasks, and this process's connection to the app's workers."""
 
     def __init__(self, backend: Backend) -> None:
-        if unknown := backend.options.keys() - DEFAULTS.keys():
-            raise ConfigError(f"unknown option {min(unknown, key=str)!r}: expected one of {', '.join(DEFAULTS)}")
-        options = DEFAULTS | backend.options
-        self._modules, self._excluded = options["modules"], options["exclude"]
-        for option, names in (("modules", self._modules), ("exclude", self._excluded)):
-            if not isinstance(names, (list, tuple)) or not all(type(name) is str for name in names):
-                raise ConfigError(f'invalid {option}={names!r}: expected a list, such as ["shop.mail"]')
-        if not options["timeout"]:
-            raise ConfigError(f'invalid timeout={options["timeout"]!r}: expected seconds, or float("inf") for no limit')
+        self._options = options = parse_options(backend.options, backend.queues)
         self._declared_tasks: dict[str, Any] = {}
-        self.concurrency: Final[int] = options["concurrency"]
-        self.app: Final = q.App(options["name"])
-        self.database: Final = database(self.app, options["database"])
+        self.app: Final = q.App(options.name)
+        self.database: Final = database(self.app, options.database)
         self.queues: Final[dict[str, type[q.Workflow[Enqueued, str]]]] = {}
-        try:
-            retry = options["retry"] if isinstance(options["retry"], q.Retry) else q.Retry(attempts=options["retry"])
-            runner = AttemptRunner(self.app, backend.alias, type(backend), self.find_task, retry)
-            for queue in sorted(backend.queues, key=str) or ["default"]:
-                if not (isinstance(queue, str) and re.fullmatch(_QUEUE_PATTERN, queue)):
-                    raise ConfigError(f"invalid queue {queue!r}: use 1 to 32 letters, digits, '-' and '_'")
-                name = f"queue-{queue}"  # also the label that a worker needs to run this queue's tasks
-                declare = self.app.workflow(name=name, retention=options["retention"], where=[name])
-                # Unlike app.queue(), this does not finalize the app, so a project can still roll back after an upgrade.
-                shared = self.app.queues[queue] = q.TaskQueue(self.app.name, queue, lambda: self.app.running)
-                self.queues[queue] = declare(define_queue(runner, shared, options["timeout"], self.concurrency))
-        except InvalidArgument as error:
-            raise ConfigError(str(error)) from None
+        self.children: Final[dict[str, ChildQueue]] = {}
+        caller = TaskCaller(backend.alias, type(backend), self.find_task)
+        for queue, own in options.queues.items():
+            name = f"queue-{queue}"  # also the label that a worker needs to run this queue's tasks
+            declare = self.app.workflow(name=name, retention=own.retention, where=[name])
+            # Unlike app.queue(), this does not finalize the app, so a project can still roll back after an upgrade.
+            shared = self.app.queues[queue] = q.TaskQueue(self.app.name, queue, lambda: self.app.running)
+            child = self.children[queue] = ChildQueue(caller, queue)
+            child.workflow = self.queues[queue] = declare(define_queue(caller, shared, own, child))
         self._connection: Final = SyncRunning(lambda: self.app.connect(url(self.database.name)))
+
+    def count_threads(self, queues: Iterable[str]) -> int:
+        """Return how many threads a worker needs for these queues, so that none of them delays another."""
+        return sum(self._options.queues[queue].concurrency or THREADS for queue in queues)
 
     def import_tasks(self) -> list[ConfigError]:
         """Import the modules that the settings name, and register the tasks at their top level.
@@ -162,14 +149,14 @@ class TaskApp:
         problems = []
         for config in apps.get_app_configs():
             name = f"{config.name}.tasks"
-            if module_has_submodule(config.module, "tasks") and {config.name, name}.isdisjoint(self._excluded):
+            if module_has_submodule(config.module, "tasks") and {config.name, name}.isdisjoint(self._options.exclude):
                 try:
                     self._import_module(name)
                 except Exception as error:
                     advice = f'correct it, or add "{config.name}" to OPTIONS["exclude"]'
                     problems.append(ConfigError(f"cannot import {name} ({type(error).__name__}: {error}): {advice}"))
                     problems[-1].__cause__ = error
-        for name in self._modules:
+        for name in self._options.modules:
             self._import_module(name)
         return problems
 
@@ -231,12 +218,12 @@ class TaskApp:
 
     async def _find_in_relay_or_run(self, workflow: type[q.Workflow[Enqueued, str]], id: str) -> TaskState | None:
         with contextlib.suppress(q.NoSuchRun):  # most tasks already have a run, so try that before asking the relay
-            return await _read_run(workflow.at(id))
+            return await read_state(workflow.at(id))
         relay: Any = self.database.definition.cls
         if arguments := await relay.at().first_message(workflow.__quorate__.name, id.encode()):
             return _undelivered_state(workflow, id, arguments)
         with contextlib.suppress(q.NoSuchRun):
-            return await _read_run(workflow.at(id))
+            return await read_state(workflow.at(id))
         return None
 
     def _run_blocking(self, call: Coroutine[Any, Any, T]) -> T:
@@ -256,23 +243,3 @@ class TaskApp:
 def _undelivered_state(workflow: Any, id: str, arguments: bytes) -> TaskState:
     """Return the state of a task that is enqueued, but has no run yet."""
     return TaskState(id, workflow.__quorate__.methods["start_with"].decode_arguments(arguments)[0])
-
-
-async def _read_run(run: q.WorkflowHandle[Enqueued, str]) -> TaskState:
-    journal, running_steps = await read_journal(run)
-    record, program = journal.record, run._program
-    attempts = await read_attempts(run)  # read after the journal, so that an outcome never lacks its attempt
-    state = TaskState(run.id, program.decode(journal.entries[INPUT].value, Enqueued, "the input"), attempts=attempts)
-    if record.ended is None:
-        entries = [*(journal.entries | running_steps).values(), *(() if running_steps else record.waits)]
-        # An entry without a position has no outcome yet. With ``until``, it waits, for example for its next attempt.
-        is_waiting = any(not entry.position and (entry.until is not None or entry.kind == "sleep") for entry in entries)
-        return state._replace(
-            status="RUNNING" if attempts and record.status == "running" and not is_waiting else "READY"
-        )
-    state, end = state._replace(finished_at=record.ended), journal.entries[END]
-    if end.error is None:
-        return state._replace(status="SUCCESSFUL", value=program.decode(end.value, str, "the result"))
-    is_error_in_attempts = end.error.kind == "StepFailed" and attempts and attempts[-1].error_class
-    errors = [] if is_error_in_attempts else [(f"quorate.errors.{end.error.kind}", end.error.message)]
-    return state._replace(status="FAILED", errors=errors)

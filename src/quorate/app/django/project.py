@@ -69,7 +69,7 @@ def check_project(**kwargs: Any) -> list[Any]:
         sqlite_aliases = [alias for alias in sorted(aliases) if dialect_of(alias) == "sqlite"]
     except (ConfigError, ImportError) as error:
         return [checks.Error(str(error), id="quorate.E003")]
-    threads = [(backend._task_app.concurrency or THREADS) * len(backend._task_app.queues) for backend in backends]
+    threads = [backend._task_app.count_threads(backend._task_app.queues) for backend in backends]
     return _check_pools(threads + [THREADS] * (project_app is not None)) + [
         checks.Warning(
             'a transaction that reads and then writes fails with "database is locked" while a worker writes',

@@ -92,21 +92,24 @@ class AttemptOutcome(NamedTuple):
     is_retried: bool = True
     """Whether the task's ``Retry(on=)`` covers the error. Only the child has the error's class."""
     sentry_scope: bytes = b""
+    class_path: tuple[str, str] | None = None
+    """The module and the qualified name of the error's class."""
 
 
 class ChildSettings(NamedTuple):
     """What a child process takes over from its worker."""
 
     worker_pid: int
-    modules: list[str]
+    imports: list[tuple[str, str]]
+    """The module and the attribute of each task."""
     log_levels: dict[str, int]
     django: _DjangoState | None
 
     @classmethod
-    def capture(cls, modules: list[str]) -> ChildSettings:
-        """Return the present settings of this process, for a child that imports ``modules``."""
+    def capture(cls, imports: list[tuple[str, str]]) -> ChildSettings:
+        """Return the present settings of this process, for a child that imports these tasks."""
         levels = {logger.name: logger.level for logger in _loggers() if logger.level or logger is logging.root}
-        return cls(os.getpid(), modules, levels, _capture_django_state())
+        return cls(os.getpid(), imports, levels, _capture_django_state())
 
 
 def to_frame(message: object) -> bytes:
@@ -230,9 +233,9 @@ def _has_programs() -> bool:
 def _prepare(settings: ChildSettings, log_socket: Any) -> None:
     if settings.django is not None:  # set up Django first, because the modules may import its models
         _set_up_django(settings.django)
-    for module in settings.modules:
+    for module, attribute in settings.imports:
         with contextlib.suppress(Exception):  # the attempt imports it again, and reports the error
-            importlib.import_module(module)
+            getattr(importlib.import_module(module), attribute)
     for name, level in settings.log_levels.items():
         logging.getLogger(name).setLevel(level)
     for logger in _loggers():  # the worker has the same handlers, so keeping them here would log each record twice
@@ -274,6 +277,7 @@ def _describe_error(error: BaseException, program: Any) -> AttemptOutcome:
     return AttemptOutcome(
         "error", b"", type(error).__name__, exceptions.text_of(error), format_traceback(error, exceptions),
         is_retried=program.task_step.policy.retry.covers(error), sentry_scope=export_sentry_scope(),
+        class_path=(type(error).__module__, type(error).__qualname__),
     )  # fmt: skip
 
 

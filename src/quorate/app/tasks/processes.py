@@ -73,7 +73,7 @@ class ProcessDied(Exception):
 class _Child:
     """The worker's end of one child process. The constructor starts the process, and raises OSError if it cannot."""
 
-    def __init__(self, modules: list[str]) -> None:
+    def __init__(self, imports: list[tuple[str, str]]) -> None:
         self.attempt_count = 0
         self._loop = asyncio.get_running_loop()
         with contextlib.ExitStack() as on_error, contextlib.ExitStack() as after_start:
@@ -81,7 +81,7 @@ class _Child:
             self._logs, logs = map(on_error.enter_context, socket.socketpair(type=socket.SOCK_DGRAM))
             self._logs.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 2 * LOG_RECORD_BYTES_MAX)
             logs.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 2 * LOG_RECORD_BYTES_MAX)
-            arguments = ChildSettings.capture(modules), *map(after_start.enter_context, (connection, logs))
+            arguments = ChildSettings.capture(imports), *map(after_start.enter_context, (connection, logs))
             # multiprocessing forbids a daemon process to have children, because they would outlive it. These children
             # exit with their parent, so it is safe to clear the daemon flag.
             multiprocessing.current_process().daemon = False
@@ -193,7 +193,7 @@ class Processes:
                     f"a child process cannot import the task {task.method.component} as {task.__module__}."
                     f"{task.__qualname__}: write @app.task(process=True) above a `def` at the top level of a module"
                 )
-        self._modules = sorted({task.__module__ for task in tasks})
+        self._imports = sorted((task.__module__, task.__qualname__) for task in tasks)
         self.count = count or count_cores()
         self._free_children = asyncio.Semaphore(self.count)
         self._attempts_max = attempts_max
@@ -263,7 +263,7 @@ class Processes:
 
     async def _start_child(self) -> _Child:
         try:
-            self._children.add(child := _Child(self._modules))
+            self._children.add(child := _Child(self._imports))
             try:
                 await wait_for(child.exchange(None), START_SECONDS)
             except (Exception, asyncio.CancelledError):
@@ -315,7 +315,9 @@ def _restore_error(outcome: AttemptOutcome, context: Any) -> Exception:
         return GiveUp(outcome.value)
     failure = CallFailed(outcome.text, type=outcome.type, text=outcome.text)
     failure._declared = outcome.value
-    attributes = {"returncode": -signal.SIGTERM} if outcome.was_signaled else {}  # see is_from_stop_signal()
+    attributes: dict[str, Any] = dict(zip(("__module__", "__qualname__"), outcome.class_path or (), strict=False))
+    if outcome.was_signaled:
+        attributes["returncode"] = -signal.SIGTERM  # see is_from_stop_signal()
     declared: Exception | None = context.runtime.extensions.exceptions.restore(failure)
     return declared or mark_retried(type(outcome.type, (Exception,), attributes)(outcome.text), outcome.is_retried)
 

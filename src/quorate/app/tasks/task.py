@@ -161,7 +161,7 @@ class Task(Generic[P, R]):
         member.__name__, member.__annotations__ = name, {"return": self._types.result}
         members = {"run": run, "perform": step_decorator(member), "__quorate_task__": self, "__doc__": function.__doc__}
         members["__quorate_queued__"] = QueuedStep(
-            self.queue, name, getattr(members["perform"], POLICY), self._is_async
+            self.queue, name, getattr(members["perform"], POLICY), self._is_async, self if self._in_process else None
         )
         base = types.GenericAlias(Workflow, (input_type, self._types.result))
         return types.new_class(name, (base,), exec_body=lambda body: body.update(members, __module__=__name__))

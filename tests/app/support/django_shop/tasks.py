@@ -3,7 +3,9 @@
 import asyncio
 import multiprocessing
 import os
+import signal
 import threading
+import time
 import weakref
 
 from django.contrib.auth.models import Group
@@ -11,10 +13,12 @@ from django.db import connection
 from django.utils import translation
 
 import quorate.app as q
+from quorate.app.model.context import current
 
-from .api import task
+from .api import signals, task
 
 started = []
+heard_here = []
 gate = threading.Event()
 meeting = threading.Barrier(16)
 held = weakref.WeakSet()
@@ -64,12 +68,50 @@ def misbehave(context, how):
         raise q.RetryAfter(60)
     if how == "hang" and context.attempt == 1:
         threading.Event().wait()
+    if how == "crash" and context.attempt == 1:
+        os.kill(os.getpid(), signal.SIGKILL)
+    if how == "missing":
+        Group.objects.get(name="missing")
     if how == "large":
         return 2_000_000 * "x"
     if how == "fork":
         with multiprocessing.get_context("fork").Pool(1) as pool:
             pool.apply(abs, [1])
     return object() if how == "object" else os.getpid()
+
+
+@task
+def be_late():
+    """Return when the worker has noticed the timeout."""
+    while not current.get().runtime.threads.overdue():
+        time.sleep(0.005)
+    return "late"
+
+
+@task
+def await_interruption(name):
+    try:
+        Group.objects.create(name=f"{name} began")
+        threading.Event().wait()
+    except q.Interrupted:
+        Group.objects.create(name=f"{name} was interrupted")
+        raise
+
+
+@task
+def pass_on(name):
+    """Return the signals that this process has sent so far, and enqueue another task."""
+    store_async.enqueue(name)
+    return [os.getpid(), heard_here]
+
+
+def hear_here(task_result, **_):
+    heard_here.append(task_result.status)
+
+
+if multiprocessing.parent_process() is not None:
+    signals.task_started.connect(hear_here)
+    signals.task_finished.connect(hear_here)
 
 
 @task

@@ -4,8 +4,10 @@
 import asyncio
 import contextlib
 import datetime
+import functools
 import gc
 import logging
+import os
 import sys
 import threading
 import time
@@ -22,11 +24,13 @@ from django.test import SimpleTestCase, TestCase, TransactionTestCase, override_
 import quorate.app as q
 from quorate.app.database import tables
 from quorate.app.delivery.outbox import Outbox
-from quorate.app.django import url
+from quorate.app.django import database, url
 from quorate.app.django.management.commands import quorate_worker
 from quorate.app.django.models import WaitingRow
 from quorate.app.django.project import find_configured_app
-from quorate.app.django.queues import Enqueued
+from quorate.app.django.results import Enqueued
+from quorate.app.stores.cluster import ClusterStore
+from quorate.app.tasks.processes import ProcessDied
 from quorate.cli.commands.app.run import run
 from quorate.cli.commands.app.workers import apply_options
 from quorate.errors import ConfigError, LimitExceeded, StepFailed
@@ -41,7 +45,8 @@ with_one_child = mock.patch("quorate.app.tasks.processes.count_cores", mock.Mock
 only_on_postgres = unittest.skipUnless(connection.vendor == "postgresql", "needs PostgreSQL")
 
 
-def with_options(queues=("default",), **options):
+def with_options(queues=("default",), by_queue=None, **options):
+    options |= {} if by_queue is None else {"queues": by_queue}
     return override_settings(TASKS={"default": {"BACKEND": BACKEND, "QUEUES": queues, "OPTIONS": options}})
 
 
@@ -60,6 +65,33 @@ def plan(*arguments):
 def fresh(result):
     result.refresh()
     return result
+
+
+def hear_ends(test):
+    """Return a list that gets the status, the attempts and the error's class of each `task_finished`."""
+    heard = []
+
+    def hear(task_result, **_):
+        heard.append((task_result.status, task_result.attempts, sys.exc_info()[0]))
+
+    signals.task_finished.connect(hear)
+    test.addCleanup(signals.task_finished.disconnect, hear)
+    return heard
+
+
+def count_writes(rig, send):
+    """Return the number of rows in each commit of the task that ``send`` starts. All tasks share the relay."""
+    commit, rows = ClusterStore.commit, []
+
+    def count(store, changes):
+        if changes.address.component in ("add", "queue-default"):
+            rows.append((changes.head is not None) + len(changes.entries))
+        return commit(store, changes)
+
+    with mock.patch.object(ClusterStore, "commit", count):
+        send()
+        rig.advance(120)
+    return rows
 
 
 def until(condition):
@@ -251,6 +283,76 @@ class Tasks(TransactionTestCase):
             self.assertEqual(fresh(result).status, "FAILED")
             self.assertIn("TimeoutError", result.errors[0].traceback)
 
+    @with_options(queues=["default", "late"], timeout=0.05, by_queue={"late": {"keep_late": True}})
+    def test_late_result_counts_only_in_the_queue_that_keeps_it(self):
+        heard = hear_ends(self)
+        with worker() as rig:
+            dropped = tasks.be_late.enqueue()
+            rig.settle()
+            kept = tasks.be_late.using(queue_name="late").enqueue()
+            rig.settle()
+            self.assertEqual((fresh(kept).return_value, kept.errors), ("late", []))
+            [error] = fresh(dropped).errors
+        self.assertIn("keep_late", error.traceback)
+        self.assertEqual(heard, [("FAILED", 1, TimeoutError), ("SUCCESSFUL", 1, None)])
+
+    @with_options(retry=q.Retry(attempts=3, pause=0, on=ValueError))
+    def test_only_chosen_errors_are_retried(self):
+        heard = hear_ends(self)
+        with worker() as rig:
+            for task, argument in (tasks.misbehave, "missing"), (tasks.fail, 5):
+                task.enqueue(argument)
+                rig.settle()
+        self.assertEqual(heard, [("FAILED", 1, Group.DoesNotExist), ("FAILED", 3, ValueError)])
+
+    def test_sentry_gets_one_event_for_a_task_that_fails_for_good(self):
+        import sentry_sdk
+        from sentry_sdk.integrations.logging import LoggingIntegration
+
+        events = []
+
+        class Transport(sentry_sdk.Transport):
+            def capture_envelope(self, envelope):
+                events.extend(filter(None, [envelope.get_event()]))
+
+        options = {"default_integrations": False, "integrations": [LoggingIntegration()]}
+        sentry_sdk.init(dsn="http://key@127.0.0.1/1", transport=Transport, **options)
+        self.addCleanup(sentry_sdk.get_global_scope().set_client, None)
+        with with_options(retry=q.Retry(attempts=2, pause=0)), worker() as rig:
+            logging.disable(logging.WARNING)
+            self.addCleanup(logging.disable, logging.ERROR)
+            result = tasks.fail.enqueue(2)
+            rig.settle()
+        [event] = events
+        self.assertEqual((event["tags"]["task"], event["extra"]["run_id"]), ("shop.tasks.fail", result.id))
+        self.assertEqual(event["exception"]["values"][-1]["stacktrace"]["frames"][-1]["function"], "fail")
+
+    def test_successful_task_has_the_commits_and_rows_of_an_ordinary_one(self):
+        app = q.App("ordinary")
+        outbox = database(app)
+
+        @app.task(queue=app.queue("default"))
+        def add(a: int) -> int:
+            return a
+
+        for after in None, 60:  # a delayed task passes through the backlog
+            with run_app_sync(app) as rig:
+                ordinary = count_writes(rig, lambda: outbox.send_sync(connection, add.at(after=after).start, 1))  # noqa: B023
+            with worker() as rig:
+                task = tasks.add.using(run_after=after and q.now() + datetime.timedelta(seconds=after))
+                self.assertEqual(count_writes(rig, functools.partial(task.enqueue, 1)), ordinary)
+            self.assertGreaterEqual(len(ordinary), 2)
+
+    def test_output_lists_an_attempt_that_only_the_record_has(self):
+        queue = default_task_backend._task_app.queues["default"]
+
+        async def read(id):
+            return [(number, item.worker) async for number, item in queue.at(id).events(queue.attempts)]
+
+        result = tasks.add.enqueue(1)
+        with worker() as rig:
+            self.assertEqual(rig.call(read(result.id)), [(1, "test")])
+
     def test_canceled_task_has_failed(self):
         with worker() as rig:
             result = tasks.add.using(run_after=q.now() + datetime.timedelta(hours=1)).enqueue(1)
@@ -355,7 +457,67 @@ class Tasks(TransactionTestCase):
             rig.call(rig.aio.kill(rig.aio.running))
             rig.call(rig.aio.start_worker())
             rig.settle()
-            self.assertEqual(tasks.add.get_result(id).return_value, 1)
+            self.assertEqual((tasks.add.get_result(id).return_value, tasks.add.get_result(id).attempts), (1, 1))
+
+
+@with_one_child
+class Children(TransactionTestCase):
+    def names(self):
+        return {group.name for group in Group.objects.all()}
+
+    @with_options(process=True, retry=q.Retry(attempts=3, pause=0))
+    def test_tasks_in_children_have_signals_contexts_errors_and_enqueue(self):
+        heard = hear_ends(self)
+        with worker() as rig:
+
+            def run(task, *arguments):
+                result = task.enqueue(*arguments)
+                rig.settle(120)
+                return fresh(result)
+
+            child, _ = run(tasks.pass_on, "first").return_value
+            self.assertNotEqual(child, os.getpid())
+            sent = ["RUNNING", "SUCCESSFUL", "RUNNING", "SUCCESSFUL", "RUNNING"]
+            self.assertEqual(run(tasks.pass_on, "second").return_value, [child, sent])
+            self.assertEqual(self.names(), {"first", "second"})
+
+            result = run(tasks.fail, 2)
+            self.assertEqual((result.return_value, result.worker_ids), ([result.id, "RUNNING", 2], ["test"] * 3))
+            for number, error in enumerate(result.errors, 1):
+                self.assertIs(error.exception_class, ValueError)
+                self.assertRegex(error.traceback, rf"(?s)in fail\n.*ValueError: no {number}\n$")
+            self.assertEqual(heard, [])
+
+            result = run(tasks.misbehave, "missing")
+            path = "django.contrib.auth.models.Group.DoesNotExist"
+            self.assertEqual([error.exception_class_path for error in result.errors], [path] * 3)
+            self.assertEqual([error.exception_class for error in run(tasks.misbehave, "large").errors], [q.GiveUp])
+            self.assertEqual([(status, attempts) for status, attempts, _ in heard], [("FAILED", 3), ("FAILED", 1)])
+
+            result = run(tasks.misbehave, "crash")
+            self.assertEqual([error.exception_class for error in result.errors], [ProcessDied])
+            self.assertNotEqual(result.return_value, child)
+
+    @with_options(by_queue={"default": {"process": True, "timeout": 0.2, "grace": 0}})
+    def test_timeout_ends_a_plain_task(self):
+        heard = hear_ends(self)
+        result = tasks.misbehave.enqueue("hang")
+        with worker():
+            self.assertEqual([error.exception_class for error in fresh(result).errors], [TimeoutError])
+        self.assertEqual(heard, [("FAILED", 1, TimeoutError)])
+
+    @with_options(process=True, grace=120)
+    def test_cancel_interrupts_a_task(self):
+        heard = hear_ends(self)
+        with worker() as rig:
+            result = tasks.await_interruption.enqueue("a")
+            until(lambda: self.names() == {"a began"})
+            self.assertEqual((fresh(result).status, result.worker_ids), ("RUNNING", ["test"]))
+            rig.call(default_task_backend._task_app.queues["default"].at(result.id).cancel())
+            until(lambda: fresh(result).is_finished)
+        self.assertIn("a was interrupted", self.names())
+        self.assertEqual([error.exception_class for error in result.errors], [q.Canceled])
+        self.assertEqual(heard, [("FAILED", 1, q.Canceled)])
 
 
 class OwnApp(TransactionTestCase):
@@ -476,14 +638,23 @@ class Settings(SimpleTestCase):
             ({"database": None}, "invalid name of a database"),
             ({"modules": "shop.extra"}, "expected a list"),
             ({"modules": ["shop.absent"]}, "No module named 'shop.absent'"),
+            ({"process": "yes"}, "invalid process='yes'"),
+            ({"grace": 1}, "grace applies only to a child process"),
+            ({"process": True, "grace": -1}, "grace"),
+            ({"keep_late": 1}, "invalid keep_late=1"),
+            ({"by_queue": ["default"]}, "expected options by queue"),
+            ({"by_queue": {"pdf": {}}}, "unknown queue 'pdf'"),
+            ({"by_queue": {"default": {"name": "x"}}}, "[\"default\"]: unknown option 'name'"),
+            ({"by_queue": {"default": {"timeout": "1"}}}, '["default"]: invalid timeout'),
             ({"queues": ["default", "two words"]}, "invalid queue 'two words'"),
         ]:
             with self.subTest(options), with_options(**options):
                 self.assert_finds("E001", text)
 
-    @with_options(retry=None)
     def test_check_warns_of_endless_retries(self):
-        self.assert_finds("W003", "forever")
+        for options in {"retry": None}, {"by_queue": {"default": {"retry": None}}}:
+            with with_options(**options):
+                self.assert_finds("W003", "forever")
 
     @only_on_postgres
     def test_worker_runs_no_more_threads_than_its_pool_allows(self):

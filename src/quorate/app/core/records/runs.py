@@ -12,8 +12,8 @@ import msgspec
 
 __all__ = [
     "BACKLOG", "BLOCKED", "END", "ERASURE", "INPUT", "JOURNAL", "NEXT_OWNER", "RUNNING", "SCHEMA", "TIMER", "VERSION",
-    "AttemptFailure", "AttemptToken", "Error", "JournalEntry", "Kind", "PatchMark", "Repair", "RunHead", "RunRecord",
-    "Stage", "Status", "erasure_name", "is_erasure", "is_for_next_owner",
+    "AttemptFailure", "AttemptToken", "Error", "FirstAttempt", "JournalEntry", "Kind", "PatchMark", "Repair", "RunHead",
+    "RunRecord", "Stage", "Status", "erasure_name", "is_erasure", "is_for_next_owner",
 ]  # fmt: skip
 
 SCHEMA: Final = 1
@@ -82,6 +82,18 @@ class AttemptToken(msgspec.Struct, frozen=True, array_like=True):
     worker: str
     session: int
     token: str
+
+
+class FirstAttempt(msgspec.Struct, frozen=True, array_like=True):
+    """Where and when a task was first given out. It stands for the first item of the task's output.
+
+    The state is "lost" if that attempt's worker has died. It is "void" if the attempt has stored its own item, or has
+    never begun.
+    """
+
+    worker: str
+    started: float
+    state: Literal["current", "lost", "void"] = "current"
 
 
 class JournalEntry(msgspec.Struct, omit_defaults=True, gc=False):
@@ -279,6 +291,8 @@ class RunRecord(RunHead, frozen=True, omit_defaults=True, kw_only=True):
     """The time from which the task may be attempted. It is also the task's position within its group."""
     lost_at: float = 0.0
     """When the owner last noticed that an attempt's worker was gone. From then on, attempts are watched for crashes."""
+    first_attempt: FirstAttempt | None = None
+    """Only for a task of Django that has begun in format 6."""
     traceback: str = ""
     """Set while the run is stuck because ``run()`` has raised an error."""
 

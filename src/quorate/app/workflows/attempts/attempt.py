@@ -11,6 +11,7 @@ import asyncio
 import functools
 import time
 from collections.abc import Awaitable, Callable, Sequence
+from contextvars import ContextVar
 from typing import Any, Final
 
 import msgspec
@@ -32,7 +33,7 @@ from quorate.app.placement.signals import refused_signal
 from quorate.app.runtime.activation import Activation
 from quorate.app.state.runs import HOLD_SECONDS, caller_of
 from quorate.app.stats.run_errors import log_run_error
-from quorate.app.values.exceptions import free_locals, is_from_stop_signal
+from quorate.app.values.exceptions import free_locals, is_from_stop_signal, is_outage_or_refusal
 from quorate.app.values.tracebacks import format_traceback
 from quorate.app.workflows.attempts.admission import AttemptPermit
 from quorate.app.workflows.attempts.emitter import Emitter
@@ -45,9 +46,9 @@ from quorate.app.workflows.machine.events import AttemptResult
 from quorate.app.workflows.machine.steps import FailedAttempt, count_failure, retry_prevented
 from quorate.app.workflows.replay.program import STORED_BYTES_MAX, Program
 from quorate.app.workflows.replay.replay import Fault, describe_different_arguments, is_workflow
-from quorate.errors import CallFailed, InvalidArgument, QuorateError, Unreachable
+from quorate.errors import CallFailed, Canceled, InvalidArgument, QuorateError, Unreachable
 
-__all__ = ["Attempt", "Site"]
+__all__ = ["Attempt", "Site", "current_attempt"]
 
 BUSY_KEY_WAIT_SECONDS: Final = HOLD_SECONDS / 2
 """How long a call may wait in its receiver's queue while other calls to the same key run.
@@ -57,6 +58,9 @@ twice, the second copy still finds the result of the first, even after waiting t
 """
 _ENCODED_NONE: Final = msgspec.msgpack.encode(None)
 _UNSTORABLE_ERRORS: Final = (CallFailed, *ENCODING_ERRORS)
+
+current_attempt: Final[ContextVar[Attempt]] = ContextVar("quorate.attempt")
+"""Set only for a task that reports its own attempts, as Django's do."""
 
 
 class Site:
@@ -169,6 +173,34 @@ class Attempt(AttemptResult):
     def warning(self) -> str:
         """Describes a thread of this run that is still running past its time limit, or is empty."""
         return self._site.engine.runtime.threads.describe_overdue(f"{self._site.program.name} {self.instance.id!r}")
+
+    @property
+    def site(self) -> Site:
+        """The run that this attempt belongs to."""
+        return self._site
+
+    @property
+    def interruption(self) -> BaseException | None:
+        """The error that will replace whatever the step's code returns or raises, or None."""
+        if self._is_abandoned:
+            return Canceled("the run was canceled")
+        if self.is_stopped:
+            return asyncio.CancelledError()
+        is_late = self._has_timed_out and not self.step.policy.keeps_late
+        return TimeoutError(self._describe_timeout()) if is_late else None
+
+    async def is_last_failure(self, error: BaseException) -> bool:
+        """Return whether no attempt follows if the step's code raises ``error``, as :meth:`_judge_error` decides."""
+        engine, policy = self._site.engine, self.step.policy.retry
+        if is_from_stop_signal(error):
+            await engine.await_stop_notice()
+        if self._is_abandoned or self.is_stopped:
+            return self._is_abandoned
+        if isinstance(error, RetryAfter) or is_outage_or_refusal(error):
+            return False
+        if engine.is_stopping and is_from_stop_signal(error):
+            return False
+        return not policy.covers(error) or (policy.attempts is not None and self.entry.attempts + 1 >= policy.attempts)
 
     def add_digest(self) -> None:
         """Add the digest of the step's arguments to the journal entry.
@@ -532,6 +564,8 @@ class Attempt(AttemptResult):
             # emitter may delay the step's code, so call ticket.start() in the innermost wrapper.
             proceed = functools.partial(self._report_start_and_proceed, proceed)
         if program.outputs:
+            if program.queued is not None:
+                current_attempt.set(self)
             emitter = Emitter(site.engine, site.stored, self.instance.id, step, context, lambda: self.is_stopped)
             proceed = functools.partial(emitter.run, proceed)
         if (call := extensions.describe("step", program.name, self.instance.id, step.name, step.headers)) is None:

@@ -289,6 +289,11 @@ class OutputLog:
 
     # Reading
 
+    @property
+    def is_empty(self) -> bool:
+        """Whether no output has a durable item."""
+        return not self._durable_ends
+
     def wake_readers(self) -> None:
         """Wake all readers that are in :meth:`wait`."""
         for reader in self._readers:

@@ -189,7 +189,8 @@ def _may_deliver_early(run: RunState, open_step: OpenStep) -> bool:
     set. With that flag, the outcome is stored first. Otherwise every new owner would repeat the step and crash again.
     """
     is_handed_over = open_step.runner is not None and not run.is_task
-    return not (open_step.is_inherited or is_handed_over or run.program.outputs or run.surroundings.replays_always)
+    may_emit = run.program.outputs and not run.is_task  # only the step of a task emits items
+    return not (open_step.is_inherited or is_handed_over or may_emit or run.surroundings.replays_always)
 
 
 def _deliver_early(run: RunState, replay: Replay, open_step: OpenStep) -> None:

@@ -15,7 +15,7 @@ from typing import Any, Final
 import msgspec
 
 from quorate.app.core._core import Ending
-from quorate.app.core.records.runs import END, INPUT, Error, JournalEntry, Stage
+from quorate.app.core.records.runs import END, INPUT, AttemptToken, Error, FirstAttempt, JournalEntry, Stage
 from quorate.app.limits.records import PREFIX, join_run_name
 from quorate.app.placement.table import TASKS_FORMAT
 from quorate.app.workflows.journal.commit import DEADLINE, PARENTS, SIGNALS, START, Message, ReadRows, RunCommit
@@ -45,6 +45,7 @@ __all__ = [
     "leave_limit",
     "must_leave_limit",
     "must_queue",
+    "note_first_attempt",
     "notify_parents",
     "pending_cancel_fields",
     "send_outcome",
@@ -281,6 +282,7 @@ def become_stuck(run: RunState, fault: Fault) -> None:
         timer=None, waits=(), stuck_at=record.stuck_at if record.status == "stuck" else run.now,
         traceback=fault.traceback,
     )  # fmt: skip
+    _close_first_attempt(run, run.is_inherited)
     # Store a compensation's entry even without an outcome, so that resume() sees it and rewinds only to step 1.
     for open_step in steps.finished:
         if open_step.entry.is_compensation and open_step.entry.ended is None:
@@ -335,6 +337,7 @@ def _return_to_backlog(run: RunState, open_step: OpenStep) -> None:
     """Unload a task until its turn comes. The caller must have exclusive access to the run."""
     record, entry = run.record, open_step.entry
     commit = run.change(status="running", reason="", line="", traceback="", timer=None, epoch=run.epoch, passed=0)
+    _close_first_attempt(run, open_step.is_inherited and open_step not in run.storing)
     if open_step not in run.storing:  # no attempt has left a result
         if open_step.is_inherited:
             run.change(lost_at=run.now)
@@ -354,6 +357,21 @@ def _return_to_backlog(run: RunState, open_step: OpenStep) -> None:
         enter_backlog(run, "waiting", (entry and entry.until) or due)
     run.steps, run.permits, run.alarm = OpenSteps(), (), math.inf
     run.unload()
+
+
+def note_first_attempt(run: RunState, runner: AttemptToken | None) -> None:
+    """Note who gets a task first, if its output lists its attempts. The commit changes the record anyway.
+
+    A run that began before format 6 may have had attempts, and an earlier release may still read it.
+    """
+    if run.program.task_step.encode_first is not None and run.record.format and run.record.first_attempt is None:
+        worker = run.surroundings.worker_name() if runner is None else runner.worker
+        run.change(first_attempt=FirstAttempt(worker, run.now))
+
+
+def _close_first_attempt(run: RunState, is_lost: bool) -> None:
+    if (first := run.record.first_attempt) is not None and first.state == "current":
+        run.change(first_attempt=FirstAttempt(first.worker, first.started, "lost" if is_lost else "void"))
 
 
 def leave_backlog(run: RunState, stage: Stage | None) -> None:

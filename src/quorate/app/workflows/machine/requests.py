@@ -28,6 +28,7 @@ from quorate.app.workflows.machine.commits import (
     leave_backlog,
     leave_limit,
     must_queue,
+    note_first_attempt,
     notify_parents,
     pending_cancel_fields,
     send_outcome,
@@ -204,6 +205,8 @@ def _start(run: RunState, event: Start) -> None:
     elif event.options is not None or program.limit is not None:
         _apply_options(run, event.options or StartOptions())
     if run.phase == "starting":
+        if event.has_permit:
+            note_first_attempt(run, None)
         run.awaits, run.outcomes, run.has_permit = run.commit, [(INPUT, input)], event.has_permit
 
 
@@ -313,6 +316,7 @@ def _take(run: RunState, event: Take) -> None:
         _request_cancel(run, DeadlinePassed())
         return
     leave_backlog(run, "executing")
+    note_first_attempt(run, event.runner)
     entry = msgspec.structs.replace(event.entry, started=run.now, until=None, runner=event.runner)
     if event.runner is not None:
         run.write().entries.append((program.task_key, entry, False))

@@ -173,6 +173,9 @@ class Surroundings(Protocol):
     @property
     def app_version(self) -> str: ...
 
+    @property
+    def worker_name(self) -> Callable[[], str]: ...
+
     def new_id(self, size: int) -> str:
         """Return ``size`` random bytes, as text."""
 

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import AsyncIterator
+
 from quorate.app.core.records.runs import INPUT, AttemptToken, JournalEntry
-from quorate.app.model.methods import call
+from quorate.app.model.methods import call, read, stream
 from quorate.app.runtime.invocation import Refused
 from quorate.app.workflows.attempts.admission import Lease
 from quorate.app.workflows.journal.backlog import rows_of
 from quorate.app.workflows.journal.commit import NO_ROWS
+from quorate.app.workflows.journal.output_log import OutputPage
 from quorate.app.workflows.machine import events
 from quorate.app.workflows.operations.component import Runs
 from quorate.errors import QuorateError, Rejected
@@ -79,3 +82,33 @@ class TaskRuns(Runs):
                 raise Rejected(f"{self._activation} does not wait for this attempt now")
         except QuorateError as error:
             raise Refused(error) from None
+
+    # A task that lists its attempts in an output stores no item if the first one succeeds. Its record has that item.
+
+    async def _implied_page(self, after: int) -> OutputPage | None:
+        """Return a page of the task's output, or None if its stored items are all that it has."""
+        record, log = await self._require_record(), self._driver.stored.outputs
+        first, encode = record.first_attempt, self.__quorate_program__.task_step.encode_first
+        if first is None or encode is None or log is None or not log.is_empty:
+            return None
+        is_listed = after == 0 and first.state != "void"
+        return OutputPage(record.started, after, [encode(first)] if is_listed else [], record.ended is not None)
+
+    @stream
+    async def events(self, output: str, after: int | None, seconds: float) -> AsyncIterator[OutputPage]:
+        """See :class:`Runs`."""
+        page = await self._implied_page(after or 0) if output in self.__quorate_program__.outputs else None
+        if page is None:
+            async for stored_page in super().events(output, after, seconds):
+                yield stored_page
+            return
+        if seconds and not (page.items or page.is_last) and (log := self._driver.stored.outputs) is not None:
+            await log.wait(output, page.after, seconds, self.engine.environment.deadlines)
+        yield page
+
+    @read
+    async def last_items(self, count: int) -> dict[str, OutputPage]:
+        """See :class:`Runs`."""
+        if (page := await self._implied_page(0)) is None:
+            return await super().last_items(count)
+        return dict.fromkeys(self.__quorate_program__.outputs, page)

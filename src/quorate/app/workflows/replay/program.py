@@ -17,7 +17,7 @@ import msgspec
 
 from quorate.app.core._core import StepContext
 from quorate.app.core.records.failures import ENCODING_ERRORS
-from quorate.app.core.records.runs import JournalEntry, RunRecord
+from quorate.app.core.records.runs import FirstAttempt, JournalEntry, RunRecord
 from quorate.app.limits.limit import Limit
 from quorate.app.model.definition import Definition
 from quorate.app.model.extensions import Extensions
@@ -93,6 +93,10 @@ class QueuedStep(NamedTuple):
     name: str
     policy: StepPolicy
     is_async: bool
+    child: Any = None
+    """With ``process=True``, the object that a child process imports and calls; see ``tasks/child_process.py``."""
+    encode_first: Callable[[FirstAttempt], bytes] | None = None
+    """Set if the task's output lists its attempts. Returns the item for an attempt that only the record has."""
 
 
 @final
@@ -180,7 +184,7 @@ class Program:
             method = self.methods[policy.function] = Method(self.name, name, policy.function, self.extensions.codec)
             method.uses_thread |= policy.transaction is not None and not policy.transaction.is_async
             # uses_thread makes an attempt wait for the workflow's pool. With process=True, that pool holds processes.
-            method.uses_thread |= bool(self.task and self.task._in_process)
+            method.uses_thread |= bool(self.queued and self.queued.child)
         return method
 
     def check_types(self) -> None:

@@ -101,7 +101,8 @@ def apply_options(*, parent: int | None, store: str | None, **options: Any) -> W
     count, advertise = options.pop("workers"), options["advertise"]
     if advertise and split_advertised(advertise)[1] and count > 1:
         raise ConfigError(f"invalid --advertise {advertise!r} for {count} workers: omit the port")
-    return WorkerSettings(**options | {"stop_seconds": to_seconds(options["stop_seconds"], "--stop-seconds")})
+    options["stop_seconds"] = to_seconds(options["stop_seconds"], "--stop-seconds")
+    return WorkerSettings(**options)
 
 
 def run_worker(settings: WorkerSettings) -> None:

@@ -149,7 +149,7 @@ def plan_workers(settings: WorkerSettings) -> dict[App, WorkerSettings]:
         if names := sorted(task_app.queues.keys() & (chosen or queues)):
             labels = tuple(task_app.queues[name].__quorate__.name for name in names)
             plans[task_app.app] = replace(settings, labels=labels, queues=(), dedicated=False)
-            threads.append((task_app.concurrency or THREADS) * len(labels))  # so that no queue delays another
+            threads.append(task_app.count_threads(names))
     if project_app is not None:
         # Only a name that TASKS lacks restricts this app, so a worker for one of Django's queues still runs all of it.
         plans[project_app] = replace(settings, queues=tuple(sorted(chosen & own_queues)) if chosen - queues else ())

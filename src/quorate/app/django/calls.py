@@ -1,0 +1,146 @@
+"""Calls the function of a Django task, and sends Django's signals. This happens in a thread, or in a child process."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import inspect
+import json
+import sys
+from collections.abc import Callable, Coroutine, Iterator
+from typing import Any, Final, NamedTuple, final
+
+import msgspec
+from asgiref.sync import ThreadSensitiveContext, sync_to_async
+from django.db import connections
+
+import quorate.app as q
+from quorate.app.core.durations import FOREVER_SECONDS
+from quorate.app.django.results import TaskState
+from quorate.app.django.task_api import base, normalize_json, signals, task_backends
+from quorate.app.model.methods import Method
+from quorate.app.stats.sentry import uses_sentry
+from quorate.app.transport.waiting import wait_for
+from quorate.app.workflows.replay.program import Program
+
+__all__ = ["ChildQueue", "TaskCaller", "run_async_task"]
+
+_LOGGERS_OF_DJANGO: Final = ("django.tasks", "django_tasks")
+_SEPARATOR: Final = " of the backend "
+
+
+@final
+class TaskCaller(NamedTuple):
+    """Calls the tasks of the backend ``alias``. ``sender`` is the backend's class, for Django's signals."""
+
+    alias: str
+    sender: type
+    find_task: Callable[[str], Any]
+
+    def call(self, state: TaskState, size_max: int, wait: Callable[[Coroutine[Any, Any, Any]], Any]) -> str:
+        """Send ``task_started``, call the task, and return the JSON of its result. ``wait`` runs a coroutine."""
+        if (task := self.find_task(state.enqueued.task)) is None:  # the worker has it, so the files have changed
+            raise LookupError(f"a child process has no task {state.enqueued.task!r}: restart the worker")
+        result = state.to_result(task, self.alias)
+        signals.task_started.send_robust(self.sender, task_result=result)
+        context_argument = [base.TaskContext(task_result=result)] if task.takes_context else []
+        value = task.func(*context_argument, *result.args, **result.kwargs)
+        encoded = json.dumps(normalize_json(wait(value) if inspect.iscoroutine(value) else value))
+        # A result that cannot be stored would leave the run stuck, and each new worker would repeat the task.
+        if (size := len(msgspec.msgpack.encode(encoded))) > size_max:
+            raise q.GiveUp(
+                f"the task's result has {size:,} bytes, and at most {size_max:,} fit: store the data elsewhere, and "
+                "return a reference to it"
+            )
+        return encoded
+
+    def send_success(self, state: TaskState, value: str) -> None:
+        """Send ``task_finished`` for a task that has returned this JSON."""
+        self._send_finished(state._replace(status="SUCCESSFUL", value=value))
+
+    def send_failure(self, state: TaskState, error: BaseException) -> None:
+        """Send ``task_finished`` after the last attempt. The receivers find the error in ``sys.exc_info()``."""
+        traceback = error.__traceback__
+        try:
+            raise error
+        except BaseException:
+            error.__traceback__ = traceback
+            with _one_sentry_event(state.enqueued.task):
+                self._send_finished(state._replace(status="FAILED"))
+
+    def _send_finished(self, state: TaskState) -> None:
+        task = self.find_task(state.enqueued.task)
+        result = state._replace(finished_at=q.now().timestamp()).to_result(task, self.alias)
+        signals.task_finished.send_robust(self.sender, task_result=result)
+
+
+@contextlib.contextmanager
+def _one_sentry_event(task: str) -> Iterator[None]:
+    """Both Django and Quorate log a last failure as an error. Let Sentry get only Quorate's, with the task's path."""
+    if not uses_sentry():
+        yield
+        return
+    sdk = sys.modules["sentry_sdk"]
+    sdk.set_tag("task", task)
+    with sdk.new_scope() as scope:
+        scope.add_event_processor(lambda event, hint: None if event.get("logger") in _LOGGERS_OF_DJANGO else event)
+        yield
+
+
+async def run_async_task(code: Coroutine[Any, Any, Any], seconds: float = FOREVER_SECONDS) -> Any:
+    """Run the code of an async task. Its ORM queries get their own thread and connection, as an ASGI request's do."""
+
+    async def run() -> Any:
+        try:
+            return await code
+        except (SystemExit, KeyboardInterrupt) as error:  # asyncio would let these end the worker
+            raise RuntimeError(f"the task has raised {error!r}") from error
+
+    async with ThreadSensitiveContext():
+        try:
+            return await wait_for(run(), min(seconds, FOREVER_SECONDS))
+        finally:
+            # In this task, asgiref would pass the error on to the thread, and so put it into a reference cycle.
+            await asyncio.create_task(sync_to_async(connections.close_all)())
+
+
+@final
+class ChildQueue:
+    """A queue with ``process``, in the role that a :class:`Task` has for the pool of child processes.
+
+    A child imports a task by its module and its name. This module has such an attribute for each queue.
+    """
+
+    workflow: Any
+
+    def __init__(self, caller: TaskCaller, queue: str) -> None:
+        self.__qualname__ = f"{queue}{_SEPARATOR}{caller.alias}"
+        self._caller = caller
+
+    @property
+    def method(self) -> Method:
+        """The step, which encodes the result."""
+        program: Program = self.workflow.__quorate__.cls.__quorate_program__
+        return program.method(program.task_step.policy)
+
+    @staticmethod
+    def encode_input(state: TaskState, size_max: int) -> bytes:
+        """Return what the worker sends to a child for the arguments of :meth:`TaskCaller.call`."""
+        return msgspec.msgpack.encode((state, size_max))
+
+    def _call_function(self, input: bytes, *_: object) -> str:
+        state, size_max = msgspec.msgpack.decode(input, type=tuple[TaskState, int])
+        value = self._caller.call(state, size_max, lambda code: asyncio.run(run_async_task(code)))
+        self._caller.send_success(state, value)
+        return value
+
+
+def __getattr__(name: str) -> ChildQueue:
+    """Return the :class:`ChildQueue` of this name, once the backend's tasks are imported."""
+    queue, separator, alias = name.partition(_SEPARATOR)
+    if not separator:
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    task_app = task_backends[alias]._task_app
+    task_app.import_tasks()
+    child: ChildQueue = task_app.children[queue]
+    return child
