@@ -59,9 +59,11 @@ class QuorateError(Exception):
     """Base class of all errors of this package.
 
     ``outcomes`` is None, except after a batch such as ``put_many``: then it has a revision or an error for each part.
+    ``stored`` is None, except after enqueuing tasks: then it says how many of the first are certainly stored.
     """
 
     outcomes: list[int | QuorateError] | None = None
+    stored: int | None = None
     _is_from_store = False  # the state store of an app has raised it
 
 
@@ -116,7 +118,12 @@ class CallCycle(NotHappened):
 
 
 class Indeterminate(QuorateError):
-    """The request was sent and its outcome is unknown. It may or may not have happened."""
+    """The request was sent and its outcome is unknown. It may or may not have happened.
+
+    ``id`` is None, except after ``enqueue``: then it is the id of the task that may be stored.
+    """
+
+    id: str | None = None
 
 
 class RequestTimeout(Indeterminate):

@@ -42,6 +42,7 @@ from quorate.app.schedules.client import Schedules
 from quorate.app.schedules.component import define_schedules
 from quorate.app.state.store import StateStore
 from quorate.app.sync import SyncRunning
+from quorate.app.tasks.enqueuing import Enqueuer
 from quorate.app.tasks.processes import GRACE_SECONDS
 from quorate.app.tasks.queue import DEFAULT_QUEUE, TaskQueue, select_queues
 from quorate.app.tasks.slots import SLOTS_WITH_QUEUE, SLOTS_WITHOUT_QUEUE
@@ -133,6 +134,7 @@ class App:
         self._statistics = CallStatistics()
         self._running: list[Running] = []
         runtime = RuntimeFinder(self._running, lambda: self.running.runtime)
+        self._enqueuer = Enqueuer(name, self._running)
         self._detached_caller = DetachedCaller()
         self._declarer = Declarer(
             name, self.extensions, runtime, RuntimeFinder(self._running, self._runtime_for_references)
@@ -350,6 +352,7 @@ class App:
             task: Task[Any, Any] = Task(
                 function, name, self.extensions.codec, step_decorator, has_connection, in_process, grace_seconds, queue
             )
+            task._enqueuer = self._enqueuer
             queue._task_names[task] = declare_workflow(task.workflow).__name__
             task.workflow.__quorate__.default_slots = None if has_slots else default_slots
             return task

@@ -42,8 +42,8 @@ from quorate.app.indexes.writer import IndexWriter
 from quorate.app.jobs.job import Job
 from quorate.app.jobs.scheduler import JobScheduler
 from quorate.app.limits.client import LimitClients
-from quorate.app.limits.late import LateLimits
 from quorate.app.limits.limit import Limit, open_clients, retired_limits
+from quorate.app.limits.records import PREFIX, Bounds
 from quorate.app.model.clock import Clock
 from quorate.app.model.component import Component
 from quorate.app.model.context import Runtime
@@ -71,6 +71,7 @@ from quorate.app.placement.watcher import TableWatcher
 from quorate.app.runtime.endpoint import Endpoint, Recipients, RemoteEndpoint
 from quorate.app.runtime.environment import Environment
 from quorate.app.runtime.host import Host
+from quorate.app.runtime.late import LateComponents
 from quorate.app.runtime.tasks import Tasks
 from quorate.app.runtime.topics import Topics
 from quorate.app.runtime.watchdog import Watchdog
@@ -82,9 +83,11 @@ from quorate.app.stats.problems import PROBLEMS, Problems
 from quorate.app.stats.sentry import SentryScopes, uses_sentry
 from quorate.app.stores.binding import open_store
 from quorate.app.stores.cluster import ClusterStore
+from quorate.app.tasks.enqueuing import store_with_client
 from quorate.app.tasks.processes import Processes
 from quorate.app.tasks.queue import TaskQueue
 from quorate.app.tasks.queues import WorkerQueues
+from quorate.app.tasks.relay import IncomingTasks, find_missing_relay
 from quorate.app.tasks.slots import follow_stored_slots
 from quorate.app.transport.addresses import advertised_address, choose_addresses
 from quorate.app.transport.peers import Peer, Peers
@@ -174,6 +177,8 @@ class Running:
         """Serves the runs of this worker; None if the app has no workflow."""
         self.queues: WorkerQueues | None = None
         """Brings tasks to this worker; None if the app has no task, or its store has no indexes."""
+        self.incoming: IncomingTasks | None = None
+        """This worker's access to the rows of ``enqueue``; None if the app has no task."""
         self.deployment: DeploymentCheck | None = None
         """Checks the waiting runs against this code; None if the app has no workflow or no version."""
         self.scheduler: JobScheduler | None = None
@@ -255,11 +260,14 @@ class Running:
         return row.value
 
     async def _serve(self, options: WorkerOptions, secret: bytes, peers: Peers, stack: AsyncExitStack) -> None:
-        def find_retired_limits() -> dict[str, Definition]:
-            return retired_limits(self.app._declarer, definitions, table.declarations)
+        def find_undeclared() -> dict[str, Definition]:
+            """Return those of Quorate's own components that the app needs, although this program declares none."""
+            relay = find_missing_relay(self.app._declarer, definitions, table) if has_tasks else {}
+            return retired_limits(self.app._declarer, definitions, table.declarations) | relay
 
         definitions, table = dict(self.app.definitions), self.watcher.table
-        definitions |= find_retired_limits()
+        has_tasks = any(program.task for program in programs_of(definitions))
+        definitions |= find_undeclared()
         declarations = {definition.name: definition.declaration for definition in definitions.values()}
         has_run, combined = (
             bool(table.declarations),
@@ -276,7 +284,10 @@ class Running:
         process_programs = [program for program in programs_of(definitions) if program.queued and program.queued.child]
         if process_programs:
             processes = Processes(
-                [program.task_step.child for program in process_programs], options.processes, options.child_tasks
+                [program.task_step.child for program in process_programs],
+                options.processes,
+                options.child_tasks,
+                functools.partial(store_with_client, self.client),
             )
             stack.push_async_callback(processes.close)
         if uses_sentry():
@@ -303,6 +314,9 @@ class Running:
             self.databases = Databases(self.app.name, pools, definitions, host, table, outbox)
             stack.push_async_callback(self.databases.close)
             self.resources.add({Databases: self.databases})
+        if has_tasks:
+            self.incoming = IncomingTasks(self.client, definitions, table, outbox, self.clock)
+            self.resources.add({IncomingTasks: self.incoming})
         self.limit_clients = clients = LimitClients(host, self.caller, self.watcher, lambda: self.name)
         stack.enter_context(open_clients(clients, self.app.limits))
         self.resources.add({LimitClients: clients})
@@ -335,7 +349,7 @@ class Running:
         runtime = host.environment.runtime
         self.monitor = monitor = HealthMonitor(host, self.watcher, lambda: count_stuck_runs(table, runtime))
         monitor.get_limit_loads = clients.loads
-        monitor.add_outbox_rows = None if self.databases is None else self.databases.add_rows_to_backlog
+        monitor.unrelayed_counters.extend(rows.add_rows_to_backlog for rows in (self.databases, self.incoming) if rows)
         if self.app._schedules:
             monitor.find_held_up = functools.partial(find_held_up, definitions)
         if self.engine is not None:
@@ -406,7 +420,10 @@ class Running:
         stack.push_async_callback(host.stop)
         clients.start()
         stack.callback(clients.close)
-        stack.callback(LateLimits(clients, find_retired_limits, self._add_component, self._offer_components).close)
+        late = LateComponents(
+            tasks, self.watcher, lambda: self.name, find_undeclared, self._add_component, self._offer_components
+        )
+        stack.callback(late.close)
         publish = functools.partial(problems.publish, functools.partial(self.membership.publish, PROBLEMS))
         tasks.repeat(publish, after=math.inf, wake=problems.changed)
         stack.push_async_callback(self.membership.stop, options.stop_seconds)
@@ -451,6 +468,8 @@ class Running:
         self._attributes[definition] = self.resources.for_component(definition.cls)
         self.host.add_component(definition)
         self.expiry.add_component(definition)
+        if self.limit_clients is not None and definition.name.startswith(PREFIX):
+            self.limit_clients.add(definition, Bounds())
 
     async def _offer_components(self, definitions: list[Definition]) -> None:
         assert self.membership is not None, "the worker has joined"

@@ -15,7 +15,7 @@ from quorate.app.jobs.scheduler import JobScheduler
 from quorate.app.model.context import Context
 from quorate.app.model.definition import Definition
 from quorate.app.placement.plan import next_plan
-from quorate.app.placement.table import Table
+from quorate.app.placement.table import HAS_INCOMING, Table
 from quorate.app.runtime.activation import Activation
 from quorate.app.runtime.host import Host
 from quorate.app.state.store import StateStore
@@ -105,12 +105,23 @@ def _all_jobs_wait_for_limits(running: Running, scheduler: JobScheduler) -> bool
 
 
 async def drain_outboxes(workers: Sequence[Running], deadline: float) -> None:
-    """Wait until all committed outbox rows have become messages, except those that a relay's limits hold back."""
-    for name, relay in [item for worker in workers if worker.databases for item in worker.databases.relays.items()]:
+    """Wait until the rows of outboxes and of ``enqueue`` have become messages, except those that have to wait."""
+    await _wait_for_relay_of_tasks([worker for worker in workers if worker.incoming is not None], deadline)
+    sources = [source for worker in workers for source in (worker.databases, worker.incoming) if source is not None]
+    for relay in [relay for source in sources for relay in source.relays.values()]:
         try:
             await wait_for(relay.catch_up(), deadline - time.monotonic())
         except asyncio.TimeoutError:  # noqa: PERF203
-            raise RequestTimeout(f"the app has not settled, because the outbox of {name} is still busy") from None
+            raise RequestTimeout(f"the app has not settled, because it still relays {relay._rows_shown}") from None
+
+
+async def _wait_for_relay_of_tasks(workers: Sequence[Running], deadline: float) -> None:
+    """Wait until the relay of enqueued tasks runs, if there is one. Workers add it after the first ``enqueue``."""
+    if workers and (workers[0].watcher.table.has_incoming or await workers[0].client.get(HAS_INCOMING)):
+        while not any(worker.incoming and worker.incoming.relays for worker in workers):
+            if time.monotonic() > deadline:
+                raise RequestTimeout("the app has not settled, because no worker relays the enqueued tasks")
+            await workers[0].watcher.change(0.001)
 
 
 async def flush_connections(callers: Sequence[Running]) -> None:

@@ -22,7 +22,7 @@ from app.support.paths import APPS
 from app.support.scenario import play
 from cli.running import Command
 from quorate import ConfigError
-from quorate.app.tasks import processes
+from quorate.app.tasks import frames, processes
 from quorate.cli.commands.app.workers import WorkerSettings, worker_command
 
 
@@ -74,23 +74,24 @@ def test_child_has_the_context_logs_and_errors_of_a_step(tmp_path: Path, caplog:
 
 def test_child_that_is_killed_in_the_middle_of_a_message_holds_up_no_other(monkeypatch: pytest.MonkeyPatch) -> None:
     data, moments = os.urandom(500_000), ["answer", "request"]
-    exchange, read = processes._Child.exchange, processes._Child._read
+    exchange, read, children = processes._Child.exchange, frames._receive_bytes, {}
 
     def stop_reading_and_die(child, request):
+        children[child._connection] = child
         if request is not None and moments[-1:] == ["request"]:
             moments.pop()
             child._signal(signal.SIGSTOP)
             asyncio.get_running_loop().call_soon(child._signal, signal.SIGKILL)
         return exchange(child, request)
 
-    def die_while_answering(child, length):
+    def die_while_answering(connection, length):
         if length > len(data) and moments:
             moments.pop()
-            child._signal(signal.SIGKILL)
-        return read(child, length)
+            children[connection]._signal(signal.SIGKILL)
+        return read(connection, length)
 
     monkeypatch.setattr(processes._Child, "exchange", stop_reading_and_die)
-    monkeypatch.setattr(processes._Child, "_read", die_while_answering)
+    monkeypatch.setattr(frames, "_receive_bytes", die_while_answering)
     assert play(app, lambda: asyncio.gather(*(echo.execute(data) for _ in range(4))), processes=2) == 4 * [data]
     assert not moments
 

@@ -221,7 +221,7 @@ async def test_start_without_a_worker_points_to_the_database():
             pass
         async with app.connect(client):
             for method in resize.at(timeout=0.1).start, resize.at(timeout=0.1).execute:
-                with pytest.raises(Unreachable, match=r"while no worker runs, send it through app.database\(\)"):
+                with pytest.raises(Unreachable, match=r"while no worker runs, use enqueue\(\), or send it through app"):
                     await method("a.png")
 
 

@@ -37,6 +37,7 @@ from quorate.app.state.store import BulkStore, Row
 from quorate.app.stores.binding import CLUSTER, RECORD, StoreRecord, open_catalog, store_of
 from quorate.app.stores.cluster import ClusterRows
 from quorate.app.stores.reserve import commit_with_reserve
+from quorate.app.tasks.incoming import INCOMING, folder_of
 from quorate.errors import InvalidArgument, Rejected
 
 if TYPE_CHECKING:
@@ -115,6 +116,9 @@ class Removal:
             if self._job is not None:
                 rows = [row for row in rows if row.kind == "head" and decode_head(row.value or b"").value]
             counts.update(_COUNTED[row.kind] for row in rows if row.kind in _COUNTED)
+        if self._job is None:  # an enqueued task is a message that has not been relayed yet
+            folder = INCOMING if self._component is None else folder_of(self._component)
+            counts["messages"] += await self._admin.client.count(prefix=folder)
         if self._job is not None and not counts["keys"] and self.untouched is None:
             raise InvalidArgument(f"{self.target} has no record: see `quorate app keys {self._admin.name} {JOBS}`")
         return dict(counts)
@@ -149,6 +153,7 @@ class Removal:
             await self._catalog.declare(
                 self._record.cluster, declarations_for_catalog(remaining, self._admin.table.format)
             )
+        await self._admin.client.delete_range(prefix=folder_of(name))
         await self._admin.client.delete_range(prefix=f"{PLACES}{name}/")
         await self._admin.client.delete(SCANS + name)
         await self._admin.client.transaction().then(op.delete(PLANS + name), op.delete(component_key(name))).commit()

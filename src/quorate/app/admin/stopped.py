@@ -52,7 +52,8 @@ class StoppedApp:
         """A copy inherits this from its source too."""
         self.postpones_expiry = False
         """Set if the state comes from outside this cluster, which counts as a write of every key."""
-        self._client = client.namespace(f".quorate/app/{name}/")
+        self.client = client.namespace(f".quorate/app/{name}/")
+        """A client in the app's namespace."""
         self._revision = 0
 
     @classmethod
@@ -60,42 +61,42 @@ class StoppedApp:
         """Read an app, which need not exist yet. Raises Rejected if it has workers."""
         app, table = cls(client, name), Table()
         await app.check_stopped()
-        for row in await app._client.range(prefix=COMPONENTS):
+        for row in await app.client.range(prefix=COMPONENTS):
             table.put(row.key, row.value, row.create_revision, row.mod_revision, 0)
         app.components, app.format = table.declarations, max(table.format, FORMAT)
         for format, request in FINALIZE.items():
             # A request to finalize waits only for older workers to leave. A stopped app has none, so it takes effect.
-            if await app._client.get(request) is not None:
+            if await app.client.get(request) is not None:
                 app.format = max(app.format, format)
-        receipts = await app._client.get(RECEIPTS)
+        receipts = await app.client.get(RECEIPTS)
         app.releases_receipts = receipts is not None and receipts.value == RELEASED
-        record, app._revision = await read_record(app._client)
+        record, app._revision = await read_record(app.client)
         app.record = record or (StoreRecord() if app.components else app.record)
         return app
 
     async def check_stopped(self) -> None:
         """Raise Rejected if the app has workers."""
-        rows = await self._client.range(prefix=WORKERS)
-        if rows and (service := postgres_of(self._client)) is not None:  # killed ones stay until a client outlasts them
+        rows = await self.client.range(prefix=WORKERS)
+        if rows and (service := postgres_of(self.client)) is not None:  # killed ones stay until a client outlasts them
             outlasted: asyncio.Future[None] = asyncio.get_running_loop().create_future()
             service.outlast(row.session for row in rows).attach(None, outlasted)
             await outlasted
-            rows = await self._client.range(prefix=WORKERS)
+            rows = await self.client.range(prefix=WORKERS)
         if workers := [row.key.decode().removeprefix(WORKERS) for row in rows[:10]]:
             raise Rejected(f"the app {self.name} is running: stop its workers first ({', '.join(workers)})")
 
     async def is_same(self, other: StoppedApp) -> bool:
         """Return whether both are one app in one cluster, or in a cluster and its restored snapshot."""
-        ours, theirs = await self._client.get(SECRET), await other._client.get(SECRET)
+        ours, theirs = await self.client.get(SECRET), await other.client.get(SECRET)
         return ours is not None and theirs is not None and ours.value == theirs.value
 
     def store_of(self, url: str) -> str:
         """Return the store that a URL or "cluster" means in the app's cluster."""
-        return store_of(self._client, url)
+        return store_of(self.client, url)
 
     def rows(self) -> ClusterRows:
         """Return the state in the cluster, which can be written until the record changes."""
-        return ClusterRows(self._client, self.components, op.mod_revision(RECORD) == self._revision)
+        return ClusterRows(self.client, self.components, op.mod_revision(RECORD) == self._revision)
 
     async def begin(self, command: str, components: Mapping[str, Declaration], **changes: Any) -> None:
         """Keep workers from starting until :meth:`finish`, and then make changes to the record."""
@@ -123,7 +124,7 @@ class StoppedApp:
 
     async def finish(self, **changes: Any) -> None:
         """Make the final changes to the record, and let workers start."""
-        if_missing = self._client.transaction().when(op.missing(SECRET))
+        if_missing = self.client.transaction().when(op.missing(SECRET))
         await commit_with_reserve(if_missing.then(op.put(SECRET, os.urandom(32))))
         if self.postpones_expiry:
             await self._write(op.put(IMPORTED, str(time.time()).encode()))
@@ -143,11 +144,11 @@ class StoppedApp:
             self.record = record
 
     async def _write_all(self, operations: list[op.Operation[Any]]) -> None:
-        for batch in in_batches(operations, self._client.capabilities.transaction_operations - 1):
+        for batch in in_batches(operations, self.client.capabilities.transaction_operations - 1):
             await self._write(*batch)
 
     async def _write(self, *operations: op.Operation[Any]) -> int:
-        transaction = self._client.transaction().when(op.mod_revision(RECORD) == self._revision).then(*operations)
+        transaction = self.client.transaction().when(op.mod_revision(RECORD) == self._revision).then(*operations)
         committed = await commit_with_reserve(transaction)
         if not committed:
             raise Rejected(f"another process has changed the store of the app {self.name}: check it, and try again")

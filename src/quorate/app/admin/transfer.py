@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from quorate.app.admin.archive import Archive, Checksum, write_archive
 from quorate.app.admin.connection import listed
+from quorate.app.admin.incoming import dump_incoming, is_incoming, restore_incoming
 from quorate.app.admin.stopped import StoppedApp
 from quorate.app.core._core import slot_of
 from quorate.app.core.entropy import random_id
@@ -90,13 +91,22 @@ class Transfer:
             source.app.record.check_finished(source.app.name)
             store = await source.open_state()
             expected = await self._measure(store)
-            app, pages = source.app, self._pages("copying", store)
+            app, incoming_count = source.app, 0
+
+            async def pages() -> AsyncIterator[list[Row]]:
+                nonlocal incoming_count
+                async for rows in self._pages("copying", store):
+                    yield rows
+                async for rows in dump_incoming(app.client):
+                    incoming_count += len(rows)
+                    yield rows
+
             await write_archive(
-                temporary, app.name, app.components, pages, format=app.format, releases_receipts=app.releases_receipts
+                temporary, app.name, app.components, pages(), format=app.format, releases_receipts=app.releases_receipts
             )
             await self._verify(Archive(temporary), str(expected), {})
             await source.app.check_stopped()
-        return expected.rows
+        return expected.rows + incoming_count
 
     async def import_(self, path: Path, target: Place) -> int:
         """Make an exported file the state of an app."""
@@ -164,7 +174,7 @@ class Transfer:
                 raise Rejected(f"{target.shown} has other state of the app {app.name}: add --replace to delete it")
             if catalog is not None:  # declare again: the earlier transfer may have stopped just before this
                 await catalog.declare(app.record.cluster, declarations_for_catalog(components, app.format))
-            return expected.rows
+            return expected.rows + await _copy_incoming(source, origin, app)
 
         registration = None if catalog is None else await catalog.register()
         if catalog is not None and app.format > FORMAT:  # older tables have no place for index rows
@@ -187,6 +197,7 @@ class Transfer:
         async for rows in self._pages("copying", source):
             await store.restore([_placed(row, components) for row in rows])
         await self._verify(store, str(expected), components)
+        incoming_count = await _copy_incoming(source, origin, app)
         if origin is app:  # done last, so that an aborted copy keeps the old slot counts
             await app.redeclare(components)
         elif origin is not None:
@@ -196,7 +207,7 @@ class Transfer:
         else:
             await app.finish(identity=registration.identity, shown=target.shown, cluster=cluster)
             await catalog.declare(cluster, declarations_for_catalog(components, app.format))
-        return expected.rows
+        return expected.rows + incoming_count
 
     async def _check_equal(self, source: Place, target: Place) -> None:
         """Distinguish a second URL of a database from an outdated backup, which has the same identity."""
@@ -267,8 +278,8 @@ class Transfer:
         self, step: str, source: BulkStore | Archive, *, has_total: bool = True
     ) -> AsyncIterator[list[Row]]:
         count = 0
-        async for rows in source.dump():
-            yield rows
+        async for page in source.dump():
+            yield (rows := [row for row in page if not is_incoming(row)])
             count += len(rows)
             self.progress(step, count, self._total if has_total else None)
 
@@ -292,6 +303,14 @@ class Transfer:
                 "writes to either, and repeat the command"
             )
         return checksum.rows
+
+
+async def _copy_incoming(source: BulkStore | Archive, origin: StoppedApp | None, target: StoppedApp) -> int:
+    """Add the enqueued tasks of a file, or of an app in another cluster, to the target. Return their number."""
+    if origin is target:
+        return 0
+    pages = source.dump() if origin is None else dump_incoming(origin.client)
+    return sum([await restore_incoming(target.client, rows) async for rows in pages])
 
 
 def _inherit(target: StoppedApp, source: StoppedApp | Archive) -> None:

@@ -117,8 +117,8 @@ class HealthMonitor:
         """Names the schedules that are blocked by stuck runs. None if the app has no schedules."""
         self.get_limit_loads: Callable[[], dict[str, LimitLoad]] = dict
         """Returns the load of each limit that this worker hosts."""
-        self.add_outbox_rows: Callable[[dict[str, Backlog]], Awaitable[None]] | None = None
-        """Adds the messages in the table ``quorate_outbox`` to a backlog. None if the app has no database."""
+        self.unrelayed_counters: Final[list[Callable[[dict[str, Backlog]], Awaitable[None]]]] = []
+        """Each adds the rows of one source to a backlog: those of ``quorate_outbox``, or those of ``enqueue``."""
         self.growth: StoreGrowth | None = None
         """Tracks how fast the cluster's store fills up. None if the app keeps its state elsewhere."""
         self._count_stuck_runs = count_stuck_runs
@@ -238,8 +238,8 @@ class HealthMonitor:
         start = time.monotonic()
         try:
             backlog = await self._counter.count()
-            if self.add_outbox_rows is not None:
-                await self.add_outbox_rows(backlog)
+            for add_unrelayed_rows in self.unrelayed_counters:
+                await add_unrelayed_rows(backlog)
             stuck = await self._count_stuck_runs()
             deadlocks = {} if self.find_deadlocks is None else await self.find_deadlocks()
             held_up = {} if self.find_held_up is None else await self.find_held_up(stuck)

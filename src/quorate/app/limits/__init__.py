@@ -6,7 +6,6 @@
     client.py   one worker's tickets (requests for permits), for a limit or for a step's own ``concurrency=``
     joint.py    the tickets of a step that has both a limit and ``concurrency=``
     server.py   the component: it grants permits to the tickets of all workers, and to queued workflow runs
-    late.py     hosts the limits that another version of the program adds while a worker runs
     queue.py    the order in which waiters get permits
     starts.py   counts the recent starts, for a rate
     records.py  what is stored and sent

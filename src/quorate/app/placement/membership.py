@@ -268,11 +268,14 @@ class Membership:
         return (await commit_with_reserve(self._client.transaction().then(row), session=session)).revision
 
     async def offer(self, declarations: Mapping[str, Declaration], offers: Mapping[str, Offer]) -> None:
-        """Announce that this worker can also host more components, which other workers have declared."""
-        if self._session is None:
+        """Announce that this worker can also host more components. Declare those that no other worker has."""
+        if (session := self._session) is None:
             raise SessionLost("the worker has lost its session and is rejoining")
         self._declarations.update(declarations)
-        await self._announce(self._session, offers={**self.worker.offers, **offers})
+        for name in [name for name in declarations if name not in self._watcher.table.declarations]:
+            if_missing = self._client.transaction().when(op.missing(component_key(name)))
+            await commit_with_reserve(if_missing.then(*self._put_declarations([name])), session=session)
+        await self._announce(session, offers={**self.worker.offers, **offers})
 
     async def publish(self, prefix: str, value: bytes | None) -> None:
         """Write or delete a row that is named after this worker, and disappears with its session."""

@@ -11,6 +11,7 @@ Pure: the table is fed with rows and events. All its rows share one prefix, so t
     live/drains/<worker>                a worker that has to hand over all its slots
     live/pauses/queue/<queue>           empty; no worker begins a task of that queue
     live/pauses/task/<task>             empty; the same for one task
+    live/incoming                       empty; the app has enqueued a task, so workers host the relay of such tasks
     live/certificates/<number>          a certificate for connections between workers, if they are encrypted
     live/receipts                       whether the receipts of messages are released; see formats.py
     live/finalize                       empty; the app is finalized, or will be when its older workers have left
@@ -76,6 +77,7 @@ INDEXES: Final = "live/indexes/"
 CORDONS: Final = "live/cordons/"
 DRAINS: Final = "live/drains/"
 PAUSES: Final = "live/pauses/"
+HAS_INCOMING: Final = "live/incoming"
 CERTIFICATES: Final = "live/certificates/"
 IMPORTED: Final = "live/imported"
 FINALIZE: Final = {RUNS_FORMAT: "live/finalize", TASKS_FORMAT: "live/finalize-5", QUEUES_FORMAT: "live/finalize-6"}
@@ -242,6 +244,8 @@ class Table:
         self.drains: set[str] = set()
         self.pauses: set[str] = set()
         """The rows under ``PAUSES``, without that prefix."""
+        self.has_incoming = False
+        """Whether the row ``HAS_INCOMING`` exists."""
         self.certificates: dict[int, bytes] = {}
         self.index_rows: dict[str, tuple[bytes, int]] = {}
         """The value and the revision of each component's row under ``INDEXES``."""
@@ -389,6 +393,8 @@ class Table:
             self.finalize_requests.add(name)
         elif name == RECEIPTS:
             self.receipts = value
+        elif name == HAS_INCOMING:
+            self.has_incoming = True
         elif name == IMPORTED:
             self.imported_at = float(value)
         elif name.startswith(CORDONS):
@@ -430,6 +436,8 @@ class Table:
             self.finalize_requests.discard(name)
         elif name == RECEIPTS:
             self.receipts = b""
+        elif name == HAS_INCOMING:
+            self.has_incoming = False
         elif name.startswith(CORDONS):
             self.cordons.discard(name[len(CORDONS) :])
         elif name.startswith(DRAINS):

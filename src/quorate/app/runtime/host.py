@@ -118,7 +118,7 @@ class Host(BaseHost):
         self._caller = caller
         self._provide = provide
         self.definitions: Final = definitions
-        """Shared by the parts of this worker. Components may be added while the worker runs; see ``limits/late.py``."""
+        """Shared by the parts of this worker. Components may be added while the worker runs; see ``late.py``."""
         self._ending: dict[tuple[SlotId, bytes], asyncio.Future[None]] = {}
         """By key, the deactivation or operator's change that is in progress.
 

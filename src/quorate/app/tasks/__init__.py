@@ -16,7 +16,10 @@ Three workers may take part in one attempt. The *owner* of the run's slot stores
 
     link.py                a worker's exchange with one dispatcher
     admission.py           the room that the worker has;  execution.py: from an offer to the end of its attempt
-    processes.py, child_process.py      the two sides of process=True
+    processes.py, child_process.py      the two sides of process=True;  frames.py: their messages
+
+    enqueuing.py           enqueue() in its caller;  child_enqueuing.py: through the worker of a child
+    incoming.py            the rows that it stores;  relay.py: the singleton that starts their runs
 
 The owner's part is in ``workflows/``: ``operations/leasing.py`` and ``machine/run.py``.
 """

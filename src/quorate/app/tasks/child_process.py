@@ -18,10 +18,8 @@ import inspect
 import logging
 import logging.handlers
 import os
-import pickle
 import signal
 import socket
-import struct
 import sys
 from collections.abc import Callable
 from typing import Any, Final, Literal, NamedTuple, NoReturn, final
@@ -39,19 +37,19 @@ from quorate.app.model.extensions import CallInfo
 from quorate.app.model.functions import resolve
 from quorate.app.model.retry import GiveUp, Interrupted, RetryAfter
 from quorate.app.stats.sentry import export_sentry_scope, fork_sentry_scopes
+from quorate.app.tasks.child_enqueuing import WorkerDestination
+from quorate.app.tasks.frames import read_frame, to_frame
 from quorate.app.values.codec import Codec
 from quorate.app.values.exceptions import Exceptions, free_locals
 from quorate.app.values.tracebacks import format_traceback
 from quorate.errors import CallFailed, ConfigError
 
-__all__ = ["LENGTH", "LOG_RECORD_BYTES_MAX", "AttemptOutcome", "AttemptRequest", "ChildSettings", "serve", "to_frame"]
+__all__ = ["LOG_RECORD_BYTES_MAX", "AttemptOutcome", "AttemptRequest", "ChildSettings", "serve"]
 
 MESSAGE_CHARACTERS_MAX: Final = 16_000
 """A child truncates a log message to this many characters."""
 LOG_RECORD_BYTES_MAX: Final = 100_000
 """The maximum size of an encoded log record that a child sends to the worker."""
-LENGTH: Final = struct.Struct("!Q")
-"""Each message is its length in this form, and then a pickle."""
 
 
 class AttemptRequest(NamedTuple):
@@ -112,12 +110,6 @@ class ChildSettings(NamedTuple):
         return cls(os.getpid(), imports, levels, _capture_django_state())
 
 
-def to_frame(message: object) -> bytes:
-    """Return a message as it is sent."""
-    data = pickle.dumps(message)
-    return LENGTH.pack(len(data)) + data
-
-
 def _has_django() -> bool:
     return "django.apps" in sys.modules and bool(sys.modules["django.apps"].apps.ready)
 
@@ -153,32 +145,26 @@ class _LogRecordSender(logging.handlers.QueueHandler):
         self.queue.send(data)
 
 
-def serve(settings: ChildSettings, connection: socket.socket, log_socket: socket.socket) -> None:
+def serve(
+    settings: ChildSettings, connection: socket.socket, log_socket: socket.socket, row_socket: socket.socket
+) -> None:
     """The main function of a child. Its first message says that it is ready."""
     die_with_parent(settings.worker_pid)
     os.setsid()
-    for inherited in (connection, log_socket):
+    for inherited in (connection, log_socket, row_socket):
         inherited.set_inheritable(False)
         inherited.setblocking(True)  # the program may have set a default timeout
     with resetting_signals_in_forks(), connection, connection.makefile("rb") as requests:
         _prepare(settings, log_socket)
-        signals = _Signals(connection)
+        signals, worker = _Signals(connection), WorkerDestination(row_socket)
         connection.sendall(to_frame(None))
-        while (request := _receive(requests)) is not None:
+        while (request := read_frame(requests)) is not None:
             try:
-                outcome = signals.run_interruptibly(request)
+                outcome = signals.run_interruptibly(request, worker)
             except Interrupted:
                 return
             connection.sendall(to_frame(outcome))
             del request, outcome  # an idle child keeps no data
-
-
-def _receive(requests: Any) -> AttemptRequest | None:
-    """Return the next request, or None if the worker has shut the connection down, even in the middle of one."""
-    if len(header := requests.read(LENGTH.size)) < LENGTH.size:
-        return None
-    [length] = LENGTH.unpack(header)
-    return pickle.loads(data) if len(data := requests.read(length)) == length else None
 
 
 @final
@@ -196,10 +182,10 @@ class _Signals:
         os.set_blocking(self._wakeup, False)
         self._reset()
 
-    def run_interruptibly(self, request: AttemptRequest) -> AttemptOutcome:
+    def run_interruptibly(self, request: AttemptRequest, worker: WorkerDestination) -> AttemptOutcome:
         self._is_interruptible = True
         self._interrupt_if_asked()
-        outcome = contextvars.copy_context().run(_run_attempt, request)
+        outcome = contextvars.copy_context().run(_run_attempt, request, worker)
         self._is_interruptible = False
         has_left_programs = outcome.kind != "result" and _has_programs()
         return outcome._replace(was_signaled=signal.SIGTERM in self._reset(), has_left_programs=has_left_programs)
@@ -253,7 +239,7 @@ def _set_up_django(django: _DjangoState) -> None:
 
 
 def _refuse_call(*_: object) -> NoReturn:
-    raise ConfigError("a task with process=True cannot make calls: return a value, and let a workflow make them")
+    raise ConfigError("a task with process=True cannot make calls: use enqueue(), or let a workflow make them")
 
 
 def _call(function: Callable[[], Any]) -> Any:
@@ -281,7 +267,7 @@ def _describe_error(error: BaseException, program: Any) -> AttemptOutcome:
     )  # fmt: skip
 
 
-def _run_attempt(request: AttemptRequest) -> AttemptOutcome:
+def _run_attempt(request: AttemptRequest, worker: WorkerDestination) -> AttemptOutcome:
     try:
         task = getattr(importlib.import_module(request.module), request.attribute)
     except Exception as error:
@@ -299,6 +285,7 @@ def _run_attempt(request: AttemptRequest) -> AttemptOutcome:
         request.attempt,
     )
     fork_sentry_scopes(is_child=True)
+    task._enqueuer.worker = os.getpid(), worker
     current.set(context)
     current_headers.set(request.headers)
     call = CallInfo("step", name, request.run_id, name, request.headers)

@@ -17,13 +17,12 @@ import logging
 import multiprocessing
 import multiprocessing.util
 import os
-import pickle
 import signal
 import socket
 import sys
 import time
 from collections.abc import Sequence
-from contextvars import ContextVar
+from contextvars import Context, ContextVar
 from typing import Any, Final, final
 
 import msgspec
@@ -32,15 +31,15 @@ from quorate._system import ChildGuard, count_cores
 from quorate.app.core.variables import current, current_headers
 from quorate.app.model.retry import GiveUp, RetryAfter, mark_retried
 from quorate.app.stats.sentry import add_to_sentry_scope
+from quorate.app.tasks.child_enqueuing import StoreRows, serve_child
 from quorate.app.tasks.child_process import (
-    LENGTH,
     LOG_RECORD_BYTES_MAX,
     AttemptOutcome,
     AttemptRequest,
     ChildSettings,
     serve,
-    to_frame,
 )
+from quorate.app.tasks.frames import receive_frame, to_frame
 from quorate.app.transport.waiting import wait_for
 from quorate.app.values.tracebacks import ChildTraceback
 from quorate.errors import CallFailed, ConfigError
@@ -73,15 +72,16 @@ class ProcessDied(Exception):
 class _Child:
     """The worker's end of one child process. The constructor starts the process, and raises OSError if it cannot."""
 
-    def __init__(self, imports: list[tuple[str, str]]) -> None:
+    def __init__(self, imports: list[tuple[str, str]], store_rows: StoreRows) -> None:
         self.attempt_count = 0
         self._loop = asyncio.get_running_loop()
         with contextlib.ExitStack() as on_error, contextlib.ExitStack() as after_start:
             self._connection, connection = map(on_error.enter_context, socket.socketpair())
             self._logs, logs = map(on_error.enter_context, socket.socketpair(type=socket.SOCK_DGRAM))
+            self._rows, rows = map(on_error.enter_context, socket.socketpair())
             self._logs.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 2 * LOG_RECORD_BYTES_MAX)
             logs.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 2 * LOG_RECORD_BYTES_MAX)
-            arguments = ChildSettings.capture(imports), *map(after_start.enter_context, (connection, logs))
+            arguments = ChildSettings.capture(imports), *map(after_start.enter_context, (connection, logs, rows))
             # multiprocessing forbids a daemon process to have children, because they would outlive it. These children
             # exit with their parent, so it is safe to clear the daemon flag.
             multiprocessing.current_process().daemon = False
@@ -98,6 +98,10 @@ class _Child:
         self._connection.setblocking(False)
         self._logs.setblocking(False)
         self._loop.add_reader(self._logs, self._forward_log_record)
+        self._rows.setblocking(False)
+        # The child outlives the attempt that has started it, so this task must not see the context of that attempt.
+        self._row_server = Context().run(self._loop.create_task, serve_child(self._rows, store_rows))
+        self._row_server.add_done_callback(lambda _: self._rows.close())
 
     @property
     def exit_code(self) -> int | None:
@@ -110,22 +114,13 @@ class _Child:
         try:
             if request is not None:
                 await self._loop.sock_sendall(self._connection, to_frame(request))
-            [length] = LENGTH.unpack(await self._read(LENGTH.size))
-            return pickle.loads(await self._read(length))
+            return await receive_frame(self._connection)
         except (EOFError, OSError):
             while (code := self.exit_code) is None:
                 await asyncio.sleep(EXIT_POLL_SECONDS)
             raise _describe_exit(code) from None
         finally:
             self._check_timer.cancel()
-
-    async def _read(self, length: int) -> bytearray:
-        data = bytearray()
-        while len(data) < length:
-            if not (part := await self._loop.sock_recv(self._connection, min(length - len(data), 1 << 18))):
-                raise EOFError
-            data += part
-        return data
 
     def _check_alive(self) -> None:
         if self.exit_code is None:
@@ -153,6 +148,7 @@ class _Child:
                 pass
             self._loop.remove_reader(self._logs)
             self._logs.close()
+            self._row_server.cancel()
             self._connection.close()
 
     async def _wait_for_group(self, seconds: float) -> None:
@@ -183,10 +179,13 @@ class _Child:
 class Processes:
     """The child processes of one worker. A child starts when an attempt needs it, and ends after ``attempts_max``.
 
-    The constructor raises ConfigError if a child could not import one of the ``tasks``.
+    The constructor raises ConfigError if a child could not import one of the ``tasks``. ``store_rows`` stores what the
+    children enqueue.
     """
 
-    def __init__(self, tasks: Sequence[Any], count: int | None, attempts_max: int | None) -> None:
+    def __init__(
+        self, tasks: Sequence[Any], count: int | None, attempts_max: int | None, store_rows: StoreRows
+    ) -> None:
         for task in tasks:
             if getattr(sys.modules.get(task.__module__), task.__qualname__, None) is not task:
                 raise ConfigError(
@@ -197,6 +196,7 @@ class Processes:
         self.count = count or count_cores()
         self._free_children = asyncio.Semaphore(self.count)
         self._attempts_max = attempts_max
+        self._store_rows = store_rows
         self._reserved_count = 0
         self._children: set[_Child] = set()
         """The children that are starting, idle or busy."""
@@ -263,7 +263,7 @@ class Processes:
 
     async def _start_child(self) -> _Child:
         try:
-            self._children.add(child := _Child(self._imports))
+            self._children.add(child := _Child(self._imports, self._store_rows))
             try:
                 await wait_for(child.exchange(None), START_SECONDS)
             except (Exception, asyncio.CancelledError):

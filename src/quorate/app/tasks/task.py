@@ -7,7 +7,7 @@ import inspect
 import itertools
 import re
 import types
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import AsyncIterable, Callable, Coroutine, Iterable, Sequence
 from typing import (
     TYPE_CHECKING,
     Any,
@@ -25,8 +25,9 @@ from typing import (
 
 import msgspec
 
+from quorate.app.calling.detached import DetachedCaller
 from quorate.app.core._core import Step, StepContext, new_message, new_message_id
-from quorate.app.core.durations import CALL_TIMEOUT, Duration
+from quorate.app.core.durations import CALL_TIMEOUT, Duration, to_seconds
 from quorate.app.core.records.call_id import fingerprint
 from quorate.app.core.records.messages import StoredMessage
 from quorate.app.limits.limit import Limit
@@ -36,6 +37,7 @@ from quorate.app.model.functions import resolve
 from quorate.app.model.methods import Method, call, without_parameters
 from quorate.app.model.resources import RESOURCE
 from quorate.app.model.retry import Retry
+from quorate.app.tasks.enqueuing import Enqueuer, Enqueuing
 from quorate.app.tasks.processes import GRACE_SECONDS, run_in_process
 from quorate.app.tasks.queue import TaskQueue
 from quorate.app.tasks.variadic import VariadicParameters, is_variadic
@@ -46,7 +48,7 @@ from quorate.app.workflows.handle import WorkflowHandle, start_message, start_op
 from quorate.app.workflows.journal.records import WorkflowStatus, compute_step_id
 from quorate.app.workflows.replay.program import POLICY, QueuedStep
 from quorate.app.workflows.replay.replay import RunContext
-from quorate.app.workflows.workflow import Workflow
+from quorate.app.workflows.workflow import Workflow, check_run_id
 from quorate.errors import ConfigError, InvalidArgument, Unreachable
 from quorate.mapping import models
 
@@ -59,7 +61,8 @@ P = ParamSpec("P")
 R = TypeVar("R")
 T = TypeVar("T")
 
-_NO_WORKER_ADVICE: Final = "To store a task while no worker runs, send it through app.database()"
+_NO_WORKER_ADVICE: Final = "To store a task while no worker runs, use enqueue(), or send it through app.database()"
+_DETACHED_CALLER: Final = DetachedCaller()
 _STEP_SIGNATURE: Final = inspect.signature(lambda self: None)
 _TRANSACTION_SIGNATURE: Final = inspect.signature(lambda self, connection: None)
 
@@ -81,6 +84,8 @@ class Task(Generic[P, R]):
     >>> asyncio.run(main())
     'Hello, Anna!'
     """
+
+    _enqueuer: Enqueuer
 
     def __init__(
         self, function: Callable[..., Any], name: str | None, codec: Codec, step: Callable[[Any], Any],
@@ -225,6 +230,45 @@ class Task(Generic[P, R]):
         """
         return self.at().execute(*arguments, **named)
 
+    def enqueue(self, /, *arguments: P.args, **named: P.kwargs) -> str:
+        """Store a run with ``arguments`` and ``named``, and return its id. It will be started once.
+
+        This needs no worker, and works in any thread or process. It uses the app's connection if this process has one,
+        and otherwise connects to QUORATE_URL.
+
+        Raises InvalidArgument or LimitExceeded as :meth:`start` does, LimitExceeded if the store is full, NotHappened
+        if the cluster refuses or cannot be reached, and Indeterminate, with the ``id``, if the outcome is unknown.
+        Raises ConfigError without a URL, in ``run()``, in an idempotent call, and under ``transaction=``.
+        """
+        return self._begin_enqueuing(self._prepare_new_run).store_one(arguments, named)
+
+    async def aenqueue(self, /, *arguments: P.args, **named: P.kwargs) -> str:
+        """Do the same as :meth:`enqueue` with ``arguments`` and ``named`` in an event loop. Raises the same errors."""
+        return await self._begin_enqueuing(self._prepare_new_run).astore_one(arguments, named)
+
+    def enqueue_many(self, items: Iterable[Sequence[Any]], /) -> int:
+        """Store a run for each tuple of arguments in ``items``, in batches and in order, and return their number.
+
+        Raises the errors of :meth:`enqueue`. An error's ``stored`` says how many of the first are certainly stored.
+        """
+        return self._begin_enqueuing(self._prepare_new_run).store_many(items)
+
+    async def aenqueue_many(self, items: Iterable[Sequence[Any]] | AsyncIterable[Sequence[Any]], /) -> int:
+        """Do the same as :meth:`enqueue_many` in an event loop. ``items`` may be async. Raises the same errors."""
+        return await self._begin_enqueuing(self._prepare_new_run).astore_many(items)
+
+    def _begin_enqueuing(
+        self, prepare: Callable[..., tuple[str, Any]], options: dict[str, Any] | None = None,
+        timeout: Duration = CALL_TIMEOUT,
+    ) -> Enqueuing:  # fmt: skip
+        checked = start_options(**options) if options else None
+        return Enqueuing(self._enqueuer, self.workflow.__quorate__, checked, timeout, prepare)
+
+    def _prepare_new_run(self, /, *arguments: Any, **named: Any) -> tuple[str, Any]:
+        """Return a new id, and the input for these arguments."""
+        input = self.input(*arguments, **named)
+        return _new_id(current.get(), self, input), input
+
     def _create_start_message(self, sender: Any, /, *arguments: Any, **named: Any) -> StoredMessage:
         return self.at()._create_start_message(sender, *arguments, **named)
 
@@ -277,8 +321,10 @@ class TaskHandle(Generic[P, R]):
         self._options = options
         self._context = current.get()
         self._run: WorkflowHandle[Any, R] | None = None
+        self._has_own_id = id is not None
+        self._enqueued_digest: bytes | None = None
         if id is not None:
-            self._run = task.workflow.at(id, timeout=timeout)
+            self._run = self._handle_of(id)
         # Generate an id now, except inside a step. There the id depends on the task's arguments, which are not known
         # until start() or execute() is called.
         elif type(self._context) is not StepContext:
@@ -286,8 +332,20 @@ class TaskHandle(Generic[P, R]):
 
     def _get_or_create_run(self, input: Any = None) -> WorkflowHandle[Any, R]:
         if self._run is None:
-            self._run = self._task.workflow.at(_new_id(self._context, self._task, input), timeout=self._timeout)
+            self._run = self._handle_of(_new_id(self._context, self._task, input))
         return self._run
+
+    def _handle_of(self, id: str) -> WorkflowHandle[Any, R]:
+        try:
+            return self._task.workflow.at(id, timeout=self._timeout)
+        except ConfigError:  # the app does not run here. That is enough for enqueue(), and any call raises this again
+            definition = self._task.workflow.__quorate__
+            key = check_run_id(definition.encode_key(id), definition.name)
+            seconds = to_seconds(self._timeout, "timeout", may_be_infinite=True)
+            return WorkflowHandle(
+                definition, _DETACHED_CALLER, key, definition.slot_of(key),
+                self._timeout if self._timeout is CALL_TIMEOUT else seconds, None,
+            )  # fmt: skip
 
     @property
     def run(self) -> WorkflowHandle[Any, R]:
@@ -311,6 +369,43 @@ class TaskHandle(Generic[P, R]):
         """Call :meth:`start` with ``arguments`` and ``named``, and then :meth:`result`. Raises the errors of both."""
         run = self._get_or_create_run(input := self._task.input(*arguments, **named))
         return _await_with_worker_advice(run.execute(input, **self._options))
+
+    def enqueue(self, /, *arguments: P.args, **named: P.kwargs) -> str:
+        """Store the run with ``arguments`` and ``named``, and return its id. Raises as :meth:`Task.enqueue` does.
+
+        If the id has a run already, nothing more is started. If its arguments differ, the row is set aside.
+        """
+        return self._begin_enqueuing().store_one(arguments, named)
+
+    async def aenqueue(self, /, *arguments: P.args, **named: P.kwargs) -> str:
+        """Do the same as :meth:`enqueue` with ``arguments`` and ``named`` in an event loop. Raises the same errors."""
+        return await self._begin_enqueuing().astore_one(arguments, named)
+
+    def enqueue_many(self, items: Iterable[Sequence[Any]], /) -> int:
+        """See :meth:`Task.enqueue_many`, also for ``items`` and what it raises. All runs get the handle's options."""
+        return self._begin_enqueuing_many().store_many(items)
+
+    async def aenqueue_many(self, items: Iterable[Sequence[Any]] | AsyncIterable[Sequence[Any]], /) -> int:
+        """Do the same as :meth:`enqueue_many` in an event loop. ``items`` may be async. Raises the same errors."""
+        return await self._begin_enqueuing_many().astore_many(items)
+
+    def _begin_enqueuing(self) -> Enqueuing:
+        return self._task._begin_enqueuing(self._prepare_run, self._options, self._timeout)
+
+    def _begin_enqueuing_many(self) -> Enqueuing:
+        if self._has_own_id:
+            raise InvalidArgument(f"cannot enqueue many tasks under the one id {self.id!r}: call at() without an id")
+        return self._task._begin_enqueuing(self._task._prepare_new_run, self._options, self._timeout)
+
+    def _prepare_run(self, /, *arguments: Any, **named: Any) -> tuple[str, Any]:
+        """Return the id of this run, and the input for these arguments."""
+        input = self._task.input(*arguments, **named)
+        # Refuse what looks like a second task. The relay would set it aside, and the caller would never know.
+        digest = self._task._codec.digest(input, models.is_generated, has_default)
+        if self._enqueued_digest not in (None, digest):
+            raise InvalidArgument(f"{self!r} was enqueued with other arguments: call at() once for each task")
+        self._enqueued_digest = digest
+        return self._get_or_create_run(input).id, input
 
     def result(
         self, *, timeout: Duration | None = None, missing: Literal["raise", "wait"] | None = None

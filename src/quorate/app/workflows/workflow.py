@@ -169,9 +169,15 @@ class Workflow(Generic[In, Out]):
         if definition is None:
             raise ConfigError(f"{cls.__name__} does not belong to an app: decorate it with @app.workflow")
         base = definition.reference(id, timeout, "", "", idempotency_key)
-        if not 0 < len(base.key) <= ID_BYTES_MAX:
-            raise InvalidArgument(f"invalid id of {len(base.key)} bytes for {cls.__name__}: use 1 to {ID_BYTES_MAX}")
-        return WorkflowHandle(definition, base.caller, base.key, base.slot, base.timeout, idempotency_key)
+        key = check_run_id(base.key, cls.__name__)
+        return WorkflowHandle(definition, base.caller, key, base.slot, base.timeout, idempotency_key)
+
+
+def check_run_id(key: bytes, workflow: str) -> bytes:
+    """Return the encoded id of a run. Raises InvalidArgument if it is empty or too long."""
+    if not 0 < len(key) <= ID_BYTES_MAX:
+        raise InvalidArgument(f"invalid id of {len(key)} bytes for {workflow}: use 1 to {ID_BYTES_MAX}")
+    return key
 
 
 class TransactionalDecorator(Protocol):

@@ -1,0 +1,66 @@
+"""How a child of ``process=True`` enqueues through its worker. Both ends use a socket that serves nothing else.
+
+The child sends its rows and their timeout, and the worker answers with None or with the error.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import socket
+from collections.abc import Awaitable, Callable
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any, TypeAlias, final
+
+from quorate.app.tasks.frames import read_frame, receive_frame, to_frame
+from quorate.app.tasks.incoming import Rows
+from quorate.errors import ConnectionLost, QuorateError
+
+__all__ = ["StoreRows", "WorkerDestination", "serve_child"]
+
+StoreRows: TypeAlias = Callable[[Rows, float | None], Awaitable[None]]
+
+
+@final
+class WorkerDestination:
+    """The child's end. It implements ``Destination``.
+
+    One thread makes all requests. :class:`Interrupted` is never raised there, so no message is cut in half.
+    """
+
+    def __init__(self, connection: socket.socket) -> None:
+        self._connection = connection
+        self._answers = connection.makefile("rb")
+        self._thread = ThreadPoolExecutor(1, "quorate-enqueue")
+
+    def store(self, rows: Rows, timeout: float | None) -> None:
+        """See :class:`Destination`."""
+        self._thread.submit(self._ask, rows, timeout).result()
+
+    async def astore(self, rows: Rows, timeout: float | None) -> None:
+        """See :class:`Destination`."""
+        await asyncio.wrap_future(self._thread.submit(self._ask, rows, timeout))
+
+    def _ask(self, rows: Rows, timeout: float | None) -> None:
+        answer: Any = None
+        with contextlib.suppress(OSError):
+            self._connection.sendall(to_frame((rows, timeout)))
+            answer = read_frame(self._answers)
+        if answer is None:
+            raise ConnectionLost("the worker of this child process has not answered, because it is stopping")
+        if answer[0] is not None:
+            raise answer[0]
+
+
+async def serve_child(connection: socket.socket, store: StoreRows) -> None:
+    """Store the rows that a child sends, until the child has ended or this task is canceled."""
+    with contextlib.suppress(EOFError, OSError):
+        while True:
+            rows, timeout = await receive_frame(connection)
+            try:
+                await store(rows, timeout)
+            except QuorateError as error:
+                answer = to_frame((error,))
+            else:
+                answer = to_frame((None,))
+            await asyncio.get_running_loop().sock_sendall(connection, answer)

@@ -1,0 +1,288 @@
+"""The caller's side of ``enqueue``: where it may be called, its rows, and the connection that it uses.
+
+A write is a flow, so it runs in the calling thread or event loop. It needs neither a table of workers nor a thread.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import itertools
+import os
+from collections.abc import AsyncIterable, AsyncIterator, Callable, Iterable, Iterator, Sequence
+from typing import Any, Final, Protocol, final
+
+import msgspec
+
+from quorate import aio
+from quorate.api.client import Client
+from quorate.api.connect import connect
+from quorate.api.core import Core
+from quorate.app.core._core import StepContext, new_message_id
+from quorate.app.core.durations import FOREVER_SECONDS, DefaultTimeout, Duration, to_seconds
+from quorate.app.model.clock import outside_clock
+from quorate.app.model.context import current, read_only_refusal
+from quorate.app.model.definition import Definition
+from quorate.app.model.functions import resolve, wait
+from quorate.app.tasks.incoming import VERSION, IncomingRow, Rows, folder_of, store_rows
+from quorate.app.workflows.journal.records import StartOptions
+from quorate.app.workflows.replay.replay import RunContext
+from quorate.client.embedded import EmbeddedBackend
+from quorate.client.urls import VARIABLE
+from quorate.errors import ConfigError, Indeterminate, InvalidArgument, QuorateError
+from quorate.recipes.context import TaskRunner, ThreadRunner
+
+__all__ = ["Destination", "Enqueuer", "Enqueuing", "store_with_client"]
+
+BATCH_ROWS: Final = 1016
+BATCH_BYTES: Final = 1 << 20
+"""``enqueue_many`` keeps this many rows, or about this many bytes, in memory. They fill eight transactions of nodes."""
+
+_encode: Final = msgspec.msgpack.Encoder().encode
+_thread_runner: Final = ThreadRunner()
+_clients: Final[dict[str, Client]] = {}
+"""The client for each value of QUORATE_URL. All apps share it, and it connects again after a fork."""
+_loop_runners: Final[dict[asyncio.AbstractEventLoop, TaskRunner]] = {}
+
+
+class Destination(Protocol):
+    """Stores the rows of one app. Both methods raise the errors of :func:`store_rows`."""
+
+    def store(self, rows: Rows, timeout: float | None) -> None: ...
+    async def astore(self, rows: Rows, timeout: float | None) -> None: ...
+
+
+class AppConnection(Protocol):
+    """The attributes of :class:`Running` that an :class:`Enqueuer` uses."""
+
+    client: aio.Client
+
+    @property
+    def process(self) -> int: ...
+
+
+async def store_with_client(client: aio.Client, rows: Rows, timeout: float | None) -> None:
+    """Store rows with a client in an app's namespace that belongs to the running event loop."""
+    await client._runner.run(store_rows(client._core, rows, timeout))
+
+
+@final
+class Enqueuer:
+    """The :class:`Destination` of one app. ``connections`` are the app's running instances, of any process."""
+
+    def __init__(self, app: str, connections: Sequence[AppConnection]) -> None:
+        self.app: Final = app
+        self.numbers: Final = itertools.count()
+        """Keeps the order of the rows that this process writes within one tick of its clock."""
+        self.worker: tuple[int, Destination] | None = None
+        """In a child of ``process=True``, its process id and the way through its worker. A fork cannot share that."""
+        self._connections = connections
+        self._namespace = f".quorate/app/{app}/"
+
+    def store(self, rows: Rows, timeout: float | None) -> None:
+        """See :class:`Destination`."""
+        if self.worker is not None and self.worker[0] == os.getpid():
+            self.worker[1].store(rows, timeout)
+        else:
+            client = self._find_client()
+            _thread_runner.run(store_rows(self._connect() if client is None else client._core, rows, timeout))
+
+    async def astore(self, rows: Rows, timeout: float | None) -> None:
+        """See :class:`Destination`."""
+        loop = asyncio.get_running_loop()
+        if self.worker is not None and self.worker[0] == os.getpid():
+            await self.worker[1].astore(rows, timeout)
+        elif (client := self._find_client()) is not None and client._runner._loop is loop:
+            await store_with_client(client, rows, timeout)
+        else:
+            await _runner_of(loop).run(store_rows(self._connect() if client is None else client._core, rows, timeout))
+
+    def _find_client(self) -> aio.Client | None:
+        """Return the client of the newest running instance. It survives a fork, unless its node is in the parent."""
+        for connection in self._connections[::-1]:
+            if connection.process == os.getpid() or not isinstance(connection.client._core.backend, EmbeddedBackend):
+                return connection.client
+        return None
+
+    def _connect(self) -> Core:
+        if not (url := os.environ.get(VARIABLE, "").strip()):
+            raise ConfigError(
+                f"cannot enqueue a task of the app {self.app} without a URL: set {VARIABLE} to that of the cluster or "
+                "the database, or connect with app.connect_sync(url)"
+            )
+        if url not in _clients and _clients.setdefault(url, client := connect(url)) is not client:
+            client.close()  # another thread was faster
+        return _clients[url]._core.inside(self._namespace)
+
+
+def _runner_of(loop: asyncio.AbstractEventLoop) -> TaskRunner:
+    """Return the runner for a loop that has no client of the app. A new loop frees those of the closed ones."""
+    if loop not in _loop_runners:
+        for closed in [other for other in list(_loop_runners) if other.is_closed()]:
+            if (runner := _loop_runners.pop(closed, None)) is not None:
+                runner.close()
+        _loop_runners[loop] = TaskRunner()
+    return _loop_runners[loop]
+
+
+@final
+class Enqueuing:
+    """One call of ``enqueue`` or of its relatives. The constructor raises if the current code must not enqueue.
+
+    ``prepare`` takes the arguments of the task's function, and returns the id and the input of a run.
+    """
+
+    def __init__(
+        self, enqueuer: Enqueuer, definition: Definition, options: StartOptions | None, timeout: Duration,
+        prepare: Callable[..., tuple[str, Any]],
+    ) -> None:  # fmt: skip
+        self._context = context = current.get()
+        self._task = definition.name
+        if context is not None:
+            _check_context(context, self._task)
+        self._enqueuer, self._options, self._prepare = enqueuer, options, prepare
+        self._timeout: float | None = None
+        """None stands for the timeout of the client, which its URL may set."""
+        if not isinstance(timeout, DefaultTimeout):
+            self._timeout = min(to_seconds(timeout, "timeout", may_be_infinite=True), FOREVER_SECONDS - 1)
+        self._clock = outside_clock() if context is None else context.runtime.clock
+        self._method = definition.methods["start" if options is None else "start_with"]
+        self._headers = definition.extensions.outgoing_headers()
+        self._folder, self._suffix = folder_of(self._task), new_message_id().encode()
+        self._rows: list[tuple[bytes, bytes]] = []
+        self._size = self._stored = 0
+
+    def _add(self, arguments: Sequence[Any], named: dict[str, Any]) -> str:
+        """Add the row for one run, and return the id of that run."""
+        id, input = self._prepare(*arguments, **named)
+        now, method, options = self._clock.now(), self._method, self._options
+        data = method.encode_message(
+            (input,) if options is None else (input, msgspec.structs.replace(options, since=now)), {}
+        )
+        name = b"%b%014x%08x%b" % (self._folder, int(now * 1e6), next(self._enqueuer.numbers) % 2**32, self._suffix)
+        row = IncomingRow(VERSION, id, options is not None, data, self._headers, method.signature)
+        self._rows.append((name, _encode(row)))
+        self._size += len(data)
+        return id
+
+    def _store(self) -> None:
+        if self._context is not None and (barrier := self._context.barrier) is not None:
+            if asyncio._get_running_loop() is not None:
+                raise ConfigError(f"{self._task}.enqueue() cannot wait for this key's commits here: await aenqueue()")
+            wait(resolve(barrier()))
+        self._enqueuer.store(self._rows, self._timeout)
+
+    async def _astore(self) -> None:
+        # With pipeline=True, the arguments may follow from state that is not durable yet.
+        if self._context is not None and self._context.barrier is not None:
+            await self._context.barrier()
+        await self._enqueuer.astore(self._rows, self._timeout)
+
+    # One task
+
+    def store_one(self, arguments: Sequence[Any], named: dict[str, Any]) -> str:
+        """Store one task, and return its id."""
+        id = self._add(arguments, named)
+        try:
+            self._store()
+        except Indeterminate as error:
+            self._name_run(error, id)
+            raise
+        return id
+
+    async def astore_one(self, arguments: Sequence[Any], named: dict[str, Any]) -> str:
+        """Do the same as :meth:`store_one` in an event loop."""
+        id = self._add(arguments, named)
+        try:
+            await self._astore()
+        except Indeterminate as error:
+            self._name_run(error, id)
+            raise
+        return id
+
+    def _name_run(self, error: Indeterminate, id: str) -> None:
+        error.id = id
+        error.args = (f"{self._task} {id!r} may or may not be stored: {error}; enqueue it again with at(error.id)",)
+
+    # Many tasks
+
+    def store_many(self, items: Iterable[Sequence[Any]]) -> int:
+        """Store a task for each tuple of arguments, and return their number."""
+        with self._counting_stored():
+            for item in self._iterate(items):
+                if self._add_item(item):
+                    self._store()
+                    self._begin_batch()
+            if self._rows:
+                self._store()
+        return self._stored + len(self._rows)
+
+    async def astore_many(self, items: Iterable[Sequence[Any]] | AsyncIterable[Sequence[Any]]) -> int:
+        """Do the same as :meth:`store_many` in an event loop."""
+        with self._counting_stored():
+            async for item in items if isinstance(items, AsyncIterable) else _as_async(self._iterate(items)):
+                if self._add_item(item):
+                    await self._astore()
+                    self._begin_batch()
+            if self._rows:
+                await self._astore()
+        return self._stored + len(self._rows)
+
+    def _iterate(self, items: Iterable[Sequence[Any]]) -> Iterator[Sequence[Any]]:
+        if not (isinstance(items, Iterable) or hasattr(items, "__getitem__")):
+            raise InvalidArgument(
+                f"{self._task}.enqueue_many(): cannot iterate over {type(items).__name__}: pass tuples of arguments, "
+                "or await aenqueue_many() for an async iterable"
+            )
+        return iter(items)
+
+    def _add_item(self, item: Sequence[Any]) -> bool:
+        """Add the row for a tuple of arguments, and return whether the batch is full."""
+        if not isinstance(item, (tuple, list)):
+            raise InvalidArgument(
+                f"{self._task}.enqueue_many(): an item is of type {type(item).__name__}: expected a tuple of "
+                "arguments, as in `((order,) for order in orders)`"
+            )
+        self._add(item, {})
+        return len(self._rows) == BATCH_ROWS or self._size >= BATCH_BYTES
+
+    def _begin_batch(self) -> None:
+        self._stored, self._rows, self._size = self._stored + len(self._rows), [], 0
+
+    @contextlib.contextmanager
+    def _counting_stored(self) -> Iterator[None]:
+        """Let an error say how many tasks are stored. That includes the errors of the caller's iterable."""
+        try:
+            yield
+        except BaseException as error:
+            is_ours = isinstance(error, QuorateError)
+            count = self._stored + ((error.stored or 0) if isinstance(error, QuorateError) else 0)
+            may_have_more = isinstance(error, Indeterminate) or not isinstance(error, Exception)
+            note = f"the first {count:,} tasks are stored, and {'some more may be' if may_have_more else 'no others'}"
+            with contextlib.suppress(AttributeError):  # the class of the caller's error may forbid new attributes
+                error.stored = count  # type: ignore[attr-defined]
+                if is_ours:
+                    error.args = (f"{error} (enqueue_many: {note})",)
+                else:
+                    error.__notes__ = [*getattr(error, "__notes__", ()), f"enqueue_many: {note}"]  # type: ignore[attr-defined]
+            raise
+
+
+async def _as_async(items: Iterable[Sequence[Any]]) -> AsyncIterator[Sequence[Any]]:
+    for item in items:
+        yield item
+
+
+def _check_context(context: Any, task: str) -> None:
+    """Raise if the current code may be replayed or rolled back, which would not undo its rows."""
+    if isinstance(context, RunContext):
+        reason, advice = "a replay of run() would store it again", f"`await {task}.start(...)`"
+    elif context.call_id is not None:
+        reason, advice = "it would not be part of this idempotent call's commit", f"`self.send({task}.start, ...)`"
+    elif isinstance(context, StepContext) and context.transaction is not None:
+        reason, advice = "it would not be part of this transaction", f"`DATABASE.send(connection, {task}.start, ...)`"
+    elif (refusal := read_only_refusal(context)) is not None:
+        raise refusal
+    else:
+        return
+    raise ConfigError(f"cannot enqueue {task} here, because {reason}: write {advice}")

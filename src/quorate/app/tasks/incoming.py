@@ -1,0 +1,122 @@
+"""The rows that ``enqueue`` stores in the coordination service, and their write. ``relay.py`` turns them into runs.
+
+::
+
+    incoming/<task>/<time><number><random>      an IncomingRow; the time is in microseconds, and all parts are in hex
+
+A write has the condition that the row ``live/incoming`` exists. The first write of an app creates that row, after it
+has checked the app's format. Workers watch it, and host the relay only from then on. So an app that never enqueues pays
+nothing, and a process that does has nothing to remember or to watch.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator, Sequence
+from typing import Final, TypeAlias
+
+import msgspec
+
+from quorate.api import op
+from quorate.api.core import Core
+from quorate.app.core._core import run_value_max
+from quorate.app.delivery.relay import OVERHEAD_BYTES_MAX
+from quorate.app.placement.table import COMPONENTS, HAS_INCOMING, QUEUES_FORMAT, SECRET, WORKERS, Table
+from quorate.client.flow import Flow
+from quorate.errors import LimitExceeded, QuorateError, Unsupported
+from quorate.store import commands
+
+__all__ = ["INCOMING", "VERSION", "IncomingRow", "Rows", "folder_of", "store_rows", "task_of", "time_of"]
+
+INCOMING: Final = b"incoming/"
+VERSION: Final = 1
+
+Rows: TypeAlias = Sequence[tuple[bytes, bytes]]
+"""The names and the values of some rows of one task."""
+
+_HAS_INCOMING: Final = op.exists(HAS_INCOMING)
+
+
+class IncomingRow(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """The start of a task. It names no method, so that a row can do nothing else.
+
+    ``arguments`` are those of the run's ``start_with`` if the row ``has_options``, and else those of ``start``.
+    """
+
+    version: int
+    id: str
+    has_options: bool
+    arguments: bytes
+    headers: dict[str, str] | None
+    signature: bytes
+
+
+def folder_of(task: str) -> bytes:
+    """Return the common prefix of a task's rows."""
+    return b"%b%b/" % (INCOMING, task.encode())
+
+
+def task_of(name: bytes) -> str:
+    """Return the task of a row."""
+    return name[len(INCOMING) :].partition(b"/")[0].decode(errors="replace")
+
+
+def time_of(name: bytes) -> float | None:
+    """Return when a row was written, in seconds since 1970, or None if its name does not say so."""
+    try:
+        return int(name.rpartition(b"/")[2][:14], 16) / 1e6
+    except ValueError:
+        return None
+
+
+def store_rows(core: Core, rows: Rows, timeout: float | None) -> Flow[None]:
+    """Store rows in order, in the app's namespace. An error's ``stored`` says how many of the first certainly are."""
+    count, condition = 0, [_HAS_INCOMING.encoded(core.prefix)]
+    try:
+        for puts in _transactions(core, rows):
+            while not (yield from core.transact(condition, puts, [], timeout)).succeeded:
+                yield from _allow_incoming_rows(core, task_of(rows[0][0]), timeout)
+            count += len(puts)
+    except QuorateError as error:
+        error.stored = count
+        raise
+
+
+def _transactions(core: Core, rows: Rows) -> Iterator[list[bytes]]:
+    """Yield the encoded puts of each transaction. Raises LimitExceeded for a row from which no run could be made."""
+    service = core.backend.capabilities
+    value_max = run_value_max(service) - OVERHEAD_BYTES_MAX
+    puts: list[bytes] = []
+    size = 0
+    for name, value in rows:
+        if len(value) > value_max:
+            raise LimitExceeded(
+                f"{task_of(name)}.enqueue(): arguments of {len(value):,} bytes are too long: at most {value_max:,} "
+                "bytes fit; store the data elsewhere and pass a reference to it"
+            )
+        if puts and (len(puts) == service.transaction_operations - 1 or size + len(value) > service.value_max // 4):
+            yield puts
+            puts, size = [], 0
+        puts.append(commands.do_put(core.prefix + name, value))
+        size += len(value)
+    if puts:
+        yield puts
+
+
+def _allow_incoming_rows(core: Core, task: str, timeout: float | None) -> Flow[None]:
+    """Create the row ``live/incoming``. Raises Unsupported if the app has no queues yet, or cannot have them."""
+    table, app = Table(), core.prefix.decode(errors="replace").split("/")[-2]
+    for prefix in (COMPONENTS, WORKERS):
+        for row in (yield from core.range("", "", prefix, 1, "linearizable", timeout)):
+            table.put(row.key, row.value, row.create_revision, row.mod_revision, row.session)
+    if table.declarations and table.format < QUEUES_FORMAT:
+        raise Unsupported(
+            f"{task}.enqueue() needs an app that is finalized for Quorate 0.6: upgrade all workers, and run "
+            f"`quorate app finalize {app}`"
+        )
+    if any(name == task and offer.task is None for name, offer in table.offers()):
+        raise Unsupported(f"{task}.enqueue() needs a store with indexes: give it the methods of q.IndexStore")
+    # Commands recognize an app by its secret, which does not exist if no worker has ever run.
+    secret = op.put(SECRET, os.urandom(32)).part(core.prefix)
+    yield from core.transact([op.missing(SECRET).encoded(core.prefix)], [secret], [], timeout)
+    yield from core.write(op.put(HAS_INCOMING, b""), timeout)

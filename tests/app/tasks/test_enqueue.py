@@ -1,0 +1,441 @@
+"""``enqueue`` and its relay, with real workers in this process. test_enqueuing_processes.py has other processes."""
+
+import asyncio
+import contextlib
+import threading
+import tracemalloc
+
+import msgspec
+import pytest
+
+import quorate
+import quorate.aio
+import quorate.app as q
+from app.support.event_loop import in_event_loop
+from app.support.fault_rig import PATIENCE, until
+from app.tasks.test_queues import Shop
+from quorate import ConfigError, Indeterminate, InvalidArgument, LimitExceeded, NoQuorum, RequestTimeout, Unsupported
+from quorate.api.core import Core
+from quorate.app.admin.connection import open_admin
+from quorate.app.admin.status import read_health
+from quorate.app.placement.formats import FormatGuard
+from quorate.app.tasks import enqueuing, relay
+from quorate.app.tasks.incoming import INCOMING, IncomingRow
+from quorate.testing import run_app
+
+
+async def count_rows(client):
+    return await client.count(prefix=b".quorate/app/shop/" + INCOMING)
+
+
+async def set_aside(running):
+    """Return the messages that the relay has set aside."""
+    rows = await running.store.entries(relay.RELAY, "failed", None, None, 100)
+    return [msgspec.msgpack.decode(row.value) for row in rows]
+
+
+def names(count):
+    return [f"t{number:03}" for number in range(count)]
+
+
+@pytest.fixture
+def environment_url(url, monkeypatch):
+    """QUORATE_URL names a new namespace. The connection that ``enqueue`` opens to it is closed after the test."""
+    monkeypatch.setenv("QUORATE_URL", url)
+    yield url
+    if (client := enqueuing._clients.pop(url, None)) is not None:
+        client.close()
+
+
+def test_tasks_are_stored_before_any_worker_has_run_and_begin_in_order(environment_url):
+    shop = Shop()
+    ids = [shop.work.enqueue("first"), asyncio.run(shop.work.aenqueue(name="second"))]
+    assert shop.work.at("own id").enqueue("third") == "own id"
+    assert shop.work.enqueue_many((name,) for name in names(300)) == 300
+    asyncio.run(shop.work.at(after=3600).aenqueue("in an hour"))
+
+    async def work():
+        async with shop.app.run() as running:
+            assert await shop.work.at(ids[1]).result(missing="wait", timeout=PATIENCE) == "second"
+            await until(lambda: len(shop.begun), 303)
+            await until(lambda: running.client.count(prefix=INCOMING), 0)
+            await until(lambda: delayed_count(shop), 1)
+
+    asyncio.run(work())
+    assert shop.begun == ["first", "second", "third", *names(300)]
+    assert len(enqueuing._loop_runners) == 1, "the runners of closed loops are freed"
+
+
+async def delayed_count(shop):
+    return (await shop.queue.status()).delayed
+
+
+@pytest.mark.portable
+@in_event_loop
+async def test_running_workers_add_the_relay_at_the_first_enqueue():
+    shop = Shop()
+    async with run_app(shop.app, workers=2) as rig:
+        assert relay.RELAY not in rig.running.watcher.table.declarations
+        await shop.work.aenqueue("loop")
+        await asyncio.to_thread(shop.work.enqueue, "thread")
+        shop.work.enqueue("blocking the loop")
+
+        async def produce():
+            yield ("async item",)
+
+        assert await shop.work.aenqueue_many(produce()) == await shop.work.aenqueue_many([["list item"]]) == 1
+        await rig.settle()
+        assert sorted(shop.begun) == ["async item", "blocking the loop", "list item", "loop", "thread"]
+        assert await count_rows(rig.client) == 0
+
+
+@in_event_loop
+async def test_idle_relay_is_woken_by_a_new_row_and_reads_nothing_until_then(monkeypatch):
+    shop, reads, read_page = Shop(), [], relay.IncomingRelay._read_page
+    monkeypatch.setattr(relay.IncomingRelay, "_read_page", lambda self: reads.append(1) or read_page(self))
+    async with run_app(shop.app) as rig:
+        await shop.work.aenqueue("a")
+        await rig.settle()
+        assert await rig.running.incoming.relays[relay.RELAY]._relay_one_round() == (float("inf"), True)
+        await shop.work.aenqueue("b")
+        await until(lambda: shop.begun, ["a", "b"])
+
+
+@in_event_loop
+async def test_options_count_from_the_enqueue():
+    shop = Shop()
+    async with run_app(shop.app, workers=1) as rig:
+        await rig.kill(rig.workers[0])
+        await shop.work.at("late", after=100).aenqueue("late")
+        await shop.work.at("expired", deadline=30, after=50).aenqueue("expired")
+        await shop.work.at(group="acme", priority=3).aenqueue_many([("a",), ("b",)])
+        await rig.clock.advance(60)
+        await rig.start_worker()
+        await rig.clock.advance(39)
+        assert (await shop.work.at("expired").status()).status == "canceled"
+        completed = [(run.group, run.priority) async for run in shop.app.runs(shop.work, status="completed")]
+        assert completed == 2 * [("acme", 3)]
+        await rig.clock.advance(1)
+        assert shop.begun == ["a", "b", "late"]
+
+
+@in_event_loop
+async def test_taken_id_starts_nothing_and_other_arguments_are_set_aside():
+    shop = Shop()
+    async with run_app(shop.app) as rig:
+        for name in ("a", "a", "other"):
+            await shop.work.at("id").aenqueue(name)
+        await rig.settle()
+        [message] = await set_aside(rig.running)
+        assert (shop.begun, "was started with another input" in str(message)) == (["a"], True)
+
+
+@pytest.mark.parametrize("moment", ["before its commit", "after its commit", "after its deletion"])
+@in_event_loop
+async def test_task_without_retention_is_started_once_through_a_crash_of_the_relay(moment, monkeypatch):
+    shop, hanging, commit = Shop(retention=0), [], relay.IncomingRelay._commit
+    read_page = relay.IncomingRelay._read_page
+
+    async def hang_once(at):
+        if at == moment and not hanging:
+            hanging.append(at)
+            await asyncio.Future()
+
+    async def commit_and_hang(self, *arguments):
+        await hang_once("before its commit")
+        await commit(self, *arguments)
+        await hang_once("after its commit")
+
+    async def read_and_hang(self):
+        if self._deleted_names:
+            await hang_once("after its deletion")
+        return await read_page(self)
+
+    monkeypatch.setattr(relay.IncomingRelay, "_commit", commit_and_hang)
+    monkeypatch.setattr(relay.IncomingRelay, "_read_page", read_and_hang)
+    async with run_app(shop.app, workers=2) as rig:
+        await shop.work.at("a").aenqueue("a")
+        await until(lambda: hanging, [moment])
+        if moment != "before its commit":  # the run has come and gone, so nothing but the relay knows of it
+            await until(lambda: is_erased(shop.work.at("a"), shop))
+        await rig.kill(next(worker for worker in rig.workers if worker.incoming.relays))
+        await rig.settle()
+        assert (shop.begun, await count_rows(rig.client)) == (["a"], 0)
+
+
+async def is_erased(run, shop):
+    if shop.begun:
+        try:
+            await run.status()
+        except q.NoSuchRun:
+            return True
+    return False
+
+
+@in_event_loop
+async def test_tasks_take_turns_and_an_unknown_one_holds_up_only_its_own_rows(monkeypatch):
+    monkeypatch.setattr(relay, "PAGE_ROWS", 16)
+    shop, newer, order = Shop(), Shop(), []
+    added = newer.app.task(queue=newer.queue, name="added")(newer.work.function)
+    message_of = relay.IncomingRelay._message_of
+    monkeypatch.setattr(
+        relay.IncomingRelay, "_message_of", lambda *both: order.append(both[1].key) or message_of(*both)
+    )
+    async with quorate.aio.local() as client:
+        async with newer.app.connect(client):
+            for task, count in (added, 40), (newer.other, 100), (newer.work, 1):
+                await task.aenqueue_many((name,) for name in names(count))
+        async with shop.app.run(client) as running, open_admin(client, "shop") as admin:
+            await until(lambda: len(shop.begun), 101)
+            assert list(running.incoming.relays[relay.RELAY]._obstacles) == ["added"]
+            assert [key.split(b"/")[1] for key in order].index(b"work") <= 16
+            await until(lambda: count_rows(client), 40)
+            await until(lambda: reports(admin, f"{relay.RELAY} has 40 waiting messages"))
+        async with newer.app.run(client):
+            await until(lambda: newer.begun, names(40))
+
+
+async def reports(admin, text):
+    return text in str(await read_health(admin, 0.0))
+
+
+@in_event_loop
+async def test_relay_keeps_a_bounded_number_of_starts_under_way(monkeypatch):
+    monkeypatch.setattr(relay, "PAGE_ROWS", 4)
+    monkeypatch.setattr(relay, "FIRST_PAGE_ROWS", 4)
+    monkeypatch.setattr(relay, "TASK_MESSAGES_MAX", 8)
+    shop, may_start = Shop(), asyncio.Event()
+
+    @shop.app.middleware
+    async def hold_starts(call, proceed):
+        if call.component == "other":
+            await may_start.wait()
+        return await proceed()
+
+    async with run_app(shop.app) as rig:
+        await shop.other.aenqueue_many((name,) for name in names(30))
+        await shop.work.aenqueue("free")
+        await until(lambda: shop.begun, ["free"])
+        await until(lambda: count_rows(rig.client), 22)
+        may_start.set()
+        await rig.settle()
+        assert sorted(shop.begun) == ["free", *names(30)]
+
+
+@in_event_loop
+async def test_row_can_only_start_a_declared_task():
+    shop, calls = Shop(), []
+
+    @shop.app.sharded(slots=1)
+    class Account(q.Component[str]):
+        @q.call(idempotent=True)
+        async def start(self, text: str) -> None:
+            calls.append(text)
+
+    def row(id="a", version=1):
+        return msgspec.msgpack.encode(IncomingRow(version, id, False, msgspec.msgpack.encode(["x"]), None, b""))
+
+    rows = {"Account/1": row(), "os.system/1": row(), "no slash": b"", "work/1": b"\xc1", "work/2": row(id="")}
+    rows |= {"work/3": row(version=2), "work/4": row()}
+    async with run_app(shop.app) as rig:
+        await rig.running.client.put_many({INCOMING + name.encode(): value for name, value in rows.items()})
+        await shop.work.aenqueue("good")
+        await rig.settle()
+        assert (calls, shop.begun, await count_rows(rig.client)) == ([], ["good"], 3)
+        assert len(await set_aside(rig.running)) == 4
+
+
+@in_event_loop
+async def test_retry_of_a_task_enqueues_nothing_twice():
+    shop, ids = Shop(), []
+
+    @shop.app.task(retry=q.Retry(attempts=2))
+    def parent() -> None:
+        ids.append((shop.work.enqueue("a"), shop.work.enqueue("a"), shop.work.at(priority=1).enqueue("b")))
+        shop.work.enqueue_many([("c",), ("c",)])
+        if q.attempt() == 1:
+            raise OSError("try again")
+
+    async with run_app(shop.app) as rig:
+        await parent.aenqueue()
+        await rig.clock.advance(10)
+        assert (sorted(shop.begun), ids[0], await set_aside(rig.running)) == (["a", "a", "b", "c", "c"], ids[1], [])
+
+
+@in_event_loop
+async def test_headers_travel_with_the_row():
+    app = q.App("shop")
+
+    @app.task
+    async def whose() -> str:
+        with q.headers() as headers:
+            return headers["tenant"]
+
+    async with run_app(app):
+        with q.headers(tenant="acme"):
+            id = whose.enqueue()
+        assert await whose.at(id).result(missing="wait", timeout=PATIENCE) == "acme"
+
+
+@in_event_loop
+async def test_code_that_is_replayed_or_committed_as_a_whole_is_told_what_to_write():
+    shop, errors = Shop(), {}
+
+    def enqueue(where):
+        try:
+            shop.work.enqueue(where)
+        except ConfigError as error:
+            errors[where] = str(error).partition("write ")[2]
+
+    @shop.app.workflow(slots=1)
+    class Flow(q.Workflow[None, None]):
+        async def run(self, input: None) -> None:
+            enqueue("run")
+
+    @shop.app.sharded(slots=1)
+    class Cart(q.Component[str]):
+        @q.call(idempotent=True)
+        async def add(self) -> None:
+            enqueue("idempotent")
+
+        @q.call
+        async def look(self) -> None:
+            enqueue("plain call")
+
+    async with run_app(shop.app) as rig:
+        await Flow.at("f").execute(None)
+        await Cart.at("c").add()
+        await Cart.at("c").look()
+        await rig.settle()
+    assert errors == {"run": "`await work.start(...)`", "idempotent": "`self.send(work.start, ...)`"}
+    assert shop.begun == ["plain call"]
+
+
+BAD_INPUT = {
+    "name: Expected `str`, got `int`": (InvalidArgument, lambda task: task.enqueue(5)),
+    "the argument 'name' is missing": (InvalidArgument, lambda task: task.enqueue()),
+    "unexpected argument 'nmae'": (InvalidArgument, lambda task: task.enqueue("a", nmae="b")),
+    "cannot be encoded": (InvalidArgument, lambda task: task.enqueue(threading.Lock())),
+    "store the data elsewhere": (LimitExceeded, lambda task: task.enqueue("x" * 1_000_000)),
+    "pass a reference": (LimitExceeded, lambda task: task.enqueue("x" * 2_000_000)),
+    "invalid id of 0 bytes": (InvalidArgument, lambda task: task.at("").enqueue("a")),
+    "invalid timeout": (InvalidArgument, lambda task: task.at(timeout="5").enqueue("a")),
+    "invalid after": (InvalidArgument, lambda task: task.at(after="soon").enqueue("a")),
+    "expected a tuple of arguments": (InvalidArgument, lambda task: task.enqueue_many(["ab"])),
+    "cannot iterate over int": (InvalidArgument, lambda task: task.enqueue_many(5)),
+    "the first 0 tasks are stored, and no others": (InvalidArgument, lambda task: task.enqueue_many([("a",), (5,)])),
+    "under the one id": (InvalidArgument, lambda task: task.at("id").enqueue_many([("a",)])),
+}
+
+
+@pytest.mark.parametrize("text", BAD_INPUT)
+def test_bad_input_is_refused_and_nothing_is_stored(text, environment_url):
+    error, enqueue = BAD_INPUT[text]
+    with pytest.raises(error, match=text):
+        enqueue(Shop().work)
+    with quorate.connect() as client:
+        assert client.count() == 0
+
+
+def test_handle_refuses_a_second_task_under_its_id(environment_url):
+    handle = Shop().work.at(after=60)
+    assert handle.enqueue("a") == handle.enqueue("a") == handle.id
+    with pytest.raises(InvalidArgument, match=r"call at\(\) once for each task"):
+        handle.enqueue("b")
+    with pytest.raises(ConfigError, match="is not running in this process"):
+        handle.start("a")
+
+
+@pytest.mark.parametrize("value", [None, " "])
+def test_enqueue_without_a_url_names_the_variable(value, monkeypatch):
+    monkeypatch.delenv("QUORATE_URL", raising=False)
+    if value is not None:
+        monkeypatch.setenv("QUORATE_URL", value)
+    with pytest.raises(ConfigError, match="without a URL: set QUORATE_URL"):
+        Shop().work.enqueue("a")
+
+
+@in_event_loop
+async def test_app_of_an_earlier_release_has_to_be_finalized_first(without_queues):
+    shop = Shop(concurrency=None)
+    async with run_app(shop.app) as rig:
+        with pytest.raises(Unsupported, match="run `quorate app finalize shop`"):
+            await shop.work.aenqueue("early")
+        await FormatGuard("shop", rig.running.client, rig.running.watcher).finalize()
+        await shop.work.aenqueue("late")
+        await rig.settle()
+    assert shop.begun == ["late"]
+
+
+@in_event_loop
+async def test_full_store_refuses_and_the_error_says_how_many_are_stored():
+    shop = Shop()
+    async with quorate.aio.local() as client, shop.app.connect(client):
+        await client.set_limits(keys=1500)
+        with pytest.raises(LimitExceeded, match="tasks are stored, and no others") as refusal:
+            await shop.work.aenqueue_many((name,) for name in names(3000))
+        assert 1000 < refusal.value.stored == await count_rows(client)
+
+
+@pytest.mark.parametrize("failure", [RequestTimeout, NoQuorum])
+@in_event_loop
+async def test_unknown_outcome_has_the_id_with_which_to_repeat_it(failure, monkeypatch):
+    shop, transact = Shop(), Core.transact
+
+    def fail(core, conditions, puts, *others):
+        if failure is RequestTimeout:
+            yield from transact(core, conditions, puts, *others)
+        raise failure("no answer")
+
+    async with run_app(shop.app) as rig:
+        await shop.work.aenqueue("first")
+        await rig.settle()
+        with monkeypatch.context() as patch, pytest.raises(failure) as raised:  # noqa: PT012
+            patch.setattr(Core, "transact", fail)
+            shop.work.enqueue("second")
+        if isinstance(error := raised.value, Indeterminate):
+            assert error.id in str(error)
+            shop.work.at(error.id).enqueue("second")
+        await rig.settle()
+    assert shop.begun == ["first", "second"][: 2 if failure is RequestTimeout else 1]
+
+
+@in_event_loop
+async def test_error_of_the_iterable_keeps_its_class_and_says_how_many_are_stored(monkeypatch):
+    monkeypatch.setattr(enqueuing, "BATCH_ROWS", 4)
+    shop = Shop()
+
+    def produce():
+        yield from ((name,) for name in names(10))
+        raise KeyError("the query has failed")
+
+    async with quorate.aio.local() as client, shop.app.connect(client):
+        with pytest.raises(KeyError) as raised:
+            shop.work.enqueue_many(produce())
+        assert (raised.value.stored, await count_rows(client)) == (8, 8)
+        assert raised.value.__notes__ == ["enqueue_many: the first 8 tasks are stored, and no others"]
+
+
+def test_memory_of_enqueue_many_does_not_grow_with_the_number_of_tasks(environment_url, monkeypatch):
+    monkeypatch.setattr(enqueuing, "BATCH_ROWS", 50)
+    shop, peaks = Shop(), []
+    shop.work.enqueue("connect")
+    with contextlib.ExitStack() as stack:
+        tracemalloc.start()
+        stack.callback(tracemalloc.stop)
+        for count in (200, 2000):
+            tracemalloc.reset_peak()
+            assert shop.work.enqueue_many(("x" * 500,) for _ in range(count)) == count
+            peaks.append(tracemalloc.get_traced_memory()[1])
+    assert peaks[1] < 2 * peaks[0]
+
+
+def test_one_enqueue_is_one_request(environment_url, monkeypatch):
+    shop = Shop()
+    shop.work.enqueue("the first also creates the app")
+    backend, requests = enqueuing._clients[environment_url]._core.backend, []
+    for name in ("write", "get", "range", "events", "status"):
+        original = getattr(type(backend), name)
+        monkeypatch.setattr(type(backend), name, lambda *a, name=name, call=original: requests.append(name) or call(*a))
+    shop.work.at(priority=1).enqueue("a")
+    assert requests == ["write"]
