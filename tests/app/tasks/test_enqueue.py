@@ -14,7 +14,16 @@ import quorate.app as q
 from app.support.event_loop import in_event_loop
 from app.support.fault_rig import PATIENCE, until
 from app.tasks.test_queues import Shop
-from quorate import ConfigError, Indeterminate, InvalidArgument, LimitExceeded, NoQuorum, RequestTimeout, Unsupported
+from quorate import (
+    ConfigError,
+    Indeterminate,
+    InvalidArgument,
+    LimitExceeded,
+    NoQuorum,
+    RequestTimeout,
+    Unreachable,
+    Unsupported,
+)
 from quorate.api.core import Core
 from quorate.app.admin.connection import open_admin
 from quorate.app.admin.status import read_health
@@ -55,19 +64,24 @@ def test_tasks_are_stored_before_any_worker_has_run_and_begin_in_order(environme
     asyncio.run(shop.work.at(after=3600).aenqueue("in an hour"))
 
     async def work():
-        async with shop.app.run() as running:
+        async with shop.app.connect():
+            await shop.queue.pause()  # otherwise the tasks whose starts arrive first would begin at once
+        async with shop.app.run(), shop.app.run() as running:
+            await until(lambda: count_stages(shop), (303, 1))
+            await running.__aexit__()
+            await shop.queue.resume()
             assert await shop.work.at(ids[1]).result(missing="wait", timeout=PATIENCE) == "second"
             await until(lambda: len(shop.begun), 303)
-            await until(lambda: running.client.count(prefix=INCOMING), 0)
-            await until(lambda: delayed_count(shop), 1)
 
     asyncio.run(work())
     assert shop.begun == ["first", "second", "third", *names(300)]
     assert len(enqueuing._loop_runners) == 1, "the runners of closed loops are freed"
 
 
-async def delayed_count(shop):
-    return (await shop.queue.status()).delayed
+async def count_stages(shop):
+    with contextlib.suppress(Unreachable):  # the indexes are being built
+        status = await shop.queue.status()
+        return status.waiting, status.delayed
 
 
 @pytest.mark.portable
@@ -190,13 +204,14 @@ async def test_tasks_take_turns_and_an_unknown_one_holds_up_only_its_own_rows(mo
             assert list(running.incoming.relays[relay.RELAY]._obstacles) == ["added"]
             assert [key.split(b"/")[1] for key in order].index(b"work") <= 16
             await until(lambda: count_rows(client), 40)
-            await until(lambda: reports(admin, f"{relay.RELAY} has 40 waiting messages"))
+            await until(lambda: read_backlog(admin), [(relay.RELAY, 40, True)])
         async with newer.app.run(client):
             await until(lambda: newer.begun, names(40))
 
 
-async def reports(admin, text):
-    return text in str(await read_health(admin, 0.0))
+async def read_backlog(admin):
+    piles = (await read_health(admin, 60.0))["backlog"] or ()
+    return [(pile["component"], pile["count"], pile["age"] > 0) for pile in piles]
 
 
 @in_event_loop
@@ -233,7 +248,7 @@ async def test_row_can_only_start_a_declared_task():
             calls.append(text)
 
     def row(id="a", version=1):
-        return msgspec.msgpack.encode(IncomingRow(version, id, False, msgspec.msgpack.encode(["x"]), None, b""))
+        return msgspec.msgpack.encode(IncomingRow(version, id, msgspec.msgpack.encode(["x"]), None, b""))
 
     rows = {"Account/1": row(), "os.system/1": row(), "no slash": b"", "work/1": b"\xc1", "work/2": row(id="")}
     rows |= {"work/3": row(version=2), "work/4": row()}

@@ -21,7 +21,7 @@ from quorate.api.core import Core
 from quorate.app.core._core import StepContext, new_message_id
 from quorate.app.core.durations import FOREVER_SECONDS, DefaultTimeout, Duration, to_seconds
 from quorate.app.model.clock import outside_clock
-from quorate.app.model.context import current, read_only_refusal
+from quorate.app.model.context import Runtime, current, read_only_refusal
 from quorate.app.model.definition import Definition
 from quorate.app.model.functions import resolve, wait
 from quorate.app.tasks.incoming import VERSION, IncomingRow, Rows, folder_of, store_rows
@@ -56,6 +56,7 @@ class AppConnection(Protocol):
     """The attributes of :class:`Running` that an :class:`Enqueuer` uses."""
 
     client: aio.Client
+    runtime: Runtime
 
     @property
     def process(self) -> int: ...
@@ -98,11 +99,17 @@ class Enqueuer:
             await _runner_of(loop).run(store_rows(self._connect() if client is None else client._core, rows, timeout))
 
     def _find_client(self) -> aio.Client | None:
-        """Return the client of the newest running instance. It survives a fork, unless its node is in the parent."""
+        """Return the client of the newest running instance in this thread's event loop, or else of the newest of all.
+
+        A client survives a fork, unless its node runs in the parent.
+        """
+        loop, newest = asyncio._get_running_loop(), None
         for connection in self._connections[::-1]:
             if connection.process == os.getpid() or not isinstance(connection.client._core.backend, EmbeddedBackend):
-                return connection.client
-        return None
+                if connection.runtime.loop is loop:
+                    return connection.client
+                newest = newest or connection.client
+        return newest
 
     def _connect(self) -> Core:
         if not (url := os.environ.get(VARIABLE, "").strip()):
@@ -133,7 +140,7 @@ class Enqueuing:
     """
 
     def __init__(
-        self, enqueuer: Enqueuer, definition: Definition, options: StartOptions | None, timeout: Duration,
+        self, enqueuer: Enqueuer, definition: Definition, options: StartOptions, timeout: Duration,
         prepare: Callable[..., tuple[str, Any]],
     ) -> None:  # fmt: skip
         self._context = context = current.get()
@@ -146,7 +153,7 @@ class Enqueuing:
         if not isinstance(timeout, DefaultTimeout):
             self._timeout = min(to_seconds(timeout, "timeout", may_be_infinite=True), FOREVER_SECONDS - 1)
         self._clock = outside_clock() if context is None else context.runtime.clock
-        self._method = definition.methods["start" if options is None else "start_with"]
+        self._method = definition.methods["start_with"]
         self._headers = definition.extensions.outgoing_headers()
         self._folder, self._suffix = folder_of(self._task), new_message_id().encode()
         self._rows: list[tuple[bytes, bytes]] = []
@@ -155,12 +162,10 @@ class Enqueuing:
     def _add(self, arguments: Sequence[Any], named: dict[str, Any]) -> str:
         """Add the row for one run, and return the id of that run."""
         id, input = self._prepare(*arguments, **named)
-        now, method, options = self._clock.now(), self._method, self._options
-        data = method.encode_message(
-            (input,) if options is None else (input, msgspec.structs.replace(options, since=now)), {}
-        )
+        now, method = self._clock.now(), self._method
+        data = method.encode_message((input, msgspec.structs.replace(self._options, since=now)), {})
         name = b"%b%014x%08x%b" % (self._folder, int(now * 1e6), next(self._enqueuer.numbers) % 2**32, self._suffix)
-        row = IncomingRow(VERSION, id, options is not None, data, self._headers, method.signature)
+        row = IncomingRow(VERSION, id, data, self._headers, method.signature)
         self._rows.append((name, _encode(row)))
         self._size += len(data)
         return id

@@ -40,12 +40,11 @@ _HAS_INCOMING: Final = op.exists(HAS_INCOMING)
 class IncomingRow(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """The start of a task. It names no method, so that a row can do nothing else.
 
-    ``arguments`` are those of the run's ``start_with`` if the row ``has_options``, and else those of ``start``.
+    ``arguments`` are those of the run's ``start_with``: the input, and the options with the time of the row.
     """
 
     version: int
     id: str
-    has_options: bool
     arguments: bytes
     headers: dict[str, str] | None
     signature: bytes

@@ -148,7 +148,8 @@ class IncomingRelay(Relay):
             return Round(FULL_SECONDS if self._key.latest.unsent else BLOCKED_SECONDS, is_idle=True)
         if self._watch is None or self._watch.done():
             self._watch = self._activation.environment.tasks.start(self._wake_at_change(page.revision))
-        return Round(math.inf, is_idle=True)
+        # A later round corrects the count of the starts under way, in case it has missed a delivery.
+        return Round(BLOCKED_SECONDS if self._in_flight.totals.total() else math.inf, is_idle=True)
 
     async def _relay(self, state: object, rows: list[KeyValue], new_obstacles: dict[str, str]) -> None:
         served = {task_of(row.key) for row in rows}
@@ -194,10 +195,17 @@ class IncomingRelay(Relay):
                 raise ValueError(f"it has the version {start.version}, and an id of {len(start.id)} characters")
         except (ValueError, msgspec.DecodeError) as error:
             problem = first_line(f"the row cannot be decoded: {error}")
-            return StoredMessage(new_message_id(), task, b"?", "", "start", row.value, now, None, 1, problem)
-        method = "start_with" if start.has_options else "start"
+            return StoredMessage(new_message_id(), task, b"?", "", "start_with", row.value, now, None, 1, problem)
         return StoredMessage(
-            new_message_id(), task, key, "", method, start.arguments, now, start.headers, signature=start.signature
+            new_message_id(),
+            task,
+            key,
+            "",
+            "start_with",
+            start.arguments,
+            now,
+            start.headers,
+            signature=start.signature,
         )
 
     async def _wake_at_change(self, revision: int) -> None:

@@ -62,6 +62,7 @@ R = TypeVar("R")
 T = TypeVar("T")
 
 _NO_WORKER_ADVICE: Final = "To store a task while no worker runs, use enqueue(), or send it through app.database()"
+_NO_OPTIONS: Final = start_options()
 _DETACHED_CALLER: Final = DetachedCaller()
 _STEP_SIGNATURE: Final = inspect.signature(lambda self: None)
 _TRANSACTION_SIGNATURE: Final = inspect.signature(lambda self, connection: None)
@@ -261,7 +262,7 @@ class Task(Generic[P, R]):
         self, prepare: Callable[..., tuple[str, Any]], options: dict[str, Any] | None = None,
         timeout: Duration = CALL_TIMEOUT,
     ) -> Enqueuing:  # fmt: skip
-        checked = start_options(**options) if options else None
+        checked = start_options(**options) if options else _NO_OPTIONS
         return Enqueuing(self._enqueuer, self.workflow.__quorate__, checked, timeout, prepare)
 
     def _prepare_new_run(self, /, *arguments: Any, **named: Any) -> tuple[str, Any]:

@@ -156,13 +156,17 @@ class StartOptions(msgspec.Struct, frozen=True, omit_defaults=True):
     deadline: float | None = None
     since: float | None = None
     """For a start that was first written to an outbox and sent later: the time of that write, in seconds since 1970.
-    ``after`` and ``deadline`` count from this time."""
+    ``after`` and ``deadline`` count from this time, and so does the position of a task in its queue."""
 
     def counted_from(self, now: float) -> StartOptions:
-        """Return these options with ``after`` and ``deadline`` reduced by the time between ``since`` and ``now``."""
+        """Return these options with ``after`` and ``deadline`` reduced by the time between ``since`` and ``now``.
+
+        If the delay has ended, ``since`` becomes the time of that end, and otherwise None.
+        """
         elapsed = 0.0 if self.since is None else max(now - self.since, 0.0)
         deadline = None if self.deadline is None else max(self.deadline - elapsed, 0.0)
-        return StartOptions(self.group, self.priority, max(self.after - elapsed, 0.0), deadline)
+        due = None if self.since is None or elapsed <= self.after else self.since + self.after
+        return StartOptions(self.group, self.priority, max(self.after - elapsed, 0.0), deadline, due)
 
     def with_parent_defaults(self, group: str, priority: int) -> StartOptions:
         """Return these options with the parent's group and priority as the defaults."""

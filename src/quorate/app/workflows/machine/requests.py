@@ -214,7 +214,7 @@ def _start_in_backlog(run: RunState, options: StartOptions) -> None:
     deadline = None if options.deadline is None else run.now + options.deadline
     begins = run.now + options.after if options.after or options.deadline == 0 else None
     run.change(group=options.group, priority=options.priority or 0, deadline=deadline, begins=begins)
-    enter_backlog(run, "waiting" if begins is None else "delayed", run.now + options.after)
+    enter_backlog(run, "waiting" if begins is None else "delayed", options.since or run.now + options.after)
 
 
 def _apply_options(run: RunState, options: StartOptions) -> None:
