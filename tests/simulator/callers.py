@@ -16,7 +16,7 @@ from quorate.app.admin.requests import Erase, Settle
 from quorate.app.admin.runs import control_runs
 from quorate.app.admin.state import address_of
 from quorate.errors import QuorateError
-from simulator import outbox, schedules
+from simulator import enqueuing, outbox, schedules
 from simulator.library import Declined, with_options
 from simulator.program import SHARED_ID, SHARED_INPUT
 
@@ -122,6 +122,10 @@ class Caller:
         await self._handle_of(run).start(
             self._make_input(run, input), group=group, priority=priority, after=after, deadline=deadline
         )
+
+    async def enqueue(self, run, count=None, group=None, priority=None, after=None, deadline=None):
+        options = {"group": group, "priority": priority, "after": after, "deadline": deadline}
+        await enqueuing.enqueue(self._stage, self._globals, self._request, run, count, options)
 
     async def execute(self, run, input=None, timeout=None, group=None, priority=None, after=None, deadline=None):
         if task := self._task_handle(run, group=group, priority=priority, after=after, deadline=deadline):

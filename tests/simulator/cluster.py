@@ -45,10 +45,12 @@ class Cluster:
         self.waiting_query_retries = []
         """For each query that waits for a change of the store, a function that tries again to answer it."""
         self.on_placement = lambda event: None
-        """Called with each change of a key under ``live/``. Workers watch no other keys.
+        """Called with each change of a key under ``live/``.
 
         These keys list the app's workers, and the planned and the actual owner of each slot.
         """
+        self.incoming_rows = {}
+        """The task of each row that ``enqueue`` has stored, by the name of the row."""
         self.clients = []
         self._on_rows = on_rows
         self._changes = self.store.watch(b"", b"", after=0)
@@ -74,7 +76,15 @@ class Cluster:
         events = self._changes.collect(1 << 20)
         if rows := [row for event in events if (row := _decode_row(event))]:
             self._on_rows(rows, *self.sender)
-        if placement_events := [event for event in events if b"/live/" in event.name]:
+        placement_events = [event for event in events if b"/live/" in event.name]
+        incoming_events = [event for event in events if b"/incoming/" in event.name]
+        for event in incoming_events:
+            task, _, name = event.name.partition(b"/incoming/")[2].decode().partition("/")
+            if event.kind is EventKind.PUT:
+                self.incoming_rows[name] = task
+            else:
+                del self.incoming_rows[name]
+        if placement_events or incoming_events:
             for event in placement_events:
                 self.on_placement(event)
             waiting_query_retries, self.waiting_query_retries = self.waiting_query_retries, []

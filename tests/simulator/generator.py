@@ -9,7 +9,7 @@
 The events are timed requests and faults. ``idioms.py`` adds both statements and events.
 """
 
-from simulator import outbox, queues, schedules, tasks
+from simulator import enqueuing, outbox, queues, schedules, tasks
 from simulator.features import FAULTS, LONG_SECONDS, Features
 from simulator.idioms import IDIOMS, Draft
 from simulator.plot import Plot
@@ -41,6 +41,9 @@ IDIOM_SHARE = 0.75
 
 
 def generate(seed):
+    if seed >= enqueuing.SEEDS.start:
+        number = seed - enqueuing.SEEDS.start
+        return enqueuing.add_to(generate(tasks.SEEDS.start + number if seed % 2 else queues.SEEDS.start + number + 1))
     if seed >= queues.SEEDS.start:
         return queues.draw_story(seed, _draw_settings(Features(seed, {"moves": 1})))
     story = _draw_story(seed)

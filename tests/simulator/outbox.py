@@ -41,6 +41,10 @@ class SentRow:
     at: float
     wall_time: float
     options: dict
+    is_enqueued: bool = False
+    """Whether the row is one of ``enqueue`` instead. A ``receiver`` like ``T/`` then stands for a new id of a task."""
+    is_in_doubt: bool = False
+    """Whether the sender does not know if the row is stored."""
 
 
 def declare(app):

@@ -9,10 +9,12 @@ import functools
 import json
 from pathlib import Path
 
-from simulator import outbox, queues, schedules, search, tasks
+from simulator import enqueuing, outbox, queues, schedules, search, tasks
 from simulator.generator import generate
 
-ALL_SEEDS = sorted({*search.DEFAULT_SEEDS, *schedules.SEEDS, *outbox.SEEDS, *tasks.SEEDS, *queues.SEEDS})
+ALL_SEEDS = sorted(
+    {*search.DEFAULT_SEEDS, *schedules.SEEDS, *outbox.SEEDS, *tasks.SEEDS, *queues.SEEDS, *enqueuing.SEEDS}
+)
 CATCHING_SEEDS = Path(__file__).with_name("catching_seeds.json")
 """For bugs of ``old_bugs.py``, a seed that catches each."""
 OPTIONS_WITH_KINDS = ("cue", "dialect", "fate", "how", "method", "on_exhausted", "store")

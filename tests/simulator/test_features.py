@@ -7,14 +7,25 @@ from pathlib import Path
 import quorate.app as q
 from quorate.app.model.index import BoundIndex
 from quorate.app.model.state import State, StateMap
-from simulator import callers, faults, outbox, schedules, search, tasks
+from simulator import callers, enqueuing, faults, outbox, schedules, search, tasks
 from simulator.generator import generate
 from simulator.program import Program
 
-FIXED_PROGRAM_FILES = ("accounts.py", "callers.py", "library.py", "outbox.py", "schedules.py", "stage.py", "witness.py")
+FIXED_PROGRAM_FILES = (
+    "accounts.py",
+    "callers.py",
+    "enqueuing.py",
+    "library.py",
+    "outbox.py",
+    "schedules.py",
+    "stage.py",
+    "witness.py",
+)
 """The files with handwritten code that uses the API in a simulation, in addition to the generated programs."""
 NOT_GENERATED = {
-    "needs a thread": "wait App.connect_sync App.thread_middleware step(keep_late)",
+    "needs a thread": (
+        "wait App.connect_sync App.thread_middleware step(keep_late) Task.enqueue_many TaskHandle.enqueue_many"
+    ),
     "needs a child process": "App.task(grace) App.run(processes) App.run(child_tasks)",
     "needs a real socket, a signal or TLS": (
         "App(encrypt) App.replace_certificate App.run(advertise) Running.wait_for_signal"
@@ -111,7 +122,10 @@ def test_each_feature_is_generated_or_has_a_reason():
 
 def test_each_request_and_each_fault_is_generated():
     actions = {name for cls in (callers.Caller, faults.Faults) for name in vars(cls) if not name.startswith("_")}
-    stories = [generate(seed) for seed in (*search.DEFAULT_SEEDS, *schedules.SEEDS, *outbox.SEEDS, *tasks.SEEDS)]
+    stories = [
+        generate(seed)
+        for seed in (*search.DEFAULT_SEEDS, *schedules.SEEDS, *outbox.SEEDS, *tasks.SEEDS, *enqueuing.SEEDS)
+    ]
     assert actions - {event.action for story in stories for event in story.events} == {"search", "finish_deployment"}
     kinds = {name.removeprefix("_write_") for name in vars(Program) if name.startswith("_write_")}
     unused_kinds = kinds - {node.kind for story in stories for node in story.nodes()}

@@ -157,11 +157,15 @@ class Judge:
         return stored_times[0] if stored_times else segment.entries["input"].stored_at
 
     def starts_of(self, history):
-        """Return the time and the options of each start that may have created a run, by a caller or by a parent."""
+        """Return the time and the options of each start that may have created a run, by a caller or by a parent.
+
+        The options of ``enqueue`` count from an earlier time, so ``rows.py`` checks those.
+        """
         starts = [
             (request.began, request.options)
             for request in self.requests
             if request.run == history.name and getattr(request, "value", request.token) == history.input
+            if request.action != "enqueue"
         ]
         models = (
             self.model_for_version(segment, version)

@@ -1,4 +1,4 @@
-"""Checks that committed outbox rows take effect once and in order, and that a rolled-back row has no effect."""
+"""Checks that committed rows of the outbox and of ``enqueue`` take effect once and in order, and others not at all."""
 
 import itertools
 import math
@@ -11,13 +11,20 @@ LAW = "once"
 def check(judge):
     store_history, given_up_bytes = judge.store_history, b"".join(judge.store_history.given_up_messages)
     for row in judge.stage.sent_rows:
-        histories = [history for history in store_history.histories_of(row.receiver) if history.input == row.mark]
+        histories = [
+            history
+            for history in store_history.histories
+            if history.input == row.mark and history.name.startswith(row.receiver)
+        ]
         effect_times = [effect.at for effect in store_history.effects if effect.mark == row.mark] + [
             history.since for history in histories
         ]
         text = f"{row.mark!r} for {row.receiver} has taken effect {len(effect_times)} times"
         may_be_missing = (
-            judge.first_idle_at is None or judge.may_miss_account_writes or row.mark.encode() in given_up_bytes
+            row.is_in_doubt
+            or judge.first_idle_at is None
+            or judge.may_miss_account_writes
+            or row.mark.encode() in given_up_bytes
         )
         if any(time < row.transaction.committed_at for time in effect_times):
             yield Violation(LAW, "a row that is not committed has no effect", text)
@@ -39,20 +46,29 @@ def _check_times(judge, row, history):
     If the resulting time has already passed when the run starts, the run's record has the time of the start instead.
     """
     record, spread = history.writes[0].record, judge.stage.clock_spread
+    if row.is_enqueued and (record.group, record.priority) != (
+        row.options.get("group", ""),
+        row.options.get("priority", 0),
+    ):
+        yield Violation("truth", "a run has the options of its start", f"{history.name} lacks {row.options}")
+    if row.is_enqueued and record.due and abs(record.due - row.wall_time - row.options.get("after", 0)) > spread + 1e-6:
+        text = f"{history.name} is due {record.due - row.wall_time:.3f} s after it"
+        yield Violation("order", "the position in a queue counts from enqueue", text)
     for option, stored in (("after", record.begins or record.started), ("deadline", record.deadline)):
         if option in row.options and abs(stored - max(row.wall_time + row.options[option], record.started)) > spread:
             yield Violation("time", f"{option}= counts from send", f"{history.name} has {stored - row.wall_time:.3f} s")
 
 
 def find_unrelayed_rows(judge):
-    """Return a candidate violation for each row that is still in the outbox table.
+    """Return a candidate violation for each row that is still in the outbox table, or that ``enqueue`` has left.
 
     Return an empty list while a message to a run keeps failing, because other rows may be queued behind it.
     """
     database = judge.stage.app_database
-    if database is None or any(method != "add" for _, _, method in _failing_messages(judge)):
+    if not judge.stage.sent_rows or any(method != "add" for _, _, method in _failing_messages(judge)):
         return []
-    waiting = database.rows("SELECT number, component FROM quorate_outbox")
+    waiting = [] if database is None else database.rows("SELECT number, component FROM quorate_outbox")
+    waiting = [*waiting, *judge.stage.cluster.incoming_rows.items()]
     return [Violation("progress", "a committed row is relayed", f"row {row[0]} for {row[1]} waits") for row in waiting]
 
 
