@@ -60,6 +60,7 @@ ALLOWED = [
     Allowed("this process may (not )?open", ANY, "the host limits the number of descriptors"),
     Allowed("ThreadSanitizer does not work here", ("slow",), "a container may not turn address randomization off"),
     Allowed("cannot delay packets", ("slow",), "a container may lack user namespaces or /dev/net/tun"),
+    Allowed("cannot create a network namespace", ("slow",), "a container may lack user namespaces"),
 ]
 # fmt: on
 

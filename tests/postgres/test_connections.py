@@ -7,10 +7,14 @@ import asyncpg
 import pytest
 
 import quorate.aio
+from app.support.fault_rig import until
+from app.tasks.test_queues import Shop
 from backends.setups import installed
 from postgres.ledger import PATIENCE, eventually, make_app
 from postgres.setups import role_of
 from postgres.test_shared_server import BACKEND, locked, wait
+from quorate.app.tasks import enqueuing
+from quorate.backends.watches import Watches
 from quorate.errors import Unreachable
 from quorate.postgres.database import Database
 from quorate.postgres.url import parse_url
@@ -181,3 +185,25 @@ def test_failed_attempt_to_grow_fails_no_request_that_waits_for_a_working_connec
             database.pool.release(connection, is_reusable=True)
 
     asyncio.run(main())
+
+
+def test_process_that_only_enqueues_keeps_one_connection_and_watches_nothing(postgres, alone, monkeypatch):
+    shop, watched, events = Shop(concurrency=8), [], Watches.events
+    monkeypatch.setenv("QUORATE_URL", alone)
+    monkeypatch.setattr(enqueuing, "_clients", clients := {})
+    monkeypatch.setattr(Watches, "events", lambda *arguments: watched.append(arguments[1]) or events(*arguments))
+
+    async def main():
+        async with counting(postgres, alone) as count:
+            await asyncio.gather(*(asyncio.to_thread(shop.work.enqueue, str(number)) for number in range(20)))
+            await shop.work.aenqueue_many((f"many {number}",) for number in range(200))
+            await until(count, 1)
+        assert watched == []
+        async with shop.app.run():
+            await until(lambda: len(set(shop.begun)), 220)
+        assert (len(shop.begun), bool(watched)) == (220, True)
+
+    try:
+        asyncio.run(main())
+    finally:
+        clients[alone].close()

@@ -38,6 +38,7 @@ from quorate.app.model.functions import resolve
 from quorate.app.model.retry import GiveUp, Interrupted, RetryAfter
 from quorate.app.stats.sentry import export_sentry_scope, fork_sentry_scopes
 from quorate.app.tasks.child_enqueuing import WorkerDestination
+from quorate.app.tasks.enqueuing import enqueue_through
 from quorate.app.tasks.frames import read_frame, to_frame
 from quorate.app.values.codec import Codec
 from quorate.app.values.exceptions import Exceptions, free_locals
@@ -285,7 +286,7 @@ def _run_attempt(request: AttemptRequest, worker: WorkerDestination) -> AttemptO
         request.attempt,
     )
     fork_sentry_scopes(is_child=True)
-    task._enqueuer.worker = os.getpid(), worker
+    enqueue_through(worker, task.workflow.__quorate__.app.name)
     current.set(context)
     current_headers.set(request.headers)
     call = CallInfo("step", name, request.run_id, name, request.headers)

@@ -32,7 +32,7 @@ from quorate.client.urls import VARIABLE
 from quorate.errors import ConfigError, Indeterminate, InvalidArgument, QuorateError
 from quorate.recipes.context import TaskRunner, ThreadRunner
 
-__all__ = ["Destination", "Enqueuer", "Enqueuing", "store_with_client"]
+__all__ = ["Destination", "Enqueuer", "Enqueuing", "enqueue_through", "store_with_client"]
 
 BATCH_ROWS: Final = 1016
 BATCH_BYTES: Final = 1 << 20
@@ -42,6 +42,8 @@ _encode: Final = msgspec.msgpack.Encoder().encode
 _thread_runner: Final = ThreadRunner()
 _clients: Final[dict[str, Client]] = {}
 """The client for each value of QUORATE_URL. All apps share it, and it connects again after a fork."""
+_workers: Final[dict[tuple[str, int], Destination]] = {}
+"""In a child of ``process=True``, the way through its worker, by app and process id. A fork cannot share it."""
 _loop_runners: Final[dict[asyncio.AbstractEventLoop, TaskRunner]] = {}
 
 
@@ -52,7 +54,7 @@ class Destination(Protocol):
     async def astore(self, rows: Rows, timeout: float | None) -> None: ...
 
 
-class AppConnection(Protocol):
+class RunningApp(Protocol):
     """The attributes of :class:`Running` that an :class:`Enqueuer` uses."""
 
     client: aio.Client
@@ -60,6 +62,11 @@ class AppConnection(Protocol):
 
     @property
     def process(self) -> int: ...
+
+
+def enqueue_through(worker: Destination, app: str) -> None:
+    """Let this child process send the tasks of an app to its worker."""
+    _workers[app, os.getpid()] = worker
 
 
 async def store_with_client(client: aio.Client, rows: Rows, timeout: float | None) -> None:
@@ -71,19 +78,17 @@ async def store_with_client(client: aio.Client, rows: Rows, timeout: float | Non
 class Enqueuer:
     """The :class:`Destination` of one app. ``connections`` are the app's running instances, of any process."""
 
-    def __init__(self, app: str, connections: Sequence[AppConnection]) -> None:
+    def __init__(self, app: str, connections: Sequence[RunningApp]) -> None:
         self.app: Final = app
         self.numbers: Final = itertools.count()
         """Keeps the order of the rows that this process writes within one tick of its clock."""
-        self.worker: tuple[int, Destination] | None = None
-        """In a child of ``process=True``, its process id and the way through its worker. A fork cannot share that."""
         self._connections = connections
         self._namespace = f".quorate/app/{app}/"
 
     def store(self, rows: Rows, timeout: float | None) -> None:
         """See :class:`Destination`."""
-        if self.worker is not None and self.worker[0] == os.getpid():
-            self.worker[1].store(rows, timeout)
+        if (worker := _workers.get((self.app, os.getpid()))) is not None:
+            worker.store(rows, timeout)
         else:
             client = self._find_client()
             _thread_runner.run(store_rows(self._connect() if client is None else client._core, rows, timeout))
@@ -91,8 +96,8 @@ class Enqueuer:
     async def astore(self, rows: Rows, timeout: float | None) -> None:
         """See :class:`Destination`."""
         loop = asyncio.get_running_loop()
-        if self.worker is not None and self.worker[0] == os.getpid():
-            await self.worker[1].astore(rows, timeout)
+        if (worker := _workers.get((self.app, os.getpid()))) is not None:
+            await worker.astore(rows, timeout)
         elif (client := self._find_client()) is not None and client._runner._loop is loop:
             await store_with_client(client, rows, timeout)
         else:
