@@ -24,3 +24,8 @@ render = app.task(name="render", queue=single)(work)
 mail = app.task(name="mail", queue=bulk)(work)
 ping = app.task(name="ping", queue=bulk)(work)
 upload = app.task(name="upload", queue=bulk, limit=app.limit("provider", rate=q.Rate(1, per=60)))(work)
+
+
+@app.task(queue=bulk)
+async def report() -> str:
+    return "x" * 400

@@ -18,10 +18,11 @@ from pathlib import Path
 from typing import Any, Final
 
 from common.processes import resident_bytes
+from quorate import CallFailed
 from size import office
 from size.fleet import PATIENCE_SECONDS, Fleet
 
-PARTS: Final = ("waits", "order", "backlog", "drain")
+PARTS: Final = ("waits", "order", "backlog", "drain", "full")
 WORKERS: Final = 4
 LOAD: Final = 0.6
 DURATIONS: Final = (4.0, *[0.1] * 19)
@@ -29,6 +30,7 @@ ARRIVALS: Final = 400
 SENDERS: Final = 200
 TASKS_PER_GROUP: Final = 100
 DAY_SECONDS: Final = 86400
+ROOM_BYTES_PER_TASK: Final = 2000
 
 
 class QueueBench:
@@ -45,6 +47,7 @@ class QueueBench:
     async def measure(self, part: str) -> None:
         shutil.copy(office.__file__, self._folder / "shop.py")
         async with office.app.connect(self._url) as caller:
+            self._client = caller.client
             with (
                 (self._folder / office.BEGUN).open("a+") as self._notes,
                 contextlib.closing(Fleet(self._folder, self._url, caller.watcher.table)) as self._fleet,
@@ -176,6 +179,32 @@ class QueueBench:
         first, last = tenth / (times[tenth] - times[0]), tenth / (times[-1] - times[-1 - tenth])
         self._note("two workers drain them, first / last tenth", f"{first:,.0f} / {last:,.0f} a second")
         self._note("their processor time for each", f"{1e3 * (self._fleet.processor_seconds() - used) / count:.2f} ms")
+
+    async def _measure_full(self) -> None:
+        row = "a full store that drains: tasks accepted, completed; size when refusing, at the end"
+        if not self._url.startswith("quorate:"):
+            self._note(row, "no limit")
+            return
+        limit, runs = self._options.backlog * ROOM_BYTES_PER_TASK + await self._store_bytes(), []
+
+        async def start_until_refused(sender: int) -> None:
+            with contextlib.suppress(CallFailed):
+                while True:
+                    runs.append(await office.report.start())
+
+        await self._add_workers(1)
+        await self._client.set_limits(store_bytes=limit)
+        await office.bulk.pause()
+        await _start_many(SENDERS, start_until_refused)
+        refusing = await self._store_bytes() / limit
+        await office.bulk.resume()
+        await _start_many(len(runs), lambda number: runs[number].result(timeout=PATIENCE_SECONDS))
+        completed = sum([1 async for _ in office.app.runs(office.report, status="completed")])
+        at_end = await self._store_bytes() / limit
+        self._note(row, f"{len(runs):,}, {completed:,}; {refusing:.0%}, {at_end:.0%} of {limit / 2**20:.0f} MiB")
+
+    async def _store_bytes(self) -> int:
+        return int((await self._client.status())["store"]["bytes"])
 
 
 def _ideal_waits(arrivals: list[tuple[float, float]]) -> list[float]:

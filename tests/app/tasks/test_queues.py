@@ -19,7 +19,7 @@ from quorate.app.core.records.slots import Offer, TaskOffer
 from quorate.app.model.context import current
 from quorate.app.placement.formats import FormatGuard
 from quorate.app.placement.table import WORKERS, Worker
-from quorate.app.tasks import execution, link, messenger
+from quorate.app.tasks import execution, headroom, link, messenger
 from quorate.app.tasks.roster import Roster
 from quorate.cli.commands.app.workers import WorkerSettings, worker_command
 from quorate.testing import run_app
@@ -411,13 +411,46 @@ async def test_full_store_refuses_starts_and_drains():
     async with run_app(shop.app, workers=2) as rig:
         await shop.queue.pause()
         await next(iter(shop.app._running)).client.set_limits(store_bytes=1 << 20)
-        with pytest.raises(quorate.CallFailed, match="was not stored: cluster limit STORE_BYTES"):  # noqa: PT012
+        with pytest.raises(quorate.CallFailed, match=r"was not stored: .*limit STORE_BYTES"):  # noqa: PT012
             for number in range(100):
                 runs.append(await shop.work.at(timeout=PATIENCE).start(f"flaky{number}" + "." * 30_000))  # noqa: PERF401
         await runs.pop().cancel()
         await rig.start_worker()
         await shop.queue.resume()
         assert len(set(await results(runs))) == len(runs) > 20
+
+
+@in_event_loop
+async def test_starts_are_refused_while_the_store_has_room_for_all_outcomes(monkeypatch):
+    size, app, runs = 200_000, q.App("shop"), []  # the results of 50 tasks would exceed the nodes' reserve
+    monkeypatch.setattr(headroom, "OUTCOME_BYTES", 2 * size + headroom.OUTCOME_BYTES)
+    monkeypatch.setattr(headroom, "RELAYED_SHARE", 1 / 8)
+    monkeypatch.setattr(headroom, "SAMPLE_SECONDS", 0.0)
+    monkeypatch.setattr(headroom, "COUNT_REST", 0.0)
+
+    @app.task(queue=app.queue("jobs"), slots=2)
+    async def render() -> bytes:
+        return bytes(size)
+
+    @app.singleton
+    class Sender(q.Component[None]):
+        @q.call
+        async def send_task(self) -> None:
+            await self.send(render.at("sent").start)
+
+    async with run_app(app) as rig:
+        await render.queue.pause()
+        await rig.client.set_limits(store_bytes=16 << 20)
+        with pytest.raises(quorate.CallFailed, match=r"tasks that wait need .* limit STORE_BYTES"):  # noqa: PT012
+            for _ in range(200):
+                runs.append(await render.at(timeout=PATIENCE).start())
+                await rig.settle()
+        await Sender.at().send_task()  # what has been accepted earlier still gets in
+        await rig.settle()
+        assert await stage_of(render.at("sent")) == ("running", "waiting")
+        await render.queue.resume()
+        assert await results([*runs, render.at("sent")]) == [bytes(size)] * (len(runs) + 1)
+        assert len(runs) > 35
 
 
 @in_event_loop

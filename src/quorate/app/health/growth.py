@@ -9,6 +9,7 @@ from typing import Final, final
 
 from quorate.api.aio_client import Client
 from quorate.app.health.status import Filling
+from quorate.app.stores.reserve import read_usage
 from quorate.errors import QuorateError
 from quorate.store.views import Limit
 
@@ -18,7 +19,6 @@ SAMPLE_SECONDS: Final = 60.0
 SAMPLES_MIN: Final = 5
 SAMPLES_MAX: Final = 15
 WARN_SECONDS: Final = 86_400.0
-_LIMITS: Final = {"keys": Limit.KEYS, "bytes": Limit.STORE_BYTES}
 
 
 def seconds_left(samples: Sequence[tuple[float, int]], limit: int) -> float | None:
@@ -42,20 +42,19 @@ class StoreGrowth:
         self.filling: Filling | None = None
         """The limit that will be reached first, if that takes less than a day."""
         self._client = client
-        self._samples = {field: deque[tuple[float, int]](maxlen=SAMPLES_MAX) for field in _LIMITS}
+        self._samples = {
+            limit: deque[tuple[float, int]](maxlen=SAMPLES_MAX) for limit in (Limit.KEYS, Limit.STORE_BYTES)
+        }
 
     async def sample(self) -> float:
         """Ask the cluster for its size. Returns when to repeat that."""
         try:
-            status = await self._client.status()
+            usage = await read_usage(self._client)
         except QuorateError:  # health reports the outage
             return SAMPLE_SECONDS
         found = []
-        for field, limit in _LIMITS.items():
-            used, most = status.get("store", {}).get(field), status.get("limits", {}).get(str(limit.value))
-            if used is None or not most:
-                continue
-            samples = self._samples[field]
+        for limit, (used, most) in usage.items():
+            samples = self._samples[limit]
             samples.append((time.monotonic(), used))
             seconds = seconds_left(samples, most) if len(samples) >= SAMPLES_MIN else None
             if seconds is not None and seconds < WARN_SECONDS:

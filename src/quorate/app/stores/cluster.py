@@ -46,7 +46,7 @@ from quorate.app.state.store import (
     Match,
     Row,
 )
-from quorate.app.stores.reserve import commit_with_reserve, warn_full
+from quorate.app.stores.reserve import StoreUsage, commit_with_reserve, read_usage, warn_full
 from quorate.app.stores.reverse_scan import read_backward
 from quorate.client.flow import Flow
 from quorate.client.keys import prefix_end
@@ -64,6 +64,7 @@ from quorate.errors import (
     Unsupported,
 )
 from quorate.store import KeyValue, commands
+from quorate.store.views import Limit
 
 __all__ = ["ClusterRows", "ClusterStore"]
 
@@ -355,6 +356,10 @@ class ClusterStore(BaseClusterStore):
         if self._client.capabilities.service == "consul":  # it sends the whole range, whatever the limit is
             return (await self._range(start, end, 0))[::-1][:limit]
         return await read_backward(self._range, start, end, limit)
+
+    async def read_usage(self) -> dict[Limit, StoreUsage]:
+        """Return how full the store is, or nothing if it is not in Quorate's own nodes."""
+        return {} if self._native is None else await read_usage(self._client)
 
     # Indexes
 

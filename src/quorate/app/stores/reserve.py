@@ -6,13 +6,14 @@ import logging
 import math
 import time
 from collections.abc import Awaitable, Callable
-from typing import Any, Final, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar
 
-from quorate.api.aio_client import Transaction
+from quorate.api.aio_client import Client, Transaction
 from quorate.api.core import Committed
 from quorate.errors import LimitExceeded
+from quorate.store.views import Limit
 
-__all__ = ["commit_with_reserve", "warn_full", "with_reserve"]
+__all__ = ["StoreUsage", "commit_with_reserve", "read_usage", "warn_full", "with_reserve"]
 
 T = TypeVar("T")
 
@@ -20,6 +21,23 @@ WARN_SECONDS: Final = 10.0
 
 _log = logging.getLogger("quorate.app")
 _warned_at = -math.inf
+
+
+class StoreUsage(NamedTuple):
+    """The size of the store in keys or bytes, and its limit without the reserve."""
+
+    used: int
+    most: int
+
+
+async def read_usage(client: Client) -> dict[Limit, StoreUsage]:
+    """Return the use of the limits ``KEYS`` and ``STORE_BYTES``. Only Quorate's own nodes report it."""
+    status, usage = await client.status(), {}
+    for field, limit in ("keys", Limit.KEYS), ("bytes", Limit.STORE_BYTES):
+        used, most = status.get("store", {}).get(field), status.get("limits", {}).get(str(limit.value))
+        if used is not None and most:
+            usage[limit] = StoreUsage(used, most)
+    return usage
 
 
 async def commit_with_reserve(transaction: Transaction, **options: Any) -> Committed:

@@ -8,6 +8,7 @@ Three workers may take part in one attempt. The *owner* of the run's slot stores
     task.py, queue.py      the API: @app.task and app.queue();  slots.py: how many slots a task gets
     variadic.py            the input of a task with *args or **kwargs
     queues.py              puts the parts of one worker together, and answers other workers
+    headroom.py            refuses starts before the store is too full for the backlog to drain
     records.py             what workers send each other;  roster.py: who dispatches and who executes
     messenger.py           sends those requests;  reader.py: reads the backlog in the store
 

@@ -15,9 +15,11 @@ from quorate.app.model.threads import StepThreads
 from quorate.app.placement.table import QUEUES_FORMAT
 from quorate.app.runtime.slot import OwnedSlot
 from quorate.app.state.store import Entry, IndexStore
+from quorate.app.stores.cluster import ClusterStore
 from quorate.app.tasks.admission import CHILDREN, THREADS, Admission, TaskPermit
 from quorate.app.tasks.dispatcher import QueueDispatcher
 from quorate.app.tasks.execution import Execution, ExecutorParts, SparePlaces
+from quorate.app.tasks.headroom import Headroom
 from quorate.app.tasks.link import QueueLink
 from quorate.app.tasks.messenger import Messenger
 from quorate.app.tasks.processes import Processes
@@ -50,6 +52,9 @@ class WorkerQueues:
         self.was_finalized = False
         self._engine, self._table = engine, engine.table
         self._reader = BacklogReader(store)
+        self._headroom: Headroom | None = None
+        if isinstance(store, ClusterStore):
+            self._headroom = Headroom(engine.environment, store.read_usage, self._count_open_tasks)
         self._admission = Admission({task.name: self._set_up_bounds(task, threads) for task in tasks}, self._on_room)
         limits: dict[str, PermitClient] = {
             task.name: clients.by_component[limit.definition.name]
@@ -89,6 +94,7 @@ class WorkerQueues:
         """Whether no task is on its way to a worker."""
         return (
             not self._parts.spares.permits
+            and (self._headroom is None or self._headroom.is_idle)
             and all(link.is_idle for link in self._links.values())
             and all(dispatcher.is_idle for dispatcher in self._dispatchers.values())
         )
@@ -169,6 +175,14 @@ class WorkerQueues:
         for task in dict.fromkeys(owned.slot_id[0] for owned in slots):
             for link in self._links_of(task):
                 link.note_stale(task)
+
+    async def check_room(self, *, is_relayed: bool) -> None:
+        """See :class:`PermitSource`."""
+        if self._headroom is not None:
+            await self._headroom.check(is_relayed=is_relayed)
+
+    async def _count_open_tasks(self) -> int:
+        return sum([await self._reader.count(self._roster.queues, prefix) for prefix in (QUEUED_RUNS, RUNNING_RUNS)])
 
     def admit_new(self, task: str) -> TaskPermit | None:
         """See :class:`PermitSource`."""

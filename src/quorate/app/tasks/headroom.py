@@ -1,0 +1,99 @@
+"""Refuses new tasks while the store still has room for the outcomes of those that it holds.
+
+An ended run is larger than a waiting one, and stays for its retention. So a backlog that had filled the store to its
+limit could not drain. Only Quorate's own nodes report their size and limits.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+import time
+from collections.abc import Awaitable, Callable, Mapping
+from typing import Final, final
+
+from quorate.app.runtime.environment import Environment
+from quorate.app.stores.reserve import StoreUsage
+from quorate.errors import LimitExceeded, QuorateError
+from quorate.store.views import Limit
+
+__all__ = ["Headroom"]
+
+OUTCOME_KEYS: Final = 1
+OUTCOME_BYTES: Final = 1024
+"""By how much a task may grow until it has ended. A result is stored twice, so this allows for one of 400 bytes."""
+TASK_KEYS_MIN: Final = 3
+"""The rows of an open task: its head, its status in the index, and its place in the backlog or its reminder."""
+RELAYED_SHARE: Final = 1 / 32
+"""Starts that were accepted earlier, as messages or rows, may count on this share of a limit: half of its reserve."""
+SAMPLE_SECONDS: Final = 0.5
+"""How often a worker asks for the size of the store while it gets starts."""
+COUNT_REST: Final = 20.0
+"""A count of the tasks is used for this many times as long as it has taken."""
+
+
+@final
+class Headroom:
+    """One worker's view of the store. It may be a moment old, which the nodes' reserve covers.
+
+    ``read_usage`` returns the use of each limit, and ``count_tasks`` the number of the app's tasks that have not ended.
+    """
+
+    def __init__(
+        self, environment: Environment, read_usage: Callable[[], Awaitable[Mapping[Limit, StoreUsage]]],
+        count_tasks: Callable[[], Awaitable[int]],
+    ) -> None:  # fmt: skip
+        self._tasks = environment.tasks
+        self._read_usage = read_usage
+        self._count_tasks = count_tasks
+        self._usage: Mapping[Limit, StoreUsage] = {}
+        self._counted_tasks = self._counted_keys = 0
+        """The last count, and the fewest keys that the store has had since then."""
+        self._sample_at = self._count_at = -math.inf
+        self._sampling: asyncio.Task[None] | None = None
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether no read is under way."""
+        return self._sampling is None or self._sampling.done()
+
+    async def check(self, *, is_relayed: bool) -> None:
+        """Raise LimitExceeded if the store has no room for the outcomes of more tasks. Only a refusal may wait."""
+        extra_share = RELAYED_SHARE if is_relayed else 0.0
+        if time.monotonic() >= self._sample_at and self.is_idle:
+            self._sampling = self._tasks.start(self._sample())
+        if self._find_exceeded(extra_share) is None:
+            return
+        if self._sampling is not None and not self._sampling.done():  # there may be room again
+            await asyncio.wait([self._sampling])
+        if (limit := self._find_exceeded(extra_share)) is not None:
+            raise LimitExceeded(
+                f"the tasks that wait need the rest of the cluster limit {limit.name} for their outcomes: let them "
+                "end, or raise it with `quorate limits`"
+            )
+
+    def _find_exceeded(self, extra_share: float) -> Limit | None:
+        if not self._usage:
+            return None
+        # Any key that is newer than the last count may belong to a task. So a store with much room needs no count.
+        tasks = self._counted_tasks + (self._usage[Limit.KEYS].used - self._counted_keys) // TASK_KEYS_MIN
+        for limit, growth in (Limit.KEYS, OUTCOME_KEYS), (Limit.STORE_BYTES, OUTCOME_BYTES):
+            used, most = self._usage[limit]
+            if tasks and used + tasks * growth > most * (1 + extra_share):
+                return limit
+        return None
+
+    async def _sample(self) -> None:
+        with contextlib.suppress(QuorateError):  # the starts report an outage themselves
+            if not (usage := await self._read_usage()):
+                self._sample_at = math.inf
+                return
+            keys, began = usage[Limit.KEYS].used, time.monotonic()
+            earlier, self._usage, self._counted_keys = self._usage, usage, min(self._counted_keys, keys)
+            if self._find_exceeded(0.0) is not None and began >= self._count_at:
+                self._usage = earlier  # an estimate alone must not begin to refuse starts
+                self._counted_tasks = await self._count_tasks()
+                self._usage, self._counted_keys = usage, keys
+                self._count_at = time.monotonic() + COUNT_REST * (time.monotonic() - began)
+        self._sample_at = time.monotonic() + SAMPLE_SECONDS
