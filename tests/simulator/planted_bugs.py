@@ -6,9 +6,11 @@ BACKLOG = "quorate.app.tasks.backlog"
 COMMITS = "quorate.app.workflows.machine.commits"
 DETACHED = "quorate.app.workflows.attempts.detached"
 DISPATCHER = "quorate.app.tasks.dispatcher"
+EXECUTION = "quorate.app.tasks.execution"
 HANDOVER = "quorate.app.workflows.attempts.handover"
 HAPPENINGS = "quorate.app.workflows.machine.happenings"
 LINK = "quorate.app.tasks.link"
+PERMITS = "quorate.app.workflows.attempts.permits"
 QUEUES = "quorate.app.tasks.queues"
 REQUESTS = "quorate.app.workflows.machine.requests"
 ROWS = "quorate.app.workflows.journal.backlog"
@@ -107,4 +109,32 @@ TOKEN_BUGS = (
     ),
 )
 
-PLANTED_BUGS = (*ATTEMPT_BUGS, *DISPATCHER_BUGS, *TOKEN_BUGS)
+LIMIT_BUGS = (
+    _plant(
+        "step-ignores-priority",
+        "An urgent step waits at its limit behind all earlier ones.",
+        Edit(PERMITS, "record.group, record.priority, since, notify", "record.group, 0, since, notify"),
+    ),
+    _plant(
+        "newest-step-goes-first",
+        "Of the steps of one group, the newest gets the permit of a limit first.",
+        Edit(PERMITS, "record.priority, since, notify)", "record.priority, -since, notify)"),
+    ),
+    _plant(
+        "group-keeps-its-turn-at-limit",
+        "A group with many waiting steps or tasks starves the other groups at a limit.",
+        Edit("quorate.app.limits.queue", "self._order.move(lane.priority, lane.group)", "pass"),
+    ),
+    _plant(
+        "limited-task-ignores-priority",
+        "An urgent task waits at its limit behind the tasks that were offered before it.",
+        Edit(EXECUTION, "group, priority, time_of(name)", "group, 0, time_of(name)"),
+    ),
+    _plant(
+        "limited-task-loses-position",
+        "A task waits at its limit behind the steps and tasks of its group that became due after it.",
+        Edit(EXECUTION, "time_of(name), self._changed.set", "time_of(name) + 60, self._changed.set"),
+    ),
+)
+
+PLANTED_BUGS = (*ATTEMPT_BUGS, *DISPATCHER_BUGS, *TOKEN_BUGS, *LIMIT_BUGS)

@@ -8,10 +8,12 @@ from simulator.plot import Plot
 from simulator.program import QUEUED_TASKS
 from simulator.story import Event, Node, Story
 
-SEEDS = range(1_000_000, 1_000_060)
+SEEDS = range(1_000_000, 1_000_068)
 """From the first of these seeds on, a story has nothing but queues. Below it, each odd seed has them too."""
 BUSY_SEEDS = range(1_000_040, 2_000_000, 2)
 """These seeds have a long backlog, and events that aim at the moments in which a task is handed out."""
+CROWDED_SEEDS = range(1_000_061, 2_000_000, 2)
+"""In these seeds, many steps and tasks wait at one limit, and the workers have room for all of them."""
 KNOBS = {
     "tasks.windows.LANE_ROWS_MAX": 2,
     "tasks.dispatcher.SURVEY_ROWS": 1,
@@ -29,6 +31,8 @@ def draw_story(seed, settings):
     settings = settings | {"seed": seed, "seconds": 15.0, "workers": features.one_of(1, 2, 3, 3)}
     if seed in BUSY_SEEDS:
         return _draw_busy_story(features, settings)
+    if seed in CROWDED_SEEDS:
+        return _draw_crowded_story(features, settings)
     settings |= features.maybe(0.4, pool=[{"concurrency": 1}, {"per_group": 1}, {"rate": (2, 1.0)}])
     if features.happens(0.3):
         settings |= {"outbox": {"dialect": "postgresql"}}
@@ -47,6 +51,26 @@ def _draw_busy_story(features, settings):
     draw_events = features.one_of(_draw_late_starts, _draw_lost_messages, _draw_lost_executor)
     events = sorted([*story.events, *draw_events(features)], key=lambda event: event.at)
     return Story(story.workflows, events, **story.settings)
+
+
+def _draw_crowded_story(features, settings):
+    """Return a story without faults, in which most of the work belongs to one group."""
+    step = Node("step", seconds=1, limit=True)
+    workflows = {"A": Node("workflow", [step], slots=2)} | {
+        task: Node("task", [step], slots=2) for task in QUEUED_TASKS
+    }
+    events = [
+        Event(
+            features.between(0.0, 4.0), "start", run=f"{features.one_of('A', 'A', *QUEUED_TASKS)}/c{number}",
+            group=features.one_of("x", "x", "x", "y"), **features.maybe(0.25, priority=[1]),
+        )
+        for number in range(16)
+    ]  # fmt: skip
+    pool = features.one_of(
+        {"concurrency": 1}, {"concurrency": 1}, {"rate": (1, 1.0)}, {"concurrency": 2, "per_group": 1}
+    )
+    settings |= {"pool": pool, "queues": {"concurrency": 5}, "latency": 0.001, "commit_latency": 0.005}
+    return Story(workflows, sorted(events, key=lambda event: event.at), **settings)
 
 
 def _draw_late_starts(features):

@@ -7,6 +7,7 @@ The checks use only Quorate's API, what user code saw, and the stored rows. Belo
     once.py   durable_first.py   same_story.py   cancel.py   time.py   permits.py   readers.py   truth.py
                    check the whole history when the story (one test case) is over
     attempts.py    checks *alone* and *policy*;  queues.py: *bounds*, *order* and *no idle worker*
+    limit_order.py checks *order* for steps, and for tasks with a limit
     progress.py    finds overdue work after the faults have ended, and runs that are stuck without a valid reason
     audit.py       compares status, listings, health and limits with the rows, for *truth* and *permits*
     due_times.py   checks the runs that schedules start
@@ -22,6 +23,7 @@ from simulator.laws import (
     cancel,
     due_times,
     durable_first,
+    limit_order,
     once,
     permits,
     progress,
@@ -46,6 +48,7 @@ def check_history(judge):
         once,
         attempts,
         queues,
+        limit_order,
         durable_first,
         cancel,
         time,

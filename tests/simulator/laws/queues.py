@@ -38,12 +38,16 @@ class Stay(NamedTuple):
 
 def check(judge):
     yield from _check_bounds(judge)
-    stays = [stay for history in judge.store_history.histories for stay in _stays_of(judge, history)]
-    executions = [stay for stay in stays if stay.stage == "executing"]
-    for wait in stays:
-        if wait.stage == "waiting" and not _has_limit(judge, wait.task):
+    executions = find_stays(judge, "executing")
+    for wait in find_stays(judge, "waiting"):
+        if not _has_limit(judge, wait.task):
             yield from _check_idle_workers(judge, wait, executions)
             yield from _check_order(judge, wait, executions)
+
+
+def find_stays(judge, stage):
+    histories = judge.store_history.histories
+    return [stay for history in histories for stay in _stays_of(judge, history) if stay.stage == stage]
 
 
 def _stays_of(judge, history):
@@ -110,12 +114,12 @@ def _check_bounds(judge):
                 yield Violation("bounds", "a paused task does not begin", f"the {attempt} has begun during a pause")
 
 
-def _is_calm(judge, task, begin, end):
+def is_calm(judge, task, begin, end):
     is_paused = any(pause.began <= end and pause.ended >= begin for pause in _pauses_of(judge, task))
     return not (is_paused or judge.stage.had_fault(begin, end) or judge.stage.had_change_of_workers(begin, end))
 
 
-def _tasks_in(judge, worker, executions, begin, end):
+def tasks_in(judge, worker, executions, begin, end):
     """Return the task of each attempt that has had a place in a worker at any time from ``begin`` to ``end``."""
     runs = {one.history for one in executions if one.worker == worker and one.since <= end and one.until >= begin}
     runs |= {
@@ -131,9 +135,9 @@ def _check_idle_workers(judge, wait, executions):
     for begin in (wait.since + number * seconds for number in range(SAMPLES_MAX)):
         if (end := begin + 2 * seconds) > wait.until:
             return
-        for worker in judge.stage.workers if _is_calm(judge, wait.task, begin, end) else ():
+        for worker in judge.stage.workers if is_calm(judge, wait.task, begin, end) else ():
             is_serving = worker.ready_at < begin and end < min(worker.stop_began, worker.died_at)
-            if is_serving and has_room(judge, worker, wait.task, _tasks_in(judge, worker.name, executions, begin, end)):
+            if is_serving and has_room(judge, worker, wait.task, tasks_in(judge, worker.name, executions, begin, end)):
                 text = f"{wait.history.name} has waited for {end - wait.since:.2f} s, and {worker.name} has room"
                 yield Violation("no idle worker", "no task waits while a worker has room", text)
                 return
@@ -147,7 +151,7 @@ def _check_order(judge, wait, executions):
     for other in sorted(executions, key=lambda stay: stay.since):
         begin, end = other.since - seconds, other.since + seconds
         is_rival = queue_of(judge, other.task) == queue_of(judge, wait.task) and not _has_limit(judge, other.task)
-        if not (is_rival and wait.since < begin and end < wait.until and _is_calm(judge, wait.task, begin, end)):
+        if not (is_rival and wait.since < begin and end < wait.until and is_calm(judge, wait.task, begin, end)):
             continue
         if other.task != wait.task and "concurrency" in judge.program.steps[wait.task]:
             continue
@@ -162,7 +166,7 @@ def _check_order(judge, wait, executions):
             yield Violation("order", "within a group, the task that was due first goes first", text)
     for turn in turns:
         later = [one for one in turns if one.record.group == turn.record.group and one.since > turn.since]
-        if len(later) >= 2 and _is_calm(judge, wait.task, turn.since, later[1].since):
+        if len(later) >= 2 and is_calm(judge, wait.task, turn.since, later[1].since):
             begin, end = turn.since - seconds, later[1].since + seconds
             # A task with a limit uses the turn of its group when it is offered, which may be long before it begins.
             if not any(

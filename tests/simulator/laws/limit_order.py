@@ -1,0 +1,108 @@
+"""Checks *order* for work that waits for a permit: steps with ``limit=`` or ``concurrency=``, and tasks with a limit.
+
+As in ``queues.py``, the law holds only while it is calm, and not for work that gets its permit at about the same time.
+"""
+
+from typing import NamedTuple
+
+from simulator.laws import permits, queues
+from simulator.laws.judge import Violation
+
+
+class Wait(NamedTuple):
+    """The wait of a first attempt, which has certainly begun at ``since``. ``due`` is its position in its group."""
+
+    attempt: object
+    since: float
+    due: float
+
+
+def check(judge):
+    # A transaction keeps its permit while it waits for the database, so its beginning says little about the grant.
+    attempts = [one for one in judge.witness.attempts if one.transaction is None and _place_of(judge, one) is not None]
+    if len(attempts) < 2:
+        return
+    executions = queues.find_stays(judge, "executing")
+    waits = {wait.attempt: wait for wait in _find_waits(judge, attempts)}
+    for wait in waits.values():
+        passing = [one for one in attempts if _has_passed(judge, one, wait, executions)]
+        yield from _check_order(judge, wait, passing, waits)
+
+
+def _place_of(judge, attempt):
+    """Return what an attempt has waited for, or None. A step that needs two permits competes only with itself."""
+    has_concurrency = "concurrency" in judge.program.steps[attempt.step]
+    if _is_task(judge, attempt):
+        return "pool" if judge.uses_pool(attempt) and not has_concurrency else None
+    return (attempt.step, attempt.process) if has_concurrency else "pool" if judge.uses_pool(attempt) else None
+
+
+def _is_task(judge, attempt):
+    return attempt.step in judge.story.workflows
+
+
+def _record_of(attempt):
+    return attempt.history.last.record
+
+
+def _find_waits(judge, attempts):
+    first_attempts = {}
+    for attempt in judge.witness.attempts:
+        first_attempts.setdefault((attempt.history, attempt.step, attempt.at), attempt)
+    for attempt in attempts:
+        segment = attempt.history.segment_at(attempt.began)
+        is_first = first_attempts[attempt.history, attempt.step, attempt.at] is attempt and attempt.number == 1
+        if not is_first or segment.repair is not None or (model := judge.model(segment)) is None:
+            continue
+        for operation in model.operations:
+            if operation.kind == "step" and (operation.name, operation.arguments[0]) == (attempt.step, attempt.at):
+                writes = [write for write in segment.writes if write.at <= attempt.began]
+                runs_since = [write.at for write in writes if write.status == "running"]
+                if runs_since and not any(write.status == "stuck" for write in writes):
+                    record = segment.record
+                    due = record.begins or record.started if _is_task(judge, attempt) else operation.since
+                    yield Wait(attempt, max(judge.earliest_begin(model, operation), runs_since[0]), due)
+                break
+
+
+def _has_passed(judge, other, wait, executions):
+    """Return whether another attempt has got a permit that the waiting one could have used."""
+    attempt, seconds = wait.attempt, queues.hand_out_seconds(judge.story)
+    begin, end = other.began - 2 * seconds, other.began + seconds
+    if not (wait.since < begin and end < attempt.began and _place_of(judge, other) == _place_of(judge, attempt)):
+        return False
+    # After a fault, an attempt may keep its permit while it waits among the suspects.
+    if not queues.is_calm(judge, attempt.step, min(wait.since, other.history.since), attempt.began):
+        return False
+    group = _record_of(attempt).group
+    if judge.uses_pool(attempt) and "per_group" in judge.story.pool and _record_of(other).group != group:
+        holders = [one for one in permits.holders_of_pool(judge) if one.since <= end and one.until >= begin]
+        if sum(one.group == group for one in holders) >= judge.story.pool["per_group"]:
+            return False
+    return not _is_task(judge, attempt) or all(
+        queues.has_room(judge, worker, attempt.step, queues.tasks_in(judge, worker.name, executions, begin, end))
+        for worker in judge.stage.workers
+        if worker.ready_at < end and begin < worker.died_at
+    )
+
+
+def _check_order(judge, wait, passing, waits):
+    attempt, first, turns = wait.attempt, _record_of(wait.attempt), {}
+    subject = "tasks with a limit" if _is_task(judge, attempt) else "steps"
+    for other in passing:
+        text, second = f"the {other} has overtaken the {attempt}", _record_of(other)
+        if first.priority > second.priority:
+            yield Violation("order", f"{subject} with higher priorities go first", text)
+        elif first.priority < second.priority:
+            continue
+        elif first.group != second.group:
+            turns.setdefault(second.group, []).append(other)
+        elif other in waits and wait.due < waits[other].due - judge.stage.clock_spread:
+            yield Violation("order", f"within a group, {subject} that were due first go first", text)
+    seconds = queues.hand_out_seconds(judge.story)
+    own_turns = [one.began for one in judge.witness.attempts if _record_of(one).group == first.group]
+    for group, others in turns.items():
+        for one, third in zip(others, others[2:], strict=False):
+            if not any(one.began - seconds < began < third.began + seconds for began in own_turns):
+                text = f"the group {group!r} has had three turns, and that of the {attempt} none"
+                yield Violation("order", f"the groups of {subject} take turns", text)
