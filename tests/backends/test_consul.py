@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import base64
 import contextlib
 import http.client
 import http.server
@@ -18,6 +19,7 @@ from backends.endings import end_from_outside
 from backends.servers import CONSUL
 from backends.setups import PATIENCE, ask, cluster_of, put_directly
 from quorate import op
+from quorate.backends.consul.wire import AgentConnection
 from quorate.errors import Compacted, LockLost, NotHappened
 from quorate.store import commands
 from quorate.store.views import PermitKind
@@ -265,6 +267,22 @@ def test_foreign_key_with_a_percent_sign_is_an_ordinary_key(deployment, client, 
     assert [row.value for row in client.range()] == [client.get(name).value] == [b"of an earlier release"]
     assert client.delete(name)
     assert client.count() == 0
+
+
+def test_key_that_no_path_can_hold_is_read_without_its_neighbors(client, monkeypatch):
+    for number in range(10):
+        client.put(b"rows/\0%d" % number, b"neighbor")
+    answers, ask = [], AgentConnection.ask
+
+    def note_answer(*arguments, **options):
+        answers.append(answer := ask(*arguments, **options))
+        return answer
+
+    revision = client.put(b"rows/\0a", b"value")
+    monkeypatch.setattr(AgentConnection, "ask", note_answer)
+    assert (client.get(b"rows/\0a").mod_revision, client.get(b"rows/\0b")) == (revision, None)
+    assert client.delete(b"rows/\0a")
+    assert not [answer for answer in answers if base64.b64encode(b"neighbor").decode() in str(answer.body)]
 
 
 class StrictAgent(http.server.BaseHTTPRequestHandler):

@@ -68,7 +68,7 @@ class KeyReader:
 
     def _items(self, keys: Iterable[bytes], fresh: bool) -> Flow[tuple[dict[str, dict[str, Any]], int]]:
         """Return what Consul stores under the names of some keys, and the revision."""
-        asked = {name: carry(self._read(name, "", fresh), no_pause) for key in keys for name in names_of(key)}
+        asked = {name: carry(self._read_name(name, fresh), no_pause) for key in keys for name in names_of(key)}
         items: dict[str, dict[str, Any]] = {}
         revisions = []
         for name, reply in asked.items():
@@ -76,6 +76,16 @@ class KeyReader:
             revisions.append(answer.revision)
             items.update((name, item) for item in answer.body or () if item["Key"] == name)
         return items, min(revisions, default=0)
+
+    def _read_name(self, name: str, fresh: bool) -> Flow[Answer]:
+        """Read at least a name. If no path can hold it, use a transaction: a shorter prefix may have many keys."""
+        if name and "?recurse" in path_of(name, "", self._agents.is_strict):
+            revision = (yield from self._read(name_of(self._absent), "", fresh)).revision  # a transaction has none
+            read = {"KV": {"Verb": "get-tree", "Key": name}}  # unlike "get", this does not fail for a missing key
+            answer: Answer = yield self._agents.ask("PUT", "/v1/txn" + "?consistent" * fresh, [read])
+            if answer.status == 200:
+                return answer._replace(body=[item["KV"] for item in answer.body["Results"] or ()], revision=revision)
+        return (yield from self._read(name, "", fresh))
 
     def _read(self, name: str, query: str, fresh: bool) -> Flow[Answer]:
         """Read at least a name, or with the query "recurse" or "keys" at least all names that begin with it."""
