@@ -30,6 +30,7 @@ from quorate.testing.postgres import PostgresServer
 from size.fleet import PATIENCE_SECONDS, Fleet, seconds_of_ended_children
 from size.program import SIZES, TASKS_PER_MODEL, Size, parse_size, source, timed_declarations
 from size.queues import PARTS, QueueBench
+from size.traffic import measure_traffic
 
 STARTS_PER_SECOND: Final = 10
 REPLACED_WORKERS: Final = 3
@@ -47,7 +48,7 @@ class Life:
         self._folder = folder
         self._database = database
         self._options = options
-        self._shop = _load(folder / "shop.py", source(size))
+        self._shop = _load(folder / "shop.py", source(size, options.task_slots))
         self._order_ids = itertools.count()
 
     async def measure(self, url: str) -> None:
@@ -217,6 +218,8 @@ def _serve(service: str) -> Iterator[tuple[Path, str, PostgresServer]]:
 
 
 def _measure_queues_on(service: str, options: argparse.Namespace) -> dict[str, str]:
+    if options.traffic:
+        return asyncio.run(measure_traffic(f"{service.rstrip('/')}/size-{time.time_ns()}", options.backlog))
     figures: dict[str, str] = {}
     for part in options.queues or PARTS:
         with _serve(service) as (folder, url, _):
@@ -253,10 +256,12 @@ def main() -> int:
         help="nodes, postgres, or the URL of an etcd, ZooKeeper or Consul server for tests",
     )  # fmt: skip
     parser.add_argument("--workers", type=int, default=REPLACED_WORKERS)
+    parser.add_argument("--task-slots", type=int, help="the slots of each task, in place of the default")
     parser.add_argument("--burst", type=int, default=10_000, help="how many tasks are started at once")
     parser.add_argument("--idle-seconds", type=float, default=10.0)
     parser.add_argument("--declarations", action="store_true", help="measure only `@app.task`, next to Celery's")
     parser.add_argument("--queues", nargs="*", choices=PARTS, help="measure only queues: these parts, or all")
+    parser.add_argument("--traffic", action="store_true", help="measure only the bytes of a backlog; needs --on URL")
     parser.add_argument("--backlog", type=int, default=30_000, help="how many tasks wait in a queue")
     parser.add_argument("--celery", action="store_true", help="also Celery's waits; needs redis-server and redis")
     options = parser.parse_args()
@@ -264,11 +269,13 @@ def main() -> int:
         parser.error("expected a backlog of at least 10 tasks")
     if options.workers < REPLACED_WORKERS or options.idle_seconds <= 0 or options.burst < 0:
         parser.error(f"expected at least {REPLACED_WORKERS} workers, a positive idle time, and a burst of 0 or more")
+    if options.traffic and not all("://" in service for service in options.on):
+        parser.error("--traffic needs --on with the URLs of single servers")
     print(machine())
     if options.declarations:
         print(f"\n{_declarations()}")
         return 0
-    if options.queues is not None:
+    if options.queues is not None or options.traffic:
         columns = [_measure_queues_on(service, options) for service in options.on]
         head = ["queues", *(f"on {service.partition(':')[0]}" for service in options.on)]
         print(f"\n{table(head, [[row, *(column[row] for column in columns)] for row in columns[0]])}")

@@ -1,0 +1,86 @@
+"""`python -m bench size --traffic`: how many bytes a backlog takes in a service, and how many that service sends."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator
+from typing import Final
+from urllib.parse import urlsplit
+
+import quorate.aio
+import quorate.app as q
+from quorate.client.keys import prefix_end
+from size.fleet import PATIENCE_SECONDS
+
+SENDERS: Final = 16
+MEASURED_TASKS: Final = 320
+"""The traffic is that of the first tasks of the drain, while the backlog still has nearly its whole size."""
+LEASE_SECONDS: Final = 30
+
+
+class CountingRelay:
+    """Passes connections on to one server, and counts the bytes that it sends."""
+
+    def __init__(self, url: str) -> None:
+        self.received_bytes = 0
+        self._target = urlsplit(url)
+
+    @contextlib.asynccontextmanager
+    async def serve(self) -> AsyncIterator[str]:
+        """Yield the URL that leads through the relay."""
+        with contextlib.closing(await asyncio.start_server(self._relay, "127.0.0.1", 0)) as server:
+            yield self._target._replace(netloc=f"127.0.0.1:{server.sockets[0].getsockname()[1]}").geturl()
+
+    async def _relay(self, from_client: asyncio.StreamReader, to_client: asyncio.StreamWriter) -> None:
+        from_server, to_server = await asyncio.open_connection(self._target.hostname, self._target.port)
+        with contextlib.suppress(asyncio.CancelledError):  # asyncio would log the end of the event loop
+            await asyncio.gather(self._copy(from_client, to_server, False), self._copy(from_server, to_client, True))
+
+    async def _copy(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, is_counted: bool) -> None:
+        with contextlib.closing(writer), contextlib.suppress(OSError):
+            while data := await reader.read(1 << 18):
+                self.received_bytes += len(data) * is_counted
+                writer.write(data)
+                await writer.drain()
+
+
+async def measure_traffic(url: str, count: int) -> dict[str, str]:
+    """Store a backlog of one task with one worker, and begin to drain it. Returns the column of the report."""
+    app, relay, has_drained_enough = q.App("shop"), CountingRelay(url), asyncio.Event()
+    queue, numbers, begun = app.queue("bulk"), iter(range(count)), list[int]()
+
+    @app.task(queue=queue)
+    async def mail(number: int) -> None:
+        begun.append(number)
+        if len(begun) == min(MEASURED_TASKS, count):
+            has_drained_enough.set()
+
+    async def send() -> None:
+        for number in numbers:
+            await mail.at(timeout=PATIENCE_SECONDS).start(number)
+
+    async with relay.serve() as relayed_url, app.run(relayed_url, ttl=LEASE_SECONDS) as worker:
+        await queue.pause()
+        await asyncio.gather(*(send() for _ in range(SENDERS)))
+        keys, size = await _measure_rows(worker.client, b"state/mail/", b"search/mail/")
+        before = relay.received_bytes
+        await queue.resume()
+        await asyncio.wait_for(has_drained_enough.wait(), PATIENCE_SECONDS)
+        received = (relay.received_bytes - before) / len(begun)
+        await queue.pause()
+    return {
+        "keys and bytes of a waiting task, without the service's overhead": f"{keys / count:.0f}, {size / count:,.0f}",
+        f"bytes that the service sends for each task, while {count:,} wait": f"{received:,.0f}",
+    }
+
+
+async def _measure_rows(client: quorate.aio.Client, *prefixes: bytes) -> tuple[int, int]:
+    """Return the number and the size of the rows with these prefixes."""
+    keys = size = 0
+    for prefix in prefixes:
+        start = prefix
+        while rows := await client.range(start, prefix_end(prefix), limit=5000, timeout=PATIENCE_SECONDS):
+            keys, size = keys + len(rows), size + sum(len(row.key) + len(row.value) for row in rows)
+            start = rows[-1].key + b"\0"
+    return keys, size
