@@ -103,6 +103,20 @@ def test_names_of_databases_are_checked():
 
 
 @in_event_loop
+async def test_enqueue_in_a_transaction_advises_send(open_till):
+    async with open_till() as till:
+
+        @till.app.task(transaction=till.database, retry=q.Retry(attempts=1), slots=1)
+        def book(connection) -> None:
+            book.enqueue()
+
+        async with till.run() as rig:
+            with pytest.raises(q.StepFailed, match=r"ConfigError: .* write `DATABASE.send\(connection, book.start"):
+                await book.execute()
+            assert await rig.running.client.count(prefix="incoming/") == 0
+
+
+@in_event_loop
 async def test_worker_needs_the_resource():
     for provide, text in ({"other": 1}, "the database db needs a resource"), ({"db": 1}, "unsupported pool of type"):
         with pytest.raises(ConfigError, match=text):

@@ -122,6 +122,11 @@ async def use_tasks(connection: object) -> str:
     resize(1)  # wrong: a direct call is checked too
     await resize.start("a.png", width="wide")  # wrong: the width is a number
     await resize.at("a", after=60).start()  # wrong: the path is missing
+    resize.at(resize.enqueue("a.png", width=400)).enqueue("a.png").upper()
+    resize.enqueue("a.png", width="wide")  # wrong: the width is a number
+    await resize.at(after=60).aenqueue()  # wrong: the path is missing
+    book.enqueue(connection, 5)  # wrong: callers leave the connection out
+    resize.enqueue_many(range(resize.enqueue_many([("a.png", 400)])))  # wrong: each item is a tuple
     await book.start(connection, 5)  # wrong: callers leave the connection out
     await shop.send(connection, resize.start, 7)  # wrong: the path is text
     shop.send_sync(connection, Checkout.at("o1").start, "5")  # wrong: the input is a number
