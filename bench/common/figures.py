@@ -39,6 +39,7 @@ FIGURES = {
     "limits": ["bench/limits.py"],
     "tasks": ["-m bench tasks --only peers steps"],
     "outbox": ["-m bench tasks --only outbox"],
+    "enqueue": ["-m bench enqueue"],
     "http": ["-m bench http"],
     "postgres-alone": ["-m bench postgres-alone"],
     "postgres": [f"bench/app_stores.py {part} --rounds 9" for part in ("calls --seconds 1", "growth --keys 5000000")],

@@ -10,6 +10,7 @@ import pytest
 
 import quorate.app as q
 from quorate.app.sync import SyncRunning
+from quorate.app.tasks.task import TaskOptions
 from quorate.cli import main
 from quorate.errors import InvalidArgument
 from quorate.testing import run_app, run_app_sync
@@ -46,7 +47,9 @@ def keywords_of(function):
     """Leave out `**kwargs`, which would accept any misspelling."""
     parameters = inspect.signature(function).parameters
     names = {name for name, p in parameters.items() if p.kind in (p.KEYWORD_ONLY, p.POSITIONAL_OR_KEYWORD)}
-    return names | keywords_of(q.step) if function == app.task else names  # a task passes options on to its step
+    if function == app.task:  # it takes further options, and passes most of them on to its step
+        return names | TaskOptions.__annotations__.keys() | keywords_of(q.step)
+    return names
 
 
 def resolve(node, names):
