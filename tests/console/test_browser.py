@@ -74,7 +74,7 @@ def test_pages_follow_kills_and_agree_with_the_commands(page):
         page.get_by_text("Done:").wait_for()
         until(roles_agree)
 
-        for name in ("Jobs", "Coordination", "App"):
+        for name in ("Jobs", "Coordination", "App", "Slots"):
             open_page(name)
         until(lambda: grid_agrees({"w1", "w2"}))
         workers[0].process.kill()

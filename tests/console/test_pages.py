@@ -26,7 +26,7 @@ httpx = pytest.importorskip("httpx")
 server = pytest.importorskip("quorate.console.server", exc_type=ImportError)
 
 MARKUP = '<script>alert("x")</script>'
-PAGES = ("/", "/app", "/component", "/jobs", "/coordination")
+PAGES = ("/", "/app", "/component", "/jobs", "/slots", "/coordination")
 
 
 @contextlib.contextmanager

@@ -142,8 +142,23 @@ class AppView:
             colors[name] = min(range(COLORS), key=Counter(colors.values()).__getitem__)
         return colors
 
+    async def read(self, page: str, query: Query) -> Document:
+        """Return the content of a page."""
+        match page:
+            case "app":
+                return await self.overview()
+            case "runs":
+                return await self.runs.read(query)
+            case "limits":
+                return await self.limits(query)
+            case "jobs":
+                return await self.jobs(query)
+            case "slots":
+                return await self.slots()
+        return await self.component(query)
+
     async def overview(self) -> Document:
-        """Return health, workers, slots, traffic and failures."""
+        """Return health, workers, traffic and failures."""
         traffic, health = await asyncio.gather(
             read_traffic(self.admin), read_health(self.admin, REPORT_SECONDS, self._history)
         )
@@ -152,15 +167,20 @@ class AppView:
         if traffic["workers"] and (not self._traffic or self._traffic[-1][0] <= now - 1.0):
             self._traffic.append((now, traffic["total"]))
         status = await read_status(self.admin) | health
-        for component in status["components"]:
-            slots = slots_of(self.admin, component["name"])
-            component["cells"] = slots[:: math.ceil(len(slots) / CELLS_MAX) or 1]
-            component["shares"] = Counter(slot["owner"] or "no owner" for slot in slots)
         charts = {name: chart((at, total[name]) for at, total in self._traffic) for name in ("calls", "p99", "errors")}
         return {
             "status": status, "failures": group_failures(status["failing"]), "traffic": traffic, "charts": charts,
             "colors": self._assign_colors(),
         }  # fmt: skip
+
+    async def slots(self) -> Document:
+        """Return the slots of each component with their owners."""
+        components = (await read_status(self.admin))["components"]
+        for component in components:
+            slots = slots_of(self.admin, component["name"])
+            component["cells"] = slots[:: math.ceil(len(slots) / CELLS_MAX) or 1]
+            component["shares"] = Counter(slot["owner"] or "no owner" for slot in slots)
+        return {"components": components, "colors": self._assign_colors()}
 
     async def component(self, query: Query) -> Document:
         """Return a page of keys, and either the details of one key or the reminders and messages of all."""

@@ -40,7 +40,7 @@ __all__ = ["open_server"]
 
 T = TypeVar("T")
 
-PAGES: Final = ("app", "component", "runs", "limits", "jobs", "coordination")
+PAGES: Final = ("app", "component", "runs", "limits", "jobs", "slots", "coordination")
 REMEMBERED_MAX: Final = 32
 """How many good copies of pages are kept, and how many previews, notices and results of actions."""
 
@@ -154,13 +154,7 @@ class Console:
         name = query.get("app", "").strip() or next(iter(names), None)
         if name is None:
             return None
-        view = await self._apps.get(name)
-        if page == "runs":
-            return {"app": name, "apps": names, **await view.runs.read(query)}
-        if page == "limits":
-            return {"app": name, "apps": names, **await view.limits(query)}
-        reading = view.overview() if page == "app" else view.jobs(query) if page == "jobs" else view.component(query)
-        return {"app": name, "apps": names, **await reading}
+        return {"app": name, "apps": names, **await (await self._apps.get(name)).read(page, query)}
 
     async def _action(self, request: Request) -> Response:
         query = Query(request.query_params)

@@ -5,8 +5,7 @@ const TIMEOUT_MS = 20000;
 
 const content = document.getElementById("content");
 const connection = document.getElementById("connection");
-const pause = document.getElementById("pause");
-let isPaused = false;
+const live = document.querySelector("#live input");
 let updatedAt = new Date();
 
 function patch(node, fresh) {
@@ -52,7 +51,7 @@ function markStale(reason) {
 async function refresh() {
   const response = await fetch(location.href, { signal: AbortSignal.timeout(TIMEOUT_MS) });
   const fresh = new DOMParser().parseFromString(await response.text(), "text/html").getElementById("content");
-  if (isPaused) return;
+  if (!live.checked) return;
   if (fresh) {
     patch(content, fresh);
     updatedAt = new Date();
@@ -63,17 +62,15 @@ async function refresh() {
 }
 
 async function poll() {
-  if (!isPaused && !document.hidden) await refresh().catch(() => markStale("The console does not answer."));
+  if (live.checked && !document.hidden) await refresh().catch(() => markStale("The console does not answer."));
   setTimeout(poll, INTERVAL_MS);
 }
 
-pause.hidden = false;
-pause.addEventListener("click", () => {
-  isPaused = !isPaused;
-  pause.textContent = isPaused ? "Resume" : "Pause";
-  connection.className = `banner ${isPaused ? "plain" : "bad"}`;
-  if (isPaused) markStale("Updates are paused.");
-  else connection.hidden = true;
+live.parentElement.hidden = false;
+live.addEventListener("change", () => {
+  connection.className = `banner ${live.checked ? "bad" : "plain"}`;
+  if (live.checked) connection.hidden = true;
+  else markStale("Auto-refresh is off.");
 });
 
 document.addEventListener("keydown", (event) => {
