@@ -4,7 +4,7 @@ from datetime import datetime, timezone
 
 import pytest
 
-from app.admin.test_run_commands import ends_as, start
+from app.admin.test_run_commands import ends_as, staged, start
 from app.support.apps import admin_workflow_app
 from cli.running import until
 from console.test_browser import page
@@ -13,7 +13,7 @@ from quorate.app.workflows.operations.control import AttemptReport, StepReport
 from quorate.console import runs
 from quorate.console.timeline import lay_out
 
-__all__ = ["page", "start"]
+__all__ = ["page", "staged", "start"]
 
 
 def at(seconds):
@@ -74,6 +74,15 @@ def test_page_shows_the_last_traceback_and_the_worker_of_a_failure(url, shell, s
         assert MARKUP not in response.text
         assert ", in w1 OSError: no connection" in words(response)
         assert 'raise OSError("no connection")' in words(http.get(target(response, "Show in full")))
+
+
+def test_page_lists_the_runs_of_a_task_by_stage(url, staged):
+    with visit(url, allow_actions=False) as http:
+        overview, stages = http.get("/runs?app=office"), ["delayed", "waiting", "executing", "retrying"]
+        for stage in stages:
+            listed = http.get(target(overview, stage.capitalize())).text
+            assert [id for id in stages if f"id={id}" in listed] == [stage]
+        assert http.get("/runs?app=office&stage=x").status_code == 400
 
 
 def test_actions_steer_runs(url, shell, start):

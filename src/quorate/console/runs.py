@@ -9,7 +9,7 @@ import time
 from typing import Final, final
 
 from quorate.app.admin.connection import Admin
-from quorate.app.admin.runs import RESUMABLE, STATUSES, control_runs, count_by_status, list_runs
+from quorate.app.admin.runs import RESUMABLE, STAGES, STATUSES, control_runs, count_by_status, list_runs
 from quorate.app.admin.state import Document
 from quorate.app.workflows.operations.control import RepairReport, RunReport, workflows_of
 from quorate.app.workflows.outputs import Retried
@@ -60,6 +60,7 @@ class RunPages:
         workflow = query.get("workflow") or next(iter(workflows), None)
         content: Document = {
             "workflows": workflows, "workflow": workflow, "statuses": STATUSES, "resumable": RESUMABLE, "refusal": None,
+            "stages": [],
         }  # fmt: skip
         if workflow is None:
             return content
@@ -70,7 +71,14 @@ class RunPages:
             except InvalidArgument as error:  # the form stays, so that the id can be corrected
                 content["refusal"] = str(error)
         read = functools.partial(list_runs, admin, workflow, reverse=True, group=query.get("group") or None)
-        if status := query.get("status"):
+        if any(offer.task is not None for name, offer in admin.table.offers() if name == workflow):
+            content["stages"] = list(STAGES)
+        if stage := query.get("stage"):  # oldest first, because the tasks that execute are among the oldest
+            page = await read(
+                query.get("status"), stage=stage, reverse=False, after=query.get("after"), limit=PAGE_RUNS
+            )
+            pages = {STAGES[stage]: page}
+        elif status := query.get("status"):
             pages = {status: await read(status, after=query.get("after"), limit=PAGE_RUNS)}
         else:
             reads = (read(status, limit=OVERVIEW_RUNS) for status in STATUSES)

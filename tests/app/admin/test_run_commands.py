@@ -1,9 +1,11 @@
 """`quorate app runs`, and stuck runs in `quorate app status`."""
 
 import asyncio
+import contextlib
 
 import pytest
 
+import quorate.app as q
 from app.admin.conftest import on_every_store
 from app.support.apps import admin_workflow_app
 from app.support.apps.admin_workflow_app import Trip
@@ -35,6 +37,41 @@ async def is_indexed():
         return [run async for run in admin_workflow_app.app.runs(Trip)] == []
     except admin_workflow_app.q.IndexNotReady:
         return False
+
+
+@pytest.fixture
+def staged(url):
+    """The app "office", whose task "mail" has one run in each stage, with that stage as its id."""
+    app = q.App("office")
+
+    @app.task(queue=app.queue("jobs", concurrency=1), retry=q.Retry(pause=3600, pause_max=3600))
+    async def mail(stage: str) -> None:
+        if stage == "retrying":
+            raise OSError("down")
+        await asyncio.Future()
+
+    async def is_listed(stage):
+        with contextlib.suppress(q.IndexNotReady):
+            return [run.id async for run in app.runs(mail, stage=stage)] == [stage]
+
+    with SyncRunning(lambda: app.run(url, stop_seconds=0.1)) as running:
+        for stage in "retrying", "executing", "waiting", "delayed":
+            running.call(mail.at(stage, after=3600 * (stage == "delayed"), timeout=60).start(stage))
+            until(lambda stage=stage: running.call(is_listed(stage)))
+        yield
+
+
+def test_runs_of_a_task_are_listed_by_stage(shell, staged):
+    for stage in "retrying", "executing", "waiting", "delayed":
+        [run] = shell.json(f"runs list office mail --limit 1 --stage {stage}")["runs"]
+        assert (run["id"], run["stage"]) == (stage, stage)
+    assert "executing" in shell.run("runs list office mail --stage executing").output.split("executing", 1)[1]
+    for mistake, advice in [
+        ("mail --stage queued", "expected one of delayed, waiting, executing, retrying"),
+        ("mail --stage waiting --status failed", "leave the status out"),
+        ("--stage waiting", "add the name of a workflow"),
+    ]:
+        assert advice in shell.run(f"runs list office {mistake}", code=2).output
 
 
 def ends_as(shell, id, status):

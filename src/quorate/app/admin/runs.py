@@ -16,7 +16,7 @@ from quorate.app.admin.connection import Admin, listed
 from quorate.app.admin.indexes import Search, count_matches, find_matches
 from quorate.app.admin.requests import ParseSignal
 from quorate.app.core.batches import read_each
-from quorate.app.core.records.runs import Status
+from quorate.app.core.records.runs import Stage, Status
 from quorate.app.limits.records import check_group
 from quorate.app.model.search import IndexNotReady
 from quorate.app.placement.table import RUNS_FORMAT
@@ -26,17 +26,19 @@ from quorate.app.workflows.operations.control import RunControl, StepReport, hos
 from quorate.errors import Indeterminate, InvalidArgument, NotHappened, QuorateError, Unsupported
 
 __all__ = [
-    "RESUMABLE", "STATUSES", "Effects", "Resumption", "RunFilter", "control_runs", "count_all_runs", "count_by_status",
-    "count_runs", "describe_status", "find_runs", "list_runs", "read_effects", "read_signal", "resume_runs",
-    "scan_runs", "to_document",
+    "RESUMABLE", "STAGES", "STATUSES", "Effects", "Resumption", "RunFilter", "control_runs", "count_all_runs",
+    "count_by_status", "count_runs", "describe_status", "find_runs", "list_runs", "read_effects", "read_signal",
+    "resume_runs", "scan_runs", "to_document",
 ]  # fmt: skip
 
 STATUSES: Final = ("stuck", "queued", "running", "completed", "failed", "canceled")
 """Stuck runs come first, because they need an operator."""
+STAGES: Final = {stage: "queued" if stage == "delayed" else "running" for stage in get_args(Stage)}
+"""The stages of tasks, each with its status."""
 RESUMABLE: Final = ("stuck", "failed")
 PAGE_RUNS: Final = 500
 FILTERED_PAGES: Final = 50
-"""How many pages a list reads for a match, if it has no index for its group."""
+"""How many pages a list reads for a match, if it has no index for its group or stage."""
 RESUMES_MAX: Final = 16
 """How many requests to resume a run are under way at a time."""
 
@@ -152,17 +154,27 @@ async def count_all_runs(admin: Admin, statuses: Sequence[str]) -> dict[str, dic
 
 async def list_runs(
     admin: Admin, workflow: str, status: str | None, *, after: str | None = None, limit: int = 100,
-    reverse: bool = False, group: str | None = None,
+    reverse: bool = False, group: str | None = None, stage: str | None = None,
 ) -> tuple[list[WorkflowStatus], str | None]:  # fmt: skip
     """Return a page of runs by status and start time, and the ``after`` of the next page if there is one."""
+    if stage is not None:
+        status = _status_of_stage(stage, status)
     search = _search(admin, workflow, status, reverse, check_group(group))
     for _ in range(FILTERED_PAGES):
         page = await find_matches(admin, search, after, limit)
         runs = [_status_of(workflow, match["key"], match["value"]) for match in page["matches"]]
-        runs, after = [run for run in runs if group in (None, run.group)], page["next"]
+        runs, after = [run for run in runs if group in (None, run.group) and stage in (None, run.stage)], page["next"]
         if runs or after is None:
             break
     return runs, after
+
+
+def _status_of_stage(stage: str, status: str | None) -> str:
+    if stage not in STAGES:
+        raise InvalidArgument(f"invalid stage {stage!r}: expected one of {', '.join(STAGES)}")
+    if status not in (None, STAGES[stage]):
+        raise InvalidArgument(f"a task in the stage {stage} is {STAGES[stage]}, not {status}: leave the status out")
+    return STAGES[stage]
 
 
 async def scan_runs(
@@ -248,5 +260,5 @@ def _status_of(workflow: str, id: str, record: dict[str, Any]) -> WorkflowStatus
     return WorkflowStatus(
         workflow, id, record["status"], to_datetime(record["started"]), ended, record.get("steps", 0),
         "cancel" in record and ended is None, waits, record.get("reason", ""), record.get("line", ""),
-        record.get("group"), record.get("priority", 0),
+        record.get("group"), record.get("priority", 0), record.get("stage") if record["status"] == "running" else None,
     )  # fmt: skip

@@ -54,6 +54,7 @@ def runs() -> None:
 @app_argument
 @click.argument("workflow", required=False)
 @click.option("--status", metavar="STATUS", help="queued, running, stuck, completed, failed or canceled.")
+@click.option("--stage", metavar="STAGE", help="For a task: delayed, waiting, executing or retrying.")
 @click.option("--group", metavar="GROUP", help="List only the runs of this group.")
 @click.option("--reverse", is_flag=True, help="List the newest first.")
 @limit_option
@@ -61,8 +62,8 @@ def runs() -> None:
 @client_options
 @asynchronous
 async def list_command(
-    workflow: str | None, status: str | None, group: str | None, reverse: bool, limit: int, after: str | None,
-    as_json: bool, **target: Any,
+    workflow: str | None, status: str | None, stage: str | None, group: str | None, reverse: bool, limit: int,
+    after: str | None, as_json: bool, **target: Any,
 ) -> None:  # fmt: skip
     """List the runs of WORKFLOW by status and start time.
 
@@ -71,14 +72,16 @@ async def list_command(
     """
     from quorate.app.admin.runs import STATUSES, count_all_runs, describe_status, list_runs, to_document
 
-    if workflow is None and (reverse or after is not None or group is not None):
+    if workflow is None and (reverse or after is not None or group is not None or stage is not None):
         raise InvalidArgument("these options belong to a list of runs: add the name of a workflow")
     async with connect_admin(**target) as admin:
         if workflow is None:
             statuses = list(STATUSES) if status is None else [status]
             _print_counts(await count_all_runs(admin, statuses), statuses, as_json)
             return
-        page, cursor = await list_runs(admin, workflow, status, after=after, limit=limit, reverse=reverse, group=group)
+        page, cursor = await list_runs(
+            admin, workflow, status, after=after, limit=limit, reverse=reverse, group=group, stage=stage
+        )
     rows = [[run.id, run.status, _time(run.started), _time(run.ended), describe_status(run)] for run in page]
     columns = ["id", "status", "started", "ended", "detail"]
     print_page({"runs": to_document(page), "next": cursor}, as_json, "runs", columns, rows, wrapped="detail")
