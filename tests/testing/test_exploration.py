@@ -131,6 +131,41 @@ async def test_attempts_of_a_plain_step_overlap_in_threads():
     assert list(barrier_due) == []
 
 
+@pytest.mark.parametrize(
+    ("fault", "executions", "outcome"),
+    [
+        ("crash after", 2, "completed"),
+        ("error after", 2, "completed"),
+        ("overlap at", 2, "completed"),
+        ("late at", 2, "completed"),
+        ("cancel before", 0, "canceled"),
+        ("move at", 1, "completed"),
+    ],
+)
+@in_event_loop
+async def test_fault_reaches_a_task_that_another_worker_executes(fault, executions, outcome):
+    shop, trials = q.App("shop"), []
+
+    @shop.task(queue=shop.queue("jobs", concurrency=1), slots=1)
+    async def work(is_blocker: bool, log: list = q.resource(), release: asyncio.Event = q.resource()) -> None:
+        await release.wait() if is_blocker else log.append("executed")
+
+    async def scenario(rig, log, release):
+        await rig.settle()
+        await work.start(True)  # it fills the owner of both runs
+        run = await work.start(False)
+        with contextlib.suppress(q.Canceled):
+            await run.result()
+        trials.append((len(log), (await run.status()).status))
+        release.set()
+
+    def provide():
+        return {"log": [], "release": asyncio.Event()}
+
+    await explore(shop, scenario, provide=provide, workers=2, only=f"{fault} work.work#2")
+    assert trials == [(1, "completed"), (1, "completed"), (executions, outcome)]
+
+
 @in_event_loop
 async def test_moved_run_goes_on_in_another_worker_without_repeating_its_step():
     owners = []

@@ -195,6 +195,18 @@ class Injector:
             if overlapping is not None:
                 await overlapping
 
+    async def around_leased(self, task: str, id: str, step: Step, proceed: Proceed) -> Any:
+        """Run an attempt at a task that another worker owns. See :class:`Probe`."""
+        activation, driver = next(
+            (activation, driver)
+            for activation, driver in reversed(self._drivers.items())
+            if (driver.run.program.name, driver.run.id) == (task, id)
+        )
+        await _wait_until(lambda: driver.run.phase != "starting")
+        # A cancel reaches the owner's copy of the step first.
+        owners_steps = {} if driver.run.replay is None else driver.run.replay.steps
+        return await self.around(activation, owners_steps.get(step.key, step), proceed)
+
     async def _around_message(self, call: CallInfo, proceed: Proceed) -> Any:
         invocation: Any = current.get()
         is_message = call.kind == "message" and invocation.extra.message != STEP
@@ -286,6 +298,8 @@ class Injector:
         """Cause a fault, and return when it has reached the instance."""
         self.event_log.add_fault(fault, point.subject, point.line)
         rig, host = self._rig, self._rig._host_of(activation)
+        if fault.kind in ("crash", "overlap", "late") and self._crash_leased_attempt(activation):
+            return
         if host is None:  # the scenario itself has just ended the instance, as with rig.crash()
             return
         if fault.kind == "cancel":
@@ -294,10 +308,22 @@ class Injector:
                 await self._drivers[activation].inject(CancelRequest())
         elif fault.kind in ("move", "deploy"):
             workers = [worker for worker in rig.workers if fault.kind == "deploy" or worker.host is host]
+            workers.sort(key=lambda worker: worker.host is not host)  # an executor would wait for its paused attempt
             moving = self._start_injection(rig._replace_workers(workers))
             await _wait_until(lambda: activation.ending is not None or moving.done())
         else:
             await crash_instance(host, activation)
+
+    def _crash_leased_attempt(self, activation: Activation) -> bool:
+        """If another worker than its owner executes a task, let that worker lose the attempt, and return True."""
+        driver = self._drivers.get(activation)
+        attempt = driver.attempt_at(driver.run.program.task_key) if driver is not None and driver.run.is_task else None
+        if attempt is None or attempt.entry.runner is None:
+            return False
+        for worker in self._rig.workers:
+            if worker.engine is not None:
+                worker.engine.detached.forget(attempt.entry.runner.token)
+        return True
 
     def _capture_attempt(self, point: Point, proceed: Proceed) -> Callable[[], asyncio.Task[None]]:
         """Return a function that runs the current attempt's code later, like a worker that is wrongly presumed dead."""

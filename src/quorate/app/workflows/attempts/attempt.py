@@ -557,6 +557,8 @@ class Attempt(AttemptResult):
         proceed: Proceed = functools.partial(step.method.start_encoded, self.instance, step.arguments)
         if site.engine.probe is not None and site.activation is not None:
             proceed = functools.partial(site.engine.probe.around, site.activation, step, proceed)
+        elif site.engine.probe is not None:
+            proceed = functools.partial(site.engine.probe.around_leased, program.name, self.instance.id, step, proceed)
         if context.transaction is not None:
             context.transaction.tickets = self._tickets
         elif self._tickets:
