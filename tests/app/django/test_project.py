@@ -105,18 +105,23 @@ def test_backend_in_the_tests_of_a_project(project):
 
 def test_workers_take_their_queues_and_run_the_own_app(project):
     project.configure(f'{TWO_SETTINGS}TASKS["default"]["QUEUES"] = ["default", "mail"]\nQUORATE_APP = "shop.flows:app"')
+    project.configure('TASKS["default"]["OPTIONS"] = {"queues": {"mail": {"process": True}}}')
     make_immediate(project)
     project.manage("migrate")
     with project.shell() as shell, project.worker("--queue=default", "--name=main", "--processes=1"):
-        shell("(mail := add.using(queue_name='mail').enqueue(1))")
+        shell("(mail := misbehave.using(queue_name='mail').enqueue('not at all'))")
         shell("flows.shop.send_sync(connection, flows.Checkout.at('1').start, 'vase')")
         until(lambda: shell("Group.objects.filter(name='receipt for vase').count()") == "1", PATIENCE)
         shell("flows.shop.send_sync(connection, flows.store_in_child.start, 'child')")
         until(lambda: shell("Group.objects.filter(name='child').count()") == "1", PATIENCE)
         assert shell("mail.refresh() or mail.attempts") == "0"
-        with project.worker("--queue=mail", "--name=mailer"):
+        with project.worker("--queue=mail", "--name=mailer", "--processes=1", "--child-tasks=1") as mailer:
             wait_for_status(shell, "mail", "SUCCESSFUL")
             assert shell("mail.worker_ids") == "['mailer']"
+            shell("(reader := look_up.using(queue_name='mail').enqueue(mail.id))")
+            wait_for_status(shell, "reader", "SUCCESSFUL")
+            assert shell(f"reader.return_value[0] not in (mail.return_value, {mailer.pid})") == "True"
+            assert shell("reader.return_value[1] == mail.return_value") == "True"
 
 
 def test_supervisor_serves_probes_and_reloads_its_workers_and_commands_find_them(project):

@@ -50,7 +50,7 @@ def define_queue(
         except concurrent.futures.CancelledError:  # the worker is exiting
             raise
         except BaseException as error:
-            if (last_error := q.wait(history.add_error(error))) is not None:
+            if not history.attempt.is_stopped and (last_error := q.wait(history.add_error(error))) is not None:
                 caller.send_failure(history.state, last_error)
             raise
         caller.send_success(history.state, value)
@@ -64,7 +64,7 @@ def define_queue(
             value: str = await run_in_process(child, input, options.grace)
         except (Exception, asyncio.CancelledError) as error:
             # The worker reports the failure, because the child may be dead, and does not know whether a retry follows.
-            if (last_error := await history.add_error(error)) is not None:
+            if not history.attempt.is_stopped and (last_error := await history.add_error(error)) is not None:
                 await call_function(caller.send_failure, history.state, last_error)
             raise
         return value
@@ -139,11 +139,13 @@ class _History:
 
     async def add_error(self, raised: BaseException) -> BaseException | None:
         """Store how the attempt has failed. If no attempt follows, return the error that ends the task."""
-        error = self.attempt.interruption or raised
-        if isinstance(error, (q.RetryAfter, q.Canceled)) or self.attempt.is_stopped:
+        interruption = self.attempt.interruption
+        error = interruption or raised
+        if isinstance(interruption, q.Canceled):  # this error belongs to the task, as in read_state()
+            self.state = self.state._replace(errors=[(_path_of(error), str(error))])
             await self._store()
-            if isinstance(error, q.Canceled):  # it belongs to the task, as in read_state()
-                self.state = self.state._replace(errors=[(_path_of(error), str(error))])
+        elif isinstance(error, q.RetryAfter):
+            await self._store()
         else:
             record = msgspec.structs.replace(
                 self.state.attempts[-1], error_class=_path_of(error), traceback=_format_traceback(error, raised)

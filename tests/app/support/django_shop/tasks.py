@@ -15,7 +15,7 @@ from django.utils import translation
 import quorate.app as q
 from quorate.app.model.context import current
 
-from .api import signals, task
+from .api import default_task_backend, signals, task
 
 started = []
 heard_here = []
@@ -123,7 +123,7 @@ async def misbehave_async(how):
 
 @task
 def look_up(id):
-    return add.get_result(id).return_value
+    return [os.getpid(), default_task_backend.get_result(id).return_value]
 
 
 @task

@@ -409,7 +409,7 @@ class Tasks(TransactionTestCase):
             rig.settle()
             second = tasks.look_up.enqueue(first.id)
             rig.settle()
-            self.assertEqual(fresh(second).return_value, 42)
+            self.assertEqual(fresh(second).return_value, [os.getpid(), 42])
 
     @with_options(queues=[])
     def test_without_a_list_of_queues_any_name_is_allowed(self):
