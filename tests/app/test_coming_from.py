@@ -36,7 +36,9 @@ class Example(q.Workflow[int, None]):
 @pytest.fixture(scope="module")
 def names():
     """The object that each variable of the page stands for."""
-    names = dict.fromkeys(["x", "id", "name", "items", "moment", "session", "bool"])  # the reader's own values
+    names = dict.fromkeys(
+        ["x", "id", "name", "items", "moment", "session", "bool", "OSError"]
+    )  # the reader's own values
     names |= {"q": q, "app": app, "f": task, "W": Example, "Child": Example, "self": Example, "run": q.WorkflowHandle}
     names |= {"database": q.Database, "schedules": q.Schedules, "running": SyncRunning, "run_app": run_app}
     with run_app_sync(app) as rig:  # only an instance has `clock`

@@ -28,7 +28,7 @@ from quorate.api.core import Core
 from quorate.app.admin.connection import open_admin
 from quorate.app.admin.status import read_health
 from quorate.app.placement.formats import FormatGuard
-from quorate.app.tasks import enqueuing, relay
+from quorate.app.tasks import enqueuing, headroom, relay
 from quorate.app.tasks.incoming import INCOMING, IncomingRow
 from quorate.testing import run_app
 
@@ -390,6 +390,49 @@ async def test_full_store_refuses_and_the_error_says_how_many_are_stored():
         with pytest.raises(LimitExceeded, match="tasks are stored, and no others") as refusal:
             await shop.work.aenqueue_many((name,) for name in names(3000))
         assert 1000 < refusal.value.stored == await count_rows(client)
+
+
+@pytest.mark.parametrize("has_run", [False, True])
+@in_event_loop
+async def test_store_that_enqueue_has_filled_drains(has_run):
+    shop = Shop(concurrency=8, retention=0)
+    async with quorate.aio.local() as client:
+        if has_run:
+            async with shop.app.run(client):
+                pass
+        await client.set_limits(keys=700)
+        async with shop.app.connect(client):
+            with pytest.raises(LimitExceeded):
+                await shop.work.aenqueue_many((name,) for name in names(3000))
+            with pytest.raises(LimitExceeded):  # noqa: PT012
+                while True:
+                    await shop.work.aenqueue("single")
+        count = await count_rows(client)
+        async with shop.app.run(client):
+            await until(lambda: len(shop.begun), count)
+        assert len(set(shop.begun) - {"single"}) > 300
+
+
+@in_event_loop
+async def test_relayed_starts_leave_half_of_the_reserve_to_the_workers(monkeypatch):
+    monkeypatch.setattr(headroom, "RELAYED_ROOM_MIN", dict.fromkeys(headroom.RELAYED_ROOM_MIN, 0))
+    shop, refusals, find_exceeded = Shop(), [], headroom.Headroom._find_exceeded
+
+    def note_refusal(self, *, is_relayed):
+        if (limit := find_exceeded(self, is_relayed=is_relayed)) and is_relayed:
+            refusals.append(limit)
+        return limit
+
+    monkeypatch.setattr(headroom.Headroom, "_find_exceeded", note_refusal)
+    async with quorate.aio.local() as client:
+        async with shop.app.connect(client):
+            await shop.work.aenqueue_many((name,) for name in names(40))
+        await client.set_limits(keys=10)
+        async with shop.app.run(client):
+            await until(lambda: len(refusals) >= 40)
+            assert shop.begun == []
+            await client.set_limits(keys=10_000)
+            await until(lambda: sorted(shop.begun), names(40))
 
 
 @pytest.mark.parametrize("failure", [RequestTimeout, NoQuorum])

@@ -424,7 +424,6 @@ async def test_full_store_refuses_starts_and_drains():
 async def test_starts_are_refused_while_the_store_has_room_for_all_outcomes(monkeypatch):
     size, app, runs = 200_000, q.App("shop"), []  # the results of 50 tasks would exceed the nodes' reserve
     monkeypatch.setattr(headroom, "OUTCOME_BYTES", 2 * size + headroom.OUTCOME_BYTES)
-    monkeypatch.setattr(headroom, "RELAYED_SHARE", 1 / 8)
     monkeypatch.setattr(headroom, "SAMPLE_SECONDS", 0.0)
     monkeypatch.setattr(headroom, "COUNT_REST", 0.0)
 

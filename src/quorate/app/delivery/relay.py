@@ -206,7 +206,7 @@ class Relay(Component[None]):
         if self._activation.ending is not None or not key.is_loaded or key.latest.value != state:
             raise Moved("another instance of the relay may have taken these rows")
         changes = Changes(schema=1, value=(msgspec.Raw(msgspec.msgpack.encode(row_ids)),))
-        changes.may_use_reserve = self._may_use_reserve
+        changes.advances_task = self._may_use_reserve
         for message, number in messages:
             if message.error:
                 name_prefix = pair_name(key.address, message.component, message.key, message.place, number)

@@ -26,7 +26,11 @@ OUTCOME_BYTES: Final = 1024
 TASK_KEYS_MIN: Final = 3
 """The rows of an open task: its head, its status in the index, and its place in the backlog or its reminder."""
 RELAYED_SHARE: Final = 1 / 32
-"""Starts that were accepted earlier, as messages or rows, may count on this share of a limit: half of its reserve."""
+RELAYED_ROOM_MIN: Final = {Limit.KEYS: 100_000, Limit.STORE_BYTES: 8 << 20}
+"""Starts that were accepted earlier, as messages or rows, may use half of a limit's reserve. Otherwise a store that
+such rows have filled could never turn one of them into a run."""
+NEARLY_FULL: Final = 0.9
+"""Below this share of both limits, no start uses the reserve. Another limit must then be the cause of a refusal."""
 SAMPLE_SECONDS: Final = 0.5
 """How often a worker asks for the size of the store while it gets starts."""
 COUNT_REST: Final = 20.0
@@ -58,29 +62,33 @@ class Headroom:
         """Whether no read is under way."""
         return self._sampling is None or self._sampling.done()
 
-    async def check(self, *, is_relayed: bool) -> None:
-        """Raise LimitExceeded if the store has no room for the outcomes of more tasks. Only a refusal may wait."""
-        extra_share = RELAYED_SHARE if is_relayed else 0.0
+    async def check(self, *, is_relayed: bool) -> bool:
+        """Raise LimitExceeded if the store has no room for the outcomes of more tasks. Only a refusal may wait.
+
+        Returns whether the start may use the reserve.
+        """
         if time.monotonic() >= self._sample_at and self.is_idle:
             self._sampling = self._tasks.start(self._sample())
-        if self._find_exceeded(extra_share) is None:
-            return
-        if self._sampling is not None and not self._sampling.done():  # there may be room again
+        limit = self._find_exceeded(is_relayed=is_relayed)
+        if limit is not None and self._sampling is not None and not self._sampling.done():  # there may be room again
             await asyncio.wait([self._sampling])
-        if (limit := self._find_exceeded(extra_share)) is not None:
+            limit = self._find_exceeded(is_relayed=is_relayed)
+        if limit is not None:
             raise LimitExceeded(
                 f"the tasks that wait need the rest of the cluster limit {limit.name} for their outcomes: let them "
                 "end, or raise it with `quorate limits`"
             )
+        return is_relayed and any(used > most * NEARLY_FULL for used, most in self._usage.values())
 
-    def _find_exceeded(self, extra_share: float) -> Limit | None:
+    def _find_exceeded(self, *, is_relayed: bool) -> Limit | None:
         if not self._usage:
             return None
         # Any key that is newer than the last count may belong to a task. So a store with much room needs no count.
         tasks = self._counted_tasks + (self._usage[Limit.KEYS].used - self._counted_keys) // TASK_KEYS_MIN
         for limit, growth in (Limit.KEYS, OUTCOME_KEYS), (Limit.STORE_BYTES, OUTCOME_BYTES):
             used, most = self._usage[limit]
-            if tasks and used + tasks * growth > most * (1 + extra_share):
+            extra = max(most * RELAYED_SHARE, RELAYED_ROOM_MIN[limit]) if is_relayed else 0
+            if (tasks or is_relayed) and used + tasks * growth > most + extra:
                 return limit
         return None
 
@@ -91,7 +99,7 @@ class Headroom:
                 return
             keys, began = usage[Limit.KEYS].used, time.monotonic()
             earlier, self._usage, self._counted_keys = self._usage, usage, min(self._counted_keys, keys)
-            if self._find_exceeded(0.0) is not None and began >= self._count_at:
+            if self._find_exceeded(is_relayed=False) is not None and began >= self._count_at:
                 self._usage = earlier  # an estimate alone must not begin to refuse starts
                 self._counted_tasks = await self._count_tasks()
                 self._usage, self._counted_keys = usage, keys

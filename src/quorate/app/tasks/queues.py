@@ -176,10 +176,9 @@ class WorkerQueues:
             for link in self._links_of(task):
                 link.note_stale(task)
 
-    async def check_room(self, *, is_relayed: bool) -> None:
+    async def check_room(self, *, is_relayed: bool) -> bool:
         """See :class:`PermitSource`."""
-        if self._headroom is not None:
-            await self._headroom.check(is_relayed=is_relayed)
+        return self._headroom is not None and await self._headroom.check(is_relayed=is_relayed)
 
     async def _count_open_tasks(self) -> int:
         return sum([await self._reader.count(self._roster.queues, prefix) for prefix in (QUEUED_RUNS, RUNNING_RUNS)])

@@ -33,8 +33,11 @@ class PermitSource(Protocol):
     """Whether this worker has seen the app finalized for queues. An older worker that joins later has none of its
     tasks. So they keep their backlog, without which their owner would execute them even if it lacks their labels."""
 
-    async def check_room(self, *, is_relayed: bool) -> None:
-        """Raise LimitExceeded if the store is too full for a new task. ``is_relayed`` says that it is a message."""
+    async def check_room(self, *, is_relayed: bool) -> bool:
+        """Raise LimitExceeded if the store is too full for a new task, and else return whether it may use the reserve.
+
+        ``is_relayed`` says that the start is a message, which the app has accepted earlier.
+        """
 
     def admit_new(self, task: str) -> AttemptPermit | None:
         """Return a permit for a new run, if this worker has room and knows of no task that has to go first."""

@@ -143,7 +143,7 @@ class StoredRun(BaseStoredRun):
 
     def _build_changes(self, commit: RunCommit) -> Changes:
         changes = self.state.edit()
-        changes.advances_task = self.record is not None and self.record.stage is not None
+        changes.advances_task |= self.record is not None and self.record.stage is not None
         if commit.clears_journal:
             self._clear_journal(changes)
         for map in commit.cleared:

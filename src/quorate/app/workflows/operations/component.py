@@ -180,8 +180,9 @@ class Runs(Component[str]):
                 await stored.state.key.slot.storage.formats.require_finalized(feature)
             if not self.engine.is_finalized:
                 await stored.state.prepare("a workflow", format=3)
-            if program.queued is not None and self.engine.queues is not None and self.engine.has_queues:
-                await self.engine.queues.check_room(is_relayed=_is_message())
+            queues = self.engine.queues if program.queued is not None and self.engine.has_queues else None
+            if queues is not None and await queues.check_room(is_relayed=_is_message()):
+                stored.state.edit().advances_task = True
             digest, shape = program.describe_input(input)
             headers = program.extensions.outgoing_headers()
             if options is not None and options.since is not None:
