@@ -10,16 +10,9 @@ from typing import Final, NamedTuple
 from quorate.aio import Client
 from quorate.app.admin import operations
 from quorate.app.admin.limits import pause_limit
-from quorate.app.admin.runs import (
-    RESUMABLE,
-    Resumption,
-    RunFilter,
-    control_runs,
-    find_runs,
-    read_effects,
-    read_signal,
-    resume_runs,
-)
+from quorate.app.admin.run_reader import open_runs
+from quorate.app.admin.run_rows import RESUMABLE, RunFilter
+from quorate.app.admin.runs import Outcome, control_runs, read_effects, read_signal, resume_runs, select_for_resume
 from quorate.app.admin.state import Document, address_of
 from quorate.app.values.json import parse_word
 from quorate.app.workflows.operations.control import RunControl
@@ -55,7 +48,7 @@ class BulkResult(NamedTuple):
 
     app: str
     workflow: str
-    outcomes: list[Resumption]
+    outcomes: list[Outcome]
 
 
 async def plan_action(client: Client, apps: Apps, query: Query) -> Action:
@@ -205,22 +198,23 @@ async def _plan_resume_all(apps: Apps, query: Query) -> Action:
     app, workflow, status = query["app"], query["workflow"], query["status"]
     reason, line = query.get("reason", "").strip(), query.get("line", "").strip()
     filter = RunFilter(workflow, status, reason, line, query.moment("since"), query.moment("before"))
-    runs = await find_runs((await apps.get(app)).admin, filter)
+    async with open_runs((await apps.get(app)).admin) as reader:
+        runs = await select_for_resume(reader, filter)
     if not runs:
         raise InvalidArgument(f"no {status} run of {workflow} matches, so there is nothing to resume: widen the filter")
-    ids, (deadline, note) = [run.id for run in runs], _read_deadline(query)
+    deadline, note = _read_deadline(query)
 
     async def resume() -> BulkResult:
         admin = (await apps.get(app)).admin
-        return BulkResult(app, workflow, await resume_runs(admin, workflow, ids, deadline=deadline))
+        return BulkResult(app, workflow, await resume_runs(admin, runs.runs, deadline=deadline))
 
     return Action(
-        f"Resume {len(ids):,} {status} run{'s' * (len(ids) != 1)} of {workflow}",
+        f"Resume {len(runs):,} {status} run{'s' * (len(runs) != 1)} of {workflow}",
         "Each is replayed with the present code, and the steps that made it fail get fresh attempts. Runs that match "
         f"only later are left alone, and a failed run that has run a compensation is refused.{note}",
         link("runs", app=app, workflow=workflow, status=status),
         resume,
-        {"filter": filter, "runs": runs[:PREVIEW_ROWS], "total": len(runs)},
+        {"filter": filter, "runs": runs.examples[:PREVIEW_ROWS], "total": len(runs)},
     )
 
 

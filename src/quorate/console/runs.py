@@ -9,7 +9,10 @@ import time
 from typing import Final, final
 
 from quorate.app.admin.connection import Admin
-from quorate.app.admin.runs import RESUMABLE, STAGES, STATUSES, control_runs, count_by_status, list_runs
+from quorate.app.admin.run_reader import open_runs
+from quorate.app.admin.run_rows import RESUMABLE, STAGES, RunFilter, RunRow
+from quorate.app.admin.run_search import STATUSES, count_by_status, list_page
+from quorate.app.admin.runs import control_runs
 from quorate.app.admin.state import Document
 from quorate.app.workflows.operations.control import RepairReport, RunReport, workflows_of
 from quorate.app.workflows.outputs import Retried
@@ -23,6 +26,7 @@ __all__ = ["RunPages", "has_compensated", "show_run"]
 
 PAGE_RUNS: Final = 50
 OVERVIEW_RUNS: Final = 8
+SCANNED_MAX: Final = 2500
 PAGE_ROWS: Final = 50
 OUTPUT_ITEMS: Final = 20
 COUNT_SECONDS: Final = 0.5
@@ -70,7 +74,7 @@ class RunPages:
                 return content | shown | {"outputs": await self._outputs(workflow, query["id"])}
             except InvalidArgument as error:  # the form stays, so that the id can be corrected
                 content["refusal"] = str(error)
-        read = functools.partial(list_runs, admin, workflow, reverse=True, group=query.get("group") or None)
+        read = functools.partial(self._list, workflow, query.get("group", ""))
         if any(offer.task is not None for name, offer in admin.table.offers() if name == workflow):
             content["stages"] = list(STAGES)
         if stage := query.get("stage"):  # oldest first, because the tasks that execute are among the oldest
@@ -86,9 +90,22 @@ class RunPages:
         if query.get("group"):
             return content | {"pages": pages, "counts": None}
         counts = self._counts[workflow]
-        counts.refresh(lambda: count_by_status(admin, workflow), rest=REST)
+        counts.refresh(lambda: self._count(workflow), rest=REST)
         await counts.wait(COUNT_SECONDS)
         return content | {"pages": pages, "counts": counts.value, "counts_age": counts.age, "count_error": counts.error}
+
+    async def _list(
+        self, workflow: str, group: str, status: str | None, *, limit: int, stage: str = "", reverse: bool = True,
+        after: str | None = None,
+    ) -> tuple[list[RunRow], str | None]:  # fmt: skip
+        filter = RunFilter(workflow, status or "", stage=stage, group=group)
+        async with open_runs(self._admin) as reader:
+            page = await list_page(reader, filter, after=after, limit=limit, reverse=reverse, scan_max=SCANNED_MAX)
+        return page.rows, page.next
+
+    async def _count(self, workflow: str) -> dict[str, int]:
+        async with open_runs(self._admin) as reader:
+            return await count_by_status(reader, workflow)
 
     async def _outputs(self, workflow: str, id: str) -> dict[str, list[Document]]:
         """Return the last items of each output. Those that a later one has retracted are marked."""

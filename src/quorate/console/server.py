@@ -23,7 +23,7 @@ from starlette.staticfiles import StaticFiles
 from quorate.aio import Client
 from quorate.app.admin.connection import app_names
 from quorate.app.admin.limits import describe_limit
-from quorate.app.admin.runs import describe_status
+from quorate.app.admin.run_rows import describe_status
 from quorate.app.admin.state import Document
 from quorate.console.actions import Action, BulkResult, plan_action
 from quorate.console.apps import Apps

@@ -69,7 +69,6 @@ def test_runs_of_a_task_are_listed_by_stage(shell, staged):
     for mistake, advice in [
         ("mail --stage queued", "expected one of delayed, waiting, executing, retrying"),
         ("mail --stage waiting --status failed", "leave the status out"),
-        ("--stage waiting", "add the name of a workflow"),
     ]:
         assert advice in shell.run(f"runs list office {mistake}", code=2).output
 
@@ -152,7 +151,7 @@ def stuck_ids(shell):
 
 @on_every_store
 def test_filter_resumes_each_matching_run_once(shell, start, monkeypatch):
-    monkeypatch.setattr("quorate.app.admin.runs.PAGE_RUNS", 1)
+    monkeypatch.setattr("quorate.app.admin.run_search.PAGE_RUNS", 1)
     admin_workflow_app.broken.update(["bug", "Flaw"])
     for id, word in ("a", "bug"), ("b", "Flaw"), ("c", "bug"), ("d", "bug"):
         start(id, "hotel", word)

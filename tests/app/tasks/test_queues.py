@@ -14,7 +14,7 @@ import quorate.app as q
 from app.support.event_loop import in_event_loop
 from app.support.fault_rig import PATIENCE, Link, until
 from quorate import ConfigError, InvalidArgument, Unreachable, Unsupported
-from quorate.app.admin.runs import describe_status
+from quorate.app.admin.run_rows import describe_status
 from quorate.app.core.records.slots import Offer, TaskOffer
 from quorate.app.model.context import current
 from quorate.app.placement.formats import FormatGuard

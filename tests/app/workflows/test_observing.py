@@ -11,7 +11,10 @@ from app.support.event_loop import in_event_loop
 from app.support.fault_rig import PATIENCE
 from quorate import InvalidArgument
 from quorate.app.admin.connection import open_admin
-from quorate.app.admin.runs import control_runs, count_runs, list_runs
+from quorate.app.admin.run_reader import open_runs
+from quorate.app.admin.run_rows import RunFilter
+from quorate.app.admin.run_search import count_by_status, list_page
+from quorate.app.admin.runs import control_runs
 from quorate.app.health.backlog import BacklogCounter
 from quorate.app.workflows.operations import component
 from quorate.app.workflows.operations.control import workflows_of
@@ -49,10 +52,13 @@ async def test_operator_reads_and_changes_runs_without_the_code(world, monkeypat
         ]
         assert (report["input"], report["steps"][0]["failures"][0]["error"]) == ([1], "ConnectionError: a is away")
 
-        assert (await count_runs(admin, "Flow"), await count_runs(admin, "Flow", "stuck")) == (2, 1)
-        page, cursor = await list_runs(admin, "Flow", None, limit=1)
-        assert page == [await runs.status("Flow", "run")]
-        assert await list_runs(admin, "Flow", None, after=cursor) == ([await stuck.status()], None)
+        async with open_runs(admin) as reader:
+            counts = await count_by_status(reader, "Flow")
+            assert (sum(counts.values()), counts["stuck"]) == (2, 1)
+            first = await list_page(reader, RunFilter("Flow"), limit=1)
+            second = await list_page(reader, RunFilter("Flow"), after=first.next)
+        listed = [msgspec.convert(msgspec.to_builtins(row), q.WorkflowStatus) for row in first.rows + second.rows]
+        assert (listed, second.next) == ([await runs.status("Flow", "run"), await stuck.status()], None)
 
         for name, value, text in ("paid", {"id": 1}, "does not fit Payment"), ("pay", 1, "Flow has go, paid"):
             with pytest.raises(InvalidArgument, match=text):

@@ -18,7 +18,7 @@ from quorate.app.model.search import Count, Find, Hit, IndexNotReady, Page, Quer
 from quorate.app.values.json import key_fields, show
 from quorate.errors import InvalidArgument
 
-__all__ = ["Search", "count_matches", "find_matches", "list_indexes"]
+__all__ = ["Search", "ask_search", "count_matches", "find_matches", "list_indexes"]
 
 
 @dataclass(frozen=True)
@@ -72,7 +72,7 @@ async def find_matches(admin: Admin, search: Search, after: str | None, limit: i
     query = query if after is None else query.resume(after)
     hits, unread = list[Hit](), query
     while len(hits) <= limit:
-        page: Page = await _ask(admin, Find(unread, limit + 1 - len(hits)), Page)
+        page: Page = await ask_search(admin, Find(unread, limit + 1 - len(hits)), Page)
         hits += page.hits
         query = replace(query, build=page.build)
         if page.last is None:
@@ -90,7 +90,7 @@ async def find_matches(admin: Admin, search: Search, after: str | None, limit: i
 
 async def count_matches(admin: Admin, search: Search) -> int:
     """Return the number of matches."""
-    return int(await _ask(admin, Count(await _parse(admin, search)), int))
+    return int(await ask_search(admin, Count(await _parse(admin, search)), int))
 
 
 async def _parse(admin: Admin, search: Search) -> Query:
@@ -103,11 +103,12 @@ async def _parse(admin: Admin, search: Search) -> Query:
         except UnicodeError:  # noqa: PERF203
             raise InvalidArgument(f"invalid condition {text!r}: expected text in UTF-8") from None
     whole = Query.of((component, search.index, declared.get(search.index, 0)), (), b"", b"", search.reverse)
-    query: Query = await _ask(admin, ParseQuery(whole, list(search.parts), search.since, search.before), Query)
+    query: Query = await ask_search(admin, ParseQuery(whole, list(search.parts), search.since, search.before), Query)
     return query
 
 
-async def _ask(admin: Admin, request: Find | Count | ParseQuery, result: Any) -> Any:
+async def ask_search(admin: Admin, request: Find | Count | ParseQuery, result: Any) -> Any:
+    """Return the answer of any worker that declares the index. Raises IndexNotReady."""
     names = able_workers(admin.table, Count(request.query))
     progress, answer = await admin.ask_any(request, tuple[str, result | None], lambda worker: worker.name in names)
     if progress:

@@ -259,6 +259,16 @@ class OutboxRelay(Relay):
         entries = await self._key.messages_of(name_prefix, 1)
         return msgspec.msgpack.decode(entries[0].value or b"", type=StoredMessage).arguments if entries else None
 
+    @read
+    async def last_rows(self) -> dict[str, int]:
+        """Return the number of the last row of each component that has any. Added in Quorate 0.6."""
+        return await self.databases.run(self._name, self._table.last_rows())
+
+    @read
+    async def count_rows(self, last_rows: dict[str, int]) -> int:
+        """Return how many rows are left up to these numbers. Added in Quorate 0.6."""
+        return await self.databases.run(self._name, self._table.count_rows(last_rows))
+
     async def _relay_one_round(self) -> Round:
         started_at = time.monotonic()
         if self._failures:

@@ -7,7 +7,7 @@ Numbers also repeat after a backup is restored, so only the number and the rando
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple, TypeAlias
 
 import msgspec
@@ -165,6 +165,23 @@ class OutboxTable(NamedTuple):
         numbers, ids = (",".join(map(str, column)) for column in zip(*rows, strict=True))
         in_list = _IN_LIST[self.dialect]
         yield f"DELETE FROM quorate_outbox WHERE number {in_list} AND id {in_list}", numbers, ids
+
+    def last_rows(self) -> Script[dict[str, int]]:
+        """Return the highest number of each component that has rows."""
+        yield from self.set_transaction_options()
+        numbers, query = {}, f"SELECT max(number) FROM (SELECT number {_BY_AGE[self.dialect]}) t"
+        for component in (yield from self.components()):
+            [(numbers[component],)] = yield query, self.app, component, component
+        return {component: number for component, number in numbers.items() if number is not None}
+
+    def count_rows(self, last_rows: Mapping[str, int]) -> Script[int]:
+        """Return how many rows these components have up to their numbers."""
+        yield from self.set_transaction_options()
+        total, query = 0, f"SELECT count(*) FROM (SELECT number {_BY_AGE[self.dialect]}) t WHERE number <= ?"
+        for component, number in last_rows.items():
+            [(count,)] = yield query, self.app, component, component, number
+            total += count
+        return total
 
     def measure(self, now: float) -> Script[WorkCount]:
         """Return the number of waiting rows, and the age of the oldest."""

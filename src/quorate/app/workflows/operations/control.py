@@ -30,9 +30,11 @@ __all__ = [
     "RunControl",
     "RunReport",
     "StepReport",
+    "build_report",
     "export_journal",
     "hosts_workflow",
     "read_journal",
+    "to_plain_data",
     "workflows_of",
 ]
 
@@ -180,21 +182,16 @@ class RunControl:
 
     async def report(self, workflow: str, id: str) -> RunReport:
         """Return a run with its steps."""
-        journal, under_way = await read_journal(self._reference(workflow, id))
-        record, end_entry = journal.record, journal.entries.get(END)
-        steps = list(_steps_of(journal, under_way))
-        status = WorkflowStatus.of(workflow, id, record)
-        return RunReport(
-            msgspec.structs.replace(status, steps=sum(step.position > 0 for step in steps)),
-            _to_plain_data(journal.entries[INPUT].value),
-            None if end_entry is None else _to_plain_data(end_entry.value),
-            "" if end_entry is None or end_entry.error is None else end_entry.error.message,
-            {name: stop - first for name, (first, stop) in record.signals.items()},
-            steps,
-            [RepairReport(to_datetime(one.at), one.status, one.from_step, one.position) for one in record.repairs],
-            None if record.deadline is None or record.deadline > _LATEST_TIMESTAMP else to_datetime(record.deadline),
-            record.traceback or _find_last_traceback(steps),
-        )
+        return build_report(*await self.read(workflow, id))
+
+    async def read(self, workflow: str, id: str) -> tuple[Journal, dict[str, JournalEntry]]:
+        """Return the stored journal of a run, and the attempts and waits that are under way."""
+        return await read_journal(self._reference(workflow, id))
+
+    async def find_attempt(self, workflow: str, id: str) -> JournalEntry | None:
+        """Return the entry of the attempt that a task is making, or None."""
+        _, under_way = await self.read(workflow, id)
+        return next((entry for entry in under_way.values() if entry.kind == "step"), None)
 
     async def outputs(self, workflow: str, id: str, count: int) -> dict[str, list[tuple[int, Any]]]:
         """Return the last ``count`` items of each output of a run, as (number, item).
@@ -207,7 +204,7 @@ class RunControl:
             return {}
         return {
             name: [
-                (number, Retried(item) if isinstance(item, tuple) else _to_plain_data(item))
+                (number, Retried(item) if isinstance(item, tuple) else to_plain_data(item))
                 for number, item in enumerate(page.items, page.after + 1)
             ]
             for name, page in pages.items()
@@ -245,6 +242,24 @@ class RunControl:
     async def end(self, workflow: str, id: str) -> None:
         """End a run as "canceled", without running any of its code or compensations."""
         await self._reference(workflow, id).terminate()
+
+
+def build_report(journal: Journal, under_way: dict[str, JournalEntry]) -> RunReport:
+    """Return the report of a run. Only its owner knows the attempts and waits that are ``under_way``."""
+    record, end_entry = journal.record, journal.entries.get(END)
+    steps = list(_steps_of(journal, under_way))
+    status = WorkflowStatus.of(journal.workflow, journal.id, record)
+    return RunReport(
+        msgspec.structs.replace(status, steps=sum(step.position > 0 for step in steps)),
+        to_plain_data(journal.entries[INPUT].value),
+        None if end_entry is None else to_plain_data(end_entry.value),
+        "" if end_entry is None or end_entry.error is None else end_entry.error.message,
+        {name: stop - first for name, (first, stop) in record.signals.items()},
+        steps,
+        [RepairReport(to_datetime(one.at), one.status, one.from_step, one.position) for one in record.repairs],
+        None if record.deadline is None or record.deadline > _LATEST_TIMESTAMP else to_datetime(record.deadline),
+        record.traceback or _find_last_traceback(steps),
+    )
 
 
 def _find_last_traceback(steps: list[StepReport]) -> str:
@@ -285,7 +300,7 @@ def _report_of(entry: JournalEntry, state: Any) -> StepReport:
         arguments = _without_parent(arguments)
     return StepReport(
         entry.position, entry.kind, entry.name, state, entry.line, entry.is_compensation, to_datetime(entry.started),
-        ended, until, entry.attempts, failures, _to_plain_data(arguments), _to_plain_data(entry.value),
+        ended, until, entry.attempts, failures, to_plain_data(arguments), to_plain_data(entry.value),
         "" if entry.error is None else entry.error.message, entry.traceback,
     )  # fmt: skip
 
@@ -298,7 +313,7 @@ def _without_parent(arguments: bytes) -> bytes:
         return arguments
 
 
-def _to_plain_data(data: bytes) -> Any:
+def to_plain_data(data: bytes) -> Any:
     """Decode a stored value to data that JSON can encode. Hidden parts, such as secrets, are masked."""
     data = conceal(data, shows_names=True)
     try:

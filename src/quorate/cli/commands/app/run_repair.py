@@ -1,56 +1,113 @@
-"""``quorate app runs resume``: continue stuck and failed runs, singly or all that match a filter."""
+"""``quorate app runs cancel`` and ``resume``: change one run, or all that match a filter."""
 
 from __future__ import annotations
 
 import asyncio
 import functools
-import sys
 from collections import Counter
 from collections.abc import Callable
-from datetime import datetime, timezone
 from typing import TYPE_CHECKING, Any, Final
 
 import click
 
 from quorate.cli import visible
-from quorate.cli.commands.app.admin import app_argument, connect_admin
+from quorate.cli.commands.app.admin import app_argument, connect_admin, store_option
 from quorate.cli.commands.app.erase import yes_option
+from quorate.cli.commands.app.run_selection import (
+    Progress,
+    change_selection,
+    confirm,
+    connect_runs,
+    filter_options,
+    has_terminal,
+    make_filter,
+    pop_conditions,
+    print_selection,
+    report_outcomes,
+)
 from quorate.cli.inputs.connection import client_options
 from quorate.cli.inputs.options import Seconds
-from quorate.cli.output.formats import counted, print_json, report_done
+from quorate.cli.output.formats import counted, report_done
 from quorate.cli.output.tables import console, fitted
 from quorate.errors import InvalidArgument
 
 if TYPE_CHECKING:  # the framework has optional dependencies
-    from quorate.app.admin.runs import Effects, Resumption, RunFilter
+    from quorate.app.admin.run_rows import RunFilter
+    from quorate.app.admin.run_search import Selection
+    from quorate.app.admin.runs import Effects, Outcome
     from quorate.app.workflows.operations.control import RunReport, StepReport
 
-__all__ = ["resume"]
+__all__ = ["cancel", "resume"]
 
-LISTED_REFUSALS_MAX: Final = 20
-"""The most runs that the text output lists as not resumed. The JSON output lists all."""
 LISTED_CHILDREN_MAX: Final = 100
-
-
-def _parse_time(context: click.Context, option: click.Parameter, text: str | None) -> datetime | None:
-    if text is None:
-        return None
-    try:
-        moment = datetime.fromisoformat(text.replace("Z", "+00:00"))
-    except ValueError:
-        raise click.BadParameter(f"{text!r} is not a time: write 2026-03-01 or 2026-03-01T12:00:00Z") from None
-    return moment if moment.tzinfo else moment.replace(tzinfo=timezone.utc)
 
 
 @click.command()
 @app_argument
-@click.argument("workflow")
+@click.argument("workflow", required=False)
+@click.argument("id", required=False)
+@click.option("--status", metavar="STATUS", help="Select the runs that are queued, running or stuck; open selects all.")
+@filter_options
+@click.option("--no-wait", is_flag=True, help="Leave out the enqueued tasks that have no run yet.")
+@yes_option
+@store_option
+@client_options
+def cancel(
+    workflow: str | None, id: str | None, no_wait: bool, yes: bool, store: str, as_json: bool, **target: Any
+) -> None:
+    """Cancel a run, or all open runs that match a filter.
+
+    With a filter, the command first waits until the tasks that were enqueued earlier have runs. It then counts the
+    matches, and asks. You can interrupt it, and repeat it for the rest.
+
+    The command does not wait for compensations. A stuck run keeps the cancel until it is resumed.
+
+    Exit codes with a filter: 1 if a run was not canceled, 130 after an interrupt, and otherwise 0.
+    """
+    from quorate.app.admin.runs import cancel_runs, select_for_cancel
+
+    conditions = pop_conditions(target)
+    filter = make_filter(workflow, conditions, id).for_cancel()
+    if id is not None:
+        asyncio.run(_cancel_one(target, store, filter.workflow, id, as_json))
+        return
+    if not conditions:
+        raise InvalidArgument("no run is selected: pass an ID, or a filter such as --stage waiting or --status open")
+
+    async def survey() -> Selection:
+        async with connect_runs(store, **target) as reader:
+            with Progress() as progress:
+                return await select_for_cancel(
+                    reader, filter, waits=not no_wait, on_progress=progress.show_selection,
+                    on_waiting=lambda left: progress.show(f"waiting for {counted(left, 'incoming task')}"),
+                )  # fmt: skip
+
+    if selection := asyncio.run(survey()):
+        print_selection(selection)
+        if not yes:
+            confirm("A canceled run cannot be resumed. Cancel them?")
+    outcomes = change_selection(
+        target, selection, "canceled", lambda admin, count: cancel_runs(admin, selection.runs, on_outcome=count)
+    )
+    report_outcomes(filter, outcomes, "canceled", as_json)
+
+
+async def _cancel_one(target: dict[str, Any], store: str, name: str, id: str, as_json: bool) -> None:
+    from quorate.app.admin.runs import cancel_run
+
+    async with connect_runs(store, **target) as reader:
+        run = await cancel_run(reader, name, id)
+    texts = {"running": "is being canceled", "stuck": "is stuck, and is canceled once it is resumed"}
+    text = f"{name} {id} {texts.get(run.status, f'has ended as {run.status}')}"
+    report_done(as_json, text, workflow=run.workflow, id=id, status=run.status)
+
+
+@click.command()
+@app_argument
+@click.argument("workflow", required=False)
 @click.argument("id", required=False)
 @click.option("--status", type=click.Choice(["stuck", "failed"]), help="Select the runs with this status.")
-@click.option("--reason", metavar="TEXT", help="Select the runs whose reason contains this text.")
-@click.option("--line", metavar="FILE:NUMBER", help="Select the runs that are stuck at this line.")
-@click.option("--since", metavar="TIME", callback=_parse_time, help="Select the runs that started then or later.")
-@click.option("--before", metavar="TIME", callback=_parse_time, help="Select the runs that started earlier.")
+@filter_options
 @click.option(
     "--from-step", type=click.IntRange(min=1), metavar="N",
     help="Forget the outcomes from position N of `runs show` on. Those steps take effect again.",
@@ -60,13 +117,15 @@ def _parse_time(context: click.Context, option: click.Parameter, text: str | Non
     help="Cancel the run this long from now. A failed run needs this if its deadline has passed.",
 )  # fmt: skip
 @yes_option
+@store_option
 @client_options
 def resume(
-    workflow: str,
+    workflow: str | None,
     id: str | None,
     from_step: int | None,
     deadline: float | None,
     yes: bool,
+    store: str,
     as_json: bool,
     **target: Any,
 ) -> None:
@@ -74,46 +133,44 @@ def resume(
 
     A filter selects stuck runs, unless it has --status failed. If the cause remains, a run is soon stuck or fails
     again. The command lists the steps that will take effect again, such as those of a `finally` block, and the children
-    that are resumed or begin again. With --from-step, it then asks for confirmation.
+    that are resumed or begin again. It asks for confirmation with --from-step, and on a terminal also with a filter.
 
-    Exit codes with a filter: 1 if a run was not resumed, and otherwise 0.
+    Exit codes with a filter: 1 if a run was not resumed, 130 after an interrupt, and otherwise 0.
     """
-    from quorate.app.admin.runs import RunFilter
-
-    options = {name: target.pop(name) for name in ("status", "reason", "line", "since", "before")}
-    conditions = {name: value for name, value in options.items() if value is not None}
-    if id is not None and conditions:
-        raise InvalidArgument(f"--{next(iter(conditions))} selects many runs: pass either an ID or a filter")
-    if "" in conditions.values():  # probably a variable of the shell that is not set
-        raise InvalidArgument("an empty --reason or --line would select every run: pass a text, or --status alone")
+    conditions = pop_conditions(target)
+    filter, suffix = make_filter(workflow, conditions, id).for_resume(), _from_step_suffix(from_step)
     if id is not None:
-        _resume_one(target, workflow, id, from_step, deadline, yes)
-        report_done(as_json, f"resumed {workflow} {id}{_from_step_suffix(from_step)}", workflow=workflow, id=id)
+        name = _resume_one(target, store, filter.workflow, id, from_step, deadline, yes)
+        report_done(as_json, f"resumed {workflow} {id}{suffix}", workflow=name, id=id)
     elif conditions:
-        filter = RunFilter(workflow, **conditions)
-        _report_many(filter, _resume_many(target, filter, from_step, deadline, yes), from_step, as_json)
+        outcomes = _resume_many(target, store, filter, from_step, deadline, yes)
+        report_outcomes(filter, outcomes, "resumed", as_json, suffix)
+        if not (outcomes or "status" in conditions):
+            click.echo("to select failed runs instead of stuck ones, add --status failed", err=True)
     else:
         raise InvalidArgument("no run is selected: pass an ID, or a filter such as --status stuck")
 
 
 def _resume_one(
-    target: dict[str, Any], workflow: str, id: str, from_step: int | None, deadline: float | None, yes: bool
-) -> None:
-    from quorate.app.admin.runs import control_runs, read_effects
+    target: dict[str, Any], store: str, name: str, id: str, from_step: int | None, deadline: float | None, yes: bool
+) -> str:
+    """Return the workflow of the run."""
+    from quorate.app.admin.runs import check_may_change, control_runs, read_effects
 
-    async def survey() -> list[Effects]:
-        async with connect_admin(**target) as admin:
-            await admin.check_may_write()
+    async def survey() -> tuple[str, list[Effects]]:
+        async with connect_runs(store, **target) as reader:
+            await check_may_change(admin := reader.admin, "resume")
+            workflow = await reader.workflow_of(name, id)
             if from_step is not None:
                 _check_resumable(await control_runs(admin).report(workflow, id), from_step)
-            return [effects async for effects in read_effects(admin, workflow, [id], from_step)]
+            return workflow, [effects async for effects in read_effects(admin, workflow, [id], from_step)]
 
     async def run() -> None:
         async with connect_admin(**target) as admin:
-            await admin.check_may_write()
+            await check_may_change(admin, "resume")
             await control_runs(admin).resume(workflow, id, from_step=from_step, deadline=deadline)
 
-    surveyed = asyncio.run(survey())
+    workflow, surveyed = asyncio.run(survey())
     rows = [[str(step.position or "open"), *_describe_step(step)] for effects in surveyed for step in effects.repeated]
     children = [line for effects in surveyed for line in _describe_children(effects)]
     list_effects = functools.partial(_print_effects, ["#", "kind", "step", "line"], rows, children)
@@ -122,11 +179,12 @@ def _resume_one(
     asyncio.run(run())
     if from_step is None and (rows or children):
         list_effects()
+    return workflow
 
 
 def _check_resumable(report: RunReport, from_step: int) -> None:
     """Raise InvalidArgument if the run's worker would refuse, so that the user is not asked to confirm in vain."""
-    from quorate.app.admin.runs import RESUMABLE
+    from quorate.app.admin.run_rows import RESUMABLE
 
     run = report.status
     if run.status not in RESUMABLE and not run.waits:  # only its worker can tell whether a waiting run would be stuck
@@ -140,40 +198,49 @@ def _check_resumable(report: RunReport, from_step: int) -> None:
 
 
 def _resume_many(
-    target: dict[str, Any], filter: RunFilter, from_step: int | None, deadline: float | None, yes: bool
-) -> list[Resumption]:
-    from quorate.app.admin.runs import find_runs, read_effects, resume_runs
+    target: dict[str, Any], store: str, filter: RunFilter, from_step: int | None, deadline: float | None, yes: bool
+) -> list[Outcome]:
+    from quorate.app.admin.runs import read_effects, resume_runs, select_for_resume
 
     repeats: Counter[tuple[str, str, str]] = Counter()
     children: list[str] = []
+    # Group by line and method. The full name of a call contains the receiver's key, so it differs by run.
+    names: dict[tuple[str, str], tuple[str, str, str]] = {}
 
-    async def survey() -> list[str]:
-        async with connect_admin(**target) as admin:
-            await admin.check_may_write()
-            ids = [run.id for run in await find_runs(admin, filter)]
-            if from_step is not None or filter.status == "failed":
-                # Group by line and method. The full name of a call contains the receiver's key, so it differs by run.
-                names: dict[tuple[str, str], tuple[str, str, str]] = {}
-                async for effects in read_effects(admin, filter.workflow, ids, from_step):
-                    steps = effects.repeated
-                    repeats.update(
-                        names.setdefault((step.line, _method_name(step)), _describe_step(step)) for step in steps
-                    )
-                    children.extend(_describe_children(effects))
-            return ids
+    def add_effects(effects: Effects) -> None:
+        repeats.update(names.setdefault((one.line, _method_name(one)), _describe_step(one)) for one in effects.repeated)
+        children.extend(_describe_children(effects))
 
-    async def run() -> list[Resumption]:
-        async with connect_admin(**target) as admin:
-            return await resume_runs(admin, filter.workflow, ids, from_step=from_step, deadline=deadline)
+    async def survey(progress: Progress) -> Selection:
+        async with connect_runs(store, **target) as reader:
+            selection = await select_for_resume(reader, filter, on_progress=progress.show_selection)
+            for workflow, ids in selection.ids_by_workflow().items():
+                # A task has no other step than the one that has failed.
+                if from_step is not None or (filter.status == "failed" and not await reader.queue_of(workflow)):
+                    async for effects in read_effects(reader.admin, workflow, ids, from_step):
+                        add_effects(effects)
+                        progress.show(f"looking at the steps of {counted(len(selection), 'run')}")
+            return selection
 
-    ids = asyncio.run(survey())
+    with Progress() as progress:
+        selection = asyncio.run(survey(progress))
+    if not selection:
+        return []
+    print_selection(selection)
     rows = [[f"{count:,}", *step] for step, count in repeats.items()]
     list_effects = functools.partial(_print_effects, ["times", "kind", "step (first example)", "line"], rows, children)
-    if ids and from_step is not None:
-        _confirm(f"{counted(len(ids), f'{filter.status} run')} of {filter.workflow}", from_step, list_effects, yes)
-    elif rows or children:
-        list_effects()
-    return asyncio.run(run()) if ids else []
+    if from_step is not None:
+        runs = counted(len(selection), f"{filter.status} run")
+        _confirm(f"{runs} of {filter.workflow}" if filter.workflow else runs, from_step, list_effects, yes)
+    else:
+        if rows or children:
+            list_effects()
+        if has_terminal() and not yes:  # scripts have never needed --yes for this
+            confirm("Resume them?")
+    resume_all = functools.partial(resume_runs, from_step=from_step, deadline=deadline)
+    return change_selection(
+        target, selection, "resumed", lambda admin, count: resume_all(admin, selection.runs, on_outcome=count)
+    )
 
 
 def _describe_children(effects: Effects) -> list[str]:
@@ -205,33 +272,8 @@ def _print_effects(columns: list[str], rows: list[list[str]], children: list[str
 def _confirm(subject: str, from_step: int, list_effects: Callable[[], None], yes: bool) -> None:
     click.echo(visible(f"This makes {subject} forget the outcomes from step {from_step} on."), err=True)
     list_effects()
-    if yes:
-        return
-    if sys.stdin is None or not sys.stdin.isatty():
-        raise InvalidArgument("there is no terminal to confirm this, so nothing was changed: pass --yes")
-    click.confirm("Continue?", abort=True, err=True)
-
-
-def _report_many(filter: RunFilter, outcomes: list[Resumption], from_step: int | None, as_json: bool) -> None:
-    from quorate.app.admin.runs import to_document
-
-    refused = [one for one in outcomes if one.outcome != "resumed"]
-    resumed = len(outcomes) - len(refused)
-    if as_json:
-        runs = to_document(outcomes)
-        print_json({"done": not refused, "workflow": filter.workflow, "resumed": resumed, "runs": runs})
-    elif outcomes:
-        for one in refused[:LISTED_REFUSALS_MAX]:
-            verb = "was not resumed" if one.outcome == "refused" else "may have been resumed"
-            click.echo(visible(f"{one.id} {verb}: {one.error}"), err=True)
-        if len(refused) > LISTED_REFUSALS_MAX:
-            click.echo(f"and {len(refused) - LISTED_REFUSALS_MAX:,} more", err=True)
-        matches = counted(len(outcomes), f"{filter.status} run")
-        click.echo(visible(f"resumed {resumed:,} of {matches} of {filter.workflow}{_from_step_suffix(from_step)}"))
-    else:
-        click.echo(visible(f"no {filter.status} run of {filter.workflow} matches, so nothing was changed"))
-    if refused:
-        raise click.exceptions.Exit(1)
+    if not yes:
+        confirm("Continue?")
 
 
 def _from_step_suffix(from_step: int | None) -> str:

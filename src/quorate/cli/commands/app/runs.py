@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, Final
 
@@ -19,19 +17,24 @@ from quorate.cli.commands.app.admin import (
     print_value,
     read_json,
     report_masks,
+    store_option,
 )
 from quorate.cli.commands.app.erase import yes_option
 from quorate.cli.commands.app.run_check import check
-from quorate.cli.commands.app.run_repair import resume
+from quorate.cli.commands.app.run_repair import cancel, resume
+from quorate.cli.commands.app.run_selection import Progress, connect_runs, filter_options, make_filter, pop_conditions
 from quorate.cli.commands.app.state import after_option, limit_option, print_page
 from quorate.cli.inputs.connection import client_options
 from quorate.cli.inputs.options import KEY
-from quorate.cli.output.formats import report_done, utc_time
+from quorate.cli.output.formats import counted, print_json, report_done, utc_time
 from quorate.cli.output.tables import console, fitted
 from quorate.errors import InvalidArgument
 
 if TYPE_CHECKING:  # the framework has optional dependencies
-    from quorate.app.workflows.operations.control import RunControl, RunReport, StepReport
+    from quorate.app.admin.failures import FailureGroup
+    from quorate.app.admin.run_reader import AppRuns
+    from quorate.app.admin.run_rows import RunFilter, RunRow
+    from quorate.app.workflows.operations.control import RunReport, StepReport
 
 __all__ = ["runs"]
 
@@ -42,49 +45,123 @@ workflow_argument = click.argument("workflow")
 id_argument = click.argument("id")
 
 
-@click.group(commands=[check, resume])
+@click.group(commands=[cancel, check, resume])
 def runs() -> None:
-    """Find, show and steer the runs of workflows.
+    """Find, show and steer the runs of workflows and tasks.
 
-    Except for check, at least one worker of the workflow must be running.
+    WORKFLOW is the name of a workflow or a task, or the dotted path of a task of Django. Only the commands that change
+    a run need a running worker.
     """
 
 
 @runs.command("list")
 @app_argument
 @click.argument("workflow", required=False)
-@click.option("--status", metavar="STATUS", help="queued, running, stuck, completed, failed or canceled.")
-@click.option("--stage", metavar="STAGE", help="For a task: delayed, waiting, executing or retrying.")
-@click.option("--group", metavar="GROUP", help="List only the runs of this group.")
+@click.option("--status", metavar="STATUS", help="queued, running, stuck, completed, failed or canceled; or open.")
+@filter_options
 @click.option("--reverse", is_flag=True, help="List the newest first.")
 @limit_option
 @after_option
+@store_option
 @client_options
 @asynchronous
 async def list_command(
-    workflow: str | None, status: str | None, stage: str | None, group: str | None, reverse: bool, limit: int,
-    after: str | None, as_json: bool, **target: Any,
-) -> None:  # fmt: skip
-    """List the runs of WORKFLOW by status and start time.
+    workflow: str | None, reverse: bool, limit: int, after: str | None, as_json: bool, **target: Any
+) -> None:
+    """List the runs that match a filter, by workflow, status and start time.
 
-    Without WORKFLOW, the command counts the runs of all workflows by status. It names those that it cannot count yet,
-    such as a workflow whose labels no worker has ever had.
+    Without WORKFLOW and with no other filter than --status, the command counts the runs of all workflows by status. It
+    names those that it cannot count yet, such as a workflow whose labels no worker has ever had.
     """
-    from quorate.app.admin.runs import STATUSES, count_all_runs, describe_status, list_runs, to_document
+    from quorate.app.admin.run_search import STATUSES, count_all_runs, list_page
+    from quorate.app.admin.runs import to_document
 
-    if workflow is None and (reverse or after is not None or group is not None or stage is not None):
-        raise InvalidArgument("these options belong to a list of runs: add the name of a workflow")
-    async with connect_admin(**target) as admin:
-        if workflow is None:
-            statuses = list(STATUSES) if status is None else [status]
-            _print_counts(await count_all_runs(admin, statuses), statuses, as_json)
+    conditions = pop_conditions(target)
+    filter, is_count = make_filter(workflow, conditions), workflow is None and conditions.keys() <= {"status"}
+    if is_count and (reverse or after is not None):
+        raise InvalidArgument("these options belong to a list of runs: add the name of a workflow, or a filter")
+    async with connect_runs(**target) as reader:
+        if is_count:
+            statuses = [status for status in STATUSES if status in filter.statuses]
+            _print_counts(await count_all_runs(reader, statuses), statuses, as_json)
             return
-        page, cursor = await list_runs(
-            admin, workflow, status, after=after, limit=limit, reverse=reverse, group=group, stage=stage
-        )
-    rows = [[run.id, run.status, _time(run.started), _time(run.ended), describe_status(run)] for run in page]
-    columns = ["id", "status", "started", "ended", "detail"]
-    print_page({"runs": to_document(page), "next": cursor}, as_json, "runs", columns, rows, wrapped="detail")
+        with Progress() as progress:
+            page = await list_page(
+                reader, filter, after=after, limit=limit, reverse=reverse,
+                on_progress=lambda scanned: progress.show(f"searched {counted(scanned, 'run')}"),
+            )  # fmt: skip
+        note = "" if page.next else await _describe_incoming(reader, filter)
+    columns = ["id", "task", "arguments", "status", "started", "ended", "detail"]
+    document = {"runs": to_document(page.rows), "next": page.next}
+    print_page(document, as_json, "runs", columns, list(map(_cells_of, page.rows)), wrapped="detail")
+    if note:
+        click.echo(note, err=True)
+
+
+def _cells_of(run: RunRow) -> list[str]:
+    times = _time(run.started), _time(run.ended)
+    return [run.id, run.task, run.arguments, run.stage or run.status, *times, _describe(run, has_stage=False)]
+
+
+def _describe(run: RunRow, *, has_stage: bool = True) -> str:
+    from quorate.app.admin.run_rows import describe_status
+
+    attempt = " ".join(filter(None, [run.worker and f"in {run.worker}", run.since and f"since {_time(run.since)}"]))
+    parts = [
+        describe_status(run, has_stage=has_stage),
+        attempt if run.stage == "executing" else "",
+        f"next attempt at {_time(run.until)}" if run.stage == "retrying" and run.until else "",
+    ]
+    return "; ".join(filter(None, parts))
+
+
+async def _describe_incoming(reader: AppRuns, filter: RunFilter) -> str:
+    """Return a note if the list may lack tasks because no worker has made runs of them."""
+    from quorate.app.admin.arrivals import describe_arrivals
+
+    is_concerned = not (reader.admin.table.workers or {"queued", "running"}.isdisjoint(filter.statuses))
+    return await describe_arrivals(reader, filter) if is_concerned else ""
+
+
+@runs.command()
+@app_argument
+@click.argument("workflow", required=False)
+@click.option("--status", metavar="STATUS", help="failed or stuck.")
+@filter_options
+@click.option("--limit", type=click.IntRange(1, 1000), default=20, show_default=True, help="The number of groups.")
+@store_option
+@client_options
+@asynchronous
+async def failures(workflow: str | None, limit: int, as_json: bool, **target: Any) -> None:
+    """Group failed, stuck and retrying runs by task and error, with one traceback for each group.
+
+    A * in an error stands for numbers and ids that differ. The command reads about 5,000 of the newest such runs. If
+    there are more, a count says "at least".
+    """
+    from quorate.app.admin.failures import group_failures
+    from quorate.app.admin.runs import to_document
+
+    filter = make_filter(workflow, pop_conditions(target))
+    async with connect_runs(**target) as reader:
+        report = await group_failures(reader, filter, groups_max=limit)
+    if as_json:
+        print_json(to_document(report))
+        return
+    click.echo(
+        "\n\n".join(map(_describe_group, report.groups)) or f"no failures{' among the newest' * report.is_partial}"
+    )
+    if report.more_groups:
+        click.echo(f"there are {report.more_groups:,} more groups: raise --limit, or add a filter", err=True)
+
+
+def _describe_group(group: FailureGroup) -> str:
+    count = f"{'at least ' * group.is_lower_bound}{group.count:,}"
+    lines = [
+        f"{group.task}: {count} {group.state}: {group.title}",
+        f"  the last one is {group.id}, at {_time(group.last_at)}",
+        *(f"  {line}" for line in (group.traceback or group.error).rstrip("\n").split("\n")),
+    ]
+    return "\n".join(map(visible, lines))
 
 
 def _print_counts(results: dict[str, dict[str, int] | str], statuses: list[str], as_json: bool) -> None:
@@ -106,14 +183,15 @@ def _print_counts(results: dict[str, dict[str, int] | str], statuses: list[str],
 @app_argument
 @workflow_argument
 @id_argument
+@store_option
 @client_options
 @asynchronous
 async def show(workflow: str, id: str, as_json: bool, **target: Any) -> None:
     """Show a run with its input, steps, failed attempts, repairs, outcome and last traceback."""
-    from quorate.app.admin.runs import control_runs, to_document
+    from quorate.app.admin.runs import to_document
 
-    async with connect_admin(**target) as admin:
-        report = await control_runs(admin).report(workflow, id)
+    async with connect_runs(**target) as reader:
+        report = await reader.report(workflow, id)
     if as_json:
         print_value(to_document(report))
     else:
@@ -121,13 +199,17 @@ async def show(workflow: str, id: str, as_json: bool, **target: Any) -> None:
 
 
 def _print_report(report: RunReport) -> None:
-    from quorate.app.admin.runs import describe_status
+    from quorate.app.admin.run_rows import RunRow, describe_call
 
     run = report.status
+    assert isinstance(run, RunRow), "AppRuns has made the report"
+    is_django = run.task != run.workflow  # its input is an envelope around the arguments
+    input = {"arguments": _shorten(describe_call(run.workflow, report.input)[1])} if is_django else {}
     facts = {
-        "status": run.status, "detail": describe_status(run) or report.error, "started": _time(run.started),
+        "task": run.task if run.queue else "", "queue": run.queue or "",
+        "status": run.status, "detail": _describe(run) or report.error, "started": _time(run.started),
         "group": run.group or "", "priority": str(run.priority or ""),
-        "ended": _time(run.ended), "input": _value(report.input),
+        "ended": _time(run.ended), **(input or {"input": _value(report.input)}),
         "result": _value(report.result) if run.status == "completed" else "",
         "unread signals": ", ".join(f"{count} of {name}" for name, count in report.unread_signals.items()),
     }  # fmt: skip
@@ -139,13 +221,14 @@ def _print_report(report: RunReport) -> None:
         click.echo(f"repair: {_time(repair.at)}, was {repair.status}, resumed {how}")
     rows = []
     for step in report.steps:
+        name = run.task if is_django else step.name
         rows += [
-            ["", "", step.name, "attempt", _time(attempt.started), _seconds(attempt.started, attempt.ended), "", "",
+            ["", "", name, "attempt", _time(attempt.started), _seconds(attempt.started, attempt.ended), "", "",
              f"{attempt.error} (in {attempt.worker})" if attempt.worker else attempt.error]
             for attempt in step.failures
         ]  # fmt: skip
         rows.append([
-            str(step.position or "-"), "undo" if step.is_compensation else step.kind, step.name, step.state,
+            str(step.position or "-"), "undo" if step.is_compensation else step.kind, name, step.state,
             _time(step.started), _seconds(step.started, step.ended), str(step.attempts or ""), step.line,
             _outcome(step),
         ])  # fmt: skip
@@ -176,7 +259,10 @@ def _seconds(started: datetime, ended: datetime | None) -> str:
 
 
 def _value(value: Any) -> str:
-    text = json.dumps(value, ensure_ascii=False)
+    return _shorten(json.dumps(value, ensure_ascii=False))
+
+
+def _shorten(text: str) -> str:
     report_masks(text)
     return text if len(text) <= VALUE_CHARACTERS_MAX else f"{text[:VALUE_CHARACTERS_MAX]}… (see --json)"
 
@@ -185,6 +271,7 @@ def _value(value: Any) -> str:
 @app_argument
 @workflow_argument
 @id_argument
+@store_option
 @client_options
 @asynchronous
 async def journal(workflow: str, id: str, as_json: bool, **target: Any) -> None:
@@ -192,19 +279,11 @@ async def journal(workflow: str, id: str, as_json: bool, **target: Any) -> None:
 
     The output includes secrets and excluded fields. quorate.testing.replay() checks whether new code can continue it.
     """
-    from quorate.app.admin.runs import control_runs
+    from quorate.app.admin.runs import to_document
 
-    async with connect_admin(**target) as admin:
-        print_value(json.loads(await control_runs(admin).journal(workflow, id)), indent=None)
-
-
-@asynccontextmanager
-async def _changing(**target: Any) -> AsyncIterator[RunControl]:
-    from quorate.app.admin.runs import control_runs
-
-    async with connect_admin(**target) as admin:
-        await admin.check_may_write()
-        yield control_runs(admin)
+    async with connect_runs(**target) as reader:
+        stored, _ = await reader.read(workflow, id)
+    print_value(to_document(stored), indent=None)
 
 
 @runs.command()
@@ -223,33 +302,14 @@ async def signal(
 
     The value is read like an argument of `quorate app call`, or from FILE, or from standard input if it is -.
     """
-    from quorate.app.admin.runs import control_runs, read_signal
+    from quorate.app.admin.runs import check_may_change, control_runs, read_signal
 
     value = read_json(value)
     async with connect_admin(**target) as admin:
-        await admin.check_may_write()
+        await check_may_change(admin, "signal")
         data = await read_signal(admin, workflow, signal_name, value)
         await control_runs(admin).signal(workflow, id, signal_name, data, idempotency_key=idempotency_key)
     report_done(as_json, f"sent {signal_name} to {workflow} {id}", workflow=workflow, id=id)
-
-
-@runs.command()
-@app_argument
-@workflow_argument
-@id_argument
-@client_options
-@asynchronous
-async def cancel(workflow: str, id: str, as_json: bool, **target: Any) -> None:
-    """Cancel a run, so that its compensations run.
-
-    The command does not wait for them. A stuck run keeps the cancel until it is resumed.
-    """
-    async with _changing(**target) as control:
-        await control.cancel(workflow, id)
-        status = (await control.status(workflow, id)).status
-    texts = {"running": "is being canceled", "stuck": "is stuck, and is canceled once it is resumed"}
-    text = f"{workflow} {id} {texts.get(status, f'has ended as {status}')}"
-    report_done(as_json, text, workflow=workflow, id=id, status=status)
 
 
 @runs.command()
@@ -263,21 +323,24 @@ def end(workflow: str, id: str, yes: bool, as_json: bool, **target: Any) -> None
 
     The command asks for confirmation. None of the run's code runs again, and its status becomes canceled.
     """
+    from quorate.app.admin.runs import check_may_change, control_runs
 
-    async def survey() -> str:
-        async with _changing(**target) as control:
-            run = await control.status(workflow, id)
+    async def survey() -> tuple[str, str]:
+        async with connect_runs("cluster", **target) as reader:
+            await check_may_change(reader.admin, "end")
+            run = await control_runs(reader.admin).status(await reader.workflow_of(workflow, id), id)
         if run.ended is not None:
             raise InvalidArgument(f"{workflow} {id!r} has ended as {run.status}, so nothing was changed")
-        return run.status
+        return run.workflow, run.status
 
     async def run() -> None:
-        async with _changing(**target) as control:
-            await control.end(workflow, id)
+        async with connect_admin(**target) as admin:
+            await check_may_change(admin, "end")
+            await control_runs(admin).end(component, id)
 
-    status = asyncio.run(survey())
+    component, status = asyncio.run(survey())
     click.echo(visible(f"{workflow} {id} is {status}. This ends it, and undoes none of its steps."), err=True)
     if not yes:
         click.confirm("It cannot be resumed. Continue?", abort=True, err=True)
     asyncio.run(run())
-    report_done(as_json, f"ended {workflow} {id}", workflow=workflow, id=id)
+    report_done(as_json, f"ended {workflow} {id}", workflow=component, id=id)

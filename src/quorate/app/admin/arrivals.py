@@ -1,0 +1,153 @@
+"""Waits until the tasks that were stored earlier have become runs. A cancel would miss them otherwise.
+
+Such a task is first a row, either of ``enqueue`` or of an outbox table, then a message of a relay, and then a run. The
+wait follows that order, so it cannot miss a task that moves on meanwhile. Later tasks do not prolong it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import time
+from collections.abc import Awaitable, Callable, Collection
+from typing import Any, Final, NoReturn
+
+import msgspec
+
+from quorate.app.admin.connection import Admin
+from quorate.app.admin.run_reader import AppRuns
+from quorate.app.admin.run_rows import RunFilter
+from quorate.app.core.records.messages import StoredMessage
+from quorate.app.database.relay import PREFIX, define_relay
+from quorate.app.model.definition import Declarer
+from quorate.app.model.extensions import Extensions
+from quorate.app.state.scan import PacedScan
+from quorate.app.tasks.incoming import INCOMING, folder_of, task_of
+from quorate.app.tasks.relay import RELAY
+from quorate.client.keys import prefix_end
+from quorate.errors import Unreachable, Unsupported
+
+__all__ = ["describe_arrivals", "wait_for_arrivals"]
+
+POLL_SECONDS: Final = 0.1
+STALL_SECONDS: Final = 30.0
+"""The wait ends with an error if no task has arrived for this long."""
+PAGE_ROWS: Final = 128
+
+
+async def wait_for_arrivals(
+    reader: AppRuns, workflows: Collection[str], on_progress: Callable[[int], None] | None = None
+) -> None:
+    """Return when the earlier tasks of these workflows have runs. Raises Unreachable if they stop arriving.
+
+    ``on_progress`` gets about how many are left.
+    """
+    admin, names = reader.admin, set(workflows)
+    revision = (await admin.client.range(INCOMING, prefix_end(INCOMING), limit=1)).revision
+    relays = [name for name in admin.table.declarations if name.startswith(PREFIX)]
+    marks = {relay: await _mark_outbox(admin, relay, names) for relay in relays if relay != RELAY}
+
+    async def count_rows() -> int:
+        counts = [await _ask_outbox(admin, relay, "count_rows", mark) for relay, mark in marks.items() if mark]
+        return int(sum(counts)) + await _count_earlier_rows(admin, names, revision)
+
+    await _wait_for_none(admin, count_rows, on_progress)
+    earlier = await _find_undelivered(reader, relays, names)
+
+    async def count_messages() -> int:
+        return len(earlier and earlier & await _find_undelivered(reader, relays, names))
+
+    await _wait_for_none(admin, count_messages, on_progress)
+
+
+async def describe_arrivals(reader: AppRuns, filter: RunFilter) -> str:
+    """Say which tasks a list lacks while no worker runs, or return an empty string."""
+    admin, workflows = reader.admin, await reader.select_workflows(filter)
+    if filter.workflow or filter.queue:
+        folders = await _find_folders(admin, workflows)
+    else:  # this includes tasks that no worker has declared yet
+        folders = [INCOMING]
+    count = sum([await admin.client.count(prefix=folder) for folder in folders])
+    relays = [name for name in admin.table.declarations if name.startswith(PREFIX)]
+    count += len(await _find_undelivered(reader, relays, workflows))
+    parts = [f"{count:,} enqueued task{'s' * (count != 1)}"] * bool(count)
+    parts += ["the tasks in the database's outbox"] * any(relay != RELAY for relay in relays)
+    return f"no worker runs, so this leaves out {' and '.join(parts)}, which have no runs yet" if parts else ""
+
+
+async def _wait_for_none(
+    admin: Admin, count: Callable[[], Awaitable[int]], on_progress: Callable[[int], None] | None
+) -> None:
+    former, changed_at = 0, time.monotonic()
+    while True:
+        began = time.monotonic()
+        if not (left := await count()):
+            return
+        if left != former:
+            former, changed_at = left, time.monotonic()
+        elif time.monotonic() - changed_at >= STALL_SECONDS:
+            raise Unreachable(
+                f"nothing was canceled, because earlier tasks have no runs yet, and {left:,} of them have not moved "
+                f"for {STALL_SECONDS:g} s: `quorate app status {admin.name}` says why; --no-wait leaves them out"
+            )
+        if on_progress is not None:
+            on_progress(left)
+        await asyncio.sleep(max(POLL_SECONDS, 3 * (time.monotonic() - began)))
+
+
+async def _find_folders(admin: Admin, workflows: Collection[str]) -> list[bytes]:
+    """Return the folders of those tasks that have rows of ``enqueue``."""
+    folders, start = [], INCOMING
+    while rows := await admin.client.range(start, prefix_end(INCOMING), limit=1):
+        folder = folder_of(task := task_of(rows[0].key))
+        folders += [folder] * (task in workflows)
+        start = max(prefix_end(folder), rows[0].key + b"\0")
+    return folders
+
+
+async def _count_earlier_rows(admin: Admin, workflows: Collection[str], revision: int) -> int:
+    """Return the number of rows of each task that still has a row from before a revision.
+
+    The names do not tell, because they follow the clocks of the senders.
+    """
+    count = 0
+    for folder in await _find_folders(admin, workflows):
+        start, limit = folder, 1
+        while rows := await admin.client.range(start, prefix_end(folder), limit=limit):
+            if any(row.create_revision <= revision for row in rows):
+                count += await admin.client.count(folder, prefix_end(folder))
+                break
+            start, limit = rows[-1].key + b"\0", min(4 * limit, PAGE_ROWS)
+    return count
+
+
+async def _mark_outbox(admin: Admin, relay: str, workflows: Collection[str]) -> dict[str, int]:
+    """Return the number of the last row in an outbox table, for each of the workflows that has a row."""
+    if not any(relay in worker.offers for worker in admin.table.workers.values()):
+        return {}  # the app has dropped this database
+    try:
+        marks: dict[str, int] = await _ask_outbox(admin, relay, "last_rows")
+    except Unsupported:
+        raise Unsupported(
+            f"nothing was canceled, because the worker of {relay} cannot tell whether earlier tasks are on their way: "
+            "upgrade it to Quorate 0.6, or pass --no-wait"
+        ) from None
+    return {name: number for name, number in marks.items() if name in workflows}
+
+
+async def _ask_outbox(admin: Admin, relay: str, method: str, *arguments: object) -> Any:
+    def no_runtime() -> NoReturn:
+        raise AssertionError("the reference is made by its caller")
+
+    definition = define_relay(Declarer(admin.name, Extensions(), no_runtime), relay.removeprefix(PREFIX))
+    return await getattr(admin.caller().reference(definition, b"", 0, admin.timeout, None), method)(*arguments)
+
+
+async def _find_undelivered(reader: AppRuns, relays: list[str], workflows: Collection[str]) -> set[str]:
+    """Return the ids of the relays' messages to these workflows. A relay has only a few thousand for each."""
+    ids = set()
+    for relay in relays:
+        async for rows in PacedScan(functools.partial(reader.store.entries, relay, "message", None), PAGE_ROWS):
+            messages = (msgspec.msgpack.decode(row.value or b"", type=StoredMessage) for row in rows)
+            ids |= {message.id for message in messages if message.component in workflows}
+    return ids

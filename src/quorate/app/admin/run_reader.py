@@ -1,0 +1,324 @@
+"""Reads runs for operators from the store, which needs no worker. No run is loaded for that.
+
+If this process cannot open the store, a worker reads it instead; see ``readers.py``.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import functools
+from collections.abc import AsyncIterator, Sequence
+from typing import Final, NamedTuple, final
+
+import msgspec
+
+from quorate.app.admin.connection import Admin
+from quorate.app.admin.indexes import ask_search
+from quorate.app.admin.readers import Reader, open_reader
+from quorate.app.admin.run_rows import DJANGO_PREFIX, RunFilter, RunRow, describe_call, make_row
+from quorate.app.core._core import slot_of
+from quorate.app.core.batches import in_batches, read_each
+from quorate.app.core.names import list_names
+from quorate.app.core.records.head import Head, decode_head
+from quorate.app.core.records.runs import INPUT, NEXT_OWNER, JournalEntry, RunRecord, is_for_next_owner
+from quorate.app.indexes.builds import watched_builds
+from quorate.app.indexes.queries import describe_progress
+from quorate.app.model.search import Count, Find, IndexNotReady, Page, Query, index_prefix
+from quorate.app.state.store import Address, IndexRange, IndexStore, scan_page
+from quorate.app.stores.binding import CLUSTER
+from quorate.app.tasks.roster import Roster
+from quorate.app.workflows.journal.reading import JournalReader
+from quorate.app.workflows.journal.records import Journal, to_datetime
+from quorate.app.workflows.operations.control import RunControl, RunReport, build_report, to_plain_data, workflows_of
+from quorate.errors import Indeterminate, InvalidArgument, NoSuchRun, NotHappened, Unsupported
+
+__all__ = ["BY_GROUP", "BY_STATUS", "AppRuns", "FoundRun", "Span", "open_runs"]
+
+BY_STATUS: Final = "by_status"
+BY_GROUP: Final = "by_group"
+INDEX_VERSION: Final = 1
+LOADS_AT_ONCE: Final = 64
+ATTEMPT_SECONDS: Final = 1.0
+"""How long a list waits for the owner of an executing task, which alone knows when its own attempt began."""
+
+_decode_record: Final = msgspec.msgpack.Decoder(RunRecord).decode
+
+
+class Span(NamedTuple):
+    """A range of positions in an index of a workflow. Without an ``index``, it is a range of the backlog's rows."""
+
+    workflow: str
+    index: str
+    start: bytes
+    end: bytes
+
+
+class FoundRun(NamedTuple):
+    """A run as it was read. ``position`` is its place in the span that has led to it."""
+
+    workflow: str
+    key: bytes
+    head: Head
+    record: RunRecord
+    position: bytes = b""
+
+
+@contextlib.asynccontextmanager
+async def open_runs(admin: Admin, store: str = CLUSTER) -> AsyncIterator[AppRuns]:
+    """Open the runs of an app. ``store`` is the URL of its database, if it keeps its state in one."""
+    async with open_reader(admin, store) as reader:
+        yield AppRuns(admin, reader)
+
+
+@final
+class AppRuns:
+    """The stored runs of one app. Its methods raise the errors of the store, and IndexNotReady."""
+
+    def __init__(self, admin: Admin, store: Reader) -> None:
+        self.admin: Final = admin
+        self.store: Final = store
+        self._index_store: Final = store if isinstance(store, IndexStore) else None
+        self._queues: dict[str, str] = {}
+        self._queues_at = -1
+        """The value of ``Table.worker_changes`` for which ``_queues`` is valid."""
+
+    @property
+    def is_direct(self) -> bool:
+        """Whether this process reads the store itself."""
+        return self._index_store is not None
+
+    # Names
+
+    async def workflows(self) -> list[str]:
+        """Return the workflows and tasks that the workers declare, or without workers those in the store."""
+        table = self.admin.table
+        if table.workers:
+            return workflows_of(table)
+        answers = await read_each(sorted(table.index_rows.keys() & table.declarations.keys()), self._is_workflow)
+        return [name for name, is_workflow in answers.items() if is_workflow]
+
+    async def _is_workflow(self, component: str) -> bool:
+        builds = watched_builds(self.admin.table, component)
+        if builds is None or BY_STATUS not in builds.indexes:
+            return False
+        for key in await self.store.keys(component, b"", 1):  # a component may have an index of that name too
+            with contextlib.suppress(NoSuchRun):
+                try:
+                    await self.load(component, key)
+                except Unsupported:
+                    return False
+        return True
+
+    async def queue_of(self, workflow: str) -> str | None:
+        """Return the queue of a task, or None for a workflow."""
+        table = self.admin.table
+        if self._queues_at != table.worker_changes:
+            self._queues = {task: min(queues) for task, queues in Roster(table).queues.items()}
+            self._queues_at = table.worker_changes
+        if not table.workers and workflow.startswith(DJANGO_PREFIX):
+            return workflow.removeprefix(DJANGO_PREFIX)
+        return self._queues.get(workflow)
+
+    async def select_workflows(self, filter: RunFilter) -> list[str]:
+        """Return the workflows that can have a match. Raises InvalidArgument for an unknown name."""
+        names = known = await self.workflows()
+        if "." in filter.workflow:
+            names = [name for name in known if name.startswith(DJANGO_PREFIX)]
+        elif filter.workflow:
+            names = [name for name in known if name == filter.workflow]
+        if filter.workflow and not names:
+            lack = "no worker hosts a workflow" if self.admin.table.workers else "there is no workflow or task"
+            raise InvalidArgument(
+                f"{lack} {filter.workflow!r}: expected one of {list_names(known, like=filter.workflow)}"
+            )
+        if not filter.queue:
+            return names
+        queues = {name: await self.queue_of(name) for name in known}
+        if filter.queue not in queues.values():
+            expected = list_names(sorted({queue for queue in queues.values() if queue}), like=filter.queue)
+            raise InvalidArgument(f"unknown queue {filter.queue!r}: expected one of {expected}")
+        return [name for name in names if queues[name] == filter.queue]
+
+    async def workflow_of(self, name: str, id: str) -> str:
+        """Return the workflow of a run. ``name`` may be the path of a Django task, whose id begins with its queue."""
+        names = await self.select_workflows(RunFilter(name))
+        if name in names:
+            return name
+        if (workflow := DJANGO_PREFIX + id.rpartition("-")[0]) not in names:
+            raise NoSuchRun(f"{name} {id!r} does not exist: the id of a task of Django begins with its queue")
+        return workflow
+
+    def has_index(self, workflow: str, index: str) -> bool:
+        """Return whether an index of a workflow is complete."""
+        return bool(self._seal_of(workflow, index))
+
+    def _seal_of(self, workflow: str, index: str) -> bytes:
+        builds = watched_builds(self.admin.table, workflow)
+        build = None if builds is None else builds.select("complete").get(index)
+        return b"" if build is None else build.id.encode()
+
+    # Indexes
+
+    async def count(self, span: Span) -> int:
+        """Return the number of runs in a span."""
+        if self._index_store is not None:
+            count, seal = await self._index_store.count(_range_of(span))
+            if self._is_sealed(span, seal):
+                return count
+        return int(await ask_search(self.admin, Count(_query_of(span, False)), int))
+
+    async def search(self, span: Span, limit: int, reverse: bool = False) -> tuple[list[FoundRun], bytes | None]:
+        """Return the first runs of a span, and the last position that was read, which is None if no more follow."""
+        if self._index_store is not None:
+            rows = _range_of(span)
+            matches, seal = await self._index_store.search(rows, limit, reverse)
+            skipped = len(rows.start) - len(span.start)
+            positions = {match.key: match.name[skipped:] + match.key for match in matches}
+            last = positions[matches[-1].key] if len(matches) == limit else None
+            if not span.index:  # these rows come without heads
+                return await self._load_all(span.workflow, positions), last
+            if self._is_sealed(span, seal):
+                runs = [_decode(span.workflow, match.key, match.head, positions[match.key]) for match in matches]
+                return [run for run in runs if run is not None], last
+        page: Page = await ask_search(self.admin, Find(_query_of(span, reverse), limit), Page)
+        return await self._load_all(span.workflow, {hit.key: hit.term + hit.key for hit in page.hits}), page.last
+
+    def _is_sealed(self, span: Span, seal: bytes) -> bool:
+        """Return whether rows came from a complete index. If not, a worker has to answer, or say why it cannot."""
+        if not span.index or (seal and seal == self._seal_of(span.workflow, span.index)):
+            return True
+        if (table := self.admin.table).workers:
+            return False
+        progress = describe_progress(table, span.workflow, span.index, INDEX_VERSION, None)
+        raise IndexNotReady(f"the runs of {span.workflow} cannot be listed until a worker has indexed them: {progress}")
+
+    async def find_loaded(self, workflow: str) -> list[FoundRun]:
+        """Return the runs that are executing or stuck. Only those have a reminder for the next owner of their slot."""
+        assert hasattr(self.store, "due"), "the reader is direct"
+        keys = {}
+        for slot in range(self.admin.declaration(workflow).slots):
+            async for entry in self.store.due((workflow, slot), NEXT_OWNER):
+                if entry.kind == "reminder" and is_for_next_owner(entry.name, entry.due):
+                    keys[entry.key] = b""
+        return await self._load_all(workflow, keys)
+
+    # Single runs
+
+    async def load(self, workflow: str, key: bytes) -> FoundRun:
+        """Return a run. Raises NoSuchRun."""
+        if (run := _decode(workflow, key, (await self.store.load(self._address(workflow, key)))[1], b"")) is None:
+            raise NoSuchRun(f"{workflow} {key.decode(errors='backslashreplace')!r} does not exist: check the id")
+        return run
+
+    async def _load_all(self, workflow: str, positions: dict[bytes, bytes]) -> list[FoundRun]:
+        runs = []
+        for keys in in_batches(list(positions), LOADS_AT_ONCE):
+            heads = await asyncio.gather(*(self.store.load(self._address(workflow, key)) for key in keys))
+            runs += [_decode(workflow, key, head, positions[key]) for key, (_, head) in zip(keys, heads, strict=True)]
+        return [run for run in runs if run is not None]
+
+    def _address(self, workflow: str, key: bytes) -> Address:
+        return Address(workflow, slot_of(key, self.admin.declaration(workflow).slots), key)
+
+    def _journal(self, run: FoundRun) -> JournalReader:
+        address = self._address(run.workflow, run.key)
+        scan = functools.partial(self.store.scan, address)
+        return JournalReader(scan, functools.partial(scan_page, self.store, address), run.head, run.record)
+
+    async def make_rows(self, runs: Sequence[FoundRun], filter: RunFilter) -> list[tuple[bytes, RunRow]]:
+        """Return the positions and the rows of those runs that match. See also :meth:`add_attempts`."""
+        rows = []
+        for run in runs:
+            if not filter.matches_record(run.record):
+                continue
+            journal = self._journal(run)
+            entry = journal.entries_in_head().get(INPUT)
+            input = await journal.value(INPUT) if entry is None else entry.value
+            task, arguments = describe_call(run.workflow, to_plain_data(input))
+            if filter.matches_call(task, arguments) or filter.matches_call(run.workflow, arguments):
+                queue = await self.queue_of(run.workflow)
+                rows.append(
+                    (run.position, make_row(run.workflow, run.key.decode(), run.record, queue, task, arguments))
+                )
+        return rows
+
+    async def add_attempts(self, rows: Sequence[RunRow]) -> list[RunRow]:
+        """Return the rows, with the worker and the start of the attempt for each executing task."""
+        return [
+            row for batch in in_batches(rows, LOADS_AT_ONCE) for row in await asyncio.gather(*map(self._locate, batch))
+        ]
+
+    async def _locate(self, row: RunRow) -> RunRow:
+        if row.stage != "executing":
+            return row
+        admin, key = self.admin, row.id.encode()
+        try:
+            run = await self.load(row.workflow, key)
+        except NoSuchRun:
+            return row
+        steps = [entry for entry in (await self._journal(run).read()).values() if entry.kind == "step"]
+        # An attempt in another worker has a stored token. An attempt of the owner has none.
+        if (entry := next((step for step in steps if step.runner and not step.position), None)) is not None:
+            return _with_attempt(row, "", entry)
+        if (claim := admin.table.claim(row.workflow, self._address(row.workflow, key).slot)) is None:
+            return row
+        control = RunControl(admin.name, admin.caller(), admin.table, ATTEMPT_SECONDS)
+        try:
+            entry = await control.find_attempt(row.workflow, row.id)
+        except (NotHappened, Indeterminate, InvalidArgument):  # for example, the task blocks its worker
+            entry = None
+        return _with_attempt(row, claim.worker, entry)
+
+    async def read_journal(self, workflow: str, id: str) -> Journal:
+        """Return all that a run has stored. Raises NoSuchRun."""
+        run = await self.load(workflow, id.encode(errors="backslashreplace"))
+        entries = await self._journal(run).read()
+        if INPUT not in entries:
+            raise NoSuchRun(f"{workflow} {id!r} has just been erased or has restarted: try again")
+        return Journal(workflow, id, run.record, entries)
+
+    async def read(self, name: str, id: str) -> tuple[Journal, dict[str, JournalEntry]]:
+        """Return the journal of a run, and the attempts and waits that are under way, which only its owner knows.
+
+        ``name`` is as in :meth:`workflow_of`. Raises NoSuchRun.
+        """
+        admin, workflow = self.admin, await self.workflow_of(name, id)
+        if not admin.table.claims.get(workflow):
+            return await self.read_journal(workflow, id), {}
+        return await RunControl(admin.name, admin.caller(), admin.table, admin.timeout).read(workflow, id)
+
+    async def report(self, name: str, id: str) -> RunReport:
+        """Return a run with its steps, as :meth:`read` finds it. The report's ``status`` is a :class:`RunRow`."""
+        journal, under_way = await self.read(name, id)
+        workflow = journal.workflow
+        report = build_report(journal, under_way)
+        call = describe_call(workflow, report.input)
+        row = await self._locate(make_row(workflow, id, journal.record, await self.queue_of(workflow), *call))
+        return msgspec.structs.replace(report, status=msgspec.structs.replace(row, steps=report.status.steps))
+
+
+def _with_attempt(row: RunRow, owner: str, entry: JournalEntry | None) -> RunRow:
+    worker = owner if entry is None or entry.runner is None else entry.runner.worker
+    return msgspec.structs.replace(row, worker=worker, since=None if entry is None else to_datetime(entry.started))
+
+
+def _range_of(span: Span) -> IndexRange:
+    prefix = index_prefix(span.index, INDEX_VERSION) if span.index else b""
+    return IndexRange(span.workflow, span.index, prefix + span.start, prefix + max(span.start, span.end))
+
+
+def _query_of(span: Span, reverse: bool) -> Query:
+    return Query(span.workflow, span.index, INDEX_VERSION, b"", span.start, span.end, reverse=reverse)
+
+
+def _decode(workflow: str, key: bytes, data: bytes, position: bytes) -> FoundRun | None:
+    """Return None for a run that has been erased."""
+    try:
+        head = decode_head(data)
+        return FoundRun(workflow, key, head, _decode_record(head.value[0]), position) if head.value else None
+    except msgspec.DecodeError as error:
+        raise Unsupported(
+            f"the stored run {key!r} of {workflow} cannot be read: {error}; use the version of Quorate that the "
+            "workers have"
+        ) from None

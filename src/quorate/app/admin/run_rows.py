@@ -1,0 +1,232 @@
+"""A run as a list shows it, and the filter that selects runs. This module does no I/O.
+
+A row is made from concealed values only. So neither a list nor a search can give a hidden value away.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from dataclasses import dataclass, replace
+from datetime import datetime
+from typing import Any, Final, get_args
+
+import msgspec
+
+from quorate.app.core.records.runs import RunRecord, Stage, Status
+from quorate.app.limits.records import check_group
+from quorate.app.workflows.journal.records import WorkflowStatus
+from quorate.errors import InvalidArgument
+
+__all__ = [
+    "DJANGO_PREFIX", "OPEN", "RESUMABLE", "STAGES", "RunFilter", "RunRow", "describe_call", "describe_status",
+    "failure_of", "make_row", "shorten_arguments",
+]  # fmt: skip
+
+STAGES: Final = {stage: "queued" if stage == "delayed" else "running" for stage in get_args(Stage)}
+"""The stages of tasks, each with its status."""
+RESUMABLE: Final = ("stuck", "failed")
+OPEN: Final = ("queued", "running", "stuck")
+DJANGO_PREFIX: Final = "queue-"
+"""The tasks of one queue of Django are the runs of one workflow, whose name is this prefix and that of the queue."""
+ARGUMENTS_CHARACTERS_MAX: Final = 80
+
+_GAVE_UP: Final = re.compile(r"^\S+ failed after \d+ attempts?: ")
+_PLACE: Final = re.compile(r"^(?P<step>\S+): a place in (?P<where>its queue|its worker|the limit .*)$")
+_VARYING: Final = re.compile(r"(?P<code>\b(?:HTTP|[Ss]tatus|[Cc]ode|Errno|Error)[ :=]+\d{1,3}\b)|(?P<word>[\w@.+-]*\w)")
+
+
+class RunRow(WorkflowStatus, frozen=True):
+    """A run in a list.
+
+    ``task`` is the name of the workflow or task, and for a task of Django its dotted path. ``arguments`` is cut short.
+    ``error`` says why the run has failed, is stuck or is retrying. ``since`` is when the task's stage began, and
+    ``until`` when its delay or pause ends. Only an executing task has a ``worker``.
+    """
+
+    task: str = ""
+    queue: str | None = None
+    arguments: str = ""
+    error: str = ""
+    worker: str | None = None
+    since: datetime | None = None
+    until: datetime | None = None
+
+
+@dataclass(frozen=True)
+class RunFilter:
+    """Selects the runs that meet all conditions. An empty text is no condition. Raises InvalidArgument."""
+
+    workflow: str = ""
+    """The name of a workflow or task, or the dotted path of a task of Django."""
+    status: str = ""
+    """A status, or "open" for all runs that have not ended."""
+    reason: str = ""
+    """Text that the reason, the error or its :func:`failure_of` contains, in any case."""
+    line: str = ""
+    """The whole line, as a status shows it."""
+    since: datetime | None = None
+    before: datetime | None = None
+    """The run has started at or after ``since``, and before ``before``."""
+    queue: str = ""
+    stage: str = ""
+    group: str = ""
+    failure: str = ""
+    """The whole :func:`failure_of` the error, as a group of failures has it."""
+    arguments: str = ""
+    """Text that the arguments contain, in any case."""
+
+    def __post_init__(self) -> None:
+        if self.status not in ("", "open", *get_args(Status)):
+            raise InvalidArgument(
+                f"invalid status {self.status!r}: expected one of {', '.join(get_args(Status))}, or open"
+            )
+        if self.stage and self.stage not in STAGES:
+            raise InvalidArgument(f"invalid stage {self.stage!r}: expected one of {', '.join(STAGES)}")
+        if self.stage and self.status not in ("", "open", STAGES[self.stage]):
+            raise InvalidArgument(
+                f"a task in the stage {self.stage} is {STAGES[self.stage]}, not {self.status}: leave the status out"
+            )
+        check_group(self.group or None)
+
+    @property
+    def statuses(self) -> tuple[str, ...]:
+        """The statuses that a match can have, in the order of the index."""
+        if self.stage:
+            return (STAGES[self.stage],)
+        return OPEN if self.status == "open" else (self.status,) if self.status else tuple(sorted(get_args(Status)))
+
+    def for_resume(self) -> RunFilter:
+        """Return the filter for a resume, which selects stuck runs unless it has a status. Raises InvalidArgument."""
+        if self.stage:
+            raise InvalidArgument(f"a task that is {self.stage} goes on by itself: select stuck or failed runs")
+        if self.status not in ("", *RESUMABLE):
+            raise InvalidArgument(f"invalid status {self.status!r}: only stuck and failed runs can be resumed")
+        return replace(self, status=self.status or "stuck")
+
+    def for_cancel(self) -> RunFilter:
+        """Return the filter for a cancel, which selects only open runs. Raises InvalidArgument."""
+        if self.status not in ("", "open", *OPEN):
+            raise InvalidArgument(
+                f"invalid status {self.status!r}: only queued, running and stuck runs can be canceled"
+            )
+        return replace(self, status=self.status or "open")
+
+    def matches_record(self, record: RunRecord) -> bool:
+        """Return whether a run meets all conditions that need neither its input nor its queue."""
+        if ("queued" if record.is_queued else record.status) not in self.statuses:
+            return False
+        if self.stage not in ("", record.stage) or self.group not in ("", record.group):
+            return False
+        if self.line not in ("", record.line):
+            return False
+        if not (self.reason or self.failure):
+            return True
+        error = _error_of(record)
+        failure, text = failure_of(error), self.reason.casefold()
+        return self.failure in ("", failure) and any(text in one.casefold() for one in (record.reason, error, failure))
+
+    def matches_call(self, task: str, arguments: str) -> bool:
+        """Return whether the result of :func:`describe_call` meets the conditions."""
+        return self.workflow in ("", task) and self.arguments.casefold() in arguments.casefold()
+
+
+def failure_of(error: str) -> str:
+    """Return what an error has in common with its likes: its first line, without the numbers and ids in its text.
+
+    >>> failure_of("KeyError: order 4711 of anna@example.com"), failure_of("S3Error: HTTP 503 after 2.5 s")
+    ('KeyError: order * of *', 'S3Error: HTTP 503 after * s')
+    """
+
+    def generalize(match: re.Match[str]) -> str:
+        return "*" if match["word"] and re.search(r"[\d@]", match["word"]) else match[0]
+
+    name, colon, text = error.partition("\n")[0].partition(": ")
+    return name + colon + _VARYING.sub(generalize, text)
+
+
+def _error_of(record: RunRecord) -> str:
+    if record.status in RESUMABLE:
+        return _GAVE_UP.sub("", record.reason)
+    return next((wait.failures[-1].text for wait in record.waits if wait.failures), "")
+
+
+def describe_call(workflow: str, input: Any) -> tuple[str, str]:
+    """Return the name of a run's task, and all its arguments as text. ``input`` is concealed plain data.
+
+    >>> describe_call("render", [4711, "A4"]), describe_call("Checkout", {"cents": 700})
+    (('render', '4711, "A4"'), ('Checkout', 'cents=700'))
+    """
+    task = workflow
+    match input:
+        case {"task": str(path), "arguments": str(text), "enqueued_at": _} if workflow.startswith(DJANGO_PREFIX):
+            try:
+                positional, named = msgspec.convert(json.loads(text), tuple[list[Any], dict[str, Any]])
+            except (ValueError, RecursionError, msgspec.ValidationError):
+                positional, named = [text], {}
+            task = path
+        case list():
+            positional, named = input, {}
+        case dict():
+            positional, named = [], input
+        case _:
+            positional, named = [] if input is None else [input], {}
+    items = [*map(_format_value, positional), *(f"{name}={_format_value(value)}" for name, value in named.items())]
+    return task, ", ".join(items)
+
+
+def _format_value(value: Any) -> str:
+    # JSON from Django may hold half of a surrogate pair, which no output could encode.
+    return json.dumps(value, ensure_ascii=False).encode(errors="backslashreplace").decode()
+
+
+def make_row(workflow: str, id: str, record: RunRecord, queue: str | None, task: str, arguments: str) -> RunRow:
+    """Return the row of a run. That of an executing task still lacks its worker, and the start of its attempt."""
+    status = WorkflowStatus.of(workflow, id, record)
+    since, until = None, None
+    if status.stage == "waiting":
+        since = _to_time(record.due, status.started)
+    elif status.stage == "delayed":
+        since, until = status.started, _to_time(record.due, status.started)
+    elif status.stage == "retrying":
+        failed_at = max((wait.failures[-1].ended for wait in record.waits if wait.failures), default=record.started)
+        since, until = _to_time(failed_at, status.started), _to_time(record.due, status.started)
+    added = {"task": task, "queue": queue, "arguments": shorten_arguments(arguments), "error": _error_of(record)}
+    return RunRow(**msgspec.structs.asdict(status) | added, since=since, until=until)
+
+
+def shorten_arguments(text: str) -> str:
+    """Cut arguments to the length that a list shows."""
+    return text if len(text) <= ARGUMENTS_CHARACTERS_MAX else f"{text[: ARGUMENTS_CHARACTERS_MAX - 1]}…"
+
+
+def _to_time(seconds: float, like: datetime) -> datetime | None:
+    try:
+        return datetime.fromtimestamp(seconds, like.tzinfo)
+    except (OverflowError, ValueError):  # a delay may end after the year 9999
+        return None
+
+
+def describe_status(run: WorkflowStatus, *, has_stage: bool = True) -> str:
+    """Return why a run is stuck or has failed, or its stage and what it waits for."""
+    reason = f"{run.line}: {run.reason}" if run.line else run.reason
+    waits = [_describe_wait(wait, is_task=run.stage is not None) for wait in run.waits]
+    if isinstance(run, RunRow) and run.task != run.workflow and _GAVE_UP.match(run.reason):
+        reason = reason.replace("perform failed", "failed", 1)  # the step of Django's tasks
+    if isinstance(run, RunRow) and run.stage == "retrying":
+        reason, waits = run.error, []
+    parts = [
+        run.stage if has_stage else "",
+        reason,
+        "a cancel was requested" if run.is_canceling else "",
+        f"waits for {', '.join(waits)}" if waits and run.status in ("queued", "running") else "",
+    ]
+    return "; ".join(filter(None, parts))
+
+
+def _describe_wait(wait: str, *, is_task: bool) -> str:
+    """Reword a wait for a permit. Its stored text stays as it is, because programs may compare it."""
+    if (match := _PLACE.match(wait)) is None:
+        return wait
+    awaited = {"its queue": "a free worker", "its worker": "room in its worker"}.get(match["where"], match["where"])
+    return awaited if is_task else f"{awaited} ({match['step']})"

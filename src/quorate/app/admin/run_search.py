@@ -1,0 +1,254 @@
+"""Lists, counts and selects the runs that match a filter.
+
+Indexes narrow a search by status, start time and stage, and by group if the workflow has a limit. Every other condition
+is checked run by run. Such a scan rests after each page for as long as the page took, to spare the store.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import time
+from collections import Counter
+from collections.abc import AsyncIterator, Callable, Sequence
+from dataclasses import dataclass, field
+from typing import Final, NamedTuple
+
+import msgspec
+
+from quorate.app.admin.run_reader import BY_GROUP, BY_STATUS, AppRuns, FoundRun, Span
+from quorate.app.admin.run_rows import RunFilter, RunRow
+from quorate.app.core.batches import in_batches, read_each
+from quorate.app.model.search import IndexNotReady
+from quorate.app.values.terms import encode_part
+from quorate.app.workflows.journal.backlog import RETRYING
+from quorate.client.keys import prefix_end
+from quorate.errors import InvalidArgument
+
+__all__ = [
+    "STATUSES",
+    "RowPage",
+    "ScanStep",
+    "Selection",
+    "count_all_runs",
+    "count_by_status",
+    "find_spans",
+    "list_page",
+    "scan_span",
+    "select_runs",
+]  # fmt: skip
+
+STATUSES: Final = ("stuck", "queued", "running", "completed", "failed", "canceled")
+"""Stuck runs come first, because they need an operator."""
+FIRST_PAGE_RUNS: Final = 16
+"""A run comes with its main row, whose size is not known before the first page."""
+PAGE_RUNS: Final = 256
+PAGE_BYTES: Final = 4 << 20
+SPANS_AT_ONCE: Final = 16
+REST_SECONDS_MAX: Final = 0.5
+EXAMPLES_MAX: Final = 100
+
+
+class RowPage(NamedTuple):
+    """Some matches, and the ``after`` of the next page unless this is the last. ``scanned`` counts all runs read."""
+
+    rows: list[RunRow]
+    next: str | None
+    scanned: int
+
+
+class ScanStep(NamedTuple):
+    """The matches among some runs of a span, each with its position. ``last`` is None at the end of the span."""
+
+    rows: list[tuple[bytes, RunRow]]
+    scanned: int
+    last: bytes | None
+
+
+@dataclass
+class Selection:
+    """The runs that have matched a filter. An action takes only these, and none that matches later."""
+
+    filter: RunFilter
+    runs: dict[tuple[str, str], None] = field(default_factory=dict)
+    """The workflow and the id of each, in the order of a list."""
+    counts: Counter[tuple[str, str]] = field(default_factory=Counter)
+    """Their number by task, and by stage or status."""
+    examples: list[RunRow] = field(default_factory=list)
+    scanned: int = 0
+
+    def __len__(self) -> int:
+        return len(self.runs)
+
+    def ids_by_workflow(self) -> dict[str, list[str]]:
+        """Return the ids of the runs of each workflow."""
+        ids: dict[str, list[str]] = {}
+        for workflow, id in self.runs:
+            ids.setdefault(workflow, []).append(id)
+        return ids
+
+    def add(self, row: RunRow) -> None:
+        """Add a run, unless the scan has passed it before under another status."""
+        if (row.workflow, row.id) not in self.runs:
+            self.runs[row.workflow, row.id] = None
+            self.counts[row.task, row.stage or row.status] += 1
+            if len(self.examples) < EXAMPLES_MAX:
+                self.examples.append(row)
+
+
+def find_spans(reader: AppRuns, workflow: str, filter: RunFilter) -> list[Span]:
+    """Return the parts of a workflow's indexes that have all matches, in the order of their positions."""
+    has_times = filter.since is not None or filter.before is not None
+    if filter.stage == "retrying" and reader.is_direct and not has_times:
+        return [Span(workflow, "", RETRYING, prefix_end(RETRYING))]
+    has_group = filter.group and reader.has_index(workflow, BY_GROUP)
+    index, group = (BY_GROUP, encode_part(filter.group)) if has_group else (BY_STATUS, b"")
+    if len(filter.statuses) == len(STATUSES) and not has_times:
+        return [Span(workflow, index, group, group + b"\xff")]
+    start = b"" if filter.since is None else encode_part(filter.since.timestamp())
+    end = b"\xff" if filter.before is None else encode_part(filter.before.timestamp())
+    prefixes = [group + encode_part(status) for status in filter.statuses]
+    return [Span(workflow, index, prefix + start, prefix + end) for prefix in prefixes]
+
+
+async def scan_span(
+    reader: AppRuns, span: Span, filter: RunFilter, *, reverse: bool = False, page_runs: int = PAGE_RUNS
+) -> AsyncIterator[ScanStep]:
+    """Yield the matches in a span, page by page."""
+    limit = min(FIRST_PAGE_RUNS, PAGE_RUNS)
+    while True:
+        began = time.monotonic()
+        runs, last = await reader.search(span, limit, reverse)
+        if last is not None and filter.stage == "executing" and span.index == BY_STATUS and reader.is_direct:
+            runs, last = await _find_executing(reader, span, reverse), None  # a million tasks may wait among them
+        rows = await reader.make_rows(runs, filter)
+        yield ScanStep(rows, len(runs), last)
+        if last is None:
+            return
+        span = _after(span, last, reverse)
+        size = max((sum(map(len, (*run.head.value, *run.head.journal))) for run in runs), default=1)
+        is_selective = len(rows) < len(runs)
+        limit = min(PAGE_RUNS, PAGE_RUNS if is_selective else page_runs, 1 + PAGE_BYTES // size)
+        if is_selective or filter.arguments:
+            await asyncio.sleep(min(time.monotonic() - began, REST_SECONDS_MAX))
+
+
+async def _find_executing(reader: AppRuns, span: Span, reverse: bool) -> list[FoundRun]:
+    runs = [
+        run._replace(position=encode_part("running") + encode_part(run.record.started) + run.key)
+        for run in await reader.find_loaded(span.workflow)
+    ]
+    inside = [run for run in runs if span.start <= run.position < span.end]
+    return sorted(inside, key=lambda run: run.position, reverse=reverse)
+
+
+def _after(span: Span, position: bytes, reverse: bool) -> Span:
+    if reverse:
+        return span._replace(end=min(span.end, position))
+    return span._replace(start=max(span.start, position + b"\0"))
+
+
+async def _scan(
+    reader: AppRuns, filter: RunFilter, reverse: bool, after: str | None, page_runs: int
+) -> AsyncIterator[tuple[Span, ScanStep]]:
+    """Yield the matches by workflow, and then in the order of an index."""
+    workflows = await reader.select_workflows(filter)
+    spans = [span for workflow in workflows for span in find_spans(reader, workflow, filter)]
+    if after is not None:
+        spans = _resume(spans, after, reverse)
+    for neighbors in in_batches(spans[::-1] if reverse else spans, SPANS_AT_ONCE):
+        # Most spans of an app with many tasks are empty, so several are tried at once.
+        has_runs = await asyncio.gather(*(_has_runs(reader, span, filter, len(spans)) for span in neighbors))
+        for span in (span for span, is_used in zip(neighbors, has_runs, strict=True) if is_used):
+            async for batch in scan_span(reader, span, filter, reverse=reverse, page_runs=page_runs):
+                yield span, batch
+
+
+async def _has_runs(reader: AppRuns, span: Span, filter: RunFilter, span_count: int) -> bool:
+    try:
+        return span_count == 1 or await reader.search(span, 1) != ([], None)
+    except IndexNotReady:
+        # A workflow that has never had a worker has no runs, and must not hide those of the others.
+        if filter.workflow == span.workflow or await reader.store.keys(span.workflow, b"", 1):
+            raise
+        return False
+
+
+def _to_cursor(span: Span, position: bytes, reverse: bool) -> str:
+    data = msgspec.msgpack.encode((span.workflow, span.index, position, reverse))
+    return base64.urlsafe_b64encode(data).decode().rstrip("=")
+
+
+def _resume(spans: list[Span], cursor: str, reverse: bool) -> list[Span]:
+    try:
+        data = base64.urlsafe_b64decode(cursor.strip() + "==")
+        workflow, index, position, was_reverse = msgspec.msgpack.decode(data, type=tuple[str, str, bytes, bool])
+    except (ValueError, msgspec.DecodeError):
+        raise InvalidArgument(f"invalid cursor {cursor!r:.80}: pass the cursor of a list of runs") from None
+    if was_reverse != reverse or (workflow, index) not in {span[:2] for span in spans}:
+        raise InvalidArgument("the cursor belongs to another list of runs: pass the conditions of that one")
+    rest = [span for span in spans if (span.workflow <= workflow if reverse else span.workflow >= workflow)]
+    return [_after(span, position, reverse) if span.workflow == workflow else span for span in rest]
+
+
+async def list_page(
+    reader: AppRuns, filter: RunFilter, *, after: str | None = None, limit: int = 100, reverse: bool = False,
+    scan_max: int | None = None, on_progress: Callable[[int], None] | None = None,
+) -> RowPage:  # fmt: skip
+    """Return a page of runs by workflow, status and start time. Retrying tasks come by the time of their next attempt.
+
+    After about ``scan_max`` runs the search ends with a cursor, even if the page is empty. ``on_progress`` gets the
+    number of runs that have been read.
+    """
+    rows: list[RunRow] = []
+    cursor, scanned = None, 0
+    async for span, batch in _scan(reader, filter, reverse, after, limit + 1):
+        scanned += batch.scanned
+        for position, row in batch.rows:
+            if len(rows) == limit:
+                return RowPage(await reader.add_attempts(rows), cursor, scanned)
+            rows.append(row)
+            cursor = _to_cursor(span, position, reverse)
+        if scan_max is not None and scanned >= scan_max and batch.last is not None:
+            return RowPage(await reader.add_attempts(rows), _to_cursor(span, batch.last, reverse), scanned)
+        if on_progress is not None:
+            on_progress(scanned)
+    return RowPage(await reader.add_attempts(rows), None, scanned)
+
+
+async def select_runs(
+    reader: AppRuns, filter: RunFilter, *, skips_canceling: bool = False,
+    on_progress: Callable[[Selection], None] | None = None,
+) -> Selection:  # fmt: skip
+    """Return all runs that match a filter. With ``skips_canceling``, leave out those that already have a cancel."""
+    selection = Selection(filter)
+    async for _, batch in _scan(reader, filter, False, None, PAGE_RUNS):
+        selection.scanned += batch.scanned
+        for _, row in batch.rows:
+            if not (skips_canceling and row.is_canceling):
+                selection.add(row)
+        if on_progress is not None:
+            on_progress(selection)
+    return selection
+
+
+async def count_by_status(reader: AppRuns, workflow: str, statuses: Sequence[str] = STATUSES) -> dict[str, int]:
+    """Return the number of runs of a workflow for each status. This reads no run."""
+    return {
+        status: sum([await reader.count(span) for span in find_spans(reader, workflow, RunFilter(status=status))])
+        for status in statuses
+    }
+
+
+async def count_all_runs(reader: AppRuns, statuses: Sequence[str]) -> dict[str, dict[str, int] | str]:
+    """Return the counts by status of each workflow, or why its runs cannot be counted yet."""
+
+    async def count(workflow: str) -> dict[str, int] | str:
+        try:
+            return await count_by_status(reader, workflow, statuses)
+        except IndexNotReady:
+            table = reader.admin.table
+            advice = "try again" if table.workers else "start a worker"
+            return table.explain_no_host(workflow) or f"their indexes are not complete yet; {advice}"
+
+    return await read_each(await reader.workflows(), count)
