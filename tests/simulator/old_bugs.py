@@ -311,7 +311,14 @@ SLOT_MOVE_BUGS = (
         "moved-attempt-counts-as-canceled",
         "A step that fails after its run has moved raises Canceled in the run, and is not retried.",
         "029db41c",
-        (Edit(ATTEMPTS, "if self._is_abandoned:", "if self._is_abandoned or step.is_abandoned:"),),
+        (
+            Edit(
+                ATTEMPTS,
+                "site.engine.worker_name(), is_abandoned=",
+                "site.engine.worker_name(), is_abandoned=step.is_abandoned or ",
+            ),
+            Edit(ATTEMPTS, "_abandoned:\n            entry.", "_abandoned or step.is_abandoned:\n            entry."),
+        ),
         WORKFLOW_TESTS + "test_moves.py::test_time_limit_and_failure_of_an_attempt_reach_the_new_owner",
     ),
     Mutation(
@@ -394,7 +401,7 @@ RESUME_BUGS = (
         "compensation-leaves-no-entry",
         "A repair continues behind steps that a compensation has partly undone before it gave up.",
         "d7871a40",
-        (Edit("quorate.app.workflows.machine.steps", "entry.until = now\n", "pass\n"),),
+        (Edit("quorate.app.workflows.machine.steps", "entry.until = now\n        return", "return"),),
         WORKFLOW_TESTS + "test_repair.py::test_compensation_that_gave_up_at_its_first_attempt_counts_as_run",
     ),
     Mutation(

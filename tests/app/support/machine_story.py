@@ -6,6 +6,7 @@ import textwrap
 import msgspec
 
 from quorate.app.core.records.runs import INPUT, Error, JournalEntry
+from quorate.app.core.records.setbacks import FailedAttempt
 from quorate.app.workflows.journal.commit import NO_ROWS, SIGNALS
 from quorate.app.workflows.journal.records import StartOptions
 from quorate.app.workflows.machine import decision as actions
@@ -61,6 +62,15 @@ class Story:
         else:
             entry.value = encode("done")
         self.send(events.AttemptsEnded([events.AttemptResult(key, entry, True)]))
+
+    def fail(self, key, *, mark=None, **options):
+        """Let the attempt at a step report an error. Its policy has two attempts, and a pause of a second."""
+        step = self.attempts.pop(key)
+        entry = self.run.steps.by_key[key].entry or JournalEntry(step.kind, step.name, self.now, step.line, step.digest)
+        entry.mark = mark
+        policy = {"attempts": 2, "pause": 1.0, "pause_max": 1.0, "jitter": 1.0, "may_fail": True} | options
+        failure = FailedAttempt(type="OSError", text="no space", at=self.now, worker="w1", **policy)
+        self.send(events.AttemptsEnded([events.AttemptResult(key, entry, True, setback=failure)]))
 
     def new_owner(self):
         self.lines.append("-- a new owner --")

@@ -5,6 +5,7 @@ import asyncio
 import quorate.app as q
 from app.support.machine_story import Story, encode, in_loop
 from quorate.app.core.records.runs import AttemptToken, JournalEntry
+from quorate.app.workflows.journal.commit import NO_ROWS
 from quorate.app.workflows.machine import events
 from quorate.errors import Indeterminate
 
@@ -219,4 +220,56 @@ def test_failed_run_is_repaired():
         Turn: running; commit record (running)
         Committed: running; StartAttempt reserve#1
         Turn: ended; commit record (completed), reserve#1, end; Unload
+    """)
+
+
+@in_loop
+def test_machine_retries_a_failed_attempt_and_then_gives_the_step_up():
+    story = begun()
+    story.fail("reserve#1")
+    assert (story.journal["reserve#1"].until, story.record.timer) == (1.0, 1.0)
+    story.now = 1.0
+    story.send(events.Remind(NO_ROWS))
+    story.fail("reserve#1")
+    assert story.journal["reserve#1"].error.message == "reserve failed after 2 attempts: OSError: no space"
+    story.assert_reads("""
+        Turn: resting; commit record (running), reserve#1
+        Committed: asleep
+        Remind: loading
+        Loaded: resuming
+        Turn: running; commit record (running)
+        Committed: running; StartAttempt reserve#1
+        AttemptsEnded: running; commit reserve#1
+        Committed: running; StartAttempt release#1
+    """)
+
+
+@in_loop
+def test_machine_makes_the_run_stuck_after_the_last_attempt():
+    story = begun()
+    story.fail("reserve#1", is_last=True, may_fail=False)
+    assert story.record.reason.startswith("reserve failed after 1 attempt: OSError")
+    story.assert_reads("""
+        Turn: settling; commit record (stuck); LogStuck; Unload
+        Committed: settling; commit reserve#1
+        Committed: stuck
+    """)
+
+
+@in_loop
+def test_error_of_a_transaction_is_confirmed_at_once_or_stored_first():
+    story = begun()
+    story.fail("reserve#1", is_last=True, mark=("shop", "id"))
+    story.assert_reads("""
+        AttemptsEnded: running; StartAttempt reserve#1
+    """)
+    story = begun()
+    story.send(events.Close({"reserve#1"}, False))
+    story.fail("reserve#1", is_last=True, mark=("shop", "id"))
+    entry = story.journal["reserve#1"]
+    assert (entry.error.kind, entry.position) == ("StepFailed", 0)
+    story.assert_reads("""
+        Close: closing; Detach
+        AttemptsEnded: closing; commit reserve#1
+        Committed: closed; DeliverReminder; Unload
     """)

@@ -25,6 +25,7 @@ from typing import Final, Literal, NamedTuple, final
 import msgspec
 
 from quorate.app.core.records.runs import INPUT, AttemptToken, JournalEntry
+from quorate.app.core.records.setbacks import AnySetback, PreventedAttempt
 from quorate.app.core.transient import is_transient
 from quorate.app.limits.client import PermitClient, Ticket
 from quorate.app.placement.table import Worker
@@ -36,7 +37,6 @@ from quorate.app.workflows.attempts.attempt import Attempt
 from quorate.app.workflows.attempts.engine import Engine
 from quorate.app.workflows.attempts.running import LeasedRun
 from quorate.app.workflows.journal.backlog import lane_of, split_lane, time_of
-from quorate.app.workflows.machine.steps import retry_prevented
 from quorate.app.workflows.replay.program import Program
 from quorate.app.workflows.replay.replay import Fault
 from quorate.errors import QuorateError, Rejected
@@ -108,6 +108,7 @@ class Execution:
         self.state: Literal["taking", "limited", "stalled", "executing", "ended"] = "taking"
         self.entry: JournalEntry | None = None
         self.fault: Fault | None = None
+        self.setback: AnySetback | None = None
         self._parts, self._engine = parts, parts.engine
         self._worker = worker
         self._row = row
@@ -121,7 +122,7 @@ class Execution:
 
     @property
     def has_result(self) -> bool:
-        """Whether ``entry`` has the outcome of the task, or the time of its next attempt."""
+        """See :attr:`AttemptResult.has_result`."""
         return self.entry is not None
 
     @property
@@ -237,7 +238,8 @@ class Execution:
             replay.begin_with({INPUT: lease.input, key: entry})
             if replay.fault is not None:
                 # This worker's version may be too old for the task. If the owner's is too, the run becomes stuck.
-                retry_prevented(entry, f"prevented: {replay.fault.reason}", engine.now(), self._worker.name)
+                text = f"prevented: {replay.fault.reason}"
+                self.setback = PreventedAttempt(text=text, at=engine.now(), worker=self._worker.name)
                 warning = f"cannot execute a task, and leaves it to other workers: {replay.fault.reason}"
                 engine.definitions[program.name].warn_once(warning, about="execute")
                 self.entry = entry
@@ -252,5 +254,6 @@ class Execution:
             program.extensions.resume(record.headers)
             await attempt.run()
             self.entry, self.fault = attempt.entry if attempt.has_result else None, attempt.fault
+            self.setback = attempt.setback
         finally:
             replay.unload()

@@ -1,8 +1,9 @@
 """One attempt at a step of a run, or at a call or a read that the run makes to a component.
 
 An attempt runs in the background, so the run can serve other requests meanwhile. Its result is a journal entry. If the
-entry's ``ended`` is set, the entry is the step's outcome. Otherwise the entry's ``until`` says when the next attempt is
-due, and the run's state machine sets the run's reminder (its durable timer) to that time.
+entry's ``ended`` is set, the entry is the step's outcome. If its ``until`` is set, the attempt asks to be repeated
+then, as after ``RetryAfter``. An attempt that fails or is prevented only reports a *setback*, and the run's state
+machine decides whether the step is retried, has failed, or makes the run stuck.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ import msgspec
 from quorate.app.core._core import MESSAGE_SECONDS, Step, StepContext
 from quorate.app.core.records.failures import ENCODING_ERRORS
 from quorate.app.core.records.runs import BLOCKED, Error, JournalEntry, RunRecord
+from quorate.app.core.records.setbacks import FailedAttempt, PreventedAttempt
 from quorate.app.core.records.wire import STEP, Call, Extra
 from quorate.app.core.variables import current_headers
 from quorate.app.delivery.outbox import RETRY
@@ -43,7 +45,7 @@ from quorate.app.workflows.journal.earlier import add_earlier_outcome
 from quorate.app.workflows.journal.records import compute_step_id, shorten
 from quorate.app.workflows.journal.stored import StoredRun
 from quorate.app.workflows.machine.events import AttemptResult
-from quorate.app.workflows.machine.steps import FailedAttempt, count_failure, retry_prevented
+from quorate.app.workflows.machine.steps import CANCELED, decide_setback
 from quorate.app.workflows.replay.program import STORED_BYTES_MAX, Program
 from quorate.app.workflows.replay.replay import Fault, describe_different_arguments, is_workflow
 from quorate.errors import CallFailed, Canceled, InvalidArgument, QuorateError, Unreachable
@@ -122,7 +124,8 @@ class Attempt(AttemptResult):
             entry = JournalEntry(step.kind, step.name, now, step.line, digest, arguments)
             entry.generation = record.generation
         else:
-            entry.started, entry.line, entry.digest, entry.arguments = now, step.line, step.digest, arguments
+            entry.started = now if entry.error is None else entry.started  # a step that is given up runs no code
+            entry.line, entry.digest, entry.arguments = step.line, step.digest, arguments
             entry.until = None  # clear the time of the next attempt, which is this one
         entry.is_compensation, entry.shape = step.is_compensation, step.shape
         self.entry = entry
@@ -132,7 +135,7 @@ class Attempt(AttemptResult):
         """The object of the workflow's class on which the step's method is called."""
         self.is_inherited = is_inherited
         self.has_result = self.is_executing = self.is_stopped = self._has_timed_out = False
-        self.fault = None
+        self.fault = self.setback = None
         self.task: Any = None
         """The asyncio task. It is None until the attempt first has to wait, because attempts start eagerly."""
         self._site = site
@@ -264,11 +267,11 @@ class Attempt(AttemptResult):
                         self._acquired_pool.release()
             if not entry.value or self._is_abandoned:
                 self.add_digest()
-            if not entry.value and not self.is_stopped:
+            if not entry.value and not self.is_stopped and self.setback is None:
                 await self._finish_failed_attempt()
-            if entry.until is None and (entry.value or (entry.error and not self.is_stopped)):
+            if self.setback is None and entry.until is None and (entry.value or (entry.error and not self.is_stopped)):
                 entry.ended = site.engine.now()
-            self.has_result = entry.ended is not None or entry.until is not None
+            self.has_result = entry.ended is not None or entry.until is not None or self.setback is not None
             if self._trial is not None or (entry.level and entry.ended is not None):
                 # The attempt has not crashed the worker. Clear the journal entry's crash mark, which would make the
                 # next owner suspect this step; see _needs_crash_trial().
@@ -285,14 +288,14 @@ class Attempt(AttemptResult):
             site.on_end(self)
 
     async def _finish_failed_attempt(self) -> None:
-        """Finish an attempt that has not returned a result.
+        """Finish an attempt that has neither a result nor a setback, as when its step is abandoned or given up.
 
         If the step is about to end with an error, first make sure that its call or its SQL transaction has not taken
         effect, and never will.
         """
         entry = self.entry
         if self._is_abandoned:
-            entry.error = entry.error or Error("Canceled", "the run does not wait for this step any more")
+            entry.error = entry.error or CANCELED
         if entry.error is not None and self.step.kind == "call":
             await self._skip_call(entry.error)
         elif entry.error is not None and entry.mark is not None:
@@ -339,35 +342,59 @@ class Attempt(AttemptResult):
 
     def _record_prevented_attempt(self, error: QuorateError | Obstacle) -> None:
         engine = self._site.engine
-        text = f"{BLOCKED}{error}" if isinstance(error, Obstacle) else f"prevented: {error}"
-        retry_prevented(self.entry, text, engine.now(), engine.worker_name())
-        if engine.probe is not None and self.entry.prevented == 1:
-            # A test is injecting faults. Retry at once: the test does not know of the pause, so it would never advance
-            # its manual clock to the time of the retry.
-            self.entry.until = engine.now()
+        # If a test is injecting faults, retry at once. The test does not know of the pause, so it would never advance
+        # its manual clock to the time of the retry.
+        self.setback = PreventedAttempt(
+            text=shorten(f"{BLOCKED}{error}" if isinstance(error, Obstacle) else f"prevented: {error}"),
+            at=engine.now(), worker=engine.worker_name(), is_abandoned=self._is_abandoned and not self.is_stopped,
+            skips_pause=engine.probe is not None and not self.entry.prevented,
+        )  # fmt: skip
 
     def _fail(self, error: CallFailed, policy: Retry, raised: BaseException | None = None) -> bool:
-        """Count a failed attempt, in which the step's code may have ``raised`` an exception.
+        """Report a failed attempt, in which the step's code may have ``raised`` an exception.
 
         The last failure is logged as an error. Returns whether this was that failure.
         """
         step, site, exceptions = self.step, self._site, self._site.extensions.exceptions
-        declared, traceback = None, ""
-        if error._declared or (raised is not None and exceptions.is_declared(raised)):
-            declared = error._declared if len(error._declared) <= site.value_max else b""
-        if raised is not None and (declared is None or step.is_compensation):
-            traceback = format_traceback(raised, exceptions)
-        failure = FailedAttempt(
-            error.original.type, shorten(error.original.text), site.engine.now(), site.engine.worker_name(),
-            raised is not None and not policy.covers(raised), declared, traceback,
-        )  # fmt: skip
-        may_fail = step.kind != "step" or step.policy.on_exhausted == "fail" or self._is_abandoned
-        if reason := count_failure(self.entry, failure, policy, draw_jitter(site.engine.clock), may_fail=may_fail):
+        is_declared = bool(error._declared) or (raised is not None and exceptions.is_declared(raised))
+        declared = error._declared if len(error._declared) <= site.value_max else b""
+        if is_declared and not (declared or step.is_compensation):
+            # Do not retry: another attempt would repeat the step's effects, and raise the same error.
+            reason = (
+                f"{step.name} raised {error.original.type}, which cannot be stored because its arguments or attributes "
+                "are too large or cannot be encoded: correct them, and resume the run"
+            )
             self._make_stuck(reason, "", raised)
             return True
-        if self.entry.error is None or declared is not None or self.is_stopped:  # a stopped attempt is repeated
+        has_traceback = not is_declared or step.is_compensation
+        self.setback = FailedAttempt(
+            type=error.original.type, text=shorten(error.original.text), at=site.engine.now(),
+            worker=site.engine.worker_name(), is_abandoned=self._is_abandoned and not self.is_stopped,
+            attempts=policy.attempts, pause=policy.pause, pause_max=policy.pause_max,
+            jitter=draw_jitter(site.engine.clock),
+            may_fail=step.kind != "step" or step.policy.on_exhausted == "fail" or self._is_abandoned,
+            is_last=is_declared or (raised is not None and not policy.covers(raised)), declared=declared,
+            traceback=format_traceback(raised, exceptions) if raised is not None and has_traceback else "",
+        )  # fmt: skip
+        return self._log_if_last(self.setback, raised)
+
+    def _log_if_last(self, failure: FailedAttempt, raised: BaseException | None) -> bool:
+        """Log a failure as an error if the machine is going to end the step or make the run stuck. Return if so.
+
+        Only this worker has the exception and its context, and it must free them at once. So it applies the machine's
+        rule to a copy of the entry.
+        """
+        entry = msgspec.structs.replace(self.entry)
+        if reason := decide_setback(entry, failure, failure.at):
+            text = f"cannot go on: {shorten(reason)}"
+        elif entry.error is not None and self.is_stopped:
+            self.setback = None  # the run may never get this report, so let the step be repeated
             return False
-        log_run_error(site.program.name, self.instance.id, f"gives up: {self.entry.error.message}", raised)
+        elif entry.error is not None and entry.error.kind == "StepFailed":
+            text = f"gives up: {entry.error.message}"
+        else:
+            return False
+        log_run_error(self._site.program.name, self.instance.id, text, raised)
         return True
 
     # Steps
@@ -523,7 +550,7 @@ class Attempt(AttemptResult):
         free_locals(error)
 
     def _judge_error(self, context: StepContext, error: BaseException, failure: CallFailed) -> bool:
-        """Note in the entry what follows an error of the step's code. Return whether it was logged as an error."""
+        """Report an error of the step's code as what it is. Return whether it was logged as an error."""
         step, program, engine = self.step, self._site.program, self._site.engine
         if context.mistake is not None:
             self._make_stuck(*context.mistake, error)

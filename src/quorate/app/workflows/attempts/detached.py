@@ -14,6 +14,8 @@ import msgspec
 from quorate.app.core._core import Deadlines
 from quorate.app.core.entropy import random_id
 from quorate.app.core.records.runs import JournalEntry
+from quorate.app.core.records.setbacks import AnySetback
+from quorate.app.workflows.machine.steps import decide_setback
 from quorate.app.workflows.replay.replay import Fault
 
 __all__ = ["Collect", "Collected", "DetachedAttempts", "Forget"]
@@ -30,6 +32,8 @@ class Collect(msgspec.Struct, tag=True):
 
     token: str
     cancel: bool = False
+    takes_setback: bool = False
+    """Whether the owner decides what follows a failure. An owner of Quorate 0.5 expects that decision in the entry."""
 
 
 class Forget(msgspec.Struct, tag=True):
@@ -47,6 +51,7 @@ class Collected(msgspec.Struct):
     """If the attempt makes the run stuck, the reason and the line of code."""
     warning: str = ""
     """For the status of the run: describes a thread that still runs after its time limit."""
+    setback: AnySetback | None = None
 
 
 class LocalAttempt(Protocol):
@@ -58,6 +63,8 @@ class LocalAttempt(Protocol):
     def entry(self) -> JournalEntry | None: ...
     @property
     def fault(self) -> Fault | None: ...
+    @property
+    def setback(self) -> AnySetback | None: ...
     @property
     def warning(self) -> str: ...
     @property
@@ -99,7 +106,11 @@ class DetachedAttempts:
         if not attempt.task.done():
             return Collected(is_running=True, warning=attempt.warning)
         fault = None if attempt.fault is None else (attempt.fault.reason, attempt.fault.line)
-        return Collected(False, attempt.entry if attempt.has_result else None, fault)
+        entry, setback = attempt.entry if attempt.has_result else None, attempt.setback
+        if entry is not None and setback is not None and not request.takes_setback:
+            reason = decide_setback(entry := msgspec.structs.replace(entry), setback, setback.at)
+            return Collected(False, entry, (reason, entry.line) if reason else fault)
+        return Collected(False, entry, fault, setback=setback)
 
     def forget(self, token: str) -> None:
         """Remove an attempt, and interrupt it if it is running."""

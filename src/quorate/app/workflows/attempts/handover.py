@@ -95,12 +95,13 @@ class RemoteAttempt(AttemptResult):
             if not answer.is_running:
                 self.entry = answer.entry or msgspec.structs.replace(self.entry, runner=None)
                 self.has_result, self.fault = answer.entry is not None, answer.fault and Fault(*answer.fault)
+                self.setback = answer.setback
                 if not (self.has_result or self.is_inherited):
                     forget_attempt(self._engine, self._attempt_token)
                 return
 
     async def _request_result(self) -> Collected:
-        request = Collect(self._attempt_token.token, self._is_abandoned)
+        request = Collect(self._attempt_token.token, self._is_abandoned, takes_setback=True)
         request_task = self._request_task = asyncio.ensure_future(
             _ask_worker(self._engine, self._attempt_token, request)
         )

@@ -112,7 +112,7 @@ class RunningAttempts(Site):
                 # Remember that the step may have been running when a worker died. The state machine forgets that if the
                 # run is unloaded while the step waits for its permit.
                 permits.inherited.add(step.key)
-            if step.is_abandoned:
+            if step.is_abandoned or (entry is not None and entry.error is not None):  # its code will not run
                 permits.release(step.key)
             else:
                 tickets = permits.take(step, self.stored.record, (entry and entry.until) or step.since)

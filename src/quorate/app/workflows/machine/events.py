@@ -11,6 +11,7 @@ from collections.abc import Container, Sequence
 import msgspec
 
 from quorate.app.core.records.runs import AttemptToken, JournalEntry
+from quorate.app.core.records.setbacks import AnySetback
 from quorate.app.workflows.journal.commit import ReadRows, RunCommit
 from quorate.app.workflows.journal.records import Parent, StartOptions
 from quorate.app.workflows.replay.replay import Fault, Replay
@@ -235,15 +236,19 @@ class JournalRead(RunEvent):
 class AttemptResult:
     """How an attempt at a step has ended."""
 
-    __slots__ = ("entry", "fault", "has_result", "is_inherited", "key")
+    __slots__ = ("entry", "fault", "has_result", "is_inherited", "key", "setback")
 
     def __init__(
-        self, key: str, entry: JournalEntry, has_result: bool, fault: Fault | None = None, is_inherited: bool = False
-    ) -> None:
+        self, key: str, entry: JournalEntry, has_result: bool, fault: Fault | None = None, is_inherited: bool = False,
+        setback: AnySetback | None = None,
+    ) -> None:  # fmt: skip
         self.key = key
         self.entry = entry
         self.has_result = has_result
-        """Whether ``entry`` has something to store: the step's outcome, or the time of its next attempt."""
+        """Whether there is something to store: a ``setback``, or in ``entry`` an outcome or the time of a retry."""
+        self.setback = setback
+        """Set if the attempt has failed or was prevented. The machine decides what follows, and notes it in ``entry``.
+        """
         self.fault = fault
         """If set, the reason why the run must become stuck."""
         self.is_inherited = is_inherited

@@ -30,6 +30,7 @@ from quorate.app.workflows.machine.decision import (
     ReadJournal,
     ReleaseLogs,
     RemoveStepRow,
+    StartAttempt,
     Unload,
 )
 from quorate.app.workflows.machine.events import (
@@ -60,8 +61,8 @@ from quorate.app.workflows.machine.run import (
     ignore,
     on,
 )
-from quorate.app.workflows.machine.steps import OpenStep, OpenSteps
-from quorate.app.workflows.replay.replay import Replay
+from quorate.app.workflows.machine.steps import OpenStep, OpenSteps, decide_setback
+from quorate.app.workflows.replay.replay import Fault, Replay
 
 __all__: list[str] = []
 
@@ -289,8 +290,17 @@ def _note_attempt_result(run: RunState, open_step: OpenStep, result: AttemptResu
             fault = run.replay.fault
         if fault is not None:
             run.replay.fault = None
+    was_given_up = entry.error is not None
+    if result.setback is not None and (reason := decide_setback(entry, result.setback, run.now)):
+        fault = Fault(reason, entry.line)
     if fault is not None and run.replay is not None:
         run.replay.refuse(fault.reason, fault.line, is_logged=True)
+    if entry.error is not None and entry.ended is None and not was_given_up and _may_confirm_at_once(run, open_step):
+        assert open_step.step is not None, "the run is loaded"
+        assert run.replay is not None, "the run is loaded"
+        open_step.entry = entry
+        run.actions.append(StartAttempt(open_step.step, run.replay, entry, False))
+        return
     if result.has_result:
         steps.finish(open_step, entry)
         if entry.failures:
@@ -302,6 +312,12 @@ def _note_attempt_result(run: RunState, open_step: OpenStep, result: AttemptResu
         steps.pause(open_step, entry)
     else:
         del steps.by_key[open_step.key]
+
+
+def _may_confirm_at_once(run: RunState, open_step: OpenStep) -> bool:
+    """Return whether the attempt that confirms a step's error may begin now. Otherwise the error is stored first."""
+    is_local = open_step.runner is None and open_step.state == "running"
+    return is_local and run.phase == "running" and run.replay is not None and run.replay.fault is None
 
 
 def _update_failing_steps(run: RunState, entry: JournalEntry) -> None:

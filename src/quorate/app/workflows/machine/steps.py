@@ -22,21 +22,23 @@ from __future__ import annotations
 import heapq
 import math
 from collections.abc import Iterator
-from typing import Any, Final, Literal, NamedTuple, TypeAlias
+from typing import Any, Final, Literal, TypeAlias
 
 from quorate.app.core._core import Step
 from quorate.app.core.records.runs import AttemptFailure, AttemptToken, Error, JournalEntry
+from quorate.app.core.records.setbacks import AnySetback, FailedAttempt, PreventedAttempt, Setback
 from quorate.app.model.retry import Retry, backoff
 from quorate.app.workflows.journal.records import shorten
 from quorate.app.workflows.machine.decision import AbandonAttempt, Action, CollectAttempt, StopAttempt
 from quorate.app.workflows.replay.replay import Replay
 
-__all__ = ["FailedAttempt", "OpenStep", "OpenSteps", "StepState", "count_failure", "retry_prevented"]
+__all__ = ["CANCELED", "OpenStep", "OpenSteps", "StepState", "decide_setback"]
 
 FAILURES_KEPT_MAX: Final = 10
 """How many of a step's most recent failures its journal entry lists."""
 PREVENTED_ATTEMPT_BACKOFF_SECONDS_MAX: Final = 10.0
 """The longest pause before a retry, if something outside of the step's code has prevented the attempt."""
+CANCELED: Final = Error("Canceled", "the run does not wait for this step any more")
 
 StepState: TypeAlias = Literal["due", "queued", "running", "stopping", "finished", "storing", "paused"]
 
@@ -190,62 +192,62 @@ class OpenSteps:
 # What follows an attempt that has not returned: ``until`` is set for a retry, and ``error`` for the step's failure.
 
 
-class FailedAttempt(NamedTuple):
-    """The exception of an attempt, and when and where it was raised. ``is_last`` forbids a retry."""
+def decide_setback(entry: JournalEntry, setback: AnySetback, now: float) -> str:
+    """Schedule a retry in a step's entry, or give the step up. Returns why the run is stuck, if it is."""
+    was_given_up, reason = entry.error is not None, ""
+    if isinstance(setback, FailedAttempt):
+        reason = _count_failure(entry, setback)
+    else:
+        _retry_prevented(entry, setback)
+    if setback.is_abandoned and entry.error is None:
+        entry.error = CANCELED
+    if was_given_up or entry.error is None:
+        return reason
+    if entry.kind == "call" or entry.mark is not None:
+        # The error is not an outcome yet. One more attempt, which runs no code, makes sure that the call or the
+        # transaction has not taken effect, and never will.
+        entry.until = now
+    else:
+        entry.until, entry.ended = None, setback.at
+        entry.epoch, entry.is_alone, entry.level, entry.rounds, entry.cause = 0, False, 0, 0, 0
+    return reason
 
-    type: str
-    text: str
-    at: float
-    worker: str
-    is_last: bool = False
-    declared: bytes | None = None
-    """The stored form of an exception that the app has declared, or empty bytes if it cannot be stored."""
-    traceback: str = ""
 
-
-def retry_prevented(entry: JournalEntry, text: str, now: float, worker: str) -> None:
-    """Schedule a retry after an error that the step's code did not cause. It does not count as a failed attempt."""
+def _retry_prevented(entry: JournalEntry, setback: PreventedAttempt) -> None:
     entry.prevented += 1
-    _list_failure(entry, text, now, worker)
-    entry.until = now + backoff(entry.prevented, 1.0, PREVENTED_ATTEMPT_BACKOFF_SECONDS_MAX)
+    _list_failure(entry, setback.text, setback)
+    pause = backoff(entry.prevented, 1.0, PREVENTED_ATTEMPT_BACKOFF_SECONDS_MAX)
+    entry.until = setback.at + (0.0 if setback.skips_pause else pause)
 
 
-def count_failure(entry: JournalEntry, failure: FailedAttempt, policy: Retry, jitter: float, *, may_fail: bool) -> str:
-    """Count a failed attempt, and schedule a retry or end the step. Returns why the run is stuck, if it is.
-
-    Unless the step ``may_fail``, its last attempt makes the run stuck. A pause is multiplied by ``jitter``.
-    """
-    name, text, now, worker, is_last, declared, traceback = failure
-    if declared == b"" and not entry.is_compensation:
-        # Do not retry: another attempt would repeat the step's effects, and raise the same error.
-        return (
-            f"{entry.name} raised {name}, which cannot be stored because its arguments or attributes are too large "
-            "or cannot be encoded: correct them, and resume the run"
-        )
+def _count_failure(entry: JournalEntry, failure: FailedAttempt) -> str:
+    name, text, now, jitter = failure.type, failure.text, failure.at, failure.jitter
     entry.attempts += 1
-    entry.traceback = traceback or entry.traceback
-    if (declared is not None or is_last) and entry.is_compensation:
+    entry.traceback = failure.traceback or entry.traceback
+    if (failure.declared or failure.is_last) and entry.is_compensation:
         # Set ``until``, so that the entry is stored although the step has no outcome. The stored entry tells a later
         # resume() that a compensation has run.
         entry.until = now
         return f"the compensation {entry.name} raised {name}: {text}; remove the cause, and resume the run"
-    if declared is not None:
-        entry.error = Error("declared", f"{name}: {text}", name, text, declared)
+    if failure.declared:
+        entry.error = Error("declared", f"{name}: {text}", name, text, failure.declared)
         return ""
-    _list_failure(entry, f"{name}: {text}", now, worker)
+    _list_failure(entry, f"{name}: {text}", failure)
     if entry.is_compensation:
-        policy = Retry(attempts=None, pause=policy.pause or 1.0, pause_max=policy.pause_max or 60.0)
-    if not is_last and (policy.attempts is None or entry.attempts < policy.attempts):
+        policy = Retry(attempts=None, pause=failure.pause or 1.0, pause_max=failure.pause_max or 60.0)
+    else:
+        policy = Retry(attempts=failure.attempts, pause=failure.pause, pause_max=failure.pause_max)
+    if not failure.is_last and (policy.attempts is None or entry.attempts < policy.attempts):
         entry.until = now + jitter * backoff(entry.attempts, policy.pause, policy.pause_max)
         return ""
     message = f"{entry.name} failed after {entry.attempts} attempt{'s' * (entry.attempts > 1)}: {name}: {text}"
-    if may_fail:
+    if failure.may_fail:
         entry.error = Error("StepFailed", message, name, text)
         return ""
     entry.attempts, entry.until = 0, now
     return f"{message}; remove the cause, and resume the run"
 
 
-def _list_failure(entry: JournalEntry, text: str, now: float, worker: str) -> None:
-    failure = AttemptFailure(entry.started, now, shorten(text)[:500], worker)
+def _list_failure(entry: JournalEntry, text: str, setback: Setback) -> None:
+    failure = AttemptFailure(entry.started, setback.at, shorten(text)[:500], setback.worker)
     entry.failures = (*entry.failures[1 - FAILURES_KEPT_MAX :], failure)
