@@ -9,7 +9,7 @@
 The events are timed requests and faults. ``idioms.py`` adds both statements and events.
 """
 
-from simulator import enqueuing, outbox, queues, schedules, tasks
+from simulator import enqueuing, outbox, policies, queues, schedules, tasks
 from simulator.features import FAULTS, LONG_SECONDS, Features
 from simulator.idioms import IDIOMS, Draft
 from simulator.plot import Plot
@@ -50,7 +50,8 @@ def generate(seed):
     for extension in (outbox, tasks):
         if seed >= extension.SEEDS.start and (seed - extension.SEEDS.start) % extension.SEEDS.step == 0:
             story = extension.add_to(story)
-    return queues.add_to(story) if seed % 2 else story
+    story = queues.add_to(story) if seed % 2 else story
+    return policies.add_to(story) if seed >= policies.SEEDS.start and not seed % policies.SEEDS.step else story
 
 
 def _draw_story(seed):

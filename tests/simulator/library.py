@@ -11,6 +11,8 @@ import os
 import pydantic
 
 import quorate.app as q
+from quorate.errors import QuorateError
+from simulator.app_database import SqlError
 
 
 class Declined(Exception):
@@ -19,6 +21,14 @@ class Declined(Exception):
 
 class Broken(Exception):
     """An error of steps and component methods that the program does not declare with ``app.error``."""
+
+
+class Unlisted(Exception):
+    """An undeclared error of steps that is not among ``RETRIED``."""
+
+
+RETRIED = (Broken, TimeoutError, QuorateError, SqlError)
+"""The ``Retry(on=)`` of the steps that have one."""
 
 
 class Bug(Exception):
@@ -101,6 +111,6 @@ NAMES = {
     "Bug": Bug, "Declined": Declined, "asyncio": asyncio, "dataclass": dataclasses.dataclass, "each": each,
     "join": join, "q": q, "race": race, "suppress": contextlib.suppress, "traced": traced, "Decimal": decimal.Decimal,
     "BaseModel": pydantic.BaseModel, "Field": pydantic.Field, "random_text": random_text, "enum_member": enum_member,
-    "count_as_thread": count_as_thread,
+    "count_as_thread": count_as_thread, "RETRIED": RETRIED,
 }  # fmt: skip
 """The globals of every generated program."""

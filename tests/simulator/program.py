@@ -16,7 +16,7 @@ SHARED_INPUT = "[daily.0]"
 QUEUED_TASKS = ("T", "U")
 """The tasks that belong to a declared queue. They are not the children of any workflow."""
 _CAUGHT_ERRORS = {"failures": "(Declined, q.StepFailed, q.WaitTimeout)", "cancel": "q.Canceled", "all": "Exception"}
-_DECORATOR_OPTIONS = ("timeout", "concurrency", "on_exhausted")
+_DECORATOR_OPTIONS = ("timeout", "concurrency", "on_exhausted", "keep_late")
 _BODY_OPTIONS = ("seconds", "plan", "emits", "acquires", "calls", "padding", "is_stubborn", "is_selective")
 _BOUNDS = {"concurrency", "per_group"}
 """The options of a limit, besides ``rate``, that restrict its permits."""
@@ -162,10 +162,11 @@ class Program:
         """Return three pieces of a step's source: decorator options, connection parameter, and options for ``work``."""
         keywords = _keywords(options, _DECORATOR_OPTIONS)
         if "attempts" in options:
-            keywords += f", retry=q.Retry(attempts={options['attempts']}, pause=0.3, pause_max=2)"
+            on = ", on=RETRIED" if options.get("is_picky") else ""
+            keywords += f", retry=q.Retry(attempts={options['attempts']}, pause=0.3, pause_max=2{on})"
         if options.get("limit") and self.story.pool is not None:
             keywords += ", limit=pool"
-        body_options = _keywords(options, _BODY_OPTIONS)
+        body_options = _keywords(options, (*_BODY_OPTIONS, "is_picky"))
         if options.get("starts") and self.task:
             body_options += f", starts=[{self.task}] * {options['starts']}"
         if not options.get("transaction") or self.story.outbox is None:

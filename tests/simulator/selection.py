@@ -9,12 +9,11 @@ import functools
 import json
 from pathlib import Path
 
-from simulator import enqueuing, outbox, queues, schedules, search, tasks
+from simulator import enqueuing, outbox, policies, queues, schedules, search, tasks
 from simulator.generator import generate
 
-ALL_SEEDS = sorted(
-    {*search.DEFAULT_SEEDS, *schedules.SEEDS, *outbox.SEEDS, *tasks.SEEDS, *queues.SEEDS, *enqueuing.SEEDS}
-)
+_EXTENSIONS = (schedules, outbox, tasks, policies, queues, enqueuing)
+ALL_SEEDS = sorted({*search.DEFAULT_SEEDS, *(seed for extension in _EXTENSIONS for seed in extension.SEEDS)})
 CATCHING_SEEDS = Path(__file__).with_name("catching_seeds.json")
 """For bugs of ``old_bugs.py``, a seed that catches each."""
 OPTIONS_WITH_KINDS = ("cue", "dialect", "fate", "how", "method", "on_exhausted", "store")

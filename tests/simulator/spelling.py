@@ -9,7 +9,7 @@ from simulator.callers import Caller
 from simulator.faults import FATES, Faults
 
 _STEP_OPTIONS = (
-    "attempts timeout concurrency on_exhausted limit transaction "  # options of the step's decorator
+    "attempts timeout concurrency on_exhausted keep_late is_picky limit transaction "  # of the step's decorator
     "seconds plan is_selective is_stubborn emits acquires calls starts padding takes_order"  # of the step's body
 )
 OPTIONS = {

@@ -11,6 +11,7 @@ import math
 import quorate.app as q
 from quorate.app.admin.connection import open_admin
 from quorate.app.state.key import KeyState, Storage
+from quorate.app.workflows.replay.program import StepPolicy
 from quorate.errors import QuorateError
 from simulator import library, outbox, schedules, seam, shortcuts
 from simulator.accounts import declare_accounts
@@ -102,6 +103,7 @@ class Stage:
         self.workers, self.fault_intervals, self.moves, self.requests = [], [], [], []
         self.drains = []
         self.store_errors = _record_store_errors(world)
+        StepPolicy.keeps_late = StepPolicy.keep_late  # also for async steps; see policies.py
         self.clock_errors = [0.0]
         """Each offset from the true time that a process's wall clock has had, in seconds."""
         self._globals_by_version = {}

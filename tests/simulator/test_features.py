@@ -7,7 +7,7 @@ from pathlib import Path
 import quorate.app as q
 from quorate.app.model.index import BoundIndex
 from quorate.app.model.state import State, StateMap
-from simulator import callers, enqueuing, faults, outbox, schedules, search, tasks
+from simulator import callers, enqueuing, faults, outbox, policies, schedules, search, tasks
 from simulator.generator import generate
 from simulator.program import Program
 
@@ -23,9 +23,7 @@ FIXED_PROGRAM_FILES = (
 )
 """The files with handwritten code that uses the API in a simulation, in addition to the generated programs."""
 NOT_GENERATED = {
-    "needs a thread": (
-        "wait App.connect_sync App.thread_middleware step(keep_late) Task.enqueue_many TaskHandle.enqueue_many"
-    ),
+    "needs a thread": "wait App.connect_sync App.thread_middleware Task.enqueue_many TaskHandle.enqueue_many",
     "needs a child process": "App.task(grace) App.run(processes) App.run(child_tasks)",
     "needs a real socket, a signal or TLS": (
         "App(encrypt) App.replace_certificate App.run(advertise) Running.wait_for_signal"
@@ -46,7 +44,6 @@ NOT_GENERATED = {
     "is about the tables, or a sync driver": (
         "Database.schema Database.create_tables Database.create_tables_sync Database.tables Database.send_sync"
     ),
-    "is tested in tests/app/workflows/test_last_failure.py": "Retry(on)",
     "stores nothing": "App.sharded(state) Running.health",
     "is fixed, because the laws' bounds follow from it": "App.run(ttl)",
 }
@@ -93,7 +90,7 @@ def options_of(function):
 def used_features():
     """Return the attributes and hooks that test cases use, and ``(function name, keyword)`` for each keyword passed."""
     sources = [(Path(__file__).parent / name).read_text(encoding="utf-8") for name in FIXED_PROGRAM_FILES]
-    sources += [Program(generate(seed)).source() for seed in (*search.DEFAULT_SEEDS, *tasks.SEEDS)]
+    sources += [Program(generate(seed)).source() for seed in (*search.DEFAULT_SEEDS, *tasks.SEEDS, *policies.SEEDS)]
     used_names = set()
     for node in (node for source in sources for node in ast.walk(ast.parse(source))):
         if isinstance(node, ast.Call):

@@ -14,9 +14,10 @@ import zlib
 
 import quorate.app as q
 from quorate.app.model.context import current
+from quorate.app.model.functions import KEEP_LATE
 from quorate.errors import QuorateError
 from simulator.app_database import SqlError
-from simulator.library import Broken, Bug, Declined
+from simulator.library import Broken, Bug, Declined, Unlisted
 
 LONG_SECONDS = 400
 """How long an attempt with the behavior "linger" takes. It is still running when the checks in ``laws/`` begin."""
@@ -218,6 +219,7 @@ class Witness(logging.Handler):
             Attempt, history=histories[-1], step=step, at=at, last=last, step_id=q.step_id(), number=q.attempt(),
             token=self.token("task" if run is None else step), transaction=sql,
         )  # fmt: skip
+        is_picky = extras.pop("is_picky", False)
         if extras.pop("is_selective", False) and zlib.crc32(f"{run_name} {step} {at}".encode()) % 7 < 3:
             plan = ()
         behavior, attempt.how_ended = self.next_behavior(plan, run_name, step, at), "canceled"
@@ -238,6 +240,8 @@ class Witness(logging.Handler):
             await self._do_work(names, attempt, seconds, **extras)
             attempt.saw_tenant_reset = run is not None and run.tenant is None
             attempt.how_ended = behavior
+            if is_picky and behavior == "give up":
+                raise Unlisted(attempt.token)
             return await self._finish_attempt(names, attempt.token, behavior) + " " * padding
         except (QuorateError, SqlError):
             attempt.how_ended = "error"
@@ -258,12 +262,22 @@ class Witness(logging.Handler):
             attempt.has_acquired = True
             try:
                 if seconds:
-                    await asyncio.sleep(seconds)
+                    await self._sleep(seconds)
             except asyncio.CancelledError:
                 attempt.interrupted_at = self.world.now
                 if not is_stubborn:
                     raise
                 await asyncio.sleep(1.0)
+
+    async def _sleep(self, seconds):
+        """Sleep, and go on at the timeout of a step with ``keep_late``, as its thread would."""
+        until = self.world.now + seconds
+        try:
+            await asyncio.sleep(seconds)
+        except asyncio.CancelledError as error:
+            if error.args != (KEEP_LATE,):
+                raise
+            await asyncio.sleep(until - self.world.now)
 
     async def _finish_attempt(self, names, token, behavior):
         if behavior == "crash":

@@ -15,7 +15,7 @@ from simulator.laws.judge import Violation
 from simulator.model import WAITS
 
 LAW = "truth"
-_PAST_ACTIONS = ("dropped", "interrupted", "set aside")
+_PAST_ACTIONS = ("dropped", "interrupted", "late", "set aside")
 """The suffixes of ``problem.action`` that report a past event. Such a problem may name a run that has ended."""
 
 

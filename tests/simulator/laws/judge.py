@@ -271,4 +271,4 @@ class Judge:
             if attempt.how_ended == "canceled":
                 return True
             seconds += 10 * self.story.commit_latency
-        return seconds >= options.get("timeout", 600) - 1e-3
+        return seconds >= options.get("timeout", 600) - 1e-3 and "keep_late" not in options

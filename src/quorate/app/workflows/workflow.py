@@ -277,11 +277,9 @@ def step(
         is_async = inspect.iscoroutinefunction(inspect.unwrap(function, stop=inspect.iscoroutinefunction))
         transaction_policy = None if transaction is None else TransactionPolicy(transaction, level, is_async)
         method = call(function) if transaction_policy is None else in_transaction(function)
-        is_plain = not is_async
         policy = StepPolicy(
-            method, retry, seconds, concurrency, on_exhausted, limit, transaction_policy, is_plain,
-            keep_late and is_plain,
-        )  # fmt: skip
+            method, retry, seconds, concurrency, on_exhausted, limit, transaction_policy, not is_async, keep_late
+        )
         action = f"the step {function.__name__}()"
 
         @functools.wraps(function, updated=())

@@ -82,8 +82,12 @@ class StepPolicy(NamedTuple):
     transaction: TransactionPolicy | None = None
     is_plain: bool = False
     """Whether the method is a plain ``def``, which runs in a thread."""
-    keeps_late: bool = False
-    """Whether it is plain, and has ``keep_late=True``."""
+    keep_late: bool = False
+
+    @property
+    def keeps_late(self) -> bool:
+        """Whether ``keep_late`` is set and applies. A queue may set it for tasks of all kinds."""
+        return self.keep_late and self.is_plain
 
 
 class QueuedStep(NamedTuple):
