@@ -25,10 +25,12 @@ import quorate.app as q
 from quorate.app.database import tables
 from quorate.app.delivery.outbox import Outbox
 from quorate.app.django import database, url
+from quorate.app.django.calls import TaskCaller
 from quorate.app.django.management.commands import quorate_worker
 from quorate.app.django.models import WaitingRow
 from quorate.app.django.project import find_configured_app
 from quorate.app.django.results import Enqueued
+from quorate.app.model.context import current
 from quorate.app.stores.cluster import ClusterStore
 from quorate.app.tasks.processes import ProcessDied
 from quorate.cli.commands.app.run import run
@@ -458,6 +460,23 @@ class Tasks(TransactionTestCase):
             rig.call(rig.aio.start_worker())
             rig.settle()
             self.assertEqual((tasks.add.get_result(id).return_value, tasks.add.get_result(id).attempts), (1, 1))
+
+    def test_worker_that_lacks_a_task_stores_the_result_of_another(self):
+        def find_task(path):
+            is_old = current.get() is not None and current.get().runtime.threads is old.runtime.threads
+            return None if is_old else sender.find_task(path)
+
+        sender = default_task_backend._task_app
+        with (
+            worker(workers=2) as rig,
+            mock.patch.object(TaskCaller, "find_task", property(lambda _: find_task), create=True),
+        ):
+            old = rig.aio.workers[0]
+            old.queues._admission.allow(())  # it stores its share of the runs, and executes none
+            old.queues._admission.allow = lambda names: None
+            results = [tasks.add.enqueue(number) for number in range(12)]
+            rig.settle()
+            self.assertEqual([fresh(result).return_value for result in results], list(range(12)))
 
 
 @with_one_child
