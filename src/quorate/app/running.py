@@ -89,6 +89,7 @@ from quorate.app.tasks.queue import TaskQueue
 from quorate.app.tasks.queues import WorkerQueues
 from quorate.app.tasks.relay import IncomingTasks, find_missing_relay
 from quorate.app.tasks.slots import follow_stored_slots
+from quorate.app.tasks.stand_ins import DefinitionsWithStandIns
 from quorate.app.transport.addresses import advertised_address, choose_addresses
 from quorate.app.transport.peers import Peer, Peers
 from quorate.app.transport.server import Server
@@ -301,7 +302,8 @@ class Running:
         poison = PoisonDetector(environment, table, lambda: host.is_alive())
         inbox, scheduler = Inbox(table, poison), dispatcher.scheduler
         host: Host = Host(definitions, environment, storage, self.caller, self.provide, scheduler, inbox)
-        outbox = Outbox(definitions, table, self.caller, problems, DeclaredSignals(self.watcher, self.clock))
+        receivers = DefinitionsWithStandIns(definitions, table) if has_tasks else definitions
+        outbox = Outbox(receivers, table, self.caller, problems, DeclaredSignals(self.watcher, self.clock))
         scheduler.register(Reminders(host, poison), outbox, Sweeps())
         self.host, self.expiry = host, ExpiryScan(host, table, self.client)
         if self.app.jobs:
@@ -315,7 +317,7 @@ class Running:
             stack.push_async_callback(self.databases.close)
             self.resources.add({Databases: self.databases})
         if has_tasks:
-            self.incoming = IncomingTasks(self.client, definitions, table, outbox, self.clock)
+            self.incoming = IncomingTasks(self.client, receivers, table, outbox, self.clock)
             self.resources.add({IncomingTasks: self.incoming})
         self.limit_clients = clients = LimitClients(host, self.caller, self.watcher, lambda: self.name)
         stack.enter_context(open_clients(clients, self.app.limits))

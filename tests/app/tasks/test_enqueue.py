@@ -205,8 +205,20 @@ async def test_tasks_take_turns_and_an_unknown_one_holds_up_only_its_own_rows(mo
             assert [key.split(b"/")[1] for key in order].index(b"work") <= 16
             await until(lambda: count_rows(client), 40)
             await until(lambda: read_backlog(admin), [(relay.RELAY, 40, True)])
-        async with newer.app.run(client):
-            await until(lambda: newer.begun, names(40))
+            async with newer.app.run(client):
+                await until(lambda: sorted(newer.begun), names(40))
+
+
+@in_event_loop
+async def test_relay_starts_a_task_that_only_another_worker_declares():
+    older, newer = Shop(), Shop()
+    added = newer.app.task(queue=newer.queue, name="added", where=["canary"])(newer.work.function)
+    async with quorate.aio.local() as client, older.app.run(client) as old_worker:
+        await older.work.at(await older.work.aenqueue("first")).result(missing="wait", timeout=PATIENCE)
+        # A dedicated worker takes Quorate's own components only while no other worker can.
+        async with newer.app.run(client, labels=["canary"], dedicated=True):
+            assert await added.at(await added.aenqueue("new")).result(missing="wait", timeout=PATIENCE) == "new"
+            assert old_worker.incoming.relays
 
 
 async def read_backlog(admin):
@@ -327,7 +339,7 @@ async def test_code_that_is_replayed_or_committed_as_a_whole_is_told_what_to_wri
 
 
 BAD_INPUT = {
-    "name: Expected `str`, got `int`": (InvalidArgument, lambda task: task.enqueue(5)),
+    r"^work.enqueue\(\): name: Expected `str`, got `int`": (InvalidArgument, lambda task: task.enqueue(5)),
     "the argument 'name' is missing": (InvalidArgument, lambda task: task.enqueue()),
     "unexpected argument 'nmae'": (InvalidArgument, lambda task: task.enqueue("a", nmae="b")),
     "cannot be encoded": (InvalidArgument, lambda task: task.enqueue(threading.Lock())),
@@ -339,6 +351,8 @@ BAD_INPUT = {
     "expected a tuple of arguments": (InvalidArgument, lambda task: task.enqueue_many(["ab"])),
     "cannot iterate over int": (InvalidArgument, lambda task: task.enqueue_many(5)),
     "the first 0 tasks are stored, and no others": (InvalidArgument, lambda task: task.enqueue_many([("a",), (5,)])),
+    r"^item 2: work.enqueue\(\): name": (InvalidArgument, lambda task: task.enqueue_many([("a",), (5,)])),
+    r"no delay\(\): write work.enqueue": (AttributeError, lambda task: task.delay("a")),
     "under the one id": (InvalidArgument, lambda task: task.at("id").enqueue_many([("a",)])),
 }
 
@@ -353,10 +367,12 @@ def test_bad_input_is_refused_and_nothing_is_stored(text, environment_url):
 
 
 def test_handle_refuses_a_second_task_under_its_id(environment_url):
-    handle = Shop().work.at(after=60)
-    assert handle.enqueue("a") == handle.enqueue("a") == handle.id
-    with pytest.raises(InvalidArgument, match=r"call at\(\) once for each task"):
-        handle.enqueue("b")
+    task = Shop().work
+    handle, named = task.at(after=60), task.at("id")
+    assert (handle.enqueue("a"), named.enqueue("a"), named.enqueue("a")) == (handle.id, "id", "id")
+    for reused, name in (handle, "a"), (handle, "b"), (named, "b"):
+        with pytest.raises(InvalidArgument, match=r"call at\(\) once for each task"):
+            reused.enqueue(name)
     with pytest.raises(ConfigError, match="is not running in this process"):
         handle.start("a")
 
@@ -472,6 +488,19 @@ async def test_error_of_the_iterable_keeps_its_class_and_says_how_many_are_store
             shop.work.enqueue_many(produce())
         assert (raised.value.stored, await count_rows(client)) == (8, 8)
         assert raised.value.__notes__ == ["enqueue_many: the first 8 tasks are stored, and no others"]
+
+
+@in_event_loop
+async def test_error_of_an_inner_enqueue_many_does_not_count_as_stored():
+    shop = Shop()
+
+    def produce():
+        yield (str(shop.other.enqueue_many([*[("a",)] * enqueuing.BATCH_ROWS, (5,)])),)
+
+    async with quorate.aio.local() as client, shop.app.connect(client):
+        with pytest.raises(InvalidArgument) as raised:
+            shop.work.enqueue_many(produce())
+    assert raised.value.stored == 0
 
 
 def test_memory_of_enqueue_many_does_not_grow_with_the_number_of_tasks(environment_url, monkeypatch):

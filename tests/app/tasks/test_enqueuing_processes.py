@@ -79,6 +79,13 @@ def test_fork_connects_again(is_connected, sent, environment_url, monkeypatch):
     asyncio.run(work_off(environment_url, sent, ["before", "fork", "after"]))
 
 
+@in_event_loop
+async def test_forks_of_a_task_enqueue_under_ids_of_their_own(sent, environment_url):
+    async with app.run(processes=1):
+        await enqueue_app.fan_out_in_forks.at(timeout=PATIENCE).execute()
+        await until(lambda: sent, 3 * ["fork"])
+
+
 def test_grant_needs_the_right_to_write_the_rows(tmp_path, monkeypatch):
     def run(*arguments):
         assert invoke("secret", *arguments, cwd=tmp_path).exit_code == 0

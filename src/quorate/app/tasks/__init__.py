@@ -20,6 +20,7 @@ Three workers may take part in one attempt. The *owner* of the run's slot stores
     processes.py, child_process.py      the two sides of process=True;  frames.py: their messages
 
     enqueuing.py           enqueue() in its caller;  child_enqueuing.py: through the worker of a child
+    stand_ins.py           definitions for the tasks that only other workers declare
     incoming.py            the rows that it stores;  relay.py: the singleton that starts their runs
 
 The owner's part is in ``workflows/``: ``operations/leasing.py`` and ``machine/run.py``.

@@ -29,7 +29,7 @@ from quorate.app.workflows.journal.records import StartOptions
 from quorate.app.workflows.replay.replay import RunContext
 from quorate.client.embedded import EmbeddedBackend
 from quorate.client.urls import VARIABLE
-from quorate.errors import ConfigError, Indeterminate, InvalidArgument, QuorateError
+from quorate.errors import ConfigError, Indeterminate, InvalidArgument, LimitExceeded, QuorateError
 from quorate.recipes.context import TaskRunner, ThreadRunner
 
 __all__ = ["Destination", "Enqueuer", "Enqueuing", "enqueue_through", "store_with_client"]
@@ -166,9 +166,13 @@ class Enqueuing:
 
     def _add(self, arguments: Sequence[Any], named: dict[str, Any]) -> str:
         """Add the row for one run, and return the id of that run."""
-        id, input = self._prepare(*arguments, **named)
         now, method = self._clock.now(), self._method
-        data = method.encode_message((input, msgspec.structs.replace(self._options, since=now)), {})
+        try:
+            id, input = self._prepare(*arguments, **named)
+            data = method.encode_message((input, msgspec.structs.replace(self._options, since=now)), {})
+        except (InvalidArgument, LimitExceeded) as error:  # the checks are those of start(), and name that method
+            error.args = (str(error).replace(f"{self._task}.start()", f"{self._task}.enqueue()", 1),)
+            raise
         name = b"%b%014x%08x%b" % (self._folder, int(now * 1e6), next(self._enqueuer.numbers) % 2**32, self._suffix)
         row = IncomingRow(VERSION, id, data, self._headers, method.signature)
         self._rows.append((name, _encode(row)))
@@ -180,13 +184,21 @@ class Enqueuing:
             if asyncio._get_running_loop() is not None:
                 raise ConfigError(f"{self._task}.enqueue() cannot wait for this key's commits here: await aenqueue()")
             wait(resolve(barrier()))
-        self._enqueuer.store(self._rows, self._timeout)
+        try:
+            self._enqueuer.store(self._rows, self._timeout)
+        except QuorateError as error:
+            self._stored += error.stored or 0
+            raise
 
     async def _astore(self) -> None:
         # With pipeline=True, the arguments may follow from state that is not durable yet.
         if self._context is not None and self._context.barrier is not None:
             await self._context.barrier()
-        await self._enqueuer.astore(self._rows, self._timeout)
+        try:
+            await self._enqueuer.astore(self._rows, self._timeout)
+        except QuorateError as error:
+            self._stored += error.stored or 0
+            raise
 
     # One task
 
@@ -253,7 +265,11 @@ class Enqueuing:
                 f"{self._task}.enqueue_many(): an item is of type {type(item).__name__}: expected a tuple of "
                 "arguments, as in `((order,) for order in orders)`"
             )
-        self._add(item, {})
+        try:
+            self._add(item, {})
+        except (InvalidArgument, LimitExceeded) as error:
+            error.args = (f"item {self._stored + len(self._rows) + 1:,}: {error}",)
+            raise
         return len(self._rows) == BATCH_ROWS or self._size >= BATCH_BYTES
 
     def _begin_batch(self) -> None:
@@ -265,13 +281,12 @@ class Enqueuing:
         try:
             yield
         except BaseException as error:
-            is_ours = isinstance(error, QuorateError)
-            count = self._stored + ((error.stored or 0) if isinstance(error, QuorateError) else 0)
+            count = self._stored
             may_have_more = isinstance(error, Indeterminate) or not isinstance(error, Exception)
             note = f"the first {count:,} tasks are stored, and {'some more may be' if may_have_more else 'no others'}"
             with contextlib.suppress(AttributeError):  # the class of the caller's error may forbid new attributes
                 error.stored = count  # type: ignore[attr-defined]
-                if is_ours:
+                if isinstance(error, QuorateError):
                     error.args = (f"{error} (enqueue_many: {note})",)
                 else:
                     error.__notes__ = [*getattr(error, "__notes__", ()), f"enqueue_many: {note}"]  # type: ignore[attr-defined]

@@ -3,24 +3,20 @@
 from __future__ import annotations
 
 import asyncio
-import functools
 import time
 from collections.abc import Awaitable, Callable
-from typing import Any, Final, NoReturn, final
+from typing import Any, Final, final
 
 import msgspec
 
 from quorate.app.calling.caller import Caller
 from quorate.app.core._core import slot_of
 from quorate.app.core.records.runs import AttemptToken, JournalEntry
-from quorate.app.core.records.slots import Declaration
 from quorate.app.core.records.wire import ADMIN, Call, Reply
-from quorate.app.model.definition import Declarer, Definition
-from quorate.app.model.extensions import Extensions
 from quorate.app.tasks.records import QueueRequest, TaskRow
+from quorate.app.tasks.stand_ins import stand_in_definition
 from quorate.app.workflows.attempts.admission import Lease
 from quorate.app.workflows.attempts.engine import Engine
-from quorate.app.workflows.operations.leasing import TaskRuns
 from quorate.errors import Unreachable
 
 __all__ = ["Messenger", "ask_worker"]
@@ -103,17 +99,6 @@ class Messenger:
         caller, declaration = self._engine.caller, self._engine.table.declarations.get(row.task)
         if declaration is None:
             raise Unreachable(f"no worker hosts {row.task}: start one")
-        definition = self._engine.definitions.get(row.task) or _stand_in_definition(row.task, declaration)
+        definition = self._engine.definitions.get(row.task) or stand_in_definition(row.task, declaration)
         reference = caller.reference(definition, row.key, definition.slot_of(row.key), OWNER_SECONDS)
         return await caller.call(reference, definition.methods[method], arguments, {})
-
-
-@functools.lru_cache(maxsize=256)
-def _stand_in_definition(task: str, declaration: Declaration) -> Definition:
-    """Return the definition of a task that only other versions of the app declare."""
-
-    def no_runtime() -> NoReturn:
-        raise AssertionError("references to runs are made by their caller")
-
-    declarer = Declarer("", Extensions(), no_runtime)
-    return Definition(declarer, type(task, (TaskRuns,), {}), declaration, is_internal=True)

@@ -33,6 +33,7 @@ from quorate.app.model.definition import Declarer, Definition
 from quorate.app.placement.table import Table
 from quorate.app.stats.problems import first_line
 from quorate.app.tasks.incoming import INCOMING, VERSION, IncomingRow, folder_of, task_of, time_of
+from quorate.app.tasks.stand_ins import is_stand_in
 from quorate.app.workflows.workflow import ID_BYTES_MAX
 from quorate.client.keys import prefix_end
 from quorate.errors import QuorateError
@@ -76,8 +77,8 @@ class IncomingTasks:
         """Return why no row of a task can be delivered now, or an empty string."""
         definition = self._definitions.get(task)
         program = None if definition is None else getattr(definition.cls, "__quorate_program__", None)
-        if program is None or program.task is None:
-            return f"the relay's worker has no task {task}: run a version of the app that has it"
+        if definition is None or not (is_stand_in(definition) or (program is not None and program.task is not None)):
+            return f"no worker has a task {task}: run a version of the app that has it"
         if self._table.claims.get(task):
             return ""
         return f"no worker hosts {task}: {self._table.explain_no_host(task) or 'start one'}"

@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import inspect
 import itertools
+import os
 import re
 import types
 from collections.abc import AsyncIterable, Callable, Coroutine, Iterable, Sequence
@@ -66,6 +67,11 @@ _NO_OPTIONS: Final = start_options()
 _DETACHED_CALLER: Final = DetachedCaller()
 _STEP_SIGNATURE: Final = inspect.signature(lambda self: None)
 _TRANSACTION_SIGNATURE: Final = inspect.signature(lambda self, connection: None)
+_CELERY_METHODS: Final = {"delay": "enqueue(...)", "apply_async": "at(after=..., priority=...).enqueue(...)"}
+
+_inherited_contexts: Final[list[Context | None]] = []
+"""In a fork, the context of the code that has forked."""
+os.register_at_fork(after_in_child=lambda: _inherited_contexts.append(current.get()))
 
 
 class Task(Generic[P, R]):
@@ -276,6 +282,13 @@ class Task(Generic[P, R]):
     start.__quorate_message__ = _create_start_message  # type: ignore[attr-defined]
     start.__quorate_call__ = lambda self, /, *arguments, **named: self.at()._workflow_start_call(arguments, named)  # type: ignore[attr-defined]
 
+    if not TYPE_CHECKING:
+
+        def __getattr__(self, name: str) -> Any:
+            if name in _CELERY_METHODS:
+                raise AttributeError(f"a task has no {name}(): write {self.__name__}.{_CELERY_METHODS[name]}")
+            raise AttributeError(f"'Task' object has no attribute {name!r}", name=name, obj=self)
+
     def __repr__(self) -> str:
         return f"<Task {self.workflow.__name__}>"
 
@@ -323,6 +336,7 @@ class TaskHandle(Generic[P, R]):
         self._context = current.get()
         self._run: WorkflowHandle[Any, R] | None = None
         self._has_own_id = id is not None
+        self._is_enqueued = False
         self._enqueued_digest: bytes | None = None
         if id is not None:
             self._run = self._handle_of(id)
@@ -376,11 +390,13 @@ class TaskHandle(Generic[P, R]):
 
         If the id has a run already, nothing more is started. If its arguments differ, the row is set aside.
         """
-        return self._begin_enqueuing().store_one(arguments, named)
+        id, self._is_enqueued = self._begin_enqueuing().store_one(arguments, named), True
+        return id
 
     async def aenqueue(self, /, *arguments: P.args, **named: P.kwargs) -> str:
         """Do the same as :meth:`enqueue` with ``arguments`` and ``named`` in an event loop. Raises the same errors."""
-        return await self._begin_enqueuing().astore_one(arguments, named)
+        id, self._is_enqueued = await self._begin_enqueuing().astore_one(arguments, named), True
+        return id
 
     def enqueue_many(self, items: Iterable[Sequence[Any]], /) -> int:
         """See :meth:`Task.enqueue_many`, also for ``items`` and what it raises. All runs get the handle's options."""
@@ -401,10 +417,10 @@ class TaskHandle(Generic[P, R]):
     def _prepare_run(self, /, *arguments: Any, **named: Any) -> tuple[str, Any]:
         """Return the id of this run, and the input for these arguments."""
         input = self._task.input(*arguments, **named)
-        # Refuse what looks like a second task. The relay would set it aside, and the caller would never know.
+        # Refuse what looks like a second task. It would never run, and the caller would not know.
         digest = self._task._codec.digest(input, models.is_generated, has_default)
-        if self._enqueued_digest not in (None, digest):
-            raise InvalidArgument(f"{self!r} was enqueued with other arguments: call at() once for each task")
+        if self._enqueued_digest not in (None, digest) or (self._is_enqueued and not self._has_own_id):
+            raise InvalidArgument(f"{self!r} is enqueued already, and has only one id: call at() once for each task")
         self._enqueued_digest = digest
         return self._get_or_create_run(input).id, input
 
@@ -453,6 +469,8 @@ def _new_id(context: Context | None, task: Task[Any, Any], input: Any) -> str:
     caller does not start a second run.
     """
     name = task.method.component
+    if context in _inherited_contexts:  # all forks of an attempt would derive the same ids
+        return new_message_id()
     if isinstance(context, RunContext):
         replay = context.replay
         return fingerprint(replay._record.incarnation, replay._number(Step("call", f"{name}.at", "", None)).key)

@@ -46,6 +46,12 @@ def enqueue_until_canceled() -> None:
         send.enqueue("cleaned up")
 
 
+@app.task(slots=2, process=True)
+def fan_out_in_forks() -> None:
+    for _ in range(3):
+        enqueue_in_fork("fork")
+
+
 def enqueue_in_fork(text: str) -> None:
     fork = multiprocessing.get_context("fork").Process(target=send.enqueue, args=[text])
     fork.start()
