@@ -51,7 +51,7 @@ async def test_rows_take_effect_if_and_only_if_they_commit(name, request):
             assert await anna.entries() == ["first", "second", "third"]
             assert await team.execute(COUNT) == [(0,)]
             table = rows.OutboxTable("shop/db", team.dialect)
-            assert (await rig.running.databases.run("db", table.measure(0.0))).count == 0
+            assert (await rig.running.databases.run("db", table.measure(0.0))) == {}
             assert await rig.running.databases.run("db", table.by_receiver("Account", b"a\0", 1)) == []
 
 

@@ -50,8 +50,8 @@ from quorate.app.schedules.client import Schedules
 from quorate.app.schedules.records import ScheduleStatus
 from quorate.app.schedules.when import Cron, Every
 from quorate.app.state.store import IndexStore, StateStore
+from quorate.app.tasks.counts import QueueStatus, TaskCounts
 from quorate.app.tasks.queue import TaskQueue
-from quorate.app.tasks.records import QueueStatus
 from quorate.app.tasks.task import Task, TaskHandle
 from quorate.app.workflows.handle import Signal, WorkflowHandle
 from quorate.app.workflows.journal.records import WorkflowStatus
@@ -97,6 +97,7 @@ __all__ = [
     "StateStore",
     "StepFailed",
     "Task",
+    "TaskCounts",
     "TaskHandle",
     "TaskQueue",
     "WaitTimeout",

@@ -132,6 +132,7 @@ class App:
         self.lifespans: list[Lifespan] = []
         self.extensions = Extensions()
         self._statistics = CallStatistics()
+        self._is_django = False
         self._running: list[Running] = []
         runtime = RuntimeFinder(self._running, lambda: self.running.runtime)
         self._enqueuer = Enqueuer(name, self._running)
@@ -359,21 +360,24 @@ class App:
 
         return decorate if function is None else decorate(function)
 
-    def queue(self, name: str, *, concurrency: int = 16, **defaults: Unpack[TaskDefaults]) -> TaskQueue:
+    def queue(
+        self, name: str, *, concurrency: int = 16, behind: Duration = 300.0, **defaults: Unpack[TaskDefaults]
+    ) -> TaskQueue:
         """Declare a queue of tasks: ``pdf = app.queue("pdf", concurrency=2)``, and then ``@app.task(queue=pdf)``.
 
         * ``name``: its name. The queue ``default`` has the tasks that name no queue.
         * ``concurrency``: how many of its tasks each worker executes at a time.
+        * ``behind``: the app needs attention if one of its tasks has waited longer than this.
         * ``defaults``: options of :meth:`task` for its tasks, except ``name``, ``transaction`` and ``isolation``.
 
         Raises ConfigError for an invalid option or a name that is taken.
         """
         if unknown := defaults.keys() - TaskDefaults.__annotations__.keys():
-            known = ", ".join(sorted(["concurrency", *TaskDefaults.__annotations__]))
+            known = ", ".join(["concurrency", "behind", *sorted(TaskDefaults.__annotations__)])
             raise ConfigError(f"app.queue() has no option {min(unknown)}=: use one of {known}")
         queue = TaskQueue(self.name, name, lambda: self.running)
         queue = self.queues.get(queue.name, queue)
-        queue._declare(concurrency, defaults)
+        queue._declare(concurrency, behind, defaults)
         self.queues[queue.name] = queue
         return queue
 
@@ -721,7 +725,7 @@ class App:
                 raise ConfigError(f"invalid {option}={count!r}: expected a whole number of at least 1, or None")
         worker = Worker(
             name, "", node, zone, weight, labels, version=self.version, dedicated=bool(dedicated),
-            queues=None if queues is None else select_queues(self.queues, queues),
+            queues=None if queues is None else select_queues(self.queues, queues), is_django=self._is_django,
         )  # fmt: skip
         ttl = ttl.total_seconds() if isinstance(ttl, timedelta) else ttl
         stop_seconds = stop_seconds.total_seconds() if isinstance(stop_seconds, timedelta) else stop_seconds

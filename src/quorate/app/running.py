@@ -11,7 +11,7 @@ import signal
 import socket
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AsyncExitStack, closing
-from typing import Any, Final, NamedTuple, Protocol, final
+from typing import Any, Final, NamedTuple, Protocol, cast, final
 
 import msgspec
 
@@ -83,13 +83,16 @@ from quorate.app.stats.problems import PROBLEMS, Problems
 from quorate.app.stats.sentry import SentryScopes, uses_sentry
 from quorate.app.stores.binding import open_store
 from quorate.app.stores.cluster import ClusterStore
+from quorate.app.tasks.counting import SearchableStore
 from quorate.app.tasks.enqueuing import store_with_client
 from quorate.app.tasks.processes import Processes
+from quorate.app.tasks.programs import store_programs
 from quorate.app.tasks.queue import TaskQueue
 from quorate.app.tasks.queues import WorkerQueues
 from quorate.app.tasks.relay import IncomingTasks, find_missing_relay
 from quorate.app.tasks.slots import follow_stored_slots
 from quorate.app.tasks.stand_ins import DefinitionsWithStandIns
+from quorate.app.tasks.worker_counts import WorkerCounts
 from quorate.app.transport.addresses import advertised_address, choose_addresses
 from quorate.app.transport.peers import Peer, Peers
 from quorate.app.transport.server import Server
@@ -362,7 +365,12 @@ class Running:
             monitor.forecasts = self.deployment.forecasts
         self.indexes = indexes = IndexWriter(host, binding, self._index_client, guard)
         stack.push_async_callback(indexes.close)
-        handler = RequestHandler(host, dispatcher, monitor, indexes, self.engine, self.queues)
+        counts = None
+        if self.engine is not None and self.queues is not None:
+            measure_outbox = None if self.databases is None else self.databases.measure_outbox
+            counts = WorkerCounts(self.engine, self.client, cast(SearchableStore, self.store), measure_outbox)
+            stack.callback(counts.close)
+        handler = RequestHandler(host, dispatcher, monitor, indexes, self.engine, self.queues, counts)
         stack.callback(handler.close)
         for subscription in self.app.subscriptions:
             subscription.method.check_types()
@@ -463,6 +471,9 @@ class Running:
         elif self.app.limits or self.app._schedules or any(program.outputs for program in programs):
             await guard.finalize(RUNS_FORMAT)
         stack.callback(tasks.repeat(finalizer.update, after=await finalizer.update(), wake=finalizer.changed).cancel)
+        if programs:
+            store_own = functools.partial(store_programs, self.client, table, worker)
+            stack.callback(tasks.repeat(store_own, after=await store_own()).cancel)
         await stack.enter_context(closing(self.expiry)).start()
 
     def _add_component(self, definition: Definition) -> None:

@@ -69,6 +69,12 @@ async def results(runs):
     return [await run.result(timeout=PATIENCE) for run in runs]
 
 
+async def counts_of(queue):
+    status = await queue.status()
+    stages = status.delayed, status.waiting, status.executing, status.retrying
+    return *stages, status.workers, status.is_paused, status.paused_tasks
+
+
 async def stage_of(run):
     status = await run.status()
     return status.status, status.stage
@@ -115,7 +121,7 @@ async def test_backlog_is_only_stored_and_hides_no_other_task(changes_max, monke
         await until(lambda: list(rig.running.host.activations()), [])
         assert await rig.running.store.entries("work", "reminder", None, None, 10) == []
         assert await shop.other.execute("free") == "free"
-        assert await shop.queue.status() == q.QueueStatus("jobs", 70, 70, 0, 0, ("test",), False, ("work",))
+        assert await counts_of(shop.queue) == (70, 70, 0, 0, ("test",), False, ("work",))
         await shop.queue.resume(shop.work)
         await rig.clock.advance(60)
         assert sorted(map(int, shop.begun[1:])) == list(range(140))
@@ -132,7 +138,7 @@ async def test_stage_says_where_a_task_is():
         assert [await stage_of(run) for run in runs] == stages
         for run, (_, stage) in zip(runs, stages, strict=True):
             assert [status.id async for status in shop.app.runs(shop.work, stage=stage)] == [run.id]
-        assert await shop.queue.status() == q.QueueStatus("jobs", 1, 1, 1, 1, ("test",), False, ())
+        assert await counts_of(shop.queue) == (1, 1, 1, 1, ("test",), False, ())
         shop.release.set()
         await rig.clock.advance(60)
         assert {await stage_of(run) for run in runs} == {("completed", None)}
@@ -151,7 +157,7 @@ async def test_task_is_canceled_in_each_stage_of_the_backlog(by_deadline):
             await run.cancel()
         await rig.clock.advance(10 * by_deadline)
         assert ({await stage_of(run) for run in runs}, shop.begun) == ({("canceled", None)}, ["flaky"])
-        assert await shop.queue.status() == q.QueueStatus("jobs", 0, 0, 0, 0, ("test",), True, ())
+        assert await counts_of(shop.queue) == (0, 0, 0, 0, ("test",), True, ())
 
 
 @pytest.mark.parametrize(("victim", "attempts"), [("owner", 1), ("executor", 2)])

@@ -37,8 +37,10 @@ from quorate.app.state.runs import is_open_run
 from quorate.app.state.store import Address, Entry
 from quorate.app.state.view import StateView
 from quorate.app.stats.traffic import Meter, Traffic
+from quorate.app.tasks.counts import CountQueues, ReportActivity
 from quorate.app.tasks.queues import WorkerQueues
-from quorate.app.tasks.records import CountQueue, Nudge, Poll
+from quorate.app.tasks.records import Nudge, Poll
+from quorate.app.tasks.worker_counts import WorkerCounts
 from quorate.app.transport.waiting import gather_all
 from quorate.app.workflows.attempts.detached import Collect, DetachedAttempts, Forget
 from quorate.app.workflows.attempts.engine import Engine
@@ -58,9 +60,10 @@ class RequestHandler:
 
     def __init__(
         self, host: Host, dispatcher: Dispatcher, monitor: HealthMonitor, indexes: IndexWriter, engine: Engine | None,
-        queues: WorkerQueues | None,
+        queues: WorkerQueues | None, counts: WorkerCounts | None,
     ) -> None:  # fmt: skip
         self._queues = queues
+        self._counts = counts
         self._detached = DetachedAttempts(host.environment.deadlines) if engine is None else engine.detached
         self._dispatcher = dispatcher
         self._indexes = indexes
@@ -125,7 +128,11 @@ class RequestHandler:
             case Forget(token):
                 self._detached.forget(token)
                 return None
-            case Poll() | Nudge() | CountQueue():
+            case CountQueues() | ReportActivity():
+                if self._counts is None:
+                    raise Moved("the workers that have tasks have changed; try again")
+                return await self._counts.serve(request)
+            case Poll() | Nudge():
                 if self._queues is None:
                     raise Moved(f"the workers of the queue {request.queue} have changed; try again")
                 return await self._queues.serve(request)

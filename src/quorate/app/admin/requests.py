@@ -12,6 +12,7 @@ import msgspec
 
 from quorate.app.indexes.requests import IndexRequest
 from quorate.app.state.store import Address, Kind, Listed, Row
+from quorate.app.tasks.counts import CountQueues, ReportActivity
 from quorate.app.tasks.records import QueueRequest
 from quorate.app.workflows.attempts.detached import Collect, Forget
 
@@ -138,6 +139,7 @@ class Release(msgspec.Struct, tag=True):
 Read: TypeAlias = Load | Scan | Keys | Entries
 Change: TypeAlias = Write | WriteIf | Settle | Erase | Release
 """Only the owner of the key answers these."""
+TaskRequest: TypeAlias = QueueRequest | CountQueues | ReportActivity
 Request: TypeAlias = (
-    Read | Change | ParseKey | ParseSignal | Measure | Examine | IndexRequest | Collect | Forget | QueueRequest
+    Read | Change | ParseKey | ParseSignal | Measure | Examine | IndexRequest | Collect | Forget | TaskRequest
 )

@@ -28,7 +28,7 @@ from quorate.app.database.rows import FORMAT, OutboxRow, OutboxTable, RowId, app
 from quorate.app.delivery.outbox import Outbox
 from quorate.app.delivery.relay import COMMIT_BYTES, OVERHEAD_BYTES_MAX, STOP_SECONDS, Relay, Round
 from quorate.app.delivery.work import Absent
-from quorate.app.health.status import Backlog
+from quorate.app.health.status import Backlog, WorkCount
 from quorate.app.model.definition import Declarer, Definition
 from quorate.app.model.methods import read
 from quorate.app.placement.table import Table
@@ -161,16 +161,27 @@ class Databases:
 
     async def add_rows_to_backlog(self, backlog: dict[str, Backlog]) -> None:
         """Count the rows of each outbox table, and add that number to its relay's waiting messages in ``backlog``."""
-        for name, pool in self.pools.items():
-            table = OutboxTable(app_column_value(self.app, name), pool.dialect)
+        for name in self.pools:
             try:
-                table_backlog = await self.run(name, table.measure(self._storage.clock.now()))
+                piles = await self.measure_outbox(name)
                 waiting = backlog[PREFIX + name].waiting
-            except Exception:  # the count is unknown; the relay's health() reports the error
+            except (Unreachable, KeyError):  # the count is unknown; the relay's health() reports the error
                 backlog.pop(PREFIX + name, None)
-            else:
-                waiting.count, waiting.age = waiting.count + table_backlog.count, max(waiting.age, table_backlog.age)
-                waiting.is_partial |= table_backlog.is_partial
+                continue
+            for pile in piles.values():
+                waiting.count, waiting.age = waiting.count + pile.count, max(waiting.age, pile.age)
+                waiting.is_partial |= pile.is_partial
+
+    async def measure_outbox(self, name: str) -> dict[str, WorkCount]:
+        """Return the rows in the outbox of a database, by component. Raises Unreachable."""
+        if (pool := self.pools.get(name)) is None:
+            raise Unreachable(f"this worker does not declare the database {name}")
+        table = OutboxTable(app_column_value(self.app, name), pool.dialect)
+        try:
+            return await self.run(name, table.measure(self._storage.clock.now()))
+        except Exception as error:  # each driver has its own exception classes
+            raise Unreachable(first_line(f"{type(error).__name__}: {error}")) from None
+        finally:
             if name in self._threads and name not in self.relays:
                 self._threads[name].submit(pool.release)  # or else Django would keep a connection in every worker
 

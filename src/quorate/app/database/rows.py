@@ -183,9 +183,9 @@ class OutboxTable(NamedTuple):
             total += count
         return total
 
-    def measure(self, now: float) -> Script[WorkCount]:
-        """Return the number of waiting rows, and the age of the oldest."""
-        waiting = WorkCount()
+    def measure(self, now: float) -> Script[dict[str, WorkCount]]:
+        """Return the number of waiting rows and the age of the oldest, by component."""
+        piles = {}
         yield from self.set_transaction_options()
         for component in (yield from self.components()):
             query = f"SELECT sent_at {_BY_AGE[self.dialect]} LIMIT {COUNTED_MAX}"
@@ -195,9 +195,8 @@ class OutboxTable(NamedTuple):
                 component,
                 component,
             )
-            waiting.count, waiting.age = waiting.count + count, max(waiting.age, now - sent_at if count else 0.0)
-            waiting.is_partial |= count == COUNTED_MAX
-        return waiting
+            piles[component] = WorkCount(count, max(now - sent_at, 0.0) if count else 0.0, count == COUNTED_MAX)
+        return piles
 
 
 def _row_of(values: Sequence[object]) -> OutboxRow:

@@ -31,6 +31,7 @@ from quorate.app.django.queues import define_queue
 from quorate.app.django.results import VERSION, Enqueued, TaskState, read_state
 from quorate.app.django.task_api import BaseTaskBackend, InvalidTask, base, exceptions, normalize_json, signals
 from quorate.app.sync import SyncRunning
+from quorate.app.tasks.queue import parse_behind
 from quorate.errors import ConfigError, NoQuorum, Unreachable
 
 __all__ = ["Backend", "TaskApp"]
@@ -124,6 +125,7 @@ class TaskApp:
         self._options = options = parse_options(backend.options, backend.queues)
         self._declared_tasks: dict[str, Any] = {}
         self.app: Final = q.App(options.name)
+        self.app._is_django = True
         self.database: Final = database(self.app, options.database)
         self.queues: Final[dict[str, type[q.Workflow[Enqueued, str]]]] = {}
         self.children: Final[dict[str, ChildQueue]] = {}
@@ -133,6 +135,7 @@ class TaskApp:
             declare = self.app.workflow(name=name, retention=own.retention, where=[name])
             # Unlike app.queue(), this does not finalize the app, so a project can still roll back after an upgrade.
             shared = self.app.queues[queue] = q.TaskQueue(self.app.name, queue, lambda: self.app.running)
+            shared.behind = parse_behind(own.behind)
             child = self.children[queue] = ChildQueue(caller, queue)
             child.workflow = self.queues[queue] = declare(define_queue(caller, shared, own, child))
         self._connection: Final = SyncRunning(lambda: self.app.connect(url(self.database.name)))

@@ -9,6 +9,7 @@ from typing import Any, Final, NamedTuple
 
 import quorate.app as q
 from quorate.app.core.durations import Duration, to_seconds
+from quorate.app.core.records.slots import BEHIND_SECONDS
 from quorate.app.tasks.processes import GRACE_SECONDS
 from quorate.errors import ConfigError, InvalidArgument
 
@@ -27,6 +28,7 @@ class QueueOptions(NamedTuple):
     process: bool = False
     grace: float = GRACE_SECONDS
     keep_late: bool = False
+    behind: Duration = BEHIND_SECONDS
 
 
 class BackendOptions(NamedTuple):
@@ -81,6 +83,7 @@ def _parse_queue(shared: Mapping[str, Any], own: Mapping[str, Any]) -> QueueOpti
         retry = retry if isinstance(retry, q.Retry) else q.Retry(attempts=retry)
         q.step(timeout=options.timeout, concurrency=options.concurrency, keep_late=options.keep_late)  # checks these
         to_seconds(options.retention, "retention", may_be_infinite=True)
+        to_seconds(options.behind, "behind", may_be_infinite=True)
         return options._replace(retry=retry, grace=to_seconds(options.grace, "grace"))
     except InvalidArgument as error:
         raise ConfigError(str(error)) from None

@@ -136,6 +136,8 @@ class Worker(msgspec.Struct, frozen=True, omit_defaults=True):
     """Whether the worker hosts only components that ask for its labels with ``where=``."""
     queues: tuple[str, ...] | None = None
     """The queues whose tasks the worker executes, or None for all."""
+    is_django: bool = False
+    """Whether the worker is one of a Django project, which another command starts."""
 
     def restrict(self, offer: Offer, *, is_internal: bool) -> Offer:
         """Return the offer that this worker announces for a component.
@@ -170,6 +172,11 @@ def decode_worker(row: bytes) -> Worker:
 def _decode_offers(data: bytes) -> dict[str, Offer]:
     decode = functools.cache(_offer_decoder.decode)  # most tasks have the same offer
     return {component: decode(bytes(offer)) for component, offer in _fields_decoder.decode(data).items()}
+
+
+def worker_command(*, is_django: bool) -> str:
+    """Return the command that starts a worker, for advice."""
+    return "python manage.py quorate_worker" if is_django else "quorate app run"
 
 
 def component_key(component: str) -> str:

@@ -378,7 +378,7 @@ class ClusterStore(BaseClusterStore):
         """See :class:`IndexStore`."""
         prefix = _index_folder(range.component)
         count = await self._client.count(prefix + range.start, prefix + range.end)
-        return count, (await self._values([_seal_row(range.component, range.index)]))[0]
+        return count, (await self._values([_seal_row(range.component, range.index)]))[0] if range.index else b""
 
     async def seal(self, component: str, index: str, seal: bytes) -> None:
         """See :class:`IndexStore`."""

@@ -23,5 +23,9 @@ Three workers may take part in one attempt. The *owner* of the run's slot stores
     stand_ins.py           definitions for the tasks that only other workers declare
     incoming.py            the rows that it stores;  relay.py: the singleton that starts their runs
 
+    counts.py              the figures of queues;  counting.py: reads them;  counter.py: keeps and renews them
+    worker_counts.py       a worker's part in that;  offline.py: the same without workers
+    programs.py            the stored names of tasks and their queues
+
 The owner's part is in ``workflows/``: ``operations/leasing.py`` and ``machine/run.py``.
 """

@@ -30,7 +30,7 @@ SILENCE_SECONDS: Final = 2.0
 """How long an owner that has failed that check is not asked for tasks, unless it answers or leaves earlier."""
 
 
-async def ask_worker(caller: Caller, worker: str, request: QueueRequest, result: Any, seconds: float) -> Any:
+async def ask_worker(caller: Caller, worker: str, request: msgspec.Struct, result: Any, seconds: float) -> Any:
     """Send a request to a worker, and return its answer as the type ``result``."""
     answer = await caller.ask(worker, Call(0, ADMIN, b"", 0, 0, seconds, msgspec.msgpack.encode(request)), seconds)
     assert isinstance(answer, Reply), "a request has one answer"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 import time
 from collections.abc import Callable, Mapping, Sequence
@@ -10,17 +11,24 @@ from typing import Any, Final, Protocol, final
 from quorate.aio import Client
 from quorate.api import op
 from quorate.app.calling.caller import Caller
+from quorate.app.core.durations import Duration, to_seconds
 from quorate.app.core.names import list_names
+from quorate.app.core.records.slots import BEHIND_SECONDS
 from quorate.app.model.context import current
-from quorate.app.placement.table import PAUSES, QUEUES_FORMAT
+from quorate.app.placement.table import PAUSES, QUEUES_FORMAT, Table
 from quorate.app.placement.watcher import TableWatcher
+from quorate.app.stores.binding import VARIABLE
 from quorate.app.stores.reserve import commit_with_reserve
+from quorate.app.tasks.counts import CountQueues, Overview, QueueStatus, describe_queues, with_pauses
 from quorate.app.tasks.messenger import ask_worker
-from quorate.app.tasks.records import CountQueue, QueueStatus
-from quorate.app.tasks.roster import Roster, pause_name
-from quorate.errors import ConfigError, InvalidArgument, Unreachable, Unsupported
+from quorate.app.tasks.offline import count_without_workers
+from quorate.app.tasks.programs import ProgramEntry, Programs
+from quorate.app.tasks.roster import counters_of, pause_name
+from quorate.errors import ConfigError, InvalidArgument, Unsupported
 
-__all__ = ["DEFAULT_QUEUE", "TaskQueue", "select_queues"]
+__all__ = [
+    "DEFAULT_QUEUE", "TaskQueue", "check_finalized", "check_queue_name", "parse_behind", "select_queues", "store_pause",
+]  # fmt: skip
 
 DEFAULT_QUEUE: Final = "default"
 COUNT_SECONDS: Final = 30.0
@@ -41,17 +49,18 @@ class TaskQueue:
     """Tasks that share a number of places in each worker, and wait for them in one order. See :meth:`App.queue`."""
 
     def __init__(self, app: str, name: str, connection: Callable[[], AppConnection]) -> None:
-        if not (isinstance(name, str) and re.fullmatch(r"[A-Za-z0-9_-]{1,64}", name)):
-            raise ConfigError(f"invalid name of a queue {name!r}: use 1 to 64 letters, digits, '-' and '_'")
+        check_queue_name(name)
         self.name: Final = str.__str__(name)
         self.concurrency: int | None = None
         """How many of its tasks each worker executes at a time. None for a queue ``default`` that is not declared."""
+        self.behind = BEHIND_SECONDS
+        """The app needs attention if one of its tasks has waited for more seconds than this."""
         self._app = app
         self._connection = connection
         self._defaults: Mapping[str, Any] = {}
         self._task_names: dict[object, str] = {}
 
-    def _declare(self, concurrency: int, defaults: Mapping[str, Any]) -> None:
+    def _declare(self, concurrency: int, behind: Duration, defaults: Mapping[str, Any]) -> None:
         if self.concurrency is not None:
             raise ConfigError(f"the app {self._app} has a queue {self.name} already: use that one, or another name")
         if type(concurrency) is not int or concurrency < 1:
@@ -63,6 +72,7 @@ class TaskQueue:
                 f"{min(defaults)}= of the queue {self.name} comes too late for the task "
                 f"{next(iter(self._task_names.values()))}: declare the queue above its tasks"
             )
+        self.behind = parse_behind(behind)
         self.concurrency, self._defaults = concurrency, defaults
 
     async def pause(self, task: object = None) -> None:
@@ -78,34 +88,35 @@ class TaskQueue:
         await self._set_paused(task, False)
 
     async def status(self) -> QueueStatus:
-        """Count the tasks in each stage. Raises Unreachable without a worker, and Unsupported as :meth:`pause` does."""
+        """Return how many tasks are in each stage. In a large app, the counts are some seconds old; see its ``age``.
+
+        Without workers, this process counts in the store, and needs ``QUORATE_APP_STORE`` for a separate database.
+        Raises Unreachable if it cannot, and Unsupported as :meth:`pause` does.
+        """
         connection = await self._connect()
-        if not (roster := Roster(connection.watcher.table)).members:
-            raise Unreachable(f"no worker can count the queue {self.name}: start one with `quorate app run MODULE:APP`")
-        worker, request = roster.dispatcher_of(self.name).name, CountQueue(self.name)
-        status: QueueStatus = await ask_worker(connection.caller, worker, request, QueueStatus, COUNT_SECONDS)
-        return status
+        table = connection.watcher.table
+        if counters := counters_of(table):
+            request = CountQueues(self.name, wants_fresh=True)
+            queues = (await ask_worker(connection.caller, counters[0].name, request, Overview, COUNT_SECONDS)).queues
+        else:
+            own = Programs({task: ProgramEntry(self.name, self.behind) for task in self._task_names.values()})
+            census = await count_without_workers(connection.client, self._app, table, os.environ.get(VARIABLE, ""), own)
+            queues = describe_queues(census, table, 0.0)
+        status = next((one for one in queues if one.name == self.name), QueueStatus(self.name, behind=self.behind))
+        return with_pauses(status, table)
 
     async def _set_paused(self, task: object, is_paused: bool) -> None:
         if task is not None and not (callable(task) and task in self._task_names):
             raise InvalidArgument(f"invalid task {task!r}: expected a task of the queue {self.name}, or None for all")
         connection, name = await self._connect(), pause_name(self.name, self._task_names.get(task))
-        write = op.put(PAUSES + name, b"") if is_paused else op.delete(PAUSES + name)
-        await commit_with_reserve(connection.client.transaction().then(write))
-        until = time.monotonic() + WATCH_SECONDS
-        while (name in connection.watcher.table.pauses) != is_paused and time.monotonic() < until:
-            await connection.watcher.change(WATCH_SECONDS)
+        await store_pause(connection.client, connection.watcher, name, is_paused=is_paused)
 
     async def _connect(self) -> AppConnection:
         if (context := current.get()) is not None and context.barrier is not None:
             await context.barrier()  # in a workflow's run(), this refuses the request
         connection = self._connection()
         table = connection.watcher.table
-        if table.declarations and table.format < QUEUES_FORMAT:
-            raise Unsupported(
-                f"the queue {self.name} needs an app that is finalized for Quorate 0.6: upgrade all workers, and run "
-                f"`quorate app finalize {self._app}`"
-            )
+        check_finalized(table, self._app, self.name)
         names = set(self._task_names.values())
         if any(task in names and offer.task is None for task, offer in table.offers()):
             raise Unsupported(f"the queue {self.name} needs a store with indexes: give it the methods of q.IndexStore")
@@ -113,6 +124,38 @@ class TaskQueue:
 
     def __repr__(self) -> str:
         return f"<TaskQueue {self.name}>"
+
+
+def check_queue_name(name: object) -> None:
+    """Raise ConfigError if no queue can have this name."""
+    if not (isinstance(name, str) and re.fullmatch(r"[A-Za-z0-9_-]{1,64}", name)):
+        raise ConfigError(f"invalid name of a queue {name!r}: use 1 to 64 letters, digits, '-' and '_'")
+
+
+def parse_behind(behind: Duration) -> float:
+    """Return the option ``behind=`` in seconds. Raises ConfigError."""
+    try:
+        return to_seconds(behind, "behind", may_be_infinite=True)
+    except InvalidArgument as error:
+        raise ConfigError(str(error)) from None
+
+
+def check_finalized(table: Table, app: str, queue: str) -> None:
+    """Raise Unsupported if an app has run, and has no queues yet."""
+    if table.declarations and table.format < QUEUES_FORMAT:
+        raise Unsupported(
+            f"the queue {queue} needs an app that is finalized for Quorate 0.6: upgrade all workers, and run "
+            f"`quorate app finalize {app}`"
+        )
+
+
+async def store_pause(client: Client, watcher: TableWatcher, name: str, *, is_paused: bool) -> None:
+    """Store or delete the pause with a :func:`pause_name`, and wait until this process has seen that."""
+    write = op.put(PAUSES + name, b"") if is_paused else op.delete(PAUSES + name)
+    await commit_with_reserve(client.transaction().then(write))
+    until = time.monotonic() + WATCH_SECONDS
+    while (name in watcher.table.pauses) != is_paused and time.monotonic() < until:
+        await watcher.change(WATCH_SECONDS)
 
 
 def select_queues(declared: Mapping[str, TaskQueue], names: Sequence[str]) -> tuple[str, ...]:

@@ -24,10 +24,10 @@ from quorate.app.tasks.link import QueueLink
 from quorate.app.tasks.messenger import Messenger
 from quorate.app.tasks.processes import Processes
 from quorate.app.tasks.reader import QUEUED_RUNS, RUNNING_RUNS, BacklogReader
-from quorate.app.tasks.records import CountQueue, Nudge, Offers, QueueRequest, QueueStatus, TaskRow
-from quorate.app.tasks.roster import Roster, explain_wait, find_pause, may_execute, pause_name
+from quorate.app.tasks.records import Nudge, Offers, QueueRequest, TaskRow
+from quorate.app.tasks.roster import Roster, explain_wait, find_pause, may_execute
 from quorate.app.workflows.attempts.engine import Engine
-from quorate.app.workflows.journal.backlog import RETRYING, WAITING
+from quorate.app.workflows.journal.backlog import WAITING
 from quorate.app.workflows.replay.program import Program
 from quorate.errors import Moved, QuorateError
 
@@ -217,10 +217,8 @@ class WorkerQueues:
 
     # Requests
 
-    async def serve(self, request: QueueRequest) -> Offers | QueueStatus | None:
-        """Answer a request of a worker or a caller. Raises Moved, and the errors of the store."""
-        if isinstance(request, CountQueue):
-            return await self._count(request.queue)
+    async def serve(self, request: QueueRequest) -> Offers | None:
+        """Answer a request of a worker. Raises Moved, and the errors of the store."""
         if isinstance(request, Nudge):
             if request.queue in self._links:
                 self._links[request.queue].note_waiting(request.waiting)
@@ -229,17 +227,6 @@ class WorkerQueues:
             raise Moved(f"the workers of the queue {request.queue} have changed; try again")
         return await self._dispatchers[request.queue].poll(request)
 
-    async def _count(self, queue: str) -> QueueStatus:
-        table, tasks = self._table, self._roster.tasks.get(queue, {})
-        delayed, waiting, retrying, running = [
-            await self._reader.count(tasks, prefix) for prefix in (QUEUED_RUNS, WAITING, RETRYING, RUNNING_RUNS)
-        ]
-        workers = [one.name for one in self._roster.members if any(may_execute(table, one, task) for task in tasks)]
-        return QueueStatus(
-            queue, delayed, waiting, max(running - waiting - retrying, 0), retrying, tuple(sorted(workers)),
-            pause_name(queue) in table.pauses, tuple(task for task in tasks if pause_name(queue, task) in table.pauses),
-        )  # fmt: skip
-
     async def _count_at_limit(self, limit: str) -> dict[str, int]:
         """Return the number of waiting runs of each task that has a limit."""
         tasks = [task for offers in self._roster.tasks.values() for task in offers if offers[task].limit == limit]
@@ -247,7 +234,7 @@ class WorkerQueues:
 
 
 def _describe_task(program: Program) -> TaskOffer:
-    queue, limit = program.task_step.queue.name, program.task_step.policy.limit
+    queue, limit = program.task_step.queue, program.task_step.policy.limit
     if limit is None:
-        return TaskOffer(queue)
-    return TaskOffer(queue, limit.name, limit.bounds.concurrency, limit.bounds.per_group)
+        return TaskOffer(queue.name, behind=queue.behind)
+    return TaskOffer(queue.name, limit.name, limit.bounds.concurrency, limit.bounds.per_group, queue.behind)

@@ -6,7 +6,7 @@ from typing import Final, NamedTuple, TypeAlias
 
 import msgspec
 
-__all__ = ["OFFERS", "CountQueue", "Nudge", "Offers", "Poll", "QueueRequest", "QueueStatus", "Room", "TaskRow"]
+__all__ = ["OFFERS", "Nudge", "Offers", "Poll", "QueueRequest", "Room", "TaskRow"]
 
 OFFERS: Final = "offers"
 """The bound in a :class:`Room` that each offer counts against."""
@@ -81,24 +81,4 @@ class Nudge(msgspec.Struct, tag=True):
     waiting: list[str]
 
 
-class CountQueue(msgspec.Struct, tag=True):
-    """Asks a worker for the :class:`QueueStatus` of a queue."""
-
-    queue: str
-
-
-class QueueStatus(msgspec.Struct, frozen=True):
-    """How many tasks of a queue are in each stage, and which ``workers`` execute them."""
-
-    name: str
-    delayed: int
-    waiting: int
-    executing: int
-    retrying: int
-    workers: tuple[str, ...]
-    is_paused: bool
-    paused_tasks: tuple[str, ...]
-    """The tasks that have a pause of their own."""
-
-
-QueueRequest: TypeAlias = Poll | Nudge | CountQueue
+QueueRequest: TypeAlias = Poll | Nudge

@@ -6,7 +6,10 @@ from typing import Final, TypeAlias
 
 import msgspec
 
-__all__ = ["CLAIMS", "Claim", "Declaration", "Offer", "Slot", "SlotId", "TaskOffer", "Timing", "claim_key", "place_of"]
+__all__ = [
+    "BEHIND_SECONDS", "CLAIMS", "Claim", "Declaration", "Offer", "Slot", "SlotId", "TaskOffer", "Timing", "claim_key",
+    "place_of",
+]  # fmt: skip
 
 Slot: TypeAlias = int | str
 """A number for a sharded component, 0 for a singleton, and the name of the node or worker for a daemon."""
@@ -14,6 +17,8 @@ SlotId: TypeAlias = tuple[str, Slot]
 """A component and one of its slots."""
 
 CLAIMS: Final = "live/claims/"
+BEHIND_SECONDS: Final = 300.0
+"""The default of a queue's ``behind=``."""
 
 
 class Timing(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -31,6 +36,8 @@ class TaskOffer(msgspec.Struct, frozen=True, omit_defaults=True):
     limit: str = ""
     concurrency: int | None = None
     per_group: int | None = None
+    behind: float = BEHIND_SECONDS
+    """The option of its queue, which only the health status uses."""
 
 
 class Offer(msgspec.Struct, frozen=True, omit_defaults=True):

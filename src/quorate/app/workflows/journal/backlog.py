@@ -13,6 +13,7 @@ ticket, so a row that was deleted never comes back.
 
 from __future__ import annotations
 
+import math
 import struct
 from typing import Final
 
@@ -24,6 +25,7 @@ __all__ = [
     "RETRYING",
     "TIMED_FOLDERS",
     "WAITING",
+    "due_until",
     "lane_of",
     "level_of",
     "order_of",
@@ -57,6 +59,11 @@ def rows_of(record: RunRecord | None) -> tuple[bytes, ...]:
 
 def _pack_tail(seconds: float, ticket: int) -> bytes:
     return _TAIL.pack(max(0.0, seconds), ticket)
+
+
+def due_until(folder: bytes, now: float) -> bytes:
+    """Return the end of the range of the rows in one of the ``TIMED_FOLDERS`` whose time has come."""
+    return folder + _pack_tail(math.nextafter(now, math.inf), 0)
 
 
 def time_of(name: bytes) -> float:

@@ -33,6 +33,7 @@ __all__ = [
     "build_report",
     "export_journal",
     "hosts_workflow",
+    "is_of_workflow",
     "read_journal",
     "to_plain_data",
     "workflows_of",
@@ -115,15 +116,16 @@ class RunReport(msgspec.Struct, frozen=True):
 
 def workflows_of(table: Table) -> list[str]:
     """Return the names of the workflows that some worker hosts."""
-    return sorted({name for name, offer in table.offers() if _is_of_workflow(offer)})
+    return sorted({name for name, offer in table.offers() if is_of_workflow(offer)})
 
 
 def hosts_workflow(table: Table, name: str) -> bool:
     """Return whether some worker hosts a workflow of this name."""
-    return any(_is_of_workflow(worker.offers[name]) for worker in table.workers.values() if name in worker.offers)
+    return any(is_of_workflow(worker.offers[name]) for worker in table.workers.values() if name in worker.offers)
 
 
-def _is_of_workflow(offer: Offer) -> bool:
+def is_of_workflow(offer: Offer) -> bool:
+    """Return whether the component of an offer is a workflow or a task."""
     return "child_ended" in offer.methods and "terminate" in offer.methods
 
 

@@ -9,7 +9,7 @@ import importlib
 
 import click
 
-from quorate.cli.commands.app import call, finalize, find, jobs, limits, run, runs, schedules, schema
+from quorate.cli.commands.app import call, finalize, find, jobs, limits, queues, run, runs, schedules, schema
 from quorate.cli.commands.app.erase import ERASE_COMMANDS
 from quorate.cli.commands.app.placement import PLACEMENT_COMMANDS
 from quorate.cli.commands.app.state import STATE_COMMANDS
@@ -26,6 +26,7 @@ __all__ = ["app"]
         jobs.jobs,
         schedules.schedules,
         runs.runs,
+        queues.queues,
         limits.limits,
         *PLACEMENT_COMMANDS,
         *STATE_COMMANDS,

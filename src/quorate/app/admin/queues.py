@@ -1,0 +1,129 @@
+"""The queues of an app as JSON documents, and their pauses. Neither needs a worker or the app's code."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import weakref
+from typing import Final
+
+import msgspec
+
+from quorate.app.admin.connection import Admin
+from quorate.app.admin.offline import known_programs
+from quorate.app.admin.state import Document
+from quorate.app.core.names import list_names
+from quorate.app.placement.table import QUEUES_FORMAT
+from quorate.app.stores.binding import CLUSTER
+from quorate.app.tasks.counter import QueueCounter
+from quorate.app.tasks.counts import COUNTED, CountQueues, Overview, QueueStatus, Trend, with_pauses
+from quorate.app.tasks.offline import count_without_workers
+from quorate.app.tasks.queue import check_finalized, check_queue_name, store_pause
+from quorate.app.tasks.roster import counters_of, pause_name
+from quorate.app.values.json import timestamp
+from quorate.errors import ConfigError, Indeterminate, InvalidArgument, Unreachable
+
+__all__ = ["pause_queue", "read_overview", "read_queues", "resume_queue"]
+
+_counters: Final[weakref.WeakKeyDictionary[Admin, dict[str, QueueCounter]]] = weakref.WeakKeyDictionary()
+"""The counts that this process has made while no worker answered, by the URL of the store."""
+
+
+async def read_overview(admin: Admin, store: str, request: CountQueues) -> Overview:
+    """Return the figures of the worker that counts. If none answers, count in ``store``, the URL of ``--store``."""
+    for worker in counters_of(admin.table)[:2]:
+        with contextlib.suppress(Unreachable, Indeterminate):
+            return await admin.ask(worker, request, Overview, admin.timeout)
+    counters = _counters.setdefault(admin, {})
+    if store not in counters:
+        count = functools.partial(count_without_workers, admin.client, admin.name, admin.table, store)
+        counters[store] = QueueCounter(admin.table, count)
+    return await counters[store].answer(request)
+
+
+async def read_queues(
+    admin: Admin, store: str = CLUSTER, *, queue: str | None = None, wants_fresh: bool = False
+) -> Document:
+    """Return the ``queues`` with their ``tasks``, and the longest ``attempts`` of each. Durations are in seconds.
+
+    The figures were counted ``age`` seconds ago, and ``notes`` says what they lack. This is cheap enough to call every
+    second. With ``wants_fresh``, a small app is counted again. An app without tasks has no queues, and neither has one
+    that is not finalized. Raises Unreachable if neither a worker nor the store answers, and for a ``queue`` the
+    errors of :func:`pause_queue`.
+    """
+    if queue is not None:
+        await _check_names(admin, queue, None)
+    if not (await known_programs(admin)).tasks_by_queue() and not admin.table.has_incoming:
+        return {"counted_at": None, "age": None, "notes": [], "queues": [], "attempts": []}
+    if admin.table.declarations and admin.table.format < QUEUES_FORMAT:
+        note = f"tasks have no queues until all workers are upgraded, and you run `quorate app finalize {admin.name}`"
+        return {"counted_at": None, "age": None, "notes": [note], "queues": [], "attempts": []}
+    overview = await read_overview(admin, store, CountQueues(queue, wants_fresh))
+    return {
+        "counted_at": timestamp(overview.at),
+        "age": overview.age,
+        "notes": overview.gaps,
+        "queues": [
+            _describe_queue(with_pauses(one, admin.table), overview.trends[one.name]) for one in overview.queues
+        ],
+        "attempts": [
+            {"task": one.task, "id": one.id, "queue": one.queue, "worker": one.worker,
+             "started": timestamp(one.started), "seconds": max(overview.at + overview.age - one.started, 0.0)}
+            for one in overview.attempts
+        ],
+    }  # fmt: skip
+
+
+def _describe_queue(status: QueueStatus, trend: Trend) -> Document:
+    return {
+        "name": status.name,
+        **{field: getattr(status, field) for field in COUNTED},
+        "oldest_wait": status.oldest_wait,
+        "behind": status.behind,
+        "is_behind": status.oldest_wait > status.behind,
+        "is_paused": status.is_paused,
+        "paused_tasks": list(status.paused_tasks),
+        "workers": list(status.workers),
+        "no_worker": status.no_worker or None,
+        "depth": status.incoming + status.waiting,
+        "history": [{"at": timestamp(at), "depth": depth} for at, depth in trend.depths],
+        "arrivals_per_second": trend.arrivals_per_second,
+        "ends_per_second": trend.ends_per_second,
+        "seconds_until_empty": trend.seconds_until_empty,
+        "tasks": [
+            {"name": task, **msgspec.structs.asdict(counts), "is_paused": task in status.paused_tasks}
+            for task, counts in status.tasks.items()
+        ],
+    }
+
+
+async def pause_queue(admin: Admin, queue: str, task: str | None = None) -> None:
+    """Let no worker begin a task of a queue, or only no run of one ``task``.
+
+    Raises InvalidArgument for an unknown name, and Unsupported until the app is finalized.
+    """
+    await _check_names(admin, queue, task)
+    await store_pause(admin.client, admin.watcher, pause_name(queue, task), is_paused=True)
+
+
+async def resume_queue(admin: Admin, queue: str, task: str | None = None) -> None:
+    """End the pause of a queue, or that of one ``task``. Raises the errors of :func:`pause_queue`."""
+    if pause_name(queue, task) not in admin.table.pauses:  # a pause may outlive its queue
+        await _check_names(admin, queue, task)
+    await store_pause(admin.client, admin.watcher, pause_name(queue, task), is_paused=False)
+
+
+async def _check_names(admin: Admin, queue: str, task: str | None) -> None:
+    """Refuse a mistyped name. Any valid name passes while no worker has stored the real ones, as after an import."""
+    try:
+        check_queue_name(queue)
+    except ConfigError as error:
+        raise InvalidArgument(str(error)) from None
+    check_finalized(admin.table, admin.name, queue)
+    programs = await known_programs(admin)
+    queues = programs.tasks_by_queue()
+    if (programs.entries or admin.table.workers) and queue not in queues:
+        known = list_names(queues, like=queue)
+        raise InvalidArgument(f"the app {admin.name} has no queue {queue!r}: expected one of {known}")
+    if task is not None and task not in (tasks := queues.get(queue, list(admin.table.declarations))):
+        raise InvalidArgument(f"the queue {queue} has no task {task!r}: expected one of {list_names(tasks, like=task)}")

@@ -1,0 +1,204 @@
+"""Counts the tasks of an app in its stores. This needs neither a worker nor the app's code.
+
+The reads follow the path of a task: rows of ``enqueue`` or of an outbox, the relays' messages, and then runs. So a task
+that arrives during a count may be counted twice, but is not missed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import math
+from collections.abc import Awaitable, Callable, Mapping
+from typing import Final, Protocol, TypeAlias, final
+
+import msgspec
+
+from quorate.aio import Client
+from quorate.app.core.batches import read_each
+from quorate.app.core.records.head import decode_head
+from quorate.app.core.records.messages import StoredMessage
+from quorate.app.health.status import WorkCount
+from quorate.app.model.search import index_prefix
+from quorate.app.placement.table import Table
+from quorate.app.state.scan import PacedScan
+from quorate.app.state.store import IndexRange, IndexStore, Match, StateStore
+from quorate.app.tasks import incoming
+from quorate.app.tasks.counts import Census, TaskCounts
+from quorate.app.tasks.programs import Programs
+from quorate.app.tasks.reader import QUEUED_RUNS, RUNNING_RUNS
+from quorate.app.values.terms import encode_part
+from quorate.app.workflows.journal.backlog import DELAYED, RETRYING, WAITING, due_until, lane_of, time_of
+from quorate.client.keys import prefix_end
+from quorate.errors import QuorateError
+
+__all__ = ["MeasureOutbox", "SearchableStore", "take_census"]
+
+RELAYS: Final = "outbox:"
+"""The common prefix of the relays' components. The name of its database follows, or ``:enqueue``."""
+MESSAGES_MAX: Final = 20_000
+MESSAGE_BYTES_MAX: Final = 16 << 20
+"""Counting the messages of one relay stops at either of these limits."""
+FIRST_PAGE_MESSAGES: Final = 8
+PAGE_MESSAGES: Final = 500
+PAGE_BYTES: Final = 1 << 20
+LANE_READS_MAX: Final = 4
+LANE_PAGE_ROWS: Final = 8
+"""The oldest wait is looked for in the lanes of a task with this many reads of this many rows."""
+RUN_PAGES: Final = (8, 56, 192)
+"""If it has more lanes, the runs that started first are read too, in pages of these sizes."""
+
+_FAILED_RUNS: Final = index_prefix("by_status", 1) + encode_part("failed")
+_STUCK_RUNS: Final = index_prefix("by_status", 1) + encode_part("stuck")
+
+MeasureOutbox: TypeAlias = Callable[[str], Awaitable[Mapping[str, WorkCount]]]
+"""Returns the rows in the outbox of a database by their component, or raises QuorateError."""
+
+
+class SearchableStore(StateStore, IndexStore, Protocol):
+    """A store with indexes."""
+
+
+class _RecordFields(msgspec.Struct):
+    """The fields of a ``RunRecord`` that the oldest wait needs."""
+
+    started: float
+    stage: str | None = None
+    due: float = 0.0
+
+
+async def take_census(
+    client: Client, table: Table, programs: Programs, store: SearchableStore, measure_outbox: MeasureOutbox, now: float
+) -> Census:
+    """Count the tasks among ``programs``. ``client`` is in the app's namespace. Raises the stores' errors."""
+    arrivals = _Arrivals(now)
+    relays = sorted(name for name in table.declarations if name.startswith(RELAYS))
+    if table.has_incoming:
+        await arrivals.add_enqueued(client)
+    for relay in relays:
+        if not (database := relay.removeprefix(RELAYS)).startswith(":"):
+            await arrivals.add_outbox(database, measure_outbox)
+        await arrivals.add_messages(store, relay)
+
+    def count(task: str) -> Awaitable[TaskCounts]:
+        return _TaskReader(store, task, now).count(arrivals.by_task.get(task, WorkCount()))
+
+    counts = await read_each([name for name, entry in programs.entries.items() if entry.queue is not None], count)
+    gaps = arrivals.gaps + [
+        f"{pile.count:,} enqueued tasks {task} are in no queue, because no worker has declared that task: start one"
+        for task, pile in arrivals.enqueued.items()
+        if task not in counts
+    ]
+    return Census(now, programs, {task: one for task, one in counts.items() if one != TaskCounts()}, gaps, {})
+
+
+@final
+class _Arrivals:
+    """The starts that have no run yet, by task. ``enqueued`` has those that are still rows of ``enqueue``."""
+
+    def __init__(self, now: float) -> None:
+        self.by_task: Final[dict[str, WorkCount]] = {}
+        self.enqueued: Final[dict[str, WorkCount]] = {}
+        self.gaps: Final[list[str]] = []
+        self._now = now
+
+    def _add(self, task: str, count: int, age: float) -> None:
+        pile = self.by_task.setdefault(task, WorkCount())
+        pile.count, pile.age = pile.count + count, max(pile.age, age)
+
+    async def add_enqueued(self, client: Client) -> None:
+        start = incoming.INCOMING
+        while rows := await client.range(start, prefix_end(incoming.INCOMING), limit=1):
+            name = rows[0].key
+            task, folder = incoming.task_of(name), incoming.folder_of(incoming.task_of(name))
+            self.enqueued[task] = pile = WorkCount(await client.count(prefix=folder))
+            self._add(task, pile.count, self._now - (incoming.time_of(name) or self._now))
+            start = prefix_end(folder) if name.startswith(folder) else name + b"\0"
+
+    async def add_outbox(self, database: str, measure_outbox: MeasureOutbox) -> None:
+        try:
+            piles = await measure_outbox(database)
+        except QuorateError as error:
+            self.gaps.append(f"the tasks in the outbox of the database {database} are not counted: {error}")
+            return
+        for task, pile in piles.items():
+            self._add(task, pile.count, pile.age)
+            if pile.is_partial:
+                self.gaps.append(f"only the first {pile.count:,} rows for {task} in the outbox are counted")
+
+    async def add_messages(self, store: StateStore, relay: str) -> None:
+        read_page, count, size = functools.partial(store.entries, relay, "message", None), 0, 0
+        scan = PacedScan(read_page, FIRST_PAGE_MESSAGES, ends_short=True)
+        async for rows in scan:
+            for row in rows:
+                message = msgspec.msgpack.decode(row.value or b"", type=StoredMessage)
+                if message.method.startswith("start"):
+                    self._add(message.component, 1, self._now - message.sent_at)
+            sizes = [len(row.value or b"") + 1 for row in rows]
+            count, size = count + len(rows), size + sum(sizes)
+            if count >= MESSAGES_MAX or size >= MESSAGE_BYTES_MAX:
+                self.gaps.append(f"only the first {count:,} starts that {relay} is delivering are counted")
+                return
+            scan.limit = min(PAGE_MESSAGES, 1 + PAGE_BYTES // max(sizes))
+
+
+@final
+class _TaskReader:
+    """Reads the index rows of one task. If it has only completed and canceled runs, that takes one read."""
+
+    def __init__(self, store: IndexStore, task: str, now: float) -> None:
+        self._store = store
+        self._task = task
+        self._now = now
+
+    async def _count(self, start: bytes, end: bytes | None = None) -> int:
+        count, _ = await self._store.count(IndexRange(self._task, "", start, end or prefix_end(start)))
+        return count
+
+    async def _read(self, start: bytes, end: bytes, limit: int) -> list[Match]:
+        matches, _ = await self._store.search(IndexRange(self._task, "", start, end), limit, False)
+        return matches
+
+    async def count(self, arrivals: WorkCount) -> TaskCounts:
+        # In the order of the index, the statuses are canceled, completed, failed, queued, running and stuck.
+        if not await self._read(_FAILED_RUNS, prefix_end(_STUCK_RUNS), 1):
+            return TaskCounts(arrivals.count, oldest_wait=arrivals.age)
+        prefixes = QUEUED_RUNS, RETRYING, WAITING, RUNNING_RUNS, _FAILED_RUNS, _STUCK_RUNS
+        delayed, retrying, waiting, running, failed, stuck = await asyncio.gather(*map(self._count, prefixes))
+        since = await self._find_oldest_wait() if waiting else math.inf
+        # Without a worker, nobody changes the stage of a task whose time has come. Such a task waits too.
+        due_delayed, delayed_since = await self._count_due(DELAYED, delayed)
+        due_retrying, retrying_since = await self._count_due(RETRYING, retrying)
+        return TaskCounts(
+            arrivals.count, delayed - due_delayed, waiting + due_delayed + due_retrying,
+            max(running - waiting - retrying, 0), retrying - due_retrying, failed, stuck,
+            max(arrivals.age, self._now - min(since, delayed_since, retrying_since)),
+        )  # fmt: skip
+
+    async def _count_due(self, folder: bytes, total: int) -> tuple[int, float]:
+        """Return how many of the ``total`` rows in a folder are due, and the time of the first."""
+        end = due_until(folder, self._now)
+        if not total or not (first := await self._read(folder, end, 1)):
+            return 0, math.inf
+        return min(await self._count(folder, end), total), time_of(first[0].name)
+
+    async def _find_oldest_wait(self) -> float:
+        """Return since when the oldest waiting task has waited. The cost does not grow with the number of groups."""
+        since, start = math.inf, WAITING
+        for _ in range(LANE_READS_MAX):
+            rows = await self._read(start, prefix_end(WAITING), LANE_PAGE_ROWS)
+            since = min([since, *(time_of(row.name) for row in rows)])
+            if len(rows) < LANE_PAGE_ROWS:
+                return since
+            start = prefix_end(lane_of(rows[-1].name))
+        # A run does not wait before it has started, so those that started after the oldest wait began do not matter.
+        start = RUNNING_RUNS
+        for limit in RUN_PAGES:
+            rows = await self._read(start, prefix_end(RUNNING_RUNS), limit)
+            values = [value for row in rows for value in decode_head(row.head).value]
+            records = [msgspec.msgpack.decode(value, type=_RecordFields) for value in values]
+            since = min([since, *(record.due for record in records if record.stage == "waiting")])
+            if len(rows) < limit or any(record.started >= since for record in records):
+                break
+            start = rows[-1].name + rows[-1].key + b"\0"
+        return since

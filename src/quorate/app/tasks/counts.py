@@ -1,0 +1,240 @@
+"""The figures of queues and tasks, the requests for them, and their history. None of it is stored. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import Final, NamedTuple, final
+
+import msgspec
+
+from quorate.app.core.records.slots import BEHIND_SECONDS
+from quorate.app.placement.table import Table
+from quorate.app.tasks.programs import Programs
+from quorate.app.tasks.roster import advise_worker, may_execute, pause_name
+
+__all__ = [
+    "COUNTED", "Activity", "Census", "CountQueues", "Overview", "QueueHistory", "QueueStatus",
+    "ReportActivity", "RunningAttempt", "TaskCounts", "Trend", "describe_queues", "longest_attempts", "with_pauses",
+]  # fmt: skip
+
+COUNTED: Final = ("incoming", "delayed", "waiting", "executing", "retrying", "failed", "stuck")
+"""The fields that count tasks."""
+ATTEMPTS_MAX: Final = 10
+"""How many of the longest attempts of each queue are listed."""
+SAMPLES_MAX: Final = 120
+SAMPLE_SECONDS: Final = 1.0
+HISTORY_SECONDS: Final = 3600.0
+"""The history has at most ``SAMPLES_MAX`` samples of this last period, which are at least ``SAMPLE_SECONDS`` apart."""
+RATE_SECONDS: Final = 60.0
+"""Rates are averages over about this time."""
+
+
+class TaskCounts(msgspec.Struct, frozen=True, omit_defaults=True):
+    """How many runs of one task are in each stage. The fields mean the same as those of :class:`QueueStatus`."""
+
+    incoming: int = 0
+    delayed: int = 0
+    waiting: int = 0
+    executing: int = 0
+    retrying: int = 0
+    failed: int = 0
+    stuck: int = 0
+    oldest_wait: float = 0.0
+
+
+class QueueStatus(msgspec.Struct, frozen=True):
+    """How many tasks of a queue are in each stage, and which ``workers`` execute them."""
+
+    name: str
+    delayed: int = 0
+    waiting: int = 0
+    """The tasks that are due, and that no worker has taken."""
+    executing: int = 0
+    retrying: int = 0
+    workers: tuple[str, ...] = ()
+    is_paused: bool = False
+    paused_tasks: tuple[str, ...] = ()
+    """The tasks that have a pause of their own."""
+    incoming: int = 0
+    """The tasks that were enqueued, or sent through an outbox, and have no run yet."""
+    failed: int = 0
+    """The failed runs whose retention has not ended."""
+    stuck: int = 0
+    oldest_wait: float = 0.0
+    """The longest time for which an incoming or waiting task had waited when it was counted, in seconds."""
+    behind: float = BEHIND_SECONDS
+    """The queue's option ``behind=``, in seconds."""
+    no_worker: str = ""
+    """Says which worker to start if none executes the queue, or one of its tasks that wait."""
+    tasks: dict[str, TaskCounts] = {}
+    """The figures of each task."""
+    age: float = 0.0
+    """How many seconds ago the tasks were counted."""
+
+
+class RunningAttempt(msgspec.Struct, frozen=True, array_like=True, order=True):
+    """An attempt at a task that has not ended. ``started`` is in seconds since 1970."""
+
+    started: float
+    task: str
+    id: str
+    queue: str
+    worker: str
+
+
+class ReportActivity(msgspec.Struct, tag=True):
+    """Asks a worker for its :class:`Activity`."""
+
+
+class Activity(msgspec.Struct):
+    """What happens to the tasks that one worker owns."""
+
+    ended: dict[str, int]
+    """By queue: how many have ended since the worker's start."""
+    executing: dict[str, int]
+    """By task."""
+    attempts: list[RunningAttempt]
+    """See :func:`longest_attempts`."""
+
+
+class Census(NamedTuple):
+    """The result of one count. ``gaps`` says what it has left out, and ``activities`` are by the workers' sessions."""
+
+    at: float
+    programs: Programs
+    tasks: Mapping[str, TaskCounts]
+    gaps: list[str]
+    activities: Mapping[int, Activity]
+
+
+class Trend(msgspec.Struct, frozen=True):
+    """How a queue develops. Its *depth* is the number of its incoming and waiting tasks. None means unknown."""
+
+    depths: list[tuple[float, int]] = []
+    """Times with their depths, the oldest first."""
+    arrivals_per_second: float | None = None
+    ends_per_second: float | None = None
+    seconds_until_empty: float | None = None
+    """None also if the depth does not fall."""
+
+
+class CountQueues(msgspec.Struct, tag=True):
+    """Asks for the :class:`Overview` of all queues, or of one. ``wants_fresh`` has a small app counted again."""
+
+    queue: str | None = None
+    wants_fresh: bool = False
+    wants_details: bool = True
+    """Whether the answer has tasks, trends and attempts."""
+
+
+class Overview(msgspec.Struct):
+    """The queues of an app, as they were counted at the time ``at``, which is ``age`` seconds ago."""
+
+    at: float
+    age: float
+    queues: list[QueueStatus]
+    gaps: list[str]
+    trends: dict[str, Trend] = {}
+    attempts: list[RunningAttempt] = []
+
+
+def longest_attempts(attempts: Iterable[RunningAttempt]) -> list[RunningAttempt]:
+    """Return the longest attempts of each queue, the longest of all first."""
+    by_queue: dict[str, list[RunningAttempt]] = {}
+    for attempt in sorted(attempts):
+        by_queue.setdefault(attempt.queue, []).append(attempt)
+    return sorted(attempt for own in by_queue.values() for attempt in own[:ATTEMPTS_MAX])
+
+
+def _add_up(tasks: Iterable[TaskCounts]) -> dict[str, int]:
+    busy = [counts for counts in tasks if counts is not _NO_RUNS]
+    return {field: sum(getattr(counts, field) for counts in busy) for field in COUNTED}
+
+
+_NO_RUNS: Final = TaskCounts()
+
+
+def describe_queues(census: Census, table: Table, age: float) -> list[QueueStatus]:
+    """Return the status of each queue, with the present workers and pauses."""
+    return [_describe(queue, tasks, census, table, age) for queue, tasks in census.programs.tasks_by_queue().items()]
+
+
+def _describe(queue: str, names: list[str], census: Census, table: Table, age: float) -> QueueStatus:
+    tasks, entries = {name: census.tasks.get(name, _NO_RUNS) for name in names}, census.programs.entries
+    candidates = [worker for worker in table.workers.values() if worker.queues is None or queue in worker.queues]
+    workers = [worker for worker in candidates if any(may_execute(table, worker, task) for task in names)]
+    unserved = (
+        task
+        for task, counts in tasks.items()
+        if (counts.incoming or counts.waiting) and not any(may_execute(table, worker, task) for worker in workers)
+    )
+    no_worker = ""
+    if (task := next(unserved, None if workers else names[0])) is not None:
+        subject = f"the task {task} of the queue {queue}" if workers else f"the queue {queue}"
+        advice = advise_worker(queue, entries[task].where, is_django=census.programs.is_django)
+        no_worker = f"no worker executes {subject}: {advice}"
+    status = QueueStatus(
+        queue, workers=tuple(sorted(worker.name for worker in workers)), no_worker=no_worker, tasks=tasks, age=age,
+        oldest_wait=max(counts.oldest_wait for counts in tasks.values()),
+        behind=min(entries[task].behind for task in names),
+    )  # fmt: skip
+    return with_pauses(msgspec.structs.replace(status, **_add_up(tasks.values())), table)
+
+
+def with_pauses(status: QueueStatus, table: Table) -> QueueStatus:
+    """Return a status with the pauses in a table. The status must have its ``tasks``."""
+    paused = tuple(task for task in status.tasks if table.pauses and pause_name(status.name, task) in table.pauses)
+    return msgspec.structs.replace(status, is_paused=pause_name(status.name) in table.pauses, paused_tasks=paused)
+
+
+class _Sample(NamedTuple):
+    at: float
+    depth: int
+    open: int
+    ended: int
+    """How many tasks have ended since the history began."""
+
+
+@final
+class QueueHistory:
+    """The recent counts of each queue. Arrivals are not counted: they follow from the ends and the open tasks."""
+
+    def __init__(self) -> None:
+        self._samples: dict[str, list[_Sample]] = {}
+        self._activities: dict[int, Activity] = {}
+        self._added_at = 0.0
+
+    def add(self, census: Census, sessions: Iterable[int]) -> None:
+        """Add a count. ``sessions`` are those of all workers, including the ones that have not answered."""
+        if 0 <= census.at - self._added_at < SAMPLE_SECONDS:
+            return
+        former, self._samples, self._added_at = self._samples, {}, census.at
+        for queue, tasks in census.programs.tasks_by_queue().items():
+            total = _add_up(census.tasks.get(task, _NO_RUNS) for task in tasks)
+            samples = [one for one in former.get(queue, ()) if 0 < census.at - one.at <= HISTORY_SECONDS]
+            ended = (samples[-1].ended if samples else 0) + self._count_new_ends(queue, census)
+            depth = total["incoming"] + total["waiting"]
+            samples.append(_Sample(census.at, depth, sum(total.values()) - total["failed"], ended))
+            if len(samples) > SAMPLES_MAX:  # drop the sample whose neighbors are closest
+                del samples[min(range(1, SAMPLES_MAX), key=lambda at: samples[at + 1].at - samples[at - 1].at)]
+            self._samples[queue] = samples
+        known = self._activities | dict(census.activities)
+        self._activities = {session: known[session] for session in sessions if session in known}
+
+    def _count_new_ends(self, queue: str, census: Census) -> int:
+        def ended(activity: Activity | None) -> int:
+            return 0 if activity is None else activity.ended.get(queue, 0)
+
+        return sum(max(ended(now) - ended(self._activities.get(one)), 0) for one, now in census.activities.items())
+
+    def trend_of(self, queue: str) -> Trend:
+        """Return the depths and the rates of a queue. Rates need two counts."""
+        samples = self._samples.get(queue, [])
+        depths = [(sample.at, sample.depth) for sample in samples]
+        if len(samples) < 2:
+            return Trend(depths)
+        last = samples[-1]
+        first = next((sample for sample in samples[:-1] if last.at - sample.at <= RATE_SECONDS), samples[-2])
+        seconds, ends, fall = last.at - first.at, last.ended - first.ended, first.depth - last.depth
+        until_empty = 0.0 if not last.depth else seconds * last.depth / fall if fall > 0 else None
+        return Trend(depths, max(last.open - first.open + ends, 0) / seconds, ends / seconds, until_empty)

@@ -1,0 +1,63 @@
+"""Reads an app's store while no worker runs. Nothing here writes."""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections.abc import AsyncIterator, Mapping
+
+import msgspec
+
+from quorate.aio import Client
+from quorate.app.health.status import WorkCount
+from quorate.app.placement.table import Table
+from quorate.app.stores.binding import CLUSTER, VARIABLE, StoreRecord, open_catalog, store_of
+from quorate.app.stores.cluster import ClusterStore
+from quorate.app.tasks.counting import SearchableStore, take_census
+from quorate.app.tasks.counts import Census
+from quorate.app.tasks.programs import Programs, read_programs
+from quorate.errors import Unreachable
+
+__all__ = ["count_without_workers", "open_for_reading"]
+
+
+@contextlib.asynccontextmanager
+async def open_for_reading(client: Client, app: str, url: str) -> AsyncIterator[SearchableStore]:
+    """Open the store that an app has recorded. ``url`` is used only if that is a database.
+
+    ``client`` is in the app's namespace. Raises Unreachable if only a worker can read the store, and ConfigError for
+    another database.
+    """
+    record = await StoreRecord.read(client)
+    record.check_finished(app)
+    if record.identity == CLUSTER:
+        yield ClusterStore(client)
+        return
+    if record.is_custom:
+        raise Unreachable(f"only a worker of the app {app} can read {record.shown}: start one")
+    store = store_of(client, url)
+    with open_catalog(app, store) as catalog:
+        if catalog is None or (store != url and catalog.shown != record.shown):
+            raise Unreachable(
+                f"no worker of the app {app} answers, and its state is in {record.shown}: start one, or pass the URL "
+                f"of that database with --store or {VARIABLE}"
+            )
+        yield catalog.open_store(await record.find_registration(catalog), record.cluster)
+
+
+async def count_without_workers(
+    client: Client, app: str, table: Table, url: str, own: Programs | None = None
+) -> Census:
+    """Count the tasks of an app, and the caller's ``own`` ones, which no worker may have declared yet.
+
+    Raises the errors of :func:`open_for_reading` and of the store.
+    """
+    programs = await read_programs(client, table)
+    if own is not None:
+        programs = msgspec.structs.replace(programs, entries=own.entries | programs.entries)
+
+    async def measure_outbox(database: str) -> Mapping[str, WorkCount]:
+        raise Unreachable("only a worker can read it")
+
+    async with open_for_reading(client, app, url) as store:
+        return await take_census(client, table, programs, store, measure_outbox, time.time())

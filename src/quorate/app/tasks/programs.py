@@ -1,0 +1,108 @@
+"""Which components of an app are workflows or tasks, and the queue of each task, also while no worker runs.
+
+Each worker adds its own to the row ``programs`` when it starts. It is one row, so that 1,200 tasks need one small
+transaction. The row is only for operators: what running workers announce takes precedence, and an entry counts only
+while its component is declared. So a rollback or ``quorate app remove`` need not know of it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import math
+from collections.abc import Iterable
+from typing import Final
+
+import msgspec
+
+from quorate.aio import Client
+from quorate.api import op
+from quorate.app.core.records.slots import BEHIND_SECONDS, Offer
+from quorate.app.placement.table import NOT_DEDICATED, Table, Worker
+from quorate.app.stores.reserve import commit_with_reserve
+from quorate.app.workflows.operations.control import is_of_workflow
+from quorate.errors import QuorateError
+
+__all__ = ["PROGRAMS", "ProgramEntry", "Programs", "read_programs", "store_programs"]
+
+PROGRAMS: Final = "programs"
+RETRY_SECONDS: Final = 5.0
+
+_log = logging.getLogger("quorate.app")
+
+
+class ProgramEntry(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A workflow, or a task if it has a ``queue``. ``has_groups`` says whether it has the index ``by_group``."""
+
+    queue: str | None = None
+    behind: float = BEHIND_SECONDS
+    where: tuple[str, ...] = ()
+    has_groups: bool = False
+
+
+class Programs(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The workflows and tasks of an app by name. ``is_django`` says that its workers are those of a Django project."""
+
+    entries: dict[str, ProgramEntry] = {}
+    is_django: bool = False
+
+    def tasks_by_queue(self) -> dict[str, list[str]]:
+        """Return the tasks of each queue. Both are sorted by name."""
+        queues: dict[str, list[str]] = {}
+        for name, entry in sorted(self.entries.items()):
+            if entry.queue is not None:
+                queues.setdefault(entry.queue, []).append(name)
+        return dict(sorted(queues.items()))
+
+    def updated(self, workers: Iterable[Worker], table: Table) -> Programs:
+        """Return these programs with those of some workers, of which the last one counts. Drops undeclared ones."""
+        entries = {name: entry for name, entry in self.entries.items() if name in table.declarations}
+        is_django, versions = self.is_django, dict[int, Worker]()
+        for worker in workers:  # workers with the same code share their offers
+            versions.pop(id(worker.offers), None)
+            versions[id(worker.offers)] = worker
+        for worker in versions.values():
+            for name, offer in worker.offers.items():
+                if is_of_workflow(offer):
+                    entries[name] = _entry_of(offer)
+                else:
+                    entries.pop(name, None)
+            if any(offer.task for offer in worker.offers.values()):
+                is_django = worker.is_django
+        return Programs(entries, is_django)
+
+
+def _entry_of(offer: Offer) -> ProgramEntry:
+    where, has_groups = () if offer.where == NOT_DEDICATED else offer.where, "by_group" in offer.indexes
+    if offer.task is None:
+        return ProgramEntry(where=where, has_groups=has_groups)
+    return ProgramEntry(offer.task.queue, offer.task.behind, where, has_groups)
+
+
+async def _read_stored(client: Client) -> tuple[Programs, int]:
+    if (row := await client.get(PROGRAMS)) is None:
+        return Programs(), 0
+    with contextlib.suppress(msgspec.DecodeError):  # otherwise the next worker replaces the row
+        return msgspec.json.decode(row.value, type=Programs), row.mod_revision
+    return Programs(), row.mod_revision
+
+
+async def read_programs(client: Client, table: Table) -> Programs:
+    """Return the programs of the running workers and of earlier ones. ``client`` is in the app's namespace."""
+    stored, _ = await _read_stored(client)
+    return stored.updated(sorted(table.workers.values(), key=lambda worker: worker.joined), table)
+
+
+async def store_programs(client: Client, table: Table, worker: Worker) -> float:
+    """Add the programs of a worker that has joined. Returns when to try again, which is never if it has succeeded."""
+    try:
+        while True:
+            stored, revision = await _read_stored(client)
+            if (programs := stored.updated([worker], table)) == stored:
+                return math.inf
+            write = op.put(PROGRAMS, msgspec.json.encode(programs))
+            if await commit_with_reserve(client.transaction().when(op.mod_revision(PROGRAMS) == revision).then(write)):
+                return math.inf
+    except QuorateError as error:
+        _log.warning("cannot store the names of this worker's workflows and tasks, and will try again: %s", error)
+        return RETRY_SECONDS

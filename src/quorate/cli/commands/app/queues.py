@@ -1,0 +1,124 @@
+"""``quorate app queues``: count, pause and resume the queues of an app, with or without workers."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final
+
+import click
+
+from quorate.cli import visible
+from quorate.cli.commands.app.admin import app_argument, asynchronous, connect_admin, print_value, store_option
+from quorate.cli.inputs.connection import client_options
+from quorate.cli.output.formats import report_done
+from quorate.cli.output.tables import console, fitted
+from quorate.errors import InvalidArgument
+
+if TYPE_CHECKING:  # the framework has optional dependencies
+    from quorate.app.admin.state import Document
+
+__all__ = ["queues"]
+
+COUNT_COLUMNS: Final = ("incoming", "delayed", "waiting", "executing", "retrying", "failed", "stuck")
+FRESH_SECONDS: Final = 1.0
+"""The age of older counts is printed."""
+
+
+@click.command()
+@app_argument
+@click.argument("queue", required=False)
+@click.option("--pause", is_flag=True, help="Let no worker begin a task of QUEUE until --resume.")
+@click.option("--resume", is_flag=True, help="End the pause of QUEUE.")
+@click.option("--task", metavar="NAME", help="Pause or resume only this task of QUEUE.")
+@store_option
+@client_options
+@asynchronous
+async def queues(
+    queue: str | None, pause: bool, resume: bool, task: str | None, store: str, as_json: bool, **target: Any
+) -> None:
+    """Count the tasks in the queues of an app, or list the tasks and the longest attempts of QUEUE.
+
+    No worker has to run. During a pause, running attempts go on, and new tasks are still accepted.
+    """
+    from quorate.app.admin.queues import pause_queue, read_queues, resume_queue
+    from quorate.app.tasks.roster import pause_name
+
+    if pause and resume:
+        raise InvalidArgument("--pause and --resume exclude each other; pass one of them")
+    if (queue is None) if pause or resume else (task is not None):
+        raise InvalidArgument("write `quorate app queues APP QUEUE --pause [--task NAME]`, or `--resume`")
+    async with connect_admin(**target) as admin:
+        if queue is not None and (pause or resume):
+            await (pause_queue if pause else resume_queue)(admin, queue, task)
+            text = f"the queue {queue}" if task is None else f"the task {task}"
+            text += " is paused" if pause else " is not paused"
+            if resume and pause_name(queue) in admin.table.pauses:
+                text += f", but its queue {queue} still is"
+            report_done(as_json, text, queue=queue, task=task, paused=pause)
+            return
+        document = await read_queues(admin, store, queue=queue, wants_fresh=True)
+    if as_json:
+        print_value(document)
+        return
+    _show_queues(document)
+    if queue is not None and document["queues"]:
+        _show_tasks(document["queues"][0]["tasks"], document["attempts"])
+
+
+def _show_queues(document: Document) -> None:
+    out = console()
+    rows = [
+        [
+            visible(one["name"]), _describe_state(one), *_counts_of(one), str(len(one["workers"])),
+            _rate(one["arrivals_per_second"]), _rate(one["ends_per_second"]), _duration(one["seconds_until_empty"]),
+        ]
+        for one in document["queues"]
+    ]  # fmt: skip
+    columns = ["queue", "state", *COUNT_COLUMNS, "oldest", "workers", "in/s", "out/s", "empty in"]
+    spare = ("in/s", "out/s", "stuck", "workers", "empty in", "delayed", "retrying")
+    out.print(fitted(out, columns, rows, left=2, spare=spare) if rows else "no queues")
+    notes = [one["no_worker"] for one in document["queues"] if one["no_worker"]] + document["notes"]
+    if rows and document["age"] > FRESH_SECONDS:
+        notes.append(f"counted {_duration(document['age'])} ago")
+    for note in notes:
+        click.echo(visible(note), err=True)
+
+
+def _show_tasks(tasks: list[Document], attempts: list[Document]) -> None:
+    out = console()
+    rows = [[visible(one["name"]), "paused" if one["is_paused"] else "-", *_counts_of(one)] for one in tasks]
+    out.print(fitted(out, ["task", "state", *COUNT_COLUMNS, "oldest"], rows, left=2, spare=("stuck", "delayed")))
+    if attempts:
+        rows = [
+            [*(visible(one[field]) for field in ("task", "id", "worker", "started")), _duration(one["seconds"])]
+            for one in attempts
+        ]
+        out.print(fitted(out, ["executing", "id", "worker", "started", "for"], rows, left=4, spare=("started",)))
+
+
+def _describe_state(queue: Document) -> str:
+    """Return the state as one word, so that the columns of a row stay in their positions for awk."""
+    states = {
+        "paused": queue["is_paused"], "partly-paused": queue["paused_tasks"] and not queue["is_paused"],
+        "no-worker": queue["no_worker"], "behind": queue["is_behind"],
+    }  # fmt: skip
+    return ",".join(state for state, applies in states.items() if applies) or "ok"
+
+
+def _counts_of(row: Document) -> list[str]:
+    return [*(f"{row[column]:,}" for column in COUNT_COLUMNS), _duration(row["oldest_wait"])]
+
+
+def _rate(per_second: float | None) -> str:
+    return "-" if per_second is None else f"{per_second:,.1f}"
+
+
+def _duration(seconds: float | None) -> str:
+    """
+    >>> [_duration(seconds) for seconds in (None, 3.2, 400, 9000)]
+    ['-', '3s', '6min', '2.5h']
+    """
+    if not seconds:
+        return "-"
+    if seconds < 120:
+        return f"{seconds:.0f}s"
+    return f"{seconds // 60:.0f}min" if seconds < 7200 else f"{seconds / 3600:,.1f}h"
