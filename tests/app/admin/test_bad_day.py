@@ -38,7 +38,7 @@ def test_operator_finds_the_cause_and_clears_the_queue(url, shell, sizes, is_dja
         assert shell.json(f"{cancel} --yes")["canceled"] == 0
         day.wait_for(unwanted, status="canceled")
         day.mend()
-        assert shell.json(f"runs resume {day.app} --status failed --error", REFUSED) ["resumed"] == sizes.refused
+        assert shell.json(f"runs resume {day.app} --status failed --error", REFUSED)["resumed"] == sizes.refused
         assert not day.done()
 
         day.release()

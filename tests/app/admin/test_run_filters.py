@@ -188,7 +188,10 @@ def test_failures_are_grouped_and_a_bounded_read_says_so(shell, mixed, monkeypat
         report = shell.json(f"runs failures office {options}")
         return [(one["task"], one["state"], one["title"], one["count"], one["id"]) for one in report["groups"]]
 
-    letters, mails = ("letter", "failed", "OSError: fail *", 2, "f2"), ("mail", "retrying", "OSError: fail again", 1, "r")
+    letters, mails = (
+        ("letter", "failed", "OSError: fail *", 2, "f2"),
+        ("mail", "retrying", "OSError: fail again", 1, "r"),
+    )
     assert (groups(), groups("--queue mails"), groups("--limit 1")) == ([letters, mails], [mails], [letters])
     assert shell.run("runs failures office").stdout.count("raise OSError(what)") == 2
     assert "is no failure" in shell.run("runs failures office --stage waiting", code=2).stderr

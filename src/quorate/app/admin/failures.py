@@ -105,7 +105,7 @@ async def group_failures(
         try:
             batch = await anext(source.batches)
         except IndexNotReady:
-            if filter.workflow == source.workflow:
+            if not await reader.may_skip(source.workflow, filter):
                 raise
             batch = ScanStep([], 0, None)
         scanned, source.is_done = scanned + batch.scanned, batch.last is None

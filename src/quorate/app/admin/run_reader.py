@@ -27,7 +27,7 @@ from quorate.app.indexes.queries import describe_progress
 from quorate.app.model.search import Count, Find, IndexNotReady, Page, Query, index_prefix
 from quorate.app.state.store import Address, IndexRange, IndexStore, scan_page
 from quorate.app.stores.binding import CLUSTER
-from quorate.app.tasks.roster import Roster
+from quorate.app.tasks.roster import Roster, explain_wait
 from quorate.app.workflows.journal.reading import JournalReader
 from quorate.app.workflows.journal.records import Journal, to_datetime
 from quorate.app.workflows.operations.control import RunControl, RunReport, build_report, to_plain_data, workflows_of
@@ -149,6 +149,13 @@ class AppRuns:
             raise NoSuchRun(f"{name} {id!r} does not exist: the id of a task of Django begins with its queue")
         return workflow
 
+    async def may_skip(self, workflow: str, filter: RunFilter) -> bool:
+        """Return whether a search may leave out a workflow whose index is not complete.
+
+        One that has never had a worker has no runs, and must not hide those of the others.
+        """
+        return filter.workflow != workflow and not await self.store.keys(workflow, b"", 1)
+
     def has_index(self, workflow: str, index: str) -> bool:
         """Return whether an index of a workflow is complete."""
         return bool(self._seal_of(workflow, index))
@@ -227,7 +234,7 @@ class AppRuns:
         return JournalReader(scan, functools.partial(scan_page, self.store, address), run.head, run.record)
 
     async def make_rows(self, runs: Sequence[FoundRun], filter: RunFilter) -> list[tuple[bytes, RunRow]]:
-        """Return the positions and the rows of those runs that match. See also :meth:`add_attempts`."""
+        """Return the positions and the rows of those runs that match. See also :meth:`complete`."""
         rows = []
         for run in runs:
             if not filter.matches_record(run.record):
@@ -243,8 +250,14 @@ class AppRuns:
                 )
         return rows
 
-    async def add_attempts(self, rows: Sequence[RunRow]) -> list[RunRow]:
-        """Return the rows, with the worker and the start of the attempt for each executing task."""
+    async def complete(self, rows: Sequence[RunRow]) -> list[RunRow]:
+        """Return the rows with what their records lack: where a task executes, and why no worker takes one."""
+        tasks = {(row.queue, row.workflow) for row in rows if row.stage == "waiting" and row.queue}
+        reasons = {task: explain_wait(self.admin.table, queue, task) for queue, task in tasks}
+        rows = [
+            msgspec.structs.replace(row, reason=reasons.get(row.workflow, "")) if row.stage == "waiting" else row
+            for row in rows
+        ]
         return [
             row for batch in in_batches(rows, LOADS_AT_ONCE) for row in await asyncio.gather(*map(self._locate, batch))
         ]
@@ -294,7 +307,7 @@ class AppRuns:
         workflow = journal.workflow
         report = build_report(journal, under_way)
         call = describe_call(workflow, report.input)
-        row = await self._locate(make_row(workflow, id, journal.record, await self.queue_of(workflow), *call))
+        [row] = await self.complete([make_row(workflow, id, journal.record, await self.queue_of(workflow), *call)])
         return msgspec.structs.replace(report, status=msgspec.structs.replace(row, steps=report.status.steps))
 
 

@@ -215,6 +215,8 @@ def describe_status(run: WorkflowStatus, *, has_stage: bool = True) -> str:
         reason = reason.replace("perform failed", "failed", 1)  # the step of Django's tasks
     if isinstance(run, RunRow) and run.stage == "retrying":
         reason, waits = run.error, []
+    if run.stage == "waiting" and reason:  # it needs more than a free worker
+        waits = []
     parts = [
         run.stage if has_stage else "",
         reason,

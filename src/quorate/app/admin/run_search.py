@@ -168,8 +168,7 @@ async def _has_runs(reader: AppRuns, span: Span, filter: RunFilter, span_count: 
     try:
         return span_count == 1 or await reader.search(span, 1) != ([], None)
     except IndexNotReady:
-        # A workflow that has never had a worker has no runs, and must not hide those of the others.
-        if filter.workflow == span.workflow or await reader.store.keys(span.workflow, b"", 1):
+        if not await reader.may_skip(span.workflow, filter):
             raise
         return False
 
@@ -206,14 +205,14 @@ async def list_page(
         scanned += batch.scanned
         for position, row in batch.rows:
             if len(rows) == limit:
-                return RowPage(await reader.add_attempts(rows), cursor, scanned)
+                return RowPage(await reader.complete(rows), cursor, scanned)
             rows.append(row)
             cursor = _to_cursor(span, position, reverse)
         if scan_max is not None and scanned >= scan_max and batch.last is not None:
-            return RowPage(await reader.add_attempts(rows), _to_cursor(span, batch.last, reverse), scanned)
+            return RowPage(await reader.complete(rows), _to_cursor(span, batch.last, reverse), scanned)
         if on_progress is not None:
             on_progress(scanned)
-    return RowPage(await reader.add_attempts(rows), None, scanned)
+    return RowPage(await reader.complete(rows), None, scanned)
 
 
 async def select_runs(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import sys
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -87,6 +88,8 @@ def make_filter(workflow: str | None, conditions: dict[str, Any], id: str | None
         option = f"--{name.replace('_', '-')}"
         if id is not None:
             raise InvalidArgument(f"{option} selects many runs: pass either an ID or a filter")
+        if isinstance(value, float) and math.isnan(value):
+            raise InvalidArgument(f"invalid {option} nan: expected an age, such as 90, 15m or 2h")
         if value == "":  # probably a variable of the shell that is not set
             raise InvalidArgument(f"an empty {option} would select every run: pass a text, or leave the option out")
     if workflow == "":
