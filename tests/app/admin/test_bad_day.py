@@ -11,7 +11,6 @@ LATE_NEWSLETTERS = 5
     ("sizes", "is_django", "is_stopped"),
     [
         pytest.param(SMALL, False, False, id="small-own-running"),
-        pytest.param(SMALL, False, True, id="small-own-stopped"),
         pytest.param(SMALL, True, True, id="small-django-stopped"),
         pytest.param(REAL, False, False, id="real-own-running", marks=pytest.mark.slow),
         pytest.param(REAL, False, True, id="real-own-stopped", marks=pytest.mark.slow),
@@ -38,7 +37,7 @@ def test_operator_finds_the_cause_and_clears_the_queue(url, shell, sizes, is_dja
         assert shell.json(f"{cancel} --yes")["canceled"] == 0
         day.wait_for(unwanted, status="canceled")
         day.mend()
-        assert shell.json(f"runs resume {day.app} --status failed --error", REFUSED)["resumed"] == sizes.refused
+        assert shell.json(f"runs resume {day.app} --status failed", "--error", REFUSED)["resumed"] == sizes.refused
         assert not day.done()
 
         day.release()

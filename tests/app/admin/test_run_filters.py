@@ -10,6 +10,7 @@ import pytest
 import sqlalchemy
 from pydantic import BaseModel, Field, SecretStr
 
+import quorate
 import quorate.app as q
 from app.admin.conftest import on_every_store
 from polling import until
@@ -130,6 +131,13 @@ def test_runs_are_read_from_the_store_without_workers(shell, mixed, store, monke
     assert "expected one of letter, mail" in shell.run("runs list office other", code=2).stderr
     for command in "cancel office mail w1", "resume office letter f1", "end office mail w1", "signal office mail w1 go":
         assert "first pause the queues" in shell.run(f"runs {command}", code=None).stderr
+
+
+def test_runs_are_listed_although_no_worker_has_stored_the_names_of_tasks(url, shell, mixed):
+    mixed.stop()
+    with quorate.connect(url) as client:
+        assert client.delete(".quorate/app/office/programs")
+    assert mixed.ids("--arguments 4711") == ["f2", "w1"]
 
 
 def test_executing_task_is_found_without_reading_the_waiting_ones(shell, office, monkeypatch):

@@ -44,7 +44,7 @@ async def wait_for_arrivals(
     """
     admin, names = reader.admin, set(workflows)
     revision = (await admin.client.range(INCOMING, prefix_end(INCOMING), limit=1)).revision
-    relays = [name for name in admin.table.declarations if name.startswith(PREFIX)]
+    relays = _relays_of(admin)
     marks = {relay: await _mark_outbox(admin, relay, names) for relay in relays if relay != RELAY}
 
     async def count_rows() -> int:
@@ -68,11 +68,17 @@ async def describe_arrivals(reader: AppRuns, filter: RunFilter) -> str:
     else:  # this includes tasks that no worker has declared yet
         folders = [INCOMING]
     count = sum([await admin.client.count(prefix=folder) for folder in folders])
-    relays = [name for name in admin.table.declarations if name.startswith(PREFIX)]
+    relays = _relays_of(admin)
     count += len(await _find_undelivered(reader, relays, workflows))
     parts = [f"{count:,} enqueued task{'s' * (count != 1)}"] * bool(count)
     parts += ["the tasks in the database's outbox"] * any(relay != RELAY for relay in relays)
     return f"no worker runs, so this leaves out {' and '.join(parts)}, which have no runs yet" if parts else ""
+
+
+def _relays_of(admin: Admin) -> list[str]:
+    """Workers declare the relay of ``enqueue`` only after the first row, so the table may still lack it."""
+    names = {name for name in admin.table.declarations if name.startswith(PREFIX)}
+    return sorted(names | {RELAY} if admin.table.has_incoming else names)
 
 
 async def _wait_for_none(

@@ -15,6 +15,7 @@ import msgspec
 
 from quorate.app.admin.connection import Admin
 from quorate.app.admin.indexes import ask_search
+from quorate.app.admin.offline import known_programs, open_offline_store
 from quorate.app.admin.readers import Reader, open_reader
 from quorate.app.admin.run_rows import DJANGO_PREFIX, RunFilter, RunRow, describe_call, make_row
 from quorate.app.core._core import slot_of
@@ -27,7 +28,8 @@ from quorate.app.indexes.queries import describe_progress
 from quorate.app.model.search import Count, Find, IndexNotReady, Page, Query, index_prefix
 from quorate.app.state.store import Address, IndexRange, IndexStore, scan_page
 from quorate.app.stores.binding import CLUSTER
-from quorate.app.tasks.roster import Roster, explain_wait
+from quorate.app.tasks.programs import Programs
+from quorate.app.tasks.roster import explain_wait, find_pause
 from quorate.app.workflows.journal.reading import JournalReader
 from quorate.app.workflows.journal.records import Journal, to_datetime
 from quorate.app.workflows.operations.control import RunControl, RunReport, build_report, to_plain_data, workflows_of
@@ -66,8 +68,11 @@ class FoundRun(NamedTuple):
 
 @contextlib.asynccontextmanager
 async def open_runs(admin: Admin, store: str = CLUSTER) -> AsyncIterator[AppRuns]:
-    """Open the runs of an app. ``store`` is the URL of its database, if it keeps its state in one."""
-    async with open_reader(admin, store) as reader:
+    """Open the runs of an app. ``store`` is the URL of its database, if it keeps its state in one.
+
+    Raises Unreachable if no worker runs, and this process cannot open the store.
+    """
+    async with (open_reader if admin.table.workers else open_offline_store)(admin, store) as reader:
         yield AppRuns(admin, reader)
 
 
@@ -79,9 +84,9 @@ class AppRuns:
         self.admin: Final = admin
         self.store: Final = store
         self._index_store: Final = store if isinstance(store, IndexStore) else None
-        self._queues: dict[str, str] = {}
-        self._queues_at = -1
-        """The value of ``Table.worker_changes`` for which ``_queues`` is valid."""
+        self._programs = Programs()
+        self._programs_at = -1
+        """The value of ``Table.worker_changes`` for which ``_programs`` is valid."""
 
     @property
     def is_direct(self) -> bool:
@@ -95,6 +100,9 @@ class AppRuns:
         table = self.admin.table
         if table.workers:
             return workflows_of(table)
+        if entries := (await self._read_programs()).entries:
+            return sorted(entries)
+        # Neither an import nor a worker of Quorate 0.5 stores the names.
         answers = await read_each(sorted(table.index_rows.keys() & table.declarations.keys()), self._is_workflow)
         return [name for name, is_workflow in answers.items() if is_workflow]
 
@@ -112,13 +120,14 @@ class AppRuns:
 
     async def queue_of(self, workflow: str) -> str | None:
         """Return the queue of a task, or None for a workflow."""
-        table = self.admin.table
-        if self._queues_at != table.worker_changes:
-            self._queues = {task: min(queues) for task, queues in Roster(table).queues.items()}
-            self._queues_at = table.worker_changes
-        if not table.workers and workflow.startswith(DJANGO_PREFIX):
-            return workflow.removeprefix(DJANGO_PREFIX)
-        return self._queues.get(workflow)
+        if (entry := (await self._read_programs()).entries.get(workflow)) is not None:
+            return entry.queue
+        return workflow.removeprefix(DJANGO_PREFIX) if workflow.startswith(DJANGO_PREFIX) else None
+
+    async def _read_programs(self) -> Programs:
+        if self._programs_at != (changes := self.admin.table.worker_changes):
+            self._programs, self._programs_at = await known_programs(self.admin), changes
+        return self._programs
 
     async def select_workflows(self, filter: RunFilter) -> list[str]:
         """Return the workflows that can have a match. Raises InvalidArgument for an unknown name."""
@@ -253,7 +262,7 @@ class AppRuns:
     async def complete(self, rows: Sequence[RunRow]) -> list[RunRow]:
         """Return the rows with what their records lack: where a task executes, and why no worker takes one."""
         tasks = {(row.queue, row.workflow) for row in rows if row.stage == "waiting" and row.queue}
-        reasons = {task: explain_wait(self.admin.table, queue, task) for queue, task in tasks}
+        reasons = {task: self._explain_wait(queue, task) for queue, task in tasks}
         rows = [
             msgspec.structs.replace(row, reason=reasons.get(row.workflow, "")) if row.stage == "waiting" else row
             for row in rows
@@ -261,6 +270,10 @@ class AppRuns:
         return [
             row for batch in in_batches(rows, LOADS_AT_ONCE) for row in await asyncio.gather(*map(self._locate, batch))
         ]
+
+    def _explain_wait(self, queue: str, task: str) -> str:
+        table = self.admin.table
+        return explain_wait(table, queue, task) if table.workers else find_pause(table, queue, task) or "no worker runs"
 
     async def _locate(self, row: RunRow) -> RunRow:
         if row.stage != "executing":

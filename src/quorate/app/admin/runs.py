@@ -13,11 +13,12 @@ import msgspec
 
 from quorate.app.admin.arrivals import wait_for_arrivals
 from quorate.app.admin.connection import Admin, NoWorker
+from quorate.app.admin.offline import known_programs
 from quorate.app.admin.requests import ParseSignal
 from quorate.app.admin.run_reader import AppRuns
-from quorate.app.admin.run_rows import DJANGO_PREFIX, RunFilter
+from quorate.app.admin.run_rows import RunFilter
 from quorate.app.admin.run_search import Selection, select_runs
-from quorate.app.placement.table import RUNS_FORMAT
+from quorate.app.placement.table import RUNS_FORMAT, worker_command
 from quorate.app.values.json import from_json, parse_word
 from quorate.app.workflows.journal.records import WorkflowStatus
 from quorate.app.workflows.operations.control import RunControl, StepReport
@@ -72,12 +73,14 @@ async def check_may_change(admin: Admin, action: str) -> None:
     await admin.check_may_write()
     if admin.table.workers:
         return
-    is_django = any(name.startswith(DJANGO_PREFIX) for name in admin.table.declarations)
-    worker = "python manage.py quorate_worker" if is_django else "quorate app run MODULE:APP"
-    raise NoWorker(
-        f"no worker runs, and only a worker can {action} a run: first pause the queues with `quorate app queues "
-        f"{admin.name} QUEUE --pause`, so that it begins no task, and then start one with `{worker}`"
+    programs = await known_programs(admin)
+    worker = worker_command(is_django=programs.is_django) + ("" if programs.is_django else " MODULE:APP")
+    pause = (
+        f"first pause the queues with `quorate app queues {admin.name} QUEUE --pause`, so that no task begins; then "
+        if programs.tasks_by_queue()
+        else ""
     )
+    raise NoWorker(f"no worker runs, and only a worker can {action} a run: {pause}start one with `{worker}`")
 
 
 def to_document(report: object) -> Any:
